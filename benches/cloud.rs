@@ -142,7 +142,7 @@ async fn inserted(database: &Postgres, batch: u64, rows: u64, bytes: u64) -> f64
                 )
             });
             let values = values.collect::<Vec<_>>().join(",");
-            let columns = "node, run, lane, seq, device, type, time, id, source, data";
+            let columns = "gateway, run, lane, seq, device, type, time, id, source, data";
             client.batch_execute(&format!("insert into plain{batch} ({columns}) values {values}")).await.unwrap();
         }
         rows as f64 / begun.elapsed().as_secs_f64()

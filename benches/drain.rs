@@ -108,8 +108,8 @@ fn argument(name: &str, default: u64) -> u64 {
 fn drain(program: &Path, broker: &Broker, backlog: Backlog, is_tagged: bool) -> DrainResult {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let dir = temporary.path();
-    let node = format!("[node]\nid = \"bench\"\ndata_dir = {:?}\n{ROOM}", dir.join("data"));
-    let mut edge = Tidegate::start(program, "edge", dir, &node);
+    let gateway = format!("[gateway]\nid = \"bench\"\ndata_dir = {:?}\n{ROOM}", dir.join("data"));
+    let mut edge = Tidegate::start(program, "edge", dir, &gateway);
     edge.wait_ready(Duration::from_secs(30));
     fill(&edge.url(), backlog);
     assert_eq!(edge.backlog(), Some(backlog.events));
@@ -117,7 +117,7 @@ fn drain(program: &Path, broker: &Broker, backlog: Backlog, is_tagged: bool) -> 
     if is_tagged {
         // Only the settings of a membership file, so the gateway contacts no cloud.
         let tag_secrets = [("bench".to_owned(), "07".repeat(32))].into();
-        let settings = Joined { node: "bench".to_owned(), is_admitted: true, tag_secrets, ..Joined::default() };
+        let settings = Joined { gateway: "bench".to_owned(), is_admitted: true, tag_secrets, ..Joined::default() };
         let text = joined::file_text(&serde_json::json!({ "settings": settings }).to_string());
         std::fs::write(dir.join("data").join(joined::FILES[0]), text).expect("the membership file");
     }

@@ -37,7 +37,7 @@ class Edge:
         environment = {
             "TIDEGATE_HTTP_LISTEN": f"127.0.0.1:{self.address[1]}",
             "TIDEGATE_MQTT_LISTEN": f"127.0.0.1:{free_port()}",
-            "TIDEGATE_NODE_DATA_DIR": f"{directory}/data",
+            "TIDEGATE_GATEWAY_DATA_DIR": f"{directory}/data",
         }
         self.log = open(f"{directory}/edge.log", "a")
         begun = time.monotonic()

@@ -189,7 +189,7 @@ async fn only_read(request: Request<hyper::body::Incoming>) -> Result<Response<F
 
 async fn tidegate(dir: PathBuf) {
     let mut config = EdgeConfig::default();
-    config.node.data_dir = dir;
+    config.gateway.data_dir = dir;
     config.http.listen = SocketAddr::from(([127, 0, 0, 1], 0));
     let (clock, metrics) = (Clock::system(), Metrics::default());
     let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
@@ -206,7 +206,7 @@ async fn tidegate(dir: PathBuf) {
     listener.start(
         &tasks,
         HttpContext {
-            node: config.node.id.clone(),
+            gateway: config.gateway.id.clone(),
             scoring: tidegate_edge::ingest::scoring::Scoring::new(inference, router.clone()),
             router,
             commands,

@@ -72,7 +72,7 @@ fn event(n: u64) -> Event {
 
 fn open(dir: &Path, durability: Durability) -> Outbox {
     let mut config = EdgeConfig::default();
-    config.node.data_dir = dir.to_owned();
+    config.gateway.data_dir = dir.to_owned();
     config.outbox.durability = durability;
     config.outbox.max_bytes = 4 << 30;
     Outbox::open(&config, &Clock::system(), &Metrics::default()).expect("the outbox opens")
@@ -277,7 +277,7 @@ async fn sealed(dir: &Path) {
                 [("plain", false, false), ("compressed", true, false), ("encrypted", false, true), ("both", true, true)]
             {
                 let mut config = EdgeConfig::default();
-                config.node.data_dir = dir.join(format!("sealed-{batch}-{round}-{name}"));
+                config.gateway.data_dir = dir.join(format!("sealed-{batch}-{round}-{name}"));
                 config.outbox.compress = compress;
                 config.outbox.key_file = encrypt.then(|| key_file.clone());
                 let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).expect("the outbox opens");
@@ -316,7 +316,7 @@ async fn wear(dir: &Path) {
     const DEVICES: u64 = 20;
     for (wait_ms, compress) in [(0, false), (100, false), (1000, false), (1000, true)] {
         let mut config = EdgeConfig::default();
-        config.node.data_dir = dir.join(format!("wear-{wait_ms}-{compress}"));
+        config.gateway.data_dir = dir.join(format!("wear-{wait_ms}-{compress}"));
         config.outbox.commit_wait = Duration::from_millis(wait_ms);
         config.outbox.compress = compress;
         let (metrics, tasks) = (Metrics::default(), Tasks::new());

@@ -171,7 +171,7 @@ mkdir -p "$root/etc/tidegate"
 cat >"$root/etc/tidegate/edge.env" <<ENV
 TIDEGATE_HTTP_LISTEN=${edge#http://}
 TIDEGATE_MQTT_LISTEN=off
-TIDEGATE_NODE_DATA_DIR=$root/var/lib/tidegate
+TIDEGATE_GATEWAY_DATA_DIR=$root/var/lib/tidegate
 ENV
 cat >"$root/etc/tidegate/cloud.env" <<ENV
 TIDEGATE_HTTP_LISTEN=${cloud#http://}
@@ -207,7 +207,7 @@ exits 70 --role edge --binary "$work/v2" --start --wait 2 && says 'did not respo
 same "$program" "$work/v2" && same "$program.previous" "$work/v1"
 ok "reinstalling while the service cannot become ready keeps the current and the previous binary"
 
-sed "s|^TIDEGATE_NODE_DATA_DIR=.*|TIDEGATE_NODE_DATA_DIR=$work/other-disk|" "$root/etc/tidegate/edge.env" >"$root/etc/tidegate/mine.env"
+sed "s|^TIDEGATE_GATEWAY_DATA_DIR=.*|TIDEGATE_GATEWAY_DATA_DIR=$work/other-disk|" "$root/etc/tidegate/edge.env" >"$root/etc/tidegate/mine.env"
 sed -i 's|/edge\.env|/mine.env|' "$unit"
 systemctl daemon-reload && systemctl restart tidegate-edge
 exits 75 --role edge --binary "$work/v2" --start --wait 2 && says 'the previous one was restored and is running'

@@ -116,7 +116,7 @@ for path in sorted(glob.glob("deploy/kubernetes/*.yaml")):
             port = next(port["containerPort"] for port in container["ports"] if port["name"] == "http")
             assert f'\nlisten = "0.0.0.0:{port}"\n' in config, f"{path}: the probes do not reach port {port}"
             if container["name"] == "edge":
-                token = next(e["value"] for e in container["env"] if e["name"] == "TIDEGATE_NODE_JOIN_TOKEN_FILE")
+                token = next(e["value"] for e in container["env"] if e["name"] == "TIDEGATE_GATEWAY_JOIN_TOKEN_FILE")
                 assert token.removesuffix("/token") in (mount["mountPath"] for mount in container["volumeMounts"]), path
                 assert "[uplink]" not in config, f"{path}: the configuration would override the trust bundle"
             assert "TIDEGATE_HTTP_LISTEN" not in str(container), f"{path}: an IPv6-only configuration would be overridden"

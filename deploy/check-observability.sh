@@ -27,7 +27,7 @@ ok "the dashboards match the output of make.py"
 edge=127.0.0.1:$(free_port) tls=127.0.0.1:$(free_port) mqtt=127.0.0.1:$(free_port) cloud=127.0.0.1:$(free_port)
 "$tidegate" keys server --name localhost --dir "$work/tls" >/dev/null
 cat >"$work/edge.toml" <<TOML
-[node]
+[gateway]
 data_dir = "$work/edge"
 [http]
 listen = "$edge"

@@ -60,7 +60,7 @@ fi
 free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
 http=$(free_port) mqtt=$(free_port) port=$(free_port) web=$(free_port) bookie=$(free_port)
 cat >"$work/edge.toml" <<TOML
-[node]
+[gateway]
 id = "gateway"
 data_dir = "$work/data"
 [http]

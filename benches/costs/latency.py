@@ -44,7 +44,7 @@ async def measure(cloud, cloud_fd, program, batches):
         await asyncio.sleep(0.3)
     document, begin = write(f"{site.name}.pushed.toml", "[http]\nmax_batch = 500\n"), time.monotonic()
     push = await asyncio.create_subprocess_exec(
-        TIDEGATE, "config", "push", document, "--sign", "artifact.key", "--node", site.name, "--soak", "0s",
+        TIDEGATE, "config", "push", document, "--sign", "artifact.key", "--gateway", site.name, "--soak", "0s",
         "--config", "cloud.toml", stdout=asyncio.subprocess.DEVNULL,
     )  # fmt: skip
     assert await push.wait() == 0

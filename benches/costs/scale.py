@@ -34,11 +34,11 @@ def producer(cloud, topic, **options):
     return client.create_producer(f"persistent://tidegate/{topic}", block_if_queue_full=True, **options)
 
 
-def report(node, key, count):
+def report(gateway, key, count):
     """Returns a signed heartbeat of a gateway that has delivered `count` events."""
     runs = [{"id": "00ff00ff00ff00ff", "first": 1, "last": count}]
     present = {"uptime_s": count, "next_s": 60, "lanes": [{"name": "telemetry", "events": 0, "bytes": 0}]}
-    fields = {"node": node, "incarnation": "00ff00ff00ff00ff", "process": "ff00ff00ff00ff00", "software": "0.3.0"}
+    fields = {"gateway": gateway, "incarnation": "00ff00ff00ff00ff", "process": "ff00ff00ff00ff00", "software": "0.3.0"}
     fields |= {"committed": {"number": 0}, "progress": [{"lane": "telemetry", "confirmed": count, "runs": runs}]}
     line = json.dumps(fields | {"what": {"present": present}}).encode()
     signature = key.sign(b"DSSEv1 %d %s %d %s" % (len(REPORT_TYPE), REPORT_TYPE, len(line), line))
@@ -49,23 +49,23 @@ def report(node, key, count):
 def register(cloud, port, keys):
     """Writes the records of gateways that have joined with `keys`, and waits until the process at `port` has read them."""
     records = producer(cloud, "rollouts/keys")
-    for node, key in keys.items():
+    for gateway, key in keys.items():
         public = base64.b64encode(key.public_key().public_bytes_raw()).decode()
-        join = {"node": node, "key": f"tidegate-pub-ed25519:{public}", "hardware": "", "tag_secret": "00" * 32}
+        join = {"gateway": gateway, "key": f"tidegate-pub-ed25519:{public}", "hardware": "", "tag_secret": "00" * 32}
         join |= {"permit": {"receipt": {"profile": {"groups": [], "labels": {}}, "joined_ms": 1}}}
         # The events of these benchmarks have no tags, and count because they come before this cut.
         record = {"version": 1, "at_ms": 1, "by": "", "change": {"joined": join | {"cut": END_OF_TIME}}}
         records.send_async(json.dumps(record).encode(), None)
     records.flush()
-    wait(port, f"/v1/nodes/{node}", lambda known: known["standing"] == "joined")
+    wait(port, f"/v1/gateways/{gateway}", lambda known: known["standing"] == "joined")
 
 
-def restart(program, cloud, port, last_node, count):
+def restart(program, cloud, port, last_gateway, count):
     """Returns a process once it has read all reports, and the seconds of processor time that this took."""
     _, process = consumer(program, cloud, port, history=NO_HISTORY)
     wait(port, "/v1/status", lambda status: not status["control"]["reading"])
     seconds = usage(process)[0]
-    assert json.loads(request(port, f"/v1/nodes/{last_node}"))["uptime_s"] == count
+    assert json.loads(request(port, f"/v1/gateways/{last_gateway}"))["uptime_s"] == count
     return process, seconds
 
 
@@ -73,19 +73,19 @@ def start_cost(cloud, before=None):
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     keys = {f"gw-{n}": Ed25519PrivateKey.generate() for n in range(int(os.environ.get("GATEWAYS", 2000)))}
-    reports, last = producer(cloud, "reports/nodes"), list(keys)[-1]
+    reports, last = producer(cloud, "reports/gateways"), list(keys)[-1]
     (port, process), sent, rows = consumer(TIDEGATE, cloud, history=NO_HISTORY), 0, []
     register(cloud, port, keys)
     for count in map(int, os.environ.get("EACH", "10 100").split()):
         for sent in range(sent + 1, count + 1):
-            for node, key in keys.items():
-                reports.send_async(report(node, key, sent), None, partition_key=node)
+            for gateway, key in keys.items():
+                reports.send_async(report(gateway, key, sent), None, partition_key=gateway)
         reports.flush()
-        wait(port, f"/v1/nodes/{last}", lambda node: node["uptime_s"] == count)
+        wait(port, f"/v1/gateways/{last}", lambda gateway: gateway["uptime_s"] == count)
         time.sleep(10)  # a fleet's reports are spread over a minute, so a snapshot that is due has been saved
         # The worst case: almost the next snapshot's worth of reports has arrived since.
-        for node in list(keys)[1:]:
-            reports.send_async(report(node, keys[node], count), None, partition_key=node)
+        for gateway in list(keys)[1:]:
+            reports.send_async(report(gateway, keys[gateway], count), None, partition_key=gateway)
         process.kill()
         process.wait()
         reports.flush()
@@ -103,16 +103,16 @@ def start_cost(cloud, before=None):
 def commit_cost(cloud, before):
     events, sent, rows = producer(cloud, "telemetry/telemetry-partition-0", batching_enabled=True), 0, []
 
-    def send(node, seq):
-        events.send_async(b"{}", None, properties={"tg_stream": f"gw-{node}.00ff00ff00ff00ff.telemetry", "tg_seq": str(seq)})
+    def send(gateway, seq):
+        events.send_async(b"{}", None, properties={"tg_stream": f"gw-{gateway}.00ff00ff00ff00ff.telemetry", "tg_seq": str(seq)})
 
     def written(process):
         return int(read(f"/proc/{process.pid}/io").split("wchar:")[1].split()[0])
 
     consumers = [consumer(program, cloud, history=NO_HISTORY) for program in (before, TIDEGATE)]
     for known in (1, 100_000):
-        for node in range(1, known):
-            send(node, 1)
+        for gateway in range(1, known):
+            send(gateway, 1)
         costs = []
         for _ in range(11):
             begun, sent = [written(process) for _, process in consumers], sent + 1
@@ -121,16 +121,16 @@ def commit_cost(cloud, before):
             time.sleep(2)  # the answers to polling would count too
             costs.append([written(process) - at for (_, process), at in zip(consumers, begun)])
             for port, _ in consumers:
-                wait(port, "/v1/audit?node=gw-0", lambda audit: audit["totals"]["delivered"] == sent)
+                wait(port, "/v1/audit?gateway=gw-0", lambda audit: audit["totals"]["delivered"] == sent)
         rows.append([known, *(round(statistics.mean(cost)) for cost in zip(*costs[1:]))])
     table(["Known streams", "Bytes written per commit before", "now"], rows)
 
 
 def memory(cloud):
-    """Each gateway has a key, a report, a stream, and as many pushes as a node's history holds."""
+    """Each gateway has a key, a report, a stream, and as many pushes as a gateway's history holds."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-    reports = producer(cloud, "reports/nodes")
+    reports = producer(cloud, "reports/gateways")
     events, log = producer(cloud, "telemetry/telemetry-partition-0", batching_enabled=True), producer(cloud, "rollouts/config")
     resident = lambda process, kind: int(read(f"/proc/{process.pid}/status").split(kind)[1].split()[0]) // 1000
     (port, process), known, rows = consumer(TIDEGATE, cloud, history=NO_HISTORY), 0, []
@@ -141,25 +141,25 @@ def memory(cloud):
 
     def page_ms():
         begun = time.monotonic()
-        assert len(json.loads(request(port, f"/v1/nodes?limit=100&after=gw-{known // 2:06}"))["items"]) == 100
+        assert len(json.loads(request(port, f"/v1/gateways?limit=100&after=gw-{known // 2:06}"))["items"]) == 100
         return (time.monotonic() - begun) * 1000
 
     for size in (1000, 100_000):
         names, known = [f"gw-{n:06}" for n in range(known, size)], size
-        keys = {node: Ed25519PrivateKey.generate() for node in names}
+        keys = {gateway: Ed25519PrivateKey.generate() for gateway in names}
         register(cloud, port, keys)
-        for node, key in keys.items():
-            reports.send_async(report(node, key, 1), None, partition_key=node)
-            events.send_async(b"{}", None, properties={"tg_stream": f"{node}.00ff00ff00ff00ff.telemetry", "tg_seq": "1"})
+        for gateway, key in keys.items():
+            reports.send_async(report(gateway, key, 1), None, partition_key=gateway)
+            events.send_async(b"{}", None, properties={"tg_stream": f"{gateway}.00ff00ff00ff00ff.telemetry", "tg_seq": "1"})
         for push in range(8):
             for first in range(0, len(names), 1000):
-                append(assigned={"nodes": names[first : first + 1000], "target": {"layers": [["fleet", f"{push:064}"]]}})
-        wait(port, f"/v1/nodes/{names[-1]}", lambda node: node["present"] and node["assignment"]["number"] >= size // 125)
-        wait(port, f"/v1/audit?node={names[-1]}", lambda audit: audit["totals"]["delivered"] == 1)
+                append(assigned={"gateways": names[first : first + 1000], "target": {"layers": [["fleet", f"{push:064}"]]}})
+        wait(port, f"/v1/gateways/{names[-1]}", lambda gateway: gateway["present"] and gateway["assignment"]["number"] >= size // 125)
+        wait(port, f"/v1/audit?gateway={names[-1]}", lambda audit: audit["totals"]["delivered"] == 1)
         time.sleep(10)
         page = statistics.median(page_ms() for _ in range(200))
         rows.append([size, resident(process, "VmRSS:"), resident(process, "VmHWM:"), f"{page:.2f}"])
-    table(["Gateways", "Resident MB", "Peak MB", "ms for a page of 100 nodes"], rows)
+    table(["Gateways", "Resident MB", "Peak MB", "ms for a page of 100 gateways"], rows)
 
 
 @contextlib.contextmanager

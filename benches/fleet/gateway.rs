@@ -61,7 +61,7 @@ pub fn start(fleet: &Arc<Fleet>, (seed, own): &Member, retry_min_ms: u64, multip
         addresses,
         connector: Connector { credentials: Credentials::Token(Secret::new(token)), ..Connector::from(&uplink) },
         tenant: all.tenant.clone(),
-        node: own.node.clone(),
+        name: own.gateway.clone(),
         shard: Shard(own.shard),
         retry: RetrySchedule { min, max: uplink.retry_max, origin: Instant::now(), phase },
     };
@@ -116,7 +116,7 @@ impl Gateway {
             let runs = vec![RunProgress { id: RUN.to_owned(), first: 1, last, after: None, closed: false }];
             let (uptime_s, next_s) = (started.elapsed().as_secs(), PERIOD.as_secs());
             let report = GatewayReport {
-                node: self.settings.node.clone(),
+                gateway: self.settings.gateway.clone(),
                 incarnation: RUN.to_owned(),
                 process: RUN.to_owned(),
                 at_ms: Some(Clock::system().unix_ms_or_zero()),
@@ -149,12 +149,12 @@ impl Gateway {
 
     /// Sends the events after the broker's last sequence ID, until the connection fails.
     async fn produce(&self, address: &Address, due: &mut Instant) -> Result<(), Error> {
-        let (all, node) = (&self.fleet.settings, &self.settings.node);
+        let (all, gateway) = (&self.fleet.settings, &self.settings.gateway);
         let connector = Connector { multiplexer: Some(self.multiplexer.clone()), ..self.settings.connector.clone() };
         let topic = names::lane_topic(&all.tenant, &all.lane);
-        let topic = names::partition(&topic, murmur::java(node.as_bytes()) % all.partitions);
+        let topic = names::partition(&topic, murmur::java(gateway.as_bytes()) % all.partitions);
         let mut connection = Cluster { connector, service: (address.clone(), None) }.connect_to(&topic).await?;
-        let stream = format!("{node}.{RUN}.{}", all.lane);
+        let stream = format!("{gateway}.{RUN}.{}", all.lane);
         let open = |id| requests::producer(&topic, PRODUCER, id, &stream, ProducerAccessMode::Shared);
         let opened = connection.request("opening the producer", open).await?;
         self.confirm(requests::last_sequence(&connection.broker, &topic, opened)?.unwrap_or(0));
@@ -192,7 +192,7 @@ impl Gateway {
                 (names::STREAM, stream),
                 (names::SEQ, &number),
                 (names::ID, &number),
-                (names::SOURCE, &self.settings.node),
+                (names::SOURCE, &self.settings.gateway),
                 (names::TYPE, "reading"),
                 (names::CONTENT_TYPE, "application/json"),
             ];

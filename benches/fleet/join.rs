@@ -56,11 +56,11 @@ async fn attempt(
         };
         let Greeting { challenge, .. } = serde_json::from_slice(&call("GET", String::new()).await?)?;
         let secret = Some(JoinToken::parse(&settings.join_token, TokenKind::Gateway)?.secret);
-        let (node, hardware) = (format!("gw-{number:06}"), format!("machine-{number}"));
+        let (name, hardware) = (format!("gw-{number:06}"), format!("machine-{number}"));
         let request = JoinRequest {
             challenge,
             key: key.public().clone(),
-            node,
+            name,
             hardware,
             secret,
             receipt: None,

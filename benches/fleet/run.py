@@ -230,8 +230,8 @@ def push_and_kill(site, brokers, size):
     assert rollout()["stage"] == "completed", rollout()
     # A rollout completes at 90%.
     for last in range(-1, size - 1, PAGE):
-        path = f"/v1/nodes?limit={PAGE}" + (f"&after=gw-{last:06}" if last > 0 else "")
-        versions = lambda: [node["committed"]["version"] for node in site.get(path)["items"]]
+        path = f"/v1/gateways?limit={PAGE}" + (f"&after=gw-{last:06}" if last > 0 else "")
+        versions = lambda: [gateway["committed"]["version"] for gateway in site.get(path)["items"]]
         wait("all gateways", versions, lambda found: found == [1] * min(PAGE, size - 1 - last))
     pushing = time.monotonic() - begun
     site.order("quiet")

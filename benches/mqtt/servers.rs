@@ -30,7 +30,7 @@ impl Server {
             "tidegate" | "before" => (
                 if name == "before" { builds::before()? } else { builds::current() },
                 format!(
-                    "[node]\nid = \"bench\"\ndata_dir = \"{path}/data\"\n[http]\nlisten = \"{}\"\nmax_connections = 64\n[mqtt]\nlisten = \"{address}\"\n\
+                    "[gateway]\nid = \"bench\"\ndata_dir = \"{path}/data\"\n[http]\nlisten = \"{}\"\nmax_connections = 64\n[mqtt]\nlisten = \"{address}\"\n\
                      [log]\nlevel = \"warn\"\n",
                     free()
                 ),

@@ -153,7 +153,7 @@ fn start(options: &Options) -> Result<System, String> {
         "[pulsar]\nservice = \"{pulsar}\"\nadmin = \"{admin}\"\n\n[[lane]]\nname = \"telemetry\"\npartitions = 4\n\n[[sink]]\nkind = \"files\"\ndir = {events_dir:?}\n"
     );
     let edge_toml = format!(
-        "[node]\nid = \"demo-edge\"\ndata_dir = {:?}\n\n[[lane]]\nname = \"telemetry\"\n",
+        "[gateway]\nid = \"demo-edge\"\ndata_dir = {:?}\n\n[[lane]]\nname = \"telemetry\"\n",
         dir.join("edge-data")
     );
     let provision = dir.join("provision.toml");

@@ -24,7 +24,7 @@ metadata:
     app.kubernetes.io/version: "0.3.0"
 data:
   edge.toml: |
-    [node]
+    [gateway]
     data_dir = "/var/lib/tidegate"
     
     [http]
@@ -124,9 +124,9 @@ spec:
           imagePullPolicy: IfNotPresent
           args: [edge, --config, /etc/tidegate/config/edge.toml]
           env:
-            - name: TIDEGATE_NODE_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
+            - name: TIDEGATE_GATEWAY_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - {name: TIDEGATE_NODE_JOIN_TOKEN_FILE, value: /etc/tidegate/join/token}
+            - {name: TIDEGATE_GATEWAY_JOIN_TOKEN_FILE, value: /etc/tidegate/join/token}
           ports:
             - {name: http, containerPort: 8800}
             - {name: https, containerPort: 8843, hostPort: 8843}

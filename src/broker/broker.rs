@@ -340,11 +340,11 @@ impl Broker {
     /// Fails if the producer `name` is not for `role`. With another gateway's name, a role could raise its sequence ID,
     /// and the broker would drop that gateway's events as duplicates.
     pub fn authorize_producer(&self, role: &str, topic: &TopicName, name: &str) -> Result<(), Refusal> {
-        let is_joined = |node: &&str| self.store.catalog.has_grants_under(&names::gateway_role(node, ""));
-        let reason = match (names::node_of_role(role), name.split_once('.').map(|(node, _)| node)) {
+        let is_joined = |gateway: &&str| self.store.catalog.has_grants_under(&names::gateway_role(gateway, ""));
+        let reason = match (names::gateway_of_role(role), name.split_once('.').map(|(gateway, _)| gateway)) {
             _ if self.is_admin(role, topic.path()) => None,
-            (Some(own), node) => (node != Some(own)).then(|| format!("does not start with \"{own}.\"")),
-            (None, node) => node.filter(is_joined).map(|node| format!("belongs to the joined gateway {node}")),
+            (Some(own), gateway) => (gateway != Some(own)).then(|| format!("does not start with \"{own}.\"")),
+            (None, gateway) => gateway.filter(is_joined).map(|gateway| format!("belongs to the joined gateway {gateway}")),
         };
         reason.map_or(Ok(()), |reason| {
             let message = format!("the role {role} is not authorized to use the producer name {name}, which {reason}");

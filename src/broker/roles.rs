@@ -146,7 +146,7 @@ impl Account {
     fn acquire(self: &Arc<Self>, resource: Resource, free: impl FnOnce(u64) -> u64) -> Result<Permit, Refusal> {
         let [held, total] = [&self.held, &*self.totals].map(|counts| counts[resource as usize].fetch_add(1, Relaxed));
         let permit = Permit(self.clone(), resource);
-        let weight = if names::node_of_role(&self.role).is_some() { GATEWAY_WEIGHT } else { 1 };
+        let weight = if names::gateway_of_role(&self.role).is_some() { GATEWAY_WEIGHT } else { 1 };
         if SHARE.allows((held + 1) * weight, free(total + 1)) {
             return Ok(permit);
         }

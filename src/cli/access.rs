@@ -10,7 +10,7 @@ use crate::shared::args::ConfigArgs;
 use crate::shared::embedded;
 use crate::shared::error::{CliError, provision_exit_code};
 use crate::shared::terminal::print;
-use tidegate_config::node_id;
+use tidegate_config::gateway_name;
 use tidegate_config::units::parse_duration;
 use tidegate_pulsar::provision::access::{self, Permission, RolePermissions};
 
@@ -70,9 +70,9 @@ pub struct TokenArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct GatewayRoleArgs {
-    /// Name of the gateway (node.id)
-    #[arg(value_parser = node_id)]
-    node: String,
+    /// Name of the gateway (gateway.id)
+    #[arg(value_parser = gateway_name)]
+    gateway: String,
     /// Pulsar role of the gateway's credential [default: the gateway's name]
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     role: Option<String>,
@@ -87,9 +87,9 @@ pub fn run(command: &AccessCommand) -> Result<(), CliError> {
         AccessCommand::Grant { who, .. } | AccessCommand::Revoke { who } => who,
     };
     let config = embedded::load_cloud_config(who.config.as_deref())?;
-    let role = who.role.as_ref().unwrap_or(&who.node);
+    let role = who.role.as_ref().unwrap_or(&who.gateway);
     let failure = |e| CliError { code: provision_exit_code(&e), message: e.to_string() };
-    let gateway = (access::find_shard(&config, &who.node).map_err(failure)?, who.node.as_str());
+    let gateway = (access::find_shard(&config, &who.gateway).map_err(failure)?, who.gateway.as_str());
     let (done, words) = match command {
         AccessCommand::Grant { dry_run: true, .. } => (access::grant(&config, gateway, role, true), WOULD),
         AccessCommand::Grant { .. } => (access::grant(&config, gateway, role, false), GRANTED),

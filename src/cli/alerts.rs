@@ -25,7 +25,7 @@ such as these to cloud.toml, and restart the cloud:
   format = \"text\"
 
   tidegate alerts test
-  tidegate alerts silence gateway-offline --node press-7 --for 2d --reason \"being moved\"
+  tidegate alerts silence gateway-offline --gateway press-7 --for 2d --reason \"being moved\"
 
 Exit codes: 0 success; 1 a receiver did not take the sample; 64 rejected; 75 the cloud is unreachable.";
 
@@ -49,7 +49,7 @@ enum AlertsCommand {
         rule: String,
         /// Only the alerts of this gateway
         #[arg(long)]
-        node: Option<String>,
+        gateway: Option<String>,
         /// Only the alerts of this device
         #[arg(long)]
         device: Option<String>,
@@ -77,8 +77,8 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
     let said = match &args.command {
         None if args.json => format!("{}\n", args.at.client()?.get("/v1/alerts")?),
         None => list(&args.at.client()?.get("/v1/alerts")?),
-        Some(AlertsCommand::Silence { rule, node, device, duration, reason, at }) => {
-            let request = json!({"rule": rule, "gateway": node, "device": device, "for": duration, "reason": reason});
+        Some(AlertsCommand::Silence { rule, gateway, device, duration, reason, at }) => {
+            let request = json!({"rule": rule, "gateway": gateway, "device": device, "for": duration, "reason": reason});
             let silence = at.client()?.post_once("/v1/alerts/silences", &request.to_string())?;
             format!(
                 "silenced until {}; to end that: tidegate alerts unsilence {}\n",

@@ -36,10 +36,10 @@ const EXIT_WAITING: u8 = 2;
 const GAPS_MAX: usize = 4;
 
 #[derive(Args, Clone, Debug)]
-#[command(group(ArgGroup::new("action").args(["accept", "close"]).requires_all(["node", "reason"])))]
+#[command(group(ArgGroup::new("action").args(["accept", "close"]).requires_all(["gateway", "reason"])))]
 pub struct AuditArgs {
     /// Audit only this gateway, or with NAME* those whose names start with NAME
-    node: Option<String>,
+    gateway: Option<String>,
     /// Audit only this lane
     #[arg(long)]
     lane: Option<String>,
@@ -67,21 +67,21 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     if args.accept || args.close {
         return request_action(args);
     }
-    let filters = [("node", &args.node), ("lane", &args.lane), ("sink", &args.sink)];
+    let filters = [("gateway", &args.gateway), ("lane", &args.lane), ("sink", &args.sink)];
     let query: String =
         filters.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
     // With a limit, the cloud returns the streams with the most missing events first.
     let audit = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
     print(&if args.json { format!("{audit}\n") } else { render(&audit) + &render_forged(&audit) });
     let is_unknown = audit["totals"]["streams"] == 0 && audit["totals"]["closed_streams"] == 0;
-    match args.node.as_ref().filter(|_| is_unknown) {
-        Some(node) => Err(CliError::usage(format!("the audit knows no events of {node}"))),
+    match args.gateway.as_ref().filter(|_| is_unknown) {
+        Some(gateway) => Err(CliError::usage(format!("the audit knows no events of {gateway}"))),
         None => verdict(&audit["totals"]),
     }
 }
 
 fn request_action(args: &AuditArgs) -> Result<(), CliError> {
-    let mut body = json!({"node": args.node, "lane": args.lane, "sink": args.sink, "reason": args.reason});
+    let mut body = json!({"gateway": args.gateway, "lane": args.lane, "sink": args.sink, "reason": args.reason});
     body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
     let (action, done) = if args.close { ("close", "closed") } else { ("accept", "accepted the gaps of") };
     let result = args.at.client()?.post_once(&format!("/v1/audit/{action}"), &body.to_string())?;
@@ -92,7 +92,7 @@ fn request_action(args: &AuditArgs) -> Result<(), CliError> {
 }
 
 fn verdict(totals: &Value) -> Result<(), CliError> {
-    const ACCEPT: &str = "`tidegate audit NODE --accept --reason TEXT`";
+    const ACCEPT: &str = "`tidegate audit GATEWAY --accept --reason TEXT`";
     let [Some(missing), Some(unchecked), Some(waiting)] =
         ["missing", "unchecked", "waiting"].map(|key| totals[key].as_u64())
     else {
@@ -111,7 +111,7 @@ fn verdict(totals: &Value) -> Result<(), CliError> {
     } else if waiting > 0 {
         (
             EXIT_WAITING,
-            format!("{waiting} events still wait on gateways; `tidegate nodes` shows whether they are online"),
+            format!("{waiting} events still wait on gateways; `tidegate gateways` shows whether they are online"),
         )
     } else {
         return Ok(());
@@ -126,7 +126,7 @@ fn render(audit: &Value) -> String {
     let closed =
         count(&audit["totals"]["closed_streams"]).map(|closed| format!("{closed} closed stream(s) not shown\n"));
     if streams.is_empty() {
-        let hint = "no matching events have arrived; if you named a gateway, check its name with `tidegate nodes`\n";
+        let hint = "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways`\n";
         return closed.unwrap_or_else(|| hint.to_owned());
     }
     let gaps = |run: &Value| {
@@ -152,9 +152,9 @@ fn render(audit: &Value) -> String {
         let [acknowledged, delivered, waiting, accepted, missing] =
             ["acknowledged", "delivered", "waiting", "accepted", "missing"].map(|key| stream[key].to_string());
         let lost = lost.unwrap_or_else(|| "0".to_owned());
-        vec![word("node"), word("lane"), acknowledged, delivered, lost, waiting, accepted, missing, notes.join("; ")]
+        vec![word("gateway"), word("lane"), acknowledged, delivered, lost, waiting, accepted, missing, notes.join("; ")]
     };
-    let head = ["NODE", "LANE", "ACKNOWLEDGED", "DELIVERED", "LOST", "WAITING", "ACCEPTED", "MISSING", "NOTES"];
+    let head = ["GATEWAY", "LANE", "ACKNOWLEDGED", "DELIVERED", "LOST", "WAITING", "ACCEPTED", "MISSING", "NOTES"];
     let mut out = table(&head, &streams.iter().map(row).collect::<Vec<_>>());
     if let Some(more) = count(&audit["streams_left_out"]) {
         out += &format!("{more} more streams are not shown; none of them has more missing events than those above\n");
@@ -164,9 +164,9 @@ fn render(audit: &Value) -> String {
 
 fn render_forged(audit: &Value) -> String {
     let line = |forged: &Value| {
-        let [node, lane, reason, advice] =
-            ["node", "lane", "reason", "advice"].map(|key| forged[key].as_str().unwrap_or("-"));
-        let name = if node.is_empty() { String::new() } else { format!(" in the name of {node}") };
+        let [gateway, lane, reason, advice] =
+            ["gateway", "lane", "reason", "advice"].map(|key| forged[key].as_str().unwrap_or("-"));
+        let name = if gateway.is_empty() { String::new() } else { format!(" in the name of {gateway}") };
         format!("warning: {} event(s) of lane {lane}{name} were dead-lettered ({reason}): {advice}\n", forged["events"])
     };
     audit["forged"].as_array().into_iter().flatten().map(line).collect()
@@ -180,7 +180,7 @@ mod tests {
     fn audit_table_shows_losses_gaps_and_unchecked_events() {
         let ranges = json!([[1, 1], [3, 4], [6, 6], [8, 8], [10, 10]]);
         let stream = json!({
-            "node": "press-7", "lane": "telemetry", "acknowledged": 100, "delivered": 80, "waiting": 4, "accepted": 3,
+            "gateway": "press-7", "lane": "telemetry", "acknowledged": 100, "delivered": 80, "waiting": 4, "accepted": 3,
             "lost": { "full": 5, "thinned": 2 }, "missing": 6, "unchecked": 9, "unknown_ends": 2,
             "runs": [{"run": "00ff", "missing_ranges": ranges}, {"run": "0100", "missing_ranges": []}],
         });
@@ -191,7 +191,7 @@ mod tests {
         assert!(text.contains("3 more streams"), "{text}");
         assert_eq!(
             render(&json!({"streams": []})),
-            "no matching events have arrived; if you named a gateway, check its name with `tidegate nodes`\n"
+            "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways`\n"
         );
     }
 

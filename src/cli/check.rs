@@ -242,7 +242,7 @@ mod tests {
         assert!(estimate.contains(" MB idle; ") && estimate.lines().count() == 1, "{estimate}");
         assert_eq!(
             out,
-            "a.toml: ok (edge): 2 lanes, uplink to pulsar://127.0.0.1:6650\n  node.id = \"press-7\"\n  \
+            "a.toml: ok (edge): 2 lanes, uplink to pulsar://127.0.0.1:6650\n  gateway.id = \"press-7\"\n  \
              lane alarms: takes *.alarm\n  lane rest: takes what no other lane matches\n  \
              uplink.pulsar = [\"pulsar://127.0.0.1:6650\"]\n  uplink.token = (secret)\n  \
              on disk at most: events 2GiB, dead letters 16MiB, MQTT sessions 848MiB\n  \

@@ -35,7 +35,7 @@ Examples:
   tidegate command send press-7 reboot
   tidegate command send press-7 set-speed --data '{\"rpm\":900}' --wait 30s
   tidegate command send press-7 firmware --file update.bin --id update-2026-02
-  tidegate command send sensor-3 reboot --node press-7 --wait 1min      through the cloud
+  tidegate command send sensor-3 reboot --gateway press-7 --wait 1min      through the cloud
 
 Exit codes: 0 queued, or with --wait completed; 1 failed, rejected by the device, expired or canceled; 64 invalid
 request; 75 no result in time, or the gateway is unreachable (try again).";
@@ -92,21 +92,21 @@ pub struct SendArgs {
 #[derive(Args, Clone, Debug)]
 pub struct RouteArgs {
     /// Name of the device's gateway, to reach it through the cloud
-    #[arg(long, value_name = "NODE", conflicts_with = "url")]
-    node: Option<String>,
+    #[arg(long, value_name = "GATEWAY", conflicts_with = "url")]
+    gateway: Option<String>,
     #[command(flatten)]
     gateway: GatewayArgs,
-    /// With --node: URL of the cloud's API [default: from the configuration]
+    /// With --gateway: URL of the cloud's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
 }
 
 impl RouteArgs {
-    /// Returns the cloud and the gateway's name, if `--node` is given.
+    /// Returns the cloud and the gateway's name, if `--gateway` is given.
     fn through_cloud(&self) -> Result<Option<(CloudClient, &str)>, CliError> {
         let GatewayArgs { config, token_file, .. } = self.gateway.clone();
-        let Some(node) = &self.node else { return Ok(None) };
-        Ok(Some((CloudArgs::new(self.cloud.clone(), config, token_file).client()?, node)))
+        let Some(gateway) = &self.gateway else { return Ok(None) };
+        Ok(Some((CloudArgs::new(self.cloud.clone(), config, token_file).client()?, gateway)))
     }
 }
 
@@ -147,14 +147,14 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
     let wait = args.wait.as_deref().map(parse_duration).transpose();
     let wait = wait.map_err(|e| CliError::usage(format!("--wait: {e}")))?;
     let (device, mut args) = (&args.device, args.clone());
-    if let Some((cloud, node)) = args.at.clone().through_cloud()? {
+    if let Some((cloud, name)) = args.at.clone().through_cloud()? {
         // A fixed ID makes the request idempotent if the response is lost.
         let id = args.id.get_or_insert_with(random::uuid_v7).clone();
-        cloud.post(&format!("/v1/nodes/{}{}", encode(node), cloud_path(device)), &body_of(&args)?)?;
+        cloud.post(&format!("/v1/gateways/{}{}", encode(name), cloud_path(device)), &body_of(&args)?)?;
         return await_result(&args, &id, wait, |left| {
             let wait_s = left.as_secs().min(WAIT_S_MAX.into()) as u32;
             let action = Remote::CommandState { device: device.clone(), id: id.clone(), wait_s: wait_s.max(1) };
-            let answer = Request::send(&cloud, node, &action)?.wait(&cloud, left)?;
+            let answer = Request::send(&cloud, name, &action)?.wait(&cloud, left)?;
             Ok(answer.map_or(json!({ "state": "waiting" }), |state| serde_json::from_slice(&state).unwrap_or_default()))
         });
     }
@@ -183,10 +183,10 @@ fn await_result(
         match state["state"].as_str() {
             Some("waiting") if Instant::now() < end => {}
             Some("waiting") => {
-                let node = args.at.node.as_ref().map(|node| format!(" --node {node}")).unwrap_or_default();
+                let gateway = args.at.gateway.as_ref().map(|gateway| format!(" --gateway {gateway}")).unwrap_or_default();
                 eprintln!(
                     "tidegate: timed out, but the command is still queued; cancel it with `tidegate command cancel \
-                     {} {id}{node}`",
+                     {} {id}{gateway}`",
                     args.device
                 );
                 return Ok(ExitCode::from(EXIT_TEMPORARY));
@@ -225,8 +225,8 @@ fn body_of(args: &SendArgs) -> Result<String, CliError> {
 
 fn list(args: &ListArgs) -> Result<(), CliError> {
     let mut commands: Vec<Value> = Vec::new();
-    if let Some((cloud, node)) = args.at.through_cloud()? {
-        let lines = remote::ask(&cloud, node, &Remote::Commands { device: args.device.clone() }, remote::TIMEOUT)?;
+    if let Some((cloud, gateway_name)) = args.at.through_cloud()? {
+        let lines = remote::ask(&cloud, gateway_name, &Remote::Commands { device: args.device.clone() }, remote::TIMEOUT)?;
         commands.extend(serde_json::Deserializer::from_slice(&lines).into_iter().map_while(Result::ok));
     } else {
         let (gateway, mut after) = (GatewayClient::new(&args.at.gateway)?, String::new());
@@ -253,11 +253,11 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
 }
 
 fn cancel(CancelArgs { device, id, at }: &CancelArgs) -> Result<(), CliError> {
-    let Some((cloud, node)) = at.through_cloud()? else {
+    let Some((cloud, gateway)) = at.through_cloud()? else {
         return GatewayClient::new(&at.gateway)?.call("DELETE", &path(device, Some(id)), None).map(drop);
     };
     let answer =
-        remote::ask(&cloud, node, &Remote::CancelCommand { device: device.clone(), id: id.clone() }, remote::TIMEOUT);
+        remote::ask(&cloud, gateway, &Remote::CancelCommand { device: device.clone(), id: id.clone() }, remote::TIMEOUT);
     let answer = answer.map_err(|e| if e.code == EXIT_TEMPORARY { e } else { CliError::usage(e) })?;
     match text(&serde_json::from_slice::<Value>(&answer).unwrap_or_default()["state"]).as_str() {
         "cancelled" => Ok(()),
@@ -291,7 +291,7 @@ mod tests {
             id: None,
 
             at: RouteArgs {
-                node: None,
+                gateway: None,
                 cloud: None,
                 gateway: GatewayArgs { url: None, config: None, token_file: None },
             },

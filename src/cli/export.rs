@@ -46,7 +46,7 @@ pub struct ExportArgs {
     to: Option<String>,
     /// Only events from this gateway
     #[arg(long)]
-    node: Option<String>,
+    gateway: Option<String>,
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     ty: Option<String>,
@@ -75,7 +75,7 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
         ("series", &args.series),
         ("from", &args.from),
         ("to", &args.to),
-        ("node", &args.node),
+        ("gateway", &args.gateway),
         ("type", &args.ty),
     ];
     let named = named.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)));

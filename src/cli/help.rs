@@ -17,7 +17,7 @@ const COLUMNS_MAX: usize = 100;
 /// The commands in the order of `tidegate --help`, under their headings.
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Run", &["standalone", "edge", "cloud"]),
-    ("Look", &["doctor", "nodes", "alerts", "logs", "tail", "export", "audit"]),
+    ("Look", &["doctor", "gateways", "alerts", "logs", "tail", "export", "audit"]),
     ("Change", &["config", "model", "rollout", "command", "devices", "upgrade"]),
     ("Set up", &["init", "join-token", "join", "login", "keys"]),
 ];

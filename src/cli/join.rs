@@ -45,8 +45,8 @@ const INSTALLED: &str = "/etc/tidegate/edge.toml";
 pub struct JoinArgs {
     /// The join token, or - to read it from standard input
     token: String,
-    /// Name of this gateway [default: node.id, or else the host name]
-    #[arg(long, value_name = "NAME", value_parser = tidegate_config::node_id)]
+    /// Name of this gateway [default: gateway.id, or else the host name]
+    #[arg(long, value_name = "NAME", value_parser = tidegate_config::gateway_name)]
     id: Option<String>,
     /// Configuration file of the gateway [default: the installed one, or else none]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
@@ -73,7 +73,7 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
     let file = config_file(args)?;
     let file = file.as_deref();
     let local = LocalConfig::load(file, service_env(file)).map_err(|e| load_error(file, Mode::Edge, e))?;
-    let dir = &local.config().node.data_dir;
+    let dir = &local.config().gateway.data_dir;
     if dir.join("cloud.toml").exists() {
         let text = format!("{} belongs to a standalone, which has its own cloud; use another directory", dir.display());
         return Err(CliError::usage(text));
@@ -86,7 +86,7 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
     };
     noted.map_err(|e| CliError::cannot_write(&marker, &e))?;
     if args.store || args.run {
-        tidegate_membership::store_token(&local.config().node, &token).map_err(CliError::temporary)?;
+        tidegate_membership::store_token(&local.config().gateway, &token).map_err(CliError::temporary)?;
         drop(service);
         if args.run {
             return Err(run_gateway(file));
@@ -96,13 +96,13 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
     }
     let result = join(&local, &token, JoinOptions { force: args.force })?;
     let (holder, joined) = (LockHolder::of(dir), local.refreshed().unwrap_or_else(|_| local.clone()));
-    let key = tidegate_membership::status(&local.config().node).ok().flatten().unwrap_or_default().key;
+    let key = tidegate_membership::status(&local.config().gateway).ok().flatten().unwrap_or_default().key;
     drop(service);
     match &result {
-        JoinResult::Joined { node } => print(&format!("joined {} as {node}\n", token.address)),
-        JoinResult::Unchanged { node } => print(&format!("already joined with this token as {node}\n")),
-        JoinResult::Pending { node } => print(&format!(
-            "{node} waits for approval, and continues by itself after it. On the server, run: tidegate nodes approve {node}\n"
+        JoinResult::Joined { gateway } => print(&format!("joined {} as {gateway}\n", token.address)),
+        JoinResult::Unchanged { gateway } => print(&format!("already joined with this token as {gateway}\n")),
+        JoinResult::Pending { gateway } => print(&format!(
+            "{gateway} waits for approval, and continues by itself after it. On the server, run: tidegate gateways approve {gateway}\n"
         )),
         JoinResult::Unanswered { .. } => {}
     }
@@ -129,28 +129,28 @@ fn read_token(args: &JoinArgs) -> Result<JoinToken, CliError> {
         read.map_err(|e| CliError::usage(format!("cannot read the token from standard input: {e}")))?;
     }
     let token = JoinToken::parse(&text, TokenKind::Gateway).map_err(CliError::usage)?;
-    match (&token.node, &args.id) {
+    match (&token.gateway, &args.id) {
         (Some(name), Some(id)) if name != id => {
             Err(CliError::usage(format!("the token is for the name {name}, not {id}; omit --id")))
         }
-        _ => Ok(JoinToken { node: token.node.or_else(|| args.id.clone()), ..token }),
+        _ => Ok(JoinToken { gateway: token.gateway.or_else(|| args.id.clone()), ..token }),
     }
 }
 
 fn config_file(args: &JoinArgs) -> Result<Option<PathBuf>, CliError> {
-    if args.config.is_some() || std::env::var_os("TIDEGATE_NODE_DATA_DIR").is_some_and(|dir| !dir.is_empty()) {
+    if args.config.is_some() || std::env::var_os("TIDEGATE_GATEWAY_DATA_DIR").is_some_and(|dir| !dir.is_empty()) {
         return Ok(args.config.clone());
     }
     // Otherwise a forgotten sudo would use up the token for a gateway that never runs.
     if std::fs::File::open(INSTALLED).is_err_and(|e| e.kind() == io::ErrorKind::PermissionDenied) {
-        let remedy = "run this command with sudo, or set TIDEGATE_NODE_DATA_DIR for a gateway of your own";
+        let remedy = "run this command with sudo, or set TIDEGATE_GATEWAY_DATA_DIR for a gateway of your own";
         return Err(CliError::usage(format!("this user may not read {INSTALLED}; {remedy}")));
     }
     Ok(installed::find(Path::new("/"), Some(Mode::Edge)).map(|(file, _)| file))
 }
 
 fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) -> Result<JoinResult, CliError> {
-    let dir = &local.config().node.data_dir;
+    let dir = &local.config().gateway.data_dir;
     let (runtime, is_new) = (tokio::runtime::Builder::new_current_thread().enable_all().build(), !dir.exists());
     let runtime = runtime.map_err(CliError::temporary)?;
     let result = runtime.block_on(tidegate_membership::join(local, token, options));
@@ -169,7 +169,7 @@ fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) -> Result<
 fn warn_of_local_keys(config: &EdgeConfig) {
     let (Some(joined), uplink) = (&config.joined, &config.uplink) else { return };
     let is_own =
-        |file: &Option<PathBuf>, name| file.as_ref().is_some_and(|file| *file != config.node.data_dir.join(name));
+        |file: &Option<PathBuf>, name| file.as_ref().is_some_and(|file| *file != config.gateway.data_dir.join(name));
     let keys = [
         ("uplink.pulsar", joined.is_admitted && uplink.pulsar != joined.pulsar),
         ("uplink.token", uplink.token.is_some()),
@@ -209,11 +209,11 @@ fn wait_for_restart(config: &EdgeConfig, key: &str) -> &'static str {
     while started.elapsed() < RESTART_MAX {
         let page = local_process::get(config.http.listen, "/v1/status").unwrap_or_default();
         let page: serde_json::Value = serde_json::from_str(&page).unwrap_or_default();
-        if page["node"] == *config.node.id && page["membership"]["key"] == key {
+        if page["gateway"] == *config.gateway.id && page["membership"]["key"] == key {
             return "the running gateway has taken over\n";
         }
         // A gateway that requires a token does not show its status.
-        if page.is_object() && page["node"].is_null() {
+        if page.is_object() && page["gateway"].is_null() {
             break;
         }
         std::thread::sleep(RESTART_POLL);

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::shared::args::ProfileArgs;
 use crate::shared::cloud_client::{CloudArgs, print_cloud_warnings};
 use crate::shared::error::CliError;
-use crate::shared::node_state::{groups, labels};
+use crate::shared::gateway_state::{groups, labels};
 use crate::shared::table::table;
 use crate::shared::text::{pluralize, text};
 
@@ -19,7 +19,7 @@ const AFTER: &str = "\
   tidegate join-token revoke 3f9c0a7be214 --gateways
 
 Whoever has a token can add gateways to its groups and read their documents. The cloud stores only a hash, so it shows a
-token only once. \"tidegate nodes\" shows the token with which each gateway came.
+token only once. \"tidegate gateways\" shows the token with which each gateway came.
 
 Exit codes: 0 success; 64 the cloud rejected the request; 75 the cloud is unreachable.";
 
@@ -59,7 +59,7 @@ pub struct CreateArgs {
     /// Time after which no gateway can join with the token
     #[arg(long, value_name = "TIME", default_value = "30d")]
     expires: String,
-    /// Let each gateway wait for "tidegate nodes approve"
+    /// Let each gateway wait for "tidegate gateways approve"
     #[arg(long)]
     require_approval: bool,
     #[command(flatten)]
@@ -124,8 +124,8 @@ fn uses(count: &Value) -> Option<String> {
 
 fn row(token: &Value) -> Vec<String> {
     let of = token["uses_max"].as_u64().map(|max| format!(" of {max}")).unwrap_or_default();
-    let note = match token["node"].as_str() {
-        Some(node) => format!("only for {node}"),
+    let note = match token["gateway"].as_str() {
+        Some(gateway) => format!("only for {gateway}"),
         None if token["require_approval"] == true => "requires approval".to_owned(),
         None => String::new(),
     };

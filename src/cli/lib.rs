@@ -37,7 +37,7 @@ mod logs;
 mod migrate;
 mod modbus;
 mod model;
-mod nodes;
+mod gateways;
 mod operator_log;
 #[cfg(feature = "cloud")]
 mod operators;
@@ -148,8 +148,8 @@ enum Command {
     #[command(subcommand)]
     JoinToken(join_token::JoinTokenCommand),
     /// List, approve, revoke or replace gateways
-    #[command(after_long_help = nodes::AFTER)]
-    Nodes(nodes::NodesArgs),
+    #[command(after_long_help = gateways::AFTER)]
+    Gateways(gateways::GatewaysArgs),
     /// Check that no acknowledged event is missing
     #[command(after_long_help = audit::AFTER)]
     Audit(audit::AuditArgs),
@@ -246,7 +246,7 @@ fn run(command: Command) -> ExitCode {
         Command::Model(command) => model::run(&command),
         Command::Rollout(command) => rollout::run(&command).map(|out| print(&out)),
         Command::JoinToken(command) => join_token::run(&command).map(|out| print(&out)),
-        Command::Nodes(args) => nodes::run(&args).map(|out| print(&out)),
+        Command::Gateways(args) => gateways::run(&args).map(|out| print(&out)),
         Command::Audit(args) => audit::run(&args),
         Command::OperatorLog(args) => operator_log::run(&args).map(|out| print(&out)),
         Command::Provision(args) => provision::load_and_run(&args),

@@ -15,8 +15,8 @@ pub const AFTER: &str = "\
 A gateway keeps about the last megabyte of its log, also across crashes and upgrades. An answer has at most the last
 512 KiB, and no secrets. For more detail, push a document with log.level = \"debug\".
 
-  tidegate logs --node press-7 --since 15min
-  tidegate logs --node press-7 --follow
+  tidegate logs --gateway press-7 --since 15min
+  tidegate logs --gateway press-7 --follow
   tidegate logs --group plant-7 | grep -E 'WARN|ERROR'
 
 Exit codes: 0 success; 1 a gateway refused; 64 unknown gateway, or no permission; 75 no answer in time.";
@@ -25,7 +25,7 @@ Exit codes: 0 success; 1 a gateway refused; 64 unknown gateway, or no permission
 const FOLLOW_AGAIN_AFTER: Duration = Duration::from_secs(WAIT_S_MAX as u64 + 15);
 
 #[derive(clap::Args, Clone, Debug)]
-#[command(group(clap::ArgGroup::new("gateways").required(true).multiple(true).args(["node", "group"])))]
+#[command(group(clap::ArgGroup::new("gateways").required(true).multiple(true).args(["gateway", "group"])))]
 pub struct LogsArgs {
     /// Start with the lines of this long ago
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
@@ -41,17 +41,17 @@ pub struct LogsArgs {
 
 pub fn run(args: &LogsArgs) -> Result<(), CliError> {
     let cloud = args.remote.client(args.config.config.as_deref())?;
-    match (args.follow, args.remote.node.as_slice()) {
-        (true, [node]) => return follow(&cloud, node, args.since),
-        (true, _) => return Err(CliError::usage("--follow takes one --node")),
+    match (args.follow, args.remote.gateway.as_slice()) {
+        (true, [gateway]) => return follow(&cloud, gateway, args.since),
+        (true, _) => return Err(CliError::usage("--follow takes one --gateway")),
         (false, _) => {}
     }
     let action = Action::Logs { since_s: args.since.as_secs(), after: None, follow_s: 0 };
-    args.remote.ask_all(&cloud, &action, |node, answer| {
+    args.remote.ask_all(&cloud, &action, |gateway, answer| {
         if answer.is_empty() {
-            eprintln!("tidegate: {node} has logged nothing in this time; try a longer --since");
+            eprintln!("tidegate: {gateway} has logged nothing in this time; try a longer --since");
         }
-        let prefix = if args.remote.is_single() { String::new() } else { format!("{node}: ") };
+        let prefix = if args.remote.is_single() { String::new() } else { format!("{gateway}: ") };
         print(
             &String::from_utf8_lossy(&answer)
                 .split_inclusive('\n')
@@ -62,19 +62,19 @@ pub fn run(args: &LogsArgs) -> Result<(), CliError> {
     })
 }
 
-fn follow(cloud: &CloudClient, node: &str, since: Duration) -> Result<(), CliError> {
+fn follow(cloud: &CloudClient, gateway: &str, since: Duration) -> Result<(), CliError> {
     let (started, mut after) = (Instant::now(), None);
     loop {
-        let state = cloud.nodes(&[node.to_owned()], &[], false)?;
+        let state = cloud.gateways(&[gateway.to_owned()], &[], false)?;
         state.iter().for_each(note_if_offline);
         // Requests must not pile up for a gateway that is offline.
-        let is_present = || cloud.nodes(&[node.to_owned()], &[], false).is_ok_and(|all| all[0]["present"] == true);
+        let is_present = || cloud.gateways(&[gateway.to_owned()], &[], false).is_ok_and(|all| all[0]["present"] == true);
         while !is_present() {
             std::thread::sleep(Duration::from_secs(2));
         }
         let since_s = since.saturating_add(started.elapsed()).as_secs();
         let mut request =
-            Request::send(cloud, node, &Action::Logs { since_s, after: after.clone(), follow_s: WAIT_S_MAX })?;
+            Request::send(cloud, gateway, &Action::Logs { since_s, after: after.clone(), follow_s: WAIT_S_MAX })?;
         let (sent, mut is_complete) = (Instant::now(), false);
         while !is_complete && sent.elapsed() < FOLLOW_AGAIN_AFTER {
             is_complete = request.poll(cloud)?;

@@ -210,7 +210,7 @@ fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String])
     if config.join.bundle_file.is_some() && !is_standalone {
         return next_steps_with_bundle(config, &of_cloud, &of_gateway);
     }
-    let grants: String = gateways.iter().flat_map(|node| ["     tidegate access grant ", node, "\n"]).collect();
+    let grants: String = gateways.iter().flat_map(|gateway| ["     tidegate access grant ", gateway, "\n"]).collect();
     let own =
         if is_standalone { "   The gateway of \"tidegate standalone\" follows cloud.toml by itself.\n" } else { "" };
     format!(

@@ -23,9 +23,9 @@ table. Addresses count from 0, as on the wire: a manual's 40101 or 400101 is usu
 
   tidegate modbus read tcp://192.168.1.20 100 --count 4
   tidegate modbus read rtu:///dev/ttyUSB0 0 --table input --unit 3 --baud 19200 --parity even
-  tidegate modbus read meter-3 100 --node press-7
+  tidegate modbus read meter-3 100 --gateway press-7
 
-With --node, the gateway reads between its own polls, with the settings of its [[modbus]] table for that device. It
+With --gateway, the gateway reads between its own polls, with the settings of its [[modbus]] table for that device. It
 reaches no device without such a table.
 
 Exit codes: 0 read; 1 the device refused or did not answer; 64 invalid arguments; 75 the gateway did not answer.";
@@ -42,7 +42,7 @@ pub enum ModbusCommand {
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct ReadArgs {
-    /// tcp://HOST:PORT, rtu:///dev/PORT or rtu+tcp://HOST:PORT; with --node, also the name of a [[modbus]] table
+    /// tcp://HOST:PORT, rtu:///dev/PORT or rtu+tcp://HOST:PORT; with --gateway, also the name of a [[modbus]] table
     device: String,
     /// First address, from 0; decimal, or hexadecimal with 0x
     #[arg(value_parser = parse_address)]
@@ -57,16 +57,16 @@ pub struct ReadArgs {
     #[arg(long)]
     unit: Option<u8>,
     /// Speed of the serial port
-    #[arg(long, default_value_t = 9600, value_parser = clap::value_parser!(u32).range(300..=4_000_000), conflicts_with_all = ["node", "group"])]
+    #[arg(long, default_value_t = 9600, value_parser = clap::value_parser!(u32).range(300..=4_000_000), conflicts_with_all = ["gateway", "group"])]
     baud: u32,
     /// Parity of the serial port
-    #[arg(long, default_value = "none", value_parser = one_of(Parity::NAMES), conflicts_with_all = ["node", "group"])]
+    #[arg(long, default_value = "none", value_parser = one_of(Parity::NAMES), conflicts_with_all = ["gateway", "group"])]
     parity: Parity,
     /// Stop bits of the serial port
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2), conflicts_with_all = ["node", "group"])]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2), conflicts_with_all = ["gateway", "group"])]
     stop_bits: u8,
     /// Time to wait for each reply of the device
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration, conflicts_with_all = ["node", "group"])]
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration, conflicts_with_all = ["gateway", "group"])]
     reply_timeout: Duration,
     /// Print the registers as JSON
     #[arg(long)]
@@ -90,23 +90,23 @@ fn parse_address(text: &str) -> Result<u16, &'static str> {
 
 pub fn run(ModbusCommand::Read(args): &ModbusCommand) -> Result<(), CliError> {
     let ReadArgs { address, count, table, unit, baud, parity, stop_bits, reply_timeout: timeout, .. } = **args;
-    let show = |node: Option<&str>, registers: &[u16]| {
-        let title = node.filter(|_| !args.remote.is_single()).map(|node| format!("{node}\n")).unwrap_or_default();
+    let show = |gateway: Option<&str>, registers: &[u16]| {
+        let title = gateway.filter(|_| !args.remote.is_single()).map(|gateway| format!("{gateway}\n")).unwrap_or_default();
         print(&match args.json {
-            true => format!("{}\n", json!({"node": node, "table": table, "address": address, "values": registers})),
+            true => format!("{}\n", json!({"gateway": gateway, "table": table, "address": address, "values": registers})),
             false => title + &describe(table, address, registers),
         });
     };
     let span = Span { table, address, count };
     if args.remote.is_given() {
         let action = Action::ModbusRead { device: args.device.clone(), unit, span };
-        return args.remote.ask_all(&args.remote.client(args.config.config.as_deref())?, &action, |node, answer| {
-            show(Some(node), &serde_json::from_slice::<Vec<u16>>(&answer).map_err(CliError::internal)?);
+        return args.remote.ask_all(&args.remote.client(args.config.config.as_deref())?, &action, |gateway, answer| {
+            show(Some(gateway), &serde_json::from_slice::<Vec<u16>>(&answer).map_err(CliError::internal)?);
             Ok(())
         });
     }
     let url =
-        args.device.parse().map_err(|reason| CliError::usage(format!("{reason}, or name a gateway with --node")))?;
+        args.device.parse().map_err(|reason| CliError::usage(format!("{reason}, or name a gateway with --gateway")))?;
     let device = Modbus { url, unit: unit.unwrap_or(1), baud, parity, stop_bits, timeout, ..Modbus::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::internal)?;
     let read = runtime.block_on(modbus::read(&mut Line::default(), &device, span));

@@ -20,14 +20,14 @@ Pulsar retains consumed events for the time set in [pulsar] retention (7 days by
 without disturbing live consumption, at no more than --rate events per second.
 
   tidegate replay read --from 2026-12-01T08:00:00Z --to 2026-12-01T09:00:00Z >hour.ndjson
-  tidegate replay read --node press-7 --where '$.motor.state=on'
+  tidegate replay read --gateway press-7 --where '$.motor.state=on'
   tidegate replay count --lane alarms                     accepts the same filters
   tidegate replay copy --lane alarms --into tidegate/replays/alarms-again
   tidegate replay list
   tidegate replay stop 0123456789abcdef
 
 Times refer to when the gateway sent an event to Pulsar, which is later than the event's own time if the gateway was
-offline. Events are read one partition at a time, in order for each device. Duplicates are not removed: node,
+offline. Events are read one partition at a time, in order for each device. Duplicates are not removed: gateway,
 run, lane and seq (in Pulsar: tg_stream and tg_seq) identify an event uniquely. A replay cannot be copied into a
 lane, because the cloud would discard its events as duplicates.
 
@@ -74,7 +74,7 @@ pub struct SelectionArgs {
     to: Option<String>,
     /// Only events from this gateway
     #[arg(long)]
-    node: Option<String>,
+    gateway: Option<String>,
     /// Only events from this device (the event's subject)
     #[arg(long)]
     device: Option<String>,
@@ -160,7 +160,7 @@ impl SelectionArgs {
         let to = self.to.as_ref().map(|text| range_end(text).unwrap_or_else(|_| text.clone()));
         let mut body = json!({
             "lane": self.lane, "topic": self.topic, "partition": self.partition, "from": from, "to": to,
-            "node": self.node, "device": self.device, "type": self.ty, "rate": self.rate,
+            "gateway": self.gateway, "device": self.device, "type": self.ty, "rate": self.rate,
             "where": conditions, "target": target,
         });
         if let Value::Object(parts) = &mut body {

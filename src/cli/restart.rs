@@ -10,14 +10,14 @@ pub const AFTER: &str = "\
 The gateway finishes its requests, and starts its program again. The machine is not rebooted, and no event is lost. A
 gateway whose local configuration has become invalid refuses, because it would not come back.
 
-  tidegate restart --node press-7
+  tidegate restart --gateway press-7
   tidegate restart --group plant-7
 
 Exit codes: 0 the gateways are restarting; 1 one refused; 64 unknown gateway, or no permission; 75 no answer in time (a
 gateway that returns within a day still restarts).";
 
 #[derive(clap::Args, Clone, Debug)]
-#[command(group(clap::ArgGroup::new("gateways").required(true).multiple(true).args(["node", "group"])))]
+#[command(group(clap::ArgGroup::new("gateways").required(true).multiple(true).args(["gateway", "group"])))]
 pub struct RestartArgs {
     #[command(flatten)]
     remote: RemoteArgs,
@@ -27,8 +27,8 @@ pub struct RestartArgs {
 
 pub fn run(args: &RestartArgs) -> Result<(), CliError> {
     let cloud = args.remote.client(args.config.config.as_deref())?;
-    args.remote.ask_all(&cloud, &Action::Restart, |node, _| {
-        print(&format!("{node} is restarting\n"));
+    args.remote.ask_all(&cloud, &Action::Restart, |gateway, _| {
+        print(&format!("{gateway} is restarting\n"));
         Ok(())
     })
 }

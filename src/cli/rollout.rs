@@ -124,7 +124,7 @@ fn list(args: &ListArgs) -> Result<String, CliError> {
             text(r, "reason"),
         ]
     };
-    let head = ["ID", "STAGE", "TARGET", "WAVE", "NODES", "SENT", "OK", "FAILED", "WAITING", "REASON"];
+    let head = ["ID", "STAGE", "TARGET", "WAVE", "GATEWAYS", "SENT", "OK", "FAILED", "WAITING", "REASON"];
     Ok(table(&head, &items.iter().map(row).collect::<Vec<_>>()))
 }
 

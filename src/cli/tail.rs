@@ -38,7 +38,7 @@ After a lost connection it reconnects and resumes where it stopped. If the cloud
 in between are stored but not shown. Press Ctrl-C to stop.
 
   tidegate tail --config cloud.toml
-  tidegate tail --cloud https://cloud.example:8900 --node press-7 --where '$.motor.state=on'
+  tidegate tail --cloud https://cloud.example:8900 --gateway press-7 --where '$.motor.state=on'
 
 Exit codes: 0 stopped by you; 64 invalid URL, configuration or filter; 75 the cloud is unreachable.";
 
@@ -46,7 +46,7 @@ Exit codes: 0 stopped by you; 64 invalid URL, configuration or filter; 75 the cl
 pub struct TailArgs {
     /// Only events from this gateway
     #[arg(long)]
-    pub node: Option<String>,
+    pub gateway: Option<String>,
     /// Only events from this device (the event's subject)
     #[arg(long)]
     pub device: Option<String>,
@@ -228,7 +228,7 @@ impl StreamFollower {
 }
 
 fn url_of(cloud: &str, args: &TailArgs) -> String {
-    let filters = [("node", &args.node), ("device", &args.device), ("type", &args.ty), ("lane", &args.lane)];
+    let filters = [("gateway", &args.gateway), ("device", &args.device), ("type", &args.ty), ("lane", &args.lane)];
     let filters = filters.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)));
     let conditions = args.conditions.iter().map(|(path, value)| (path.as_str(), value.as_str()));
     let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
@@ -268,7 +268,7 @@ struct Event<'a> {
     #[serde(borrow)]
     time: Option<Cow<'a, str>>,
     #[serde(borrow)]
-    node: Option<Cow<'a, str>>,
+    gateway: Option<Cow<'a, str>>,
     #[serde(borrow)]
     lane: Option<Cow<'a, str>>,
     seq: Option<u64>,
@@ -297,7 +297,7 @@ impl Event<'_> {
         format!(
             "{}  {}  {} {seq}{late}  {}  {}  {data}",
             or_dash(&self.time),
-            or_dash(&self.node),
+            or_dash(&self.gateway),
             or_dash(&self.lane),
             or_dash(&self.subject),
             or_dash(&self.ty)
@@ -326,11 +326,11 @@ mod tests {
     use tidegate_common::security::local_token;
     use tidegate_common::sys::tasks;
 
-    const EVENT: &str = r#"{"node":"press-7","run":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#;
+    const EVENT: &str = r#"{"gateway":"press-7","run":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#;
 
     fn args(cloud: &str) -> TailArgs {
         TailArgs {
-            node: Some("press 7".into()),
+            gateway: Some("press 7".into()),
             device: None,
             ty: None,
             lane: Some("a&b".into()),
@@ -399,7 +399,7 @@ mod tests {
             assert!(notes.contains(part), "{notes}");
         }
         let requests = cloud.join().unwrap();
-        assert_eq!(requests[0][0], "GET /v1/stream?node=press%207&lane=a%26b&%24%2Ec=9%209 HTTP/1.1");
+        assert_eq!(requests[0][0], "GET /v1/stream?gateway=press%207&lane=a%26b&%24%2Ec=9%209 HTTP/1.1");
         assert!(requests[1].contains(&"last-event-id: a-6".to_owned()), "{requests:?}");
     }
 
@@ -449,7 +449,7 @@ mod tests {
     #[test]
     fn tail_shows_events_from_third_party_producers() {
         let event: Event<'_> =
-            serde_json::from_str(r#"{"node":null,"lane":"a","seq":null,"data_base64":"e30="}"#).unwrap();
+            serde_json::from_str(r#"{"gateway":null,"lane":"a","seq":null,"data_base64":"e30="}"#).unwrap();
         assert_eq!(event.line(), "-  -  a -  -  -  e30=");
     }
 }

@@ -36,7 +36,7 @@ impl Changes {
         let mut needs_restart = Vec::new();
         // Apply the live changes first, so that only the differences that need a restart remain.
         let hot = running.clone().with_changes_of(new.clone());
-        collect_restart_changes(&hot.node, &new.node, &mut needs_restart);
+        collect_restart_changes(&hot.gateway, &new.gateway, &mut needs_restart);
         collect_restart_changes(&hot.http, &new.http, &mut needs_restart);
         collect_restart_changes(&hot.mqtt, &new.mqtt, &mut needs_restart);
         collect_restart_changes(&hot.tls, &new.tls, &mut needs_restart);

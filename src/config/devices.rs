@@ -174,7 +174,7 @@ section! {
         /// Whether devices must authenticate. "required" admits only known devices. "open" admits any client with the
         /// permissions in `publish` and `subscribe`, and is meant for closed networks.
         /// Must be set if any listener is reachable from other machines. If not set, any local program may act as a
-        /// device, and sending commands to devices requires the token in the file `local.token` in `node.data_dir`.
+        /// device, and sending commands to devices requires the token in the file `local.token` in `gateway.data_dir`.
         mode: Option<IdentityMode> = None,
             key(Optional(OneOf(&[("open", IdentityMode::Open), ("required", IdentityMode::Required)])))
                 .default_note("\"open\" while everything listens on this machine only").example("\"required\"");
@@ -228,7 +228,7 @@ section! {
         lockout_after: u32 = 5, key(Count(1, 1000));
         /// Maximum time for which a user name is locked out at one address after failed logins.
         lockout_max: Duration = Duration::from_secs(300), key(Time(SECOND, DAY));
-        /// Maximum disk space for the audit log of denied access, which is stored in node.data_dir/audit.
+        /// Maximum disk space for the audit log of denied access, which is stored in gateway.data_dir/audit.
         audit_bytes: u64 = 4 * MIB, key(Size(64 * KIB, GIB));
     }
 }
@@ -373,7 +373,7 @@ section! {
             key(OneOf(&[("3.1.1", BridgeVersion::V311), ("5.0", BridgeVersion::V5)]));
         /// Client ID on the remote broker. Do not change it, or the messages that the broker has queued for this
         /// gateway are lost.
-        client_id: Option<String> = None, key(Optional(Text(256))).default_note("tidegate-{node.id}-{name}").example("\"tidegate-press-7\"");
+        client_id: Option<String> = None, key(Optional(Text(256))).default_note("tidegate-{gateway.id}-{name}").example("\"tidegate-press-7\"");
         /// User name for logging in to the remote broker.
         user_name: Option<String> = None, key(Optional(Text(1024))).example("\"tidegate\"");
         /// Password for the remote broker. Prefer `password_file`, which keeps the secret out of this file.
@@ -415,7 +415,7 @@ section! {
         /// Maximum number of pending commands per device.
         max_waiting: usize = 100, key(Count(1, 10_000));
         /// Maximum size of the pending commands of all devices together. They take up to six times as much disk space
-        /// in node.data_dir/commands.
+        /// in gateway.data_dir/commands.
         max_bytes: u64 = 16 * MIB, key(Size(64 * KIB, GIB));
         /// Maximum size of one command.
         max_command: u64 = 64 * KIB, key(Size(KIB, 4 * MIB));

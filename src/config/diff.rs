@@ -92,7 +92,7 @@ const ORDER: &str = "in this order";
 ///
 /// `[[model]]` is skipped because pushed documents cannot set it and its program arguments may be sensitive.
 fn entries(config: &EdgeConfig) -> Vec<Entry> {
-    let mut all = plain(&config.node);
+    let mut all = plain(&config.gateway);
     all.extend(plain(&config.http));
     all.extend(plain(&config.mqtt));
     all.extend(plain(&config.tls));
@@ -361,7 +361,7 @@ mod tests {
         let (header, sets) = (Header::default(), all.iter().map(set).collect());
         let input = policy_input(&OverlaidConfig { config, header, sets, warnings: Vec::new() });
         for section in compared {
-            let is_the_gateways_own = ["node", "downlink", "models"].contains(&section);
+            let is_the_gateways_own = ["gateway", "downlink", "models"].contains(&section);
             assert_eq!(input.get(section).is_none(), is_the_gateways_own, "{section}");
         }
     }

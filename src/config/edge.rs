@@ -15,7 +15,7 @@ use super::link::{HoursOfDay, Rate};
 pub use super::log::{Log, LogFormat};
 pub use super::modbus::Modbus;
 pub use super::models::{Model, Models};
-use super::names::{HOST_NAME, LANE_NAME, NODE_ID, PULSAR_NAME, TopicFilter, TypePattern};
+use super::names::{HOST_NAME, LANE_NAME, GATEWAY_ID, PULSAR_NAME, TopicFilter, TypePattern};
 use super::reader::ConfigReader;
 pub use super::secret::Secret;
 use super::standby::StandbyUrl;
@@ -39,14 +39,14 @@ const LINGER: Time = Time(Duration::ZERO, Duration::from_secs(600));
 /// Valid range of the times between reports. A gateway checks once a minute, and the cloud waits for at most two hours.
 const REPORT_INTERVAL: Time = Time(Duration::from_secs(60), Duration::from_secs(3600));
 
-/// Node ID used if neither `node.id` nor a host name is available.
-const NODE_ID_FALLBACK: &str = "edge";
+/// Gateway name used if neither `gateway.id` nor a host name is available.
+const GATEWAY_NAME_FALLBACK: &str = "edge";
 
 /// A type pattern that matches no event, because event types are never empty.
 pub(super) const MATCHES_NOTHING: &str = "";
 
 pub(super) const SECTIONS: [&str; 19] = [
-    "node",
+    "gateway",
     "http",
     "mqtt",
     "tls",
@@ -70,7 +70,7 @@ pub(super) const SECTIONS: [&str; 19] = [
 /// The complete configuration of a gateway (`edge.toml`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct EdgeConfig {
-    pub node: Node,
+    pub gateway: Gateway,
     pub http: Http,
     pub mqtt: Mqtt,
     pub tls: Tls,
@@ -100,13 +100,13 @@ pub struct EdgeConfig {
 pub const RETRY_MIN_MAX: Duration = Duration::from_secs(300);
 
 section! {
-    /// `[node]`: the gateway's name and data directory.
-    "node" => Node {
+    /// `[gateway]`: the gateway's name and data directory.
+    "gateway" => Gateway {
         /// Name of the gateway, unique within the Pulsar tenant: 1 to 64 letters, digits, `-` or `_`. Set it before the
         /// first event is delivered and do not change it. Events that are still buffered at a change keep the old
         /// name. A gateway that has joined keeps the name that the cloud knows.
-        id: String = NODE_ID_FALLBACK.into(),
-            key(NODE_ID).default_note("the host name up to its first dot").example("\"press-7\"");
+        id: String = GATEWAY_NAME_FALLBACK.into(),
+            key(GATEWAY_ID).default_note("the host name up to its first dot").example("\"press-7\"");
         /// Directory for all persistent data, such as the outbox, MQTT sessions, commands and models.
         data_dir: PathBuf = "./tidegate-data".into(), key(FilePath);
         /// File with a join token. The gateway joins by itself, and then deletes the file if it may. A file named
@@ -115,7 +115,7 @@ section! {
         /// ID of this machine, by which the cloud tells the clones of a disk apart. Set it where none is found, as in
         /// containers, and never in an image that is copied.
         hardware_id: Option<String> = None,
-            key(Optional(NODE_ID)).default_note("a hash of the board's serial number or MAC address").example("\"rack-3\"");
+            key(Optional(GATEWAY_ID)).default_note("a hash of the board's serial number or MAC address").example("\"rack-3\"");
     }
 }
 
@@ -472,7 +472,7 @@ impl Uplink {
 impl Default for EdgeConfig {
     fn default() -> Self {
         Self {
-            node: Node::default(),
+            gateway: Gateway::default(),
             http: Http::default(),
             mqtt: Mqtt::default(),
             tls: Tls::default(),
@@ -500,7 +500,7 @@ impl EdgeConfig {
     /// Parses each key on its own. Opens no file.
     pub(super) fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
         Self {
-            node: reader.section(),
+            gateway: reader.section(),
             http: reader.section(),
             mqtt: reader.section(),
             tls: reader.section(),
@@ -526,7 +526,7 @@ impl EdgeConfig {
     /// Returns one line for each setting that differs from its default. Secrets are hidden.
     pub fn effective(&self) -> Vec<String> {
         let default = Self::default();
-        let mut lines = changes(&self.node, &default.node);
+        let mut lines = changes(&self.gateway, &default.gateway);
         lines.extend(changes(&self.http, &default.http));
         lines.extend(changes(&self.mqtt, &default.mqtt));
         lines.extend(changes(&self.tls, &default.tls));
@@ -587,7 +587,7 @@ fn read_lanes(reader: &mut ConfigReader<'_>) -> Vec<Lane> {
 pub(super) fn variables() -> Vec<String> {
     use super::table::variables_of;
     [
-        variables_of::<Node>(),
+        variables_of::<Gateway>(),
         variables_of::<Http>(),
         variables_of::<Mqtt>(),
         variables_of::<Tls>(),

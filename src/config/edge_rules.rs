@@ -3,7 +3,7 @@
 use tidegate_common::event::pattern;
 
 use super::device_rules;
-use super::edge::{Downlink, EdgeConfig, Http, Lane, MATCHES_NOTHING, Mqtt, Node, Outbox, Uplink};
+use super::edge::{Downlink, EdgeConfig, Http, Lane, MATCHES_NOTHING, Mqtt, Gateway, Outbox, Uplink};
 use super::env::Env;
 use super::inference;
 use super::names::is_common_host_name;
@@ -11,22 +11,22 @@ use super::reader::{ConfigReader, KeyPath};
 use super::rules::{Credentials, PULSAR_SCHEMES, check_unique_names};
 use super::units::format_size;
 
-/// Sets `node.id` to the joined name. Otherwise takes the host name if the key is not set, and warns if that name is
+/// Sets `gateway.id` to the joined name. Otherwise takes the host name if the key is not set, and warns if that name is
 /// unlikely to be unique.
-pub(super) fn default_node_id(node: &mut Node, reader: &mut ConfigReader<'_>, env: &Env) {
-    let key = KeyPath::of::<Node>("id");
+pub(super) fn default_gateway_name(gateway: &mut Gateway, reader: &mut ConfigReader<'_>, env: &Env) {
+    let key = KeyPath::of::<Gateway>("id");
     if let Some(joined) = reader.joined() {
-        return node.id.clone_from(&joined.node);
+        return gateway.id.clone_from(&joined.gateway);
     }
     if reader.is_set(key) {
         return;
     }
-    match env.node_id() {
-        Some(id) => node.id = id,
-        None => reader.warn(key, format!("is not set and this host has no name; {:?} is used", node.id)),
+    match env.gateway_name() {
+        Some(id) => gateway.id = id,
+        None => reader.warn(key, format!("is not set and this host has no name; {:?} is used", gateway.id)),
     }
-    if is_common_host_name(&node.id) {
-        let text = format!("is not set, and many hosts are called {:?}; write a name unique in the tenant", node.id);
+    if is_common_host_name(&gateway.id) {
+        let text = format!("is not set, and many hosts are called {:?}; write a name unique in the tenant", gateway.id);
         reader.warn(key, text);
     }
 }

@@ -62,7 +62,7 @@ impl Env {
         Self { variables, ..Self::default() }
     }
 
-    /// Sets the host name, from which the default `node.id` is derived.
+    /// Sets the host name, from which the default `gateway.id` is derived.
     #[must_use]
     pub fn on_host(mut self, name: &str) -> Self {
         self.host_name = Some(name.to_owned());
@@ -135,10 +135,10 @@ impl Env {
         })
     }
 
-    /// Derives a node ID from the first label of the host name, replacing invalid characters with `-`.
-    pub(super) fn node_id(&self) -> Option<String> {
+    /// Derives a gateway name from the first label of the host name, replacing invalid characters with `-`.
+    pub(super) fn gateway_name(&self) -> Option<String> {
         let label = self.host_name.as_deref()?.trim().split('.').next()?;
-        let id = super::to_node_id(label);
+        let id = super::to_gateway_name(label);
         id.contains(|c: char| c.is_ascii_alphanumeric()).then_some(id)
     }
 }
@@ -166,13 +166,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_id_is_derived_from_host_name() {
-        let id = |host: &str| Env::empty().on_host(host).node_id();
+    fn gateway_id_is_derived_from_host_name() {
+        let id = |host: &str| Env::empty().on_host(host).gateway_name();
         assert_eq!(id("press-7.plant.example\n").as_deref(), Some("press-7"));
         assert_eq!(id("Küche 1").as_deref(), Some("K-che-1"));
         assert_eq!(id(&"x".repeat(70)).unwrap().len(), 64);
         for host in ["g1-partition-0", "partition-0", "a-partition-partition-1"] {
-            assert!(crate::node_id(host).is_err() && crate::node_id(&id(host).unwrap()).is_ok(), "{host}");
+            assert!(crate::gateway_name(host).is_err() && crate::gateway_name(&id(host).unwrap()).is_ok(), "{host}");
         }
         assert_eq!(id("(--)"), None);
         assert_eq!(id(""), None);
@@ -182,13 +182,13 @@ mod tests {
     fn process_environment_overrides_service_environment_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("edge.env");
-        let mut env = Env::of([("TIDEGATE_NODE_ID", "ours")]);
+        let mut env = Env::of([("TIDEGATE_GATEWAY_ID", "ours")]);
         env.add_file(&path).unwrap();
-        std::fs::write(&path, "# a\nTIDEGATE_NODE_ID=theirs\nTIDEGATE_UPLINK_TOKEN=\"a=b\"\nPATH=/bin\nTIDEGATE_X\n")
+        std::fs::write(&path, "# a\nTIDEGATE_GATEWAY_ID=theirs\nTIDEGATE_UPLINK_TOKEN=\"a=b\"\nPATH=/bin\nTIDEGATE_X\n")
             .unwrap();
         env.add_file(&path).unwrap();
         assert_eq!(
-            (env.get("TIDEGATE_NODE_ID"), env.get("TIDEGATE_UPLINK_TOKEN")),
+            (env.get("TIDEGATE_GATEWAY_ID"), env.get("TIDEGATE_UPLINK_TOKEN")),
             (Some(Ok("ours")), Some(Ok("a=b")))
         );
         assert_eq!(env.names().count(), 2);

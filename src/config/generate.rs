@@ -22,7 +22,7 @@ enum Header {
 /// Generates an `edge.toml` that documents every key and its default.
 pub fn edge() -> String {
     let mut out = head("a gateway", "edge");
-    section::<edge::Node>(&mut out, Header::Table);
+    section::<edge::Gateway>(&mut out, Header::Table);
     section::<edge::Http>(&mut out, Header::Table);
     section::<edge::Mqtt>(&mut out, Header::Table);
     section::<edge::Tls>(&mut out, Header::Table);

@@ -29,8 +29,8 @@ const FILE_BYTES_MAX: u64 = 512 << 10;
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Joined {
-    /// The gateway's name, which also overrides a local `node.id`.
-    pub node: String,
+    /// The gateway's name, which also overrides a local `gateway.id`.
+    pub gateway: String,
     /// The gateway key in PEM format.
     pub key: String,
     /// Whether the gateway may deliver: it has joined, or goes on as it did on its own. If not, it only buffers.
@@ -65,9 +65,9 @@ pub struct Joined {
 /// The names that the local configuration suggests for a gateway that joins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalNames {
-    /// `node.id`, if it is set.
+    /// `gateway.id`, if it is set.
     pub configured: Option<String>,
-    /// The host name as a node ID.
+    /// The host name as a gateway name.
     pub host: Option<String>,
     /// Whether many machines have that host name.
     pub is_host_common: bool,
@@ -81,14 +81,14 @@ impl Joined {
             settings: Joined,
         }
         let File { settings } = serde_json::from_str(&read_file(data_dir).ok()??).ok()?;
-        super::node_id(&settings.node).is_ok().then_some(settings)
+        super::gateway_name(&settings.gateway).is_ok().then_some(settings)
     }
 
     /// Returns whether `other` has the same name and key, and keeps the tag secrets of former names valid. A running
     /// gateway cannot change them, because the outbox renames events only at its start.
     pub fn has_identity_of(&self, other: &Self) -> bool {
         let loses_former_names = self.tag_secrets.len() > 1 && self.tag_generation != other.tag_generation;
-        (&self.node, &self.key) == (&other.node, &other.key) && !loses_former_names
+        (&self.gateway, &self.key) == (&other.gateway, &other.key) && !loses_former_names
     }
 
     /// Returns whether the cloud has granted credentials. Only then does the gateway report and take instructions.
@@ -129,7 +129,7 @@ impl Joined {
 /// Omits the secrets.
 impl fmt::Debug for Joined {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Joined").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("Joined").field("gateway", &self.gateway).finish_non_exhaustive()
     }
 }
 
@@ -172,7 +172,7 @@ mod tests {
 
     fn joined() -> Joined {
         Joined {
-            node: "press-7".to_owned(),
+            gateway: "press-7".to_owned(),
             is_admitted: true,
             pulsar: vec!["pulsar+ssl://fleet:443".to_owned()],
             tenant: "plant".to_owned(),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     fn load(dir: &Path, text: &str) -> LocalConfig {
-        let env = Env::of([("TIDEGATE_NODE_DATA_DIR", dir)]).on_host("raspberrypi");
+        let env = Env::of([("TIDEGATE_GATEWAY_DATA_DIR", dir)]).on_host("raspberrypi");
         LocalConfig::of(Document::new("edge.toml", text.to_owned()), env).unwrap()
     }
 
@@ -196,13 +196,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         save(dir.path(), FILES[0], &joined());
         let plain = load(dir.path(), "");
-        let (node, uplink) = (&plain.config().node, &plain.config().uplink);
-        assert_eq!((&*node.id, &*uplink.tenant, &uplink.pulsar), ("press-7", "plant", &joined().pulsar));
+        let (gateway, uplink) = (&plain.config().gateway, &plain.config().uplink);
+        assert_eq!((&*gateway.id, &*uplink.tenant, &uplink.pulsar), ("press-7", "plant", &joined().pulsar));
         assert_eq!(uplink.token_file, Some(dir.path().join(TOKEN_FILE)));
         assert_eq!(plain.warnings(), [], "a missing token or CA file is left to the renewal");
-        let own = load(dir.path(), "[node]\nid = \"mine\"\n[uplink]\ntenant = \"own\"\ntoken = \"t\"");
-        let (node, uplink) = (&own.config().node, &own.config().uplink);
-        assert_eq!((&*node.id, &*uplink.tenant, &uplink.token), ("press-7", "own", &None));
+        let own = load(dir.path(), "[gateway]\nid = \"mine\"\n[uplink]\ntenant = \"own\"\ntoken = \"t\"");
+        let (gateway, uplink) = (&own.config().gateway, &own.config().uplink);
+        assert_eq!((&*gateway.id, &*uplink.tenant, &uplink.token), ("press-7", "own", &None));
         assert_eq!(uplink.token_file, Some(dir.path().join(TOKEN_FILE)));
         assert_eq!(own.names().configured.as_deref(), Some("mine"));
     }
@@ -236,7 +236,7 @@ mod tests {
         save(dir.path(), FILES[1], &joined());
         let text = fs::read_to_string(dir.path().join(FILES[1])).unwrap();
         fs::write(dir.path().join(FILES[0]), text.replace("press-7", "press-8")).unwrap();
-        assert_eq!(load(dir.path(), "").config().node.id, "press-7");
+        assert_eq!(load(dir.path(), "").config().gateway.id, "press-7");
         fs::rename(dir.path().join(FILES[1]), dir.path().join("other")).unwrap();
         std::os::unix::fs::symlink("other", dir.path().join(FILES[1])).unwrap();
         assert_eq!(load(dir.path(), "").config().joined, None);

@@ -42,7 +42,7 @@ impl Layer {
         match (text, text.strip_prefix("group:")) {
             ("fleet", _) => Ok(Self::Fleet),
             ("gateway", _) => Ok(Self::Gateway),
-            (_, Some(group)) => super::node_id(group).map(|group| Self::Group(group.into())),
+            (_, Some(group)) => super::gateway_name(group).map(|group| Self::Group(group.into())),
             _ => Err(format!("{text:?} is not a layer; write \"fleet\", \"group:NAME\" or \"gateway\"")),
         }
     }
@@ -107,25 +107,25 @@ impl Allowed {
 pub struct Scope {
     pub layer: Layer,
     /// The gateways that a document of the gateway layer is for.
-    pub nodes: Vec<String>,
+    pub gateways: Vec<String>,
     /// The layers without which a gateway rejects the document.
     pub needs: Vec<Layer>,
     pub variables: BTreeMap<String, Allowed>,
 }
 
 impl Scope {
-    /// Checks that `node` may run the document among `layers` with `labels`. The error continues a sentence about the
+    /// Checks that `gateway` may run the document among `layers` with `labels`. The error continues a sentence about the
     /// document.
-    pub fn check(&self, node: &str, layers: &[Layer], labels: &Labels) -> Result<(), String> {
-        if self.layer == Layer::Gateway && !self.nodes.iter().any(|named| named == node) {
-            return Err(format!("is for {}, not for {node}; push a document of its own", self.nodes.join(", ")));
+    pub fn check(&self, gateway: &str, layers: &[Layer], labels: &Labels) -> Result<(), String> {
+        if self.layer == Layer::Gateway && !self.gateways.iter().any(|named| named == gateway) {
+            return Err(format!("is for {}, not for {gateway}; push a document of its own", self.gateways.join(", ")));
         }
         if let Some(missing) = self.needs.iter().find(|needed| !layers.contains(needed)) {
             let own = &self.layer;
             return Err(format!("needs the layer {missing}; push that layer, or push the {own} layer again"));
         }
         for (name, allowed) in &self.variables {
-            let remedy = format!("tidegate nodes set {node} --label {name}=VALUE");
+            let remedy = format!("tidegate gateways set {gateway} --label {name}=VALUE");
             let value = labels.get(name).ok_or_else(|| format!("needs the label {name}; run: {remedy}"))?;
             if !allowed.allows(value) {
                 return Err(format!(
@@ -170,15 +170,15 @@ impl LayerDocument {
         }
         let names = variables.keys().map(|name| (name.clone(), String::new())).collect();
         substitute(&mut Value::Table(settings.clone()), &names).map_err(|why| error("", why))?;
-        let layer = match (&header.group, header.nodes.is_empty()) {
+        let layer = match (&header.group, header.gateways.is_empty()) {
             (None, true) => Layer::Fleet,
             (None, false) => Layer::Gateway,
             (Some(group), true) => Layer::parse(&format!("group:{group}")).map_err(|e| error("document.group", e))?,
-            (Some(_), false) => return Err(error("document.group", "excludes nodes; keep one of them".to_owned())),
+            (Some(_), false) => return Err(error("document.group", "excludes gateways; keep one of them".to_owned())),
         };
         let needs = header.needs.iter().map(|needed| Layer::parse(needed)).collect::<Result<_, _>>();
         let needs = needs.map_err(|why| error("document.needs", why))?;
-        let scope = Scope { layer, nodes: header.nodes.clone(), needs, variables };
+        let scope = Scope { layer, gateways: header.gateways.clone(), needs, variables };
         Ok(Self { header, scope, text: text.to_owned(), settings })
     }
 
@@ -255,10 +255,10 @@ impl fmt::Display for SettingValue {
     }
 }
 
-/// Returns the one document that `node` runs for `documents`, which must be in the order of their layers.
+/// Returns the one document that `gateway` runs for `documents`, which must be in the order of their layers.
 ///
 /// It has the highest version among them. The error names the document that may not be used, and the remedy.
-pub fn merge(documents: &[&LayerDocument], node: &str, labels: &Labels) -> Result<String, String> {
+pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Result<String, String> {
     let layers: Vec<Layer> = documents.iter().map(|document| document.scope.layer.clone()).collect();
     if layers.len() > LAYERS_MAX || !layers.is_sorted_by(|a, b| a < b) {
         return Err(format!("a gateway runs at most {LAYERS_MAX} layers, each once and in order; use fewer groups"));
@@ -266,7 +266,7 @@ pub fn merge(documents: &[&LayerDocument], node: &str, labels: &Labels) -> Resul
     let (mut merged, mut sources) = (Table::new(), BTreeMap::new());
     for document in documents {
         let about = |why: String| format!("the {}, {why}", document.label());
-        document.scope.check(node, &layers, labels).map_err(about)?;
+        document.scope.check(gateway, &layers, labels).map_err(about)?;
         if documents.len() == 1 && !document.text.contains("${") {
             // Errors can then name the lines of the operator's file.
             return Ok(document.text.clone());
@@ -345,18 +345,18 @@ mod tests {
                          [[lane]]\nname = \"a\"\n[[lane]]\nname = \"b\"\n[document]\nversion = 3\n";
     const GROUP: &str = "[http]\nmax_batch = 6\n[[lane]]\nname = \"c\"\n\
                          [document]\nversion = 1\ngroup = \"north\"\nneeds = [\"fleet\"]\n";
-    const OWN: &str = "[http]\nmax_batch = 7\n[document]\nversion = 2\nnodes = [\"press-7\"]\n";
+    const OWN: &str = "[http]\nmax_batch = 7\n[document]\nversion = 2\ngateways = [\"press-7\"]\n";
     const BRIDGE: &str = "[[bridge]]\nname = \"plc\"\nurl = \"mqtt://${host}:1883\"\ntopics = [\"${line}/#\"]\n\
                           [document]\nversion = 4\n[document.variables]\nhost = '10\\.0\\.\\d+\\.1|plc'\nline = [\"a\"]\n";
 
-    fn merged(texts: &[&str], node: &str, labels: &[(&str, &str)]) -> Result<LayerDocument, String> {
+    fn merged(texts: &[&str], gateway: &str, labels: &[(&str, &str)]) -> Result<LayerDocument, String> {
         let documents: Vec<_> = texts.iter().map(|text| LayerDocument::parse("test", text).unwrap()).collect();
         let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        merge(&documents.iter().collect::<Vec<_>>(), node, &labels).map(|text| parse_merged(&text).unwrap())
+        merge(&documents.iter().collect::<Vec<_>>(), gateway, &labels).map(|text| parse_merged(&text).unwrap())
     }
 
-    fn error(texts: &[&str], node: &str, labels: &[(&str, &str)]) -> String {
-        merged(texts, node, labels).err().unwrap()
+    fn error(texts: &[&str], gateway: &str, labels: &[(&str, &str)]) -> String {
+        merged(texts, gateway, labels).err().unwrap()
     }
 
     #[test]
@@ -391,7 +391,7 @@ mod tests {
             assert!(error(&[BRIDGE], "n", &[("host", host), ("line", "a")]).contains("does not allow"), "{host}");
         }
         assert!(error(&[BRIDGE], "n", &[("host", "plc"), ("line", "b")]).contains("line = \"b\""));
-        assert!(error(&[BRIDGE], "n", &[("line", "a")]).contains("tidegate nodes set n --label host="));
+        assert!(error(&[BRIDGE], "n", &[("line", "a")]).contains("tidegate gateways set n --label host="));
     }
 
     #[test]

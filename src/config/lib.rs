@@ -55,7 +55,7 @@ pub use edge::EdgeConfig;
 pub use env::{Env, PASSPHRASE_VARIABLE};
 pub use local_config::LocalConfig;
 pub use mode::Mode;
-pub use names::{node_id, to_node_id};
+pub use names::{gateway_name, to_gateway_name};
 pub use problem::{ConfigErrors, Warning};
 pub use urls::local_url;
 

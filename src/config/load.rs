@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::cloud::{self, CloudConfig};
 use super::document::Document;
-use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping, Modbus, Node};
+use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping, Modbus, Gateway};
 use super::env::{Env, with_cloud_prefix};
 use super::joined::{FILES, Joined, LocalNames};
 use super::overlay::{self, OverlaidConfig, PushedDocument};
@@ -48,7 +48,7 @@ impl EdgeConfig {
     }
 
     fn apply_rules(mut config: Self, reader: &mut ConfigReader<'_>, env: &Env) -> Self {
-        edge_rules::default_node_id(&mut config.node, reader, env);
+        edge_rules::default_gateway_name(&mut config.gateway, reader, env);
         proxy::apply_variables(&mut config.uplink, reader, env);
         profile::apply(&mut config.uplink, reader);
         if let Some(joined) = &config.joined {
@@ -89,7 +89,7 @@ impl Document {
     /// Adds the settings in the data directory that this document and `env` name. Keeps the previous ones if none can
     /// be read.
     pub(super) fn read_joined(self, env: &Env) -> Self {
-        let Some((Node { data_dir, .. }, _)) = self.node(env) else { return self };
+        let Some((Gateway { data_dir, .. }, _)) = self.gateway(env) else { return self };
         match Joined::read(&data_dir) {
             Some(joined) => self.with_joined((joined, data_dir)),
             None => self,
@@ -97,19 +97,19 @@ impl Document {
     }
 
     pub(super) fn local_names(&self, env: &Env) -> LocalNames {
-        let host = env.node_id();
+        let host = env.gateway_name();
         LocalNames {
-            configured: self.node(env).and_then(|(node, has_id)| has_id.then_some(node.id)),
+            configured: self.gateway(env).and_then(|(gateway, has_id)| has_id.then_some(gateway.id)),
             is_host_common: host.as_deref().is_some_and(super::names::is_common_host_name),
             host,
         }
     }
 
-    /// Returns `[node]`, and whether it sets `id`. Errors are left to the reading of the whole document.
-    pub(super) fn node(&self, env: &Env) -> Option<(Node, bool)> {
+    /// Returns `[gateway]`, and whether it sets `id`. Errors are left to the reading of the whole document.
+    pub(super) fn gateway(&self, env: &Env) -> Option<(Gateway, bool)> {
         let root = self.parse().ok()?;
         let mut reader = ConfigReader::new(self, &root, env);
-        Some((reader.section(), reader.is_set(KeyPath::of::<Node>("id"))))
+        Some((reader.section(), reader.is_set(KeyPath::of::<Gateway>("id"))))
     }
 }
 

@@ -41,9 +41,9 @@ impl LocalConfig {
         Self::of(self.document.clone(), self.env.clone())
     }
 
-    /// Returns `node.data_dir`, even if other keys of the file are invalid or belong to a newer release.
+    /// Returns `gateway.data_dir`, even if other keys of the file are invalid or belong to a newer release.
     pub fn data_dir(path: Option<&Path>, env: &Env) -> Option<PathBuf> {
-        Document::load(path).ok()?.node(env).map(|(node, _)| node.data_dir)
+        Document::load(path).ok()?.gateway(env).map(|(gateway, _)| gateway.data_dir)
     }
 
     /// Returns where the local value of `key`, such as `uplink.window`, is from: "variable", "local file", "joining" or
@@ -56,7 +56,7 @@ impl LocalConfig {
             None => true,
         });
         let is_joined =
-            |(joined, dir): &(Joined, PathBuf)| key == "node.id" || joined.value(dir, (section, name)).is_some();
+            |(joined, dir): &(Joined, PathBuf)| key == "gateway.id" || joined.value(dir, (section, name)).is_some();
         match () {
             () if self.env.get(&variable(section, name)).is_some() => "variable",
             () if is_in_file => "local file",
@@ -88,7 +88,7 @@ impl LocalConfig {
 /// Omits the file's text, which may contain a token.
 impl std::fmt::Debug for LocalConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalConfig").field("node", &self.config.node.id).finish_non_exhaustive()
+        f.debug_struct("LocalConfig").field("gateway", &self.config.gateway.id).finish_non_exhaustive()
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     fn local_configuration_is_unaffected_by_later_file_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("edge.toml");
-        std::fs::write(&path, "[node]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();
+        std::fs::write(&path, "[gateway]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();
         let own = LocalConfig::load(Some(&path), Env::empty()).unwrap();
         std::fs::write(&path, "half of a li").unwrap();
         assert_eq!(own.config().uplink.batch_events, 7);

@@ -107,7 +107,7 @@ mod tests {
         for (name, text, mode) in [
             ("a.toml", "[uplink]\n[http]\n", Some(Mode::Edge)),
             ("a.toml", "[uplnk]\n", Some(Mode::Edge)),
-            ("a.toml", "[http]\n[pulsar]\n[[sink]]\n[node]\n", Some(Mode::Cloud)),
+            ("a.toml", "[http]\n[pulsar]\n[[sink]]\n[gateway]\n", Some(Mode::Cloud)),
             ("a.toml", "[[lane]]\nname = \"a\"\n[[lane]]\npartitions = 4\n", Some(Mode::Cloud)),
             ("a.toml", "[[lane]]\npriority = 4\n", Some(Mode::Edge)),
             ("edge.toml", "[pulsar]\n", Some(Mode::Cloud)),

@@ -36,7 +36,7 @@ section! {
 
 section! {
     /// `[[model]]`: how local programs are notified of a new model version, and how its health is checked. This table
-    /// is optional: a program can also watch node.data_dir/models/NAME/current/model itself. Pushed configuration
+    /// is optional: a program can also watch gateway.data_dir/models/NAME/current/model itself. Pushed configuration
     /// cannot change this section.
     "model" => Model {
         /// Name of the model that these settings apply to.

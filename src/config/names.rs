@@ -1,13 +1,13 @@
-//! Value types for names and patterns: node IDs, lanes, Pulsar names, event types and MQTT topic filters. [pure]
+//! Value types for names and patterns: gateway names, lanes, Pulsar names, event types and MQTT topic filters. [pure]
 
 use super::value_types::{ValueType, echo, quoted};
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
 use tidegate_common::event::topic::Filter;
 
-/// Maximum length of a node ID, which is part of topic, producer and file names.
-const NODE_ID_MAX: usize = 64;
+/// Maximum length of a gateway name, which is part of topic, producer and file names.
+const GATEWAY_NAME_MAX: usize = 64;
 
-/// Default host names shared by many machines, which are unsuitable as a node ID.
+/// Default host names shared by many machines, which are unsuitable as a gateway name.
 const COMMON_HOST_NAMES: [&str; 9] =
     ["localhost", "raspberrypi", "debian", "ubuntu", "buildroot", "openwrt", "armbian", "beaglebone", "none"];
 
@@ -23,8 +23,8 @@ pub(super) struct NameRule {
 
 /// Naming rule for gateways. Dots are not allowed, because they separate the gateway name from the other parts of
 /// composite names.
-pub(super) const NODE_ID: NameRule = NameRule {
-    max_len: NODE_ID_MAX,
+pub(super) const GATEWAY_ID: NameRule = NameRule {
+    max_len: GATEWAY_NAME_MAX,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-' || c == '_',
     rule: "1 to 64 letters, digits, - or _ (no dots)",
     reserved: |name| partition_mark(&format!("inbox-{name}")),
@@ -35,15 +35,15 @@ pub(super) fn partition_mark(topic: &str) -> Option<&'static str> {
     topic.contains("-partition-").then_some("would put -partition- into a topic's name, which Pulsar reserves")
 }
 
-/// Makes a node ID of text that is not empty, by cutting it and replacing what is not allowed.
-pub fn to_node_id(text: &str) -> String {
-    let id: String = text.chars().take(NODE_ID_MAX).map(|c| if (NODE_ID.allowed)(c) { c } else { '-' }).collect();
-    if (NODE_ID.reserved)(&id).is_some() { id.replace("partition-", "partition_") } else { id }
+/// Makes a gateway name of text that is not empty, by cutting it and replacing what is not allowed.
+pub fn to_gateway_name(text: &str) -> String {
+    let id: String = text.chars().take(GATEWAY_NAME_MAX).map(|c| if (GATEWAY_ID.allowed)(c) { c } else { '-' }).collect();
+    if (GATEWAY_ID.reserved)(&id).is_some() { id.replace("partition-", "partition_") } else { id }
 }
 
-/// Validates a node ID given on the command line. The error message states the naming rule.
-pub fn node_id(text: &str) -> Result<String, String> {
-    NODE_ID.parse_text(text)
+/// Validates a gateway name given on the command line. The error message states the naming rule.
+pub fn gateway_name(text: &str) -> Result<String, String> {
+    GATEWAY_ID.parse_text(text)
 }
 
 pub(super) fn is_common_host_name(name: &str) -> bool {

@@ -32,7 +32,7 @@ pub const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 
 /// Maximum number of gateways that share one document as their own layer. More belong in a group.
-const NODES_MAX: usize = 1024;
+const GATEWAYS_MAX: usize = 1024;
 
 section! {
     /// `[document]`: metadata of a pushed document. `tidegate config sign` appends this section.
@@ -41,10 +41,10 @@ section! {
         version: Option<u64> = None, key(Optional(Count(1, VERSION_MAX))).example("12");
         /// Time after which gateways refuse to accept this configuration.
         expires: Option<Timestamp> = None, key(Optional(Instant)).example("2027-01-31T12:00:00Z");
-        /// The group whose layer this document is. Without this key and `nodes`, it is the fleet layer.
+        /// The group whose layer this document is. Without this key and `gateways`, it is the fleet layer.
         group: Option<String> = None, key(Optional(Text(64))).example("\"plant-7\"");
         /// The gateways whose own layer this document is.
-        nodes: Vec<String> = Vec::new(), key(List(Text(64), NODES_MAX)).example("[\"press-7\"]");
+        gateways: Vec<String> = Vec::new(), key(List(Text(64), GATEWAYS_MAX)).example("[\"press-7\"]");
         /// The layers without which a gateway rejects this document: "fleet" or "group:NAME".
         needs: Vec<String> = Vec::new(), key(List(Text(128), LAYERS_MAX)).example("[\"fleet\"]");
     }
@@ -62,7 +62,7 @@ enum Rule {
 /// missing.
 const RULES: [(&str, Rule); 19] = [
     // All delivery guarantees depend on the gateway's identity and data directory.
-    ("node", Rule::Never),
+    ("gateway", Rule::Never),
     // Trusted keys change only through a trust bundle, which a root key signs.
     ("downlink", Rule::Never),
     // The cloud must not be able to run programs on a gateway or fill its disk.

@@ -10,7 +10,7 @@ use crate::edge::Http;
 
 /// Returns a local configuration with every setting that a document must not change.
 fn own() -> String {
-    "[node]\nid = \"press-7\"\ndata_dir = \"/data\"\nhardware_id = \"rack-3\"\n\
+    "[gateway]\nid = \"press-7\"\ndata_dir = \"/data\"\nhardware_id = \"rack-3\"\n\
          [http]\nlisten = \"127.0.0.1:8001\"\nmax_batch = 77\n\
          [mqtt]\nlisten = \"127.0.0.1:8002\"\nws_listen = \"127.0.0.1:8003\"\n\
          [uplink]\npulsar = [\"pulsar://own\"]\ntenant = \"own\"\ntoken_file = \"/token\"\nwindow = \"8MiB\"\n\
@@ -64,9 +64,9 @@ fn pushed_document_overrides_only_the_keys_it_sets() {
 fn local_only_key_in_pushed_document_is_rejected_with_location() {
     let own = "is a local setting that a pushed document cannot change; remove it, or change it in the gateway's local configuration";
     for (text, place) in [
-        ("[node]\nid = \"x\"", "pushed.toml:1:2: node"),
-        ("node.data_dir = \"x\"", "pushed.toml:1:1: node"),
-        ("[[node]]", "pushed.toml:1:3: node"),
+        ("[gateway]\nid = \"x\"", "pushed.toml:1:2: gateway"),
+        ("gateway.data_dir = \"x\"", "pushed.toml:1:1: gateway"),
+        ("[[gateway]]", "pushed.toml:1:3: gateway"),
         ("downlink = 1", "pushed.toml:1:1: downlink"),
         ("[downlink]\nroot_keys = []", "pushed.toml:1:2: downlink"),
         ("[http]\nmax_batch = 1\nlisten = \"0.0.0.0:1\"", "pushed.toml:3:1: http.listen"),
@@ -89,7 +89,7 @@ fn config_errors_name_pushed_document_or_local_file_as_their_source() {
         ("[pulsar]\n", "pushed.toml:1:2: pulsar: belongs in cloud.toml; remove it from this file"),
         (
             "x = 1",
-            "pushed.toml:1:1: x: is outside of any section; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
+            "pushed.toml:1:1: x: is outside of any section; put it below one of [gateway], [http], [mqtt], [tls], [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
         ),
         (
             "[uplink]\nwindow = \"1KiB\"",
@@ -219,9 +219,9 @@ fn said() -> impl Strategy<Value = String> {
         "document.version = 3",
     ]);
     let forbidden = prop::sample::select(vec![
-        "node.id = \"evil\"",
-        "node = []",
-        "node.data_dir = \"/evil\"",
+        "gateway.id = \"evil\"",
+        "gateway = []",
+        "gateway.data_dir = \"/evil\"",
         "http.listen = \"1.2.3.4:5\"",
         "http.tls_listen = \"off\"",
         "\"http\".'listen' = \"1.2.3.4:5\"",
@@ -249,7 +249,7 @@ proptest! {
             Err(errors) => prop_assert!(errors.iter().all(|error| error.starts_with("pushed.toml:")), "{:?}", errors),
             Ok(OverlaidConfig { config, .. }) => {
                 let (own, _) = EdgeConfig::read(&Document::new("edge.toml", own()), &Env::empty()).unwrap();
-                prop_assert_eq!(config.node.values(), own.node.values());
+                prop_assert_eq!(config.gateway.values(), own.gateway.values());
                 prop_assert_eq!(Downlink::values(&config.downlink), own.downlink.values());
                 let listen = |config: &EdgeConfig| {
                     let (http, mqtt) = (&config.http, &config.mqtt);
@@ -258,7 +258,7 @@ proptest! {
                 prop_assert_eq!(listen(&config), listen(&own));
                 prop_assert!(!config.uplink.pulsar.is_empty() && config.uplink.tenant == "own");
                 let forbidden = |word: &&str| text.contains(*word);
-                prop_assert!(!["evil", "listen", "downlink", "node"].iter().any(forbidden), "{}", text);
+                prop_assert!(!["evil", "listen", "downlink", "gateway"].iter().any(forbidden), "{}", text);
             }
         }
     }

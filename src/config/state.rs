@@ -16,7 +16,7 @@ section! {
         /// Maximum size of one stored value.
         max_value: u64 = MIB, key(Size(KIB, 16 * MIB));
         /// Maximum size of all keys and values together, counting 256 bytes of overhead per key. The data is held in
-        /// memory and takes up to six times as much disk space in node.data_dir/state.
+        /// memory and takes up to six times as much disk space in gateway.data_dir/state.
         max_bytes: u64 = 16 * MIB, key(Size(64 * KIB, GIB));
     }
 }

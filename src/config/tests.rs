@@ -35,7 +35,7 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     (
         "tenant = \"a\"",
         &[
-            "edge.toml:1:1: tenant: is outside of any section; put it below one of [node], [http], [mqtt], [tls], [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
+            "edge.toml:1:1: tenant: is outside of any section; put it below one of [gateway], [http], [mqtt], [tls], [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
         ],
     ),
     // Wrong table structure.
@@ -96,10 +96,10 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "[node]\nid = \"press.7\"\ndata_dir = \"~/data\"",
+        "[gateway]\nid = \"press.7\"\ndata_dir = \"~/data\"",
         &[
-            "edge.toml:2:6: node.id: \"press.7\" is not a valid name; write 1 to 64 letters, digits, - or _ (no dots)",
-            "edge.toml:3:12: node.data_dir: \"~/data\" starts with ~, which only a shell understands; write the full path",
+            "edge.toml:2:6: gateway.id: \"press.7\" is not a valid name; write 1 to 64 letters, digits, - or _ (no dots)",
+            "edge.toml:3:12: gateway.data_dir: \"~/data\" starts with ~, which only a shell understands; write the full path",
         ],
     ),
     (
@@ -259,7 +259,7 @@ fn cloud_config_errors_include_line_and_remedy() {
 }
 
 const DESIGN_EDGE: &str = r#"
-[node]
+[gateway]
 id = "press-7"            # default: host name
 data_dir = "/var/lib/tidegate"
 
@@ -319,8 +319,8 @@ fn typical_gateway_and_cloud_configs_load_with_no_warnings() {
     assert_eq!(
         config.effective(),
         [
-            "node.id = \"press-7\"",
-            "node.data_dir = \"/var/lib/tidegate\"",
+            "gateway.id = \"press-7\"",
+            "gateway.data_dir = \"/var/lib/tidegate\"",
             "lane alarms: takes *.alarm",
             "lane telemetry: takes what no other lane matches",
             "uplink.pulsar = [\"pulsar://127.0.0.1:6650\"]",
@@ -350,7 +350,7 @@ fn lane_summary_shows_routed_types_and_overflow_policy() {
 
 #[test]
 fn all_config_errors_are_reported_together_in_file_order() {
-    let text = "[http]\nmax_bach = 1\n[[lane]]\n[uplink]\npulsar = [\"x\"]\n[node]\nid = \"a b\"\n";
+    let text = "[http]\nmax_bach = 1\n[[lane]]\n[uplink]\npulsar = [\"x\"]\n[gateway]\nid = \"a b\"\n";
     let env = Env::of([("TIDEGATE_LOG_LEVEL", "loud")]);
     let lines: Vec<String> =
         edge_in(text, &env).unwrap_err().iter().map(|e| e.split(": ").take(2).collect::<Vec<_>>().join(" ")).collect();
@@ -360,7 +360,7 @@ fn all_config_errors_are_reported_together_in_file_order() {
             "edge.toml:2:1 http.max_bach",
             "edge.toml:3:1 lane.name",
             "edge.toml:5:11 uplink.pulsar",
-            "edge.toml:7:6 node.id",
+            "edge.toml:7:6 gateway.id",
             "TIDEGATE_LOG_LEVEL log.level"
         ]
     );
@@ -370,25 +370,25 @@ fn all_config_errors_are_reported_together_in_file_order() {
 fn gateway_and_cloud_use_default_settings_when_there_is_no_config_file() {
     let (config, warnings) = EdgeConfig::load(None, &Env::empty().on_host("press-7.plant")).unwrap();
     assert_eq!(warnings, []);
-    assert_eq!(config.node.id, "press-7");
+    assert_eq!(config.gateway.id, "press-7");
     assert_eq!(config.http.listen.to_string(), "127.0.0.1:8800");
-    assert_eq!(config.node.data_dir.to_str(), Some("./tidegate-data"));
+    assert_eq!(config.gateway.data_dir.to_str(), Some("./tidegate-data"));
     assert!(config.uplink.pulsar.is_empty());
     assert_eq!(CloudConfig::load(None, &Env::empty()).unwrap().1, []);
 
     let shared_name = EdgeConfig::load(None, &Env::empty().on_host("raspberrypi")).unwrap().1;
     assert_eq!(
         shared_name.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        ["defaults: node.id: is not set, and many hosts are called \"raspberrypi\"; write a name unique in the tenant"]
+        ["defaults: gateway.id: is not set, and many hosts are called \"raspberrypi\"; write a name unique in the tenant"]
     );
     let no_name = EdgeConfig::load(None, &Env::empty()).unwrap().1;
-    assert_eq!(no_name[0].to_string(), "defaults: node.id: is not set and this host has no name; \"edge\" is used");
+    assert_eq!(no_name[0].to_string(), "defaults: gateway.id: is not set and this host has no name; \"edge\" is used");
 }
 
 #[test]
 fn environment_overrides_the_config_file() {
     let env = Env::of([
-        ("TIDEGATE_NODE_ID", "seven"),
+        ("TIDEGATE_GATEWAY_ID", "seven"),
         ("TIDEGATE_UPLINK_PULSAR", "pulsar://a:1, pulsar+ssl://b"),
         ("TIDEGATE_UPLINK_TOKEN", "s3cret"),
         ("TIDEGATE_UPLINK_TENANT", ""),
@@ -396,8 +396,8 @@ fn environment_overrides_the_config_file() {
         ("TIDEGATE_OUTBOX_MAX_BYTES", "33554432"),
         ("TIDEGATE_OUTBOX_DEDUP_WINDOW", "1min"),
     ]);
-    let (config, _) = edge_in("[node]\nid = \"file\"\n[uplink]\ntenant = \"kept\"", &env).unwrap();
-    assert_eq!(config.node.id, "seven");
+    let (config, _) = edge_in("[gateway]\nid = \"file\"\n[uplink]\ntenant = \"kept\"", &env).unwrap();
+    assert_eq!(config.gateway.id, "seven");
     assert_eq!(config.uplink.pulsar, ["pulsar://a:1", "pulsar+ssl://b:6651"]);
     assert_eq!(config.uplink.tenant, "kept");
     assert_eq!((config.http.max_batch, config.outbox.max_bytes), (7, 32 << 20));

@@ -120,7 +120,7 @@ impl PreparedGateway {
         let plan = StartupPlan::load(&source)?;
         // The store's lock shows that no other process uses the directory.
         if plan.store.is_some() {
-            logs.archive().open(&source.local.config().node.data_dir);
+            logs.archive().open(&source.local.config().gateway.data_dir);
         }
         if plan.startup.config.log != source.local.config().log {
             logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;
@@ -195,14 +195,14 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let (config, clock) = (plan.startup.config.clone(), Clock::system());
     plan.log();
     let (hang_up, http) = (listen_for_reloads()?, listener.local_addr());
-    known_time::restore(&config.node.data_dir, &clock);
+    known_time::restore(&config.gateway.data_dir, &clock);
     let (metrics, links, status) = (Metrics::of_process(&clock), Links::default(), Status::default());
     let (ingest, uplink, spans) = (Tasks::new(), Tasks::new(), start_spans(&config, &clock, &metrics));
     let authenticator = Authenticator::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
     let Components { outbox, router, commands, state_store, broker, forwarder, local, bridges, modbus, inference } =
         Components::open(&config, &clock, &metrics, (&ingest, &authenticator))?;
-    refusals::start(&ingest, Side::Edge, &config.node.data_dir, &metrics);
+    refusals::start(&ingest, Side::Edge, &config.gateway.data_dir, &metrics);
     let mut edge = RunningEdge {
         outbox: outbox.clone(),
         router: router.clone(),
@@ -229,7 +229,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     edge.start().await.map_err(setup)?;
     log_started(&config, http);
     let gateway = HttpContext {
-        node: config.node.id.clone(),
+        gateway: config.gateway.id.clone(),
         scoring: Scoring::new(inference.clone(), router.clone()),
         router,
         outbox: outbox.clone(),
@@ -248,7 +248,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
         modbus: Some(modbus),
         ready: Arc::new(AtomicBool::new(true)),
         downlink: status.clone(),
-        vitals: vitals(&config.node.data_dir, &inference),
+        vitals: vitals(&config.gateway.data_dir, &inference),
     };
     // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
     // ready.
@@ -256,7 +256,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let membership = context.membership.clone();
     plan.start_agents(source, context, &metrics, hang_up)?;
     watch_routes(&uplink);
-    note_good_start(&ingest, &config.node.data_dir);
+    note_good_start(&ingest, &config.gateway.data_dir);
     inference.wait_until_loaded().await;
     mqtt.start(&ingest, mqtt_ctx, &metrics);
     listener.start(&ingest, gateway);
@@ -382,15 +382,15 @@ impl Components {
         let bridges = BridgeManager::new(forwarder.clone(), local.clone(), clock.clone(), metrics);
         let scoring = Scoring::new(inference.clone(), router.clone());
         let modbus =
-            ModbusDevices::new(&config.node.id, router.clone(), scoring, commands.clone(), clock.clone(), metrics);
+            ModbusDevices::new(&config.gateway.id, router.clone(), scoring, commands.clone(), clock.clone(), metrics);
         let (retry_outbox, stopping) = (outbox.clone(), tasks.stopping().clone());
         tasks.spawn_contained("dead letters", async move { retry_outbox.run_dead_letter_retries(stopping).await });
         tasks.spawn_contained("bridge values", forwarder.last_values().keep_saved(tasks.stopping().clone()));
-        let saving = known_time::keep_saved(config.node.data_dir.clone(), clock.clone(), tasks.stopping().clone());
+        let saving = known_time::keep_saved(config.gateway.data_dir.clone(), clock.clone(), tasks.stopping().clone());
         tasks.spawn_contained("known time", saving);
         let rebirths = broker.clone();
         let request_rebirth = move |message| rebirths.publish_nowait(Source::Gateway, message);
-        forwarder.sparkplug().start(tasks, &config.node.data_dir, request_rebirth);
+        forwarder.sparkplug().start(tasks, &config.gateway.data_dir, request_rebirth);
         authenticator.withdraw_commands(tasks, &commands);
         commands.start(tasks);
         commands.publish_to(tasks, Arc::new(broker.clone()));
@@ -400,8 +400,8 @@ impl Components {
 }
 
 fn log_started(config: &EdgeConfig, http: SocketAddr) {
-    let (version, dir) = (env!("CARGO_PKG_VERSION"), config.node.data_dir.display());
-    tracing::info!(node = config.node.id, %http, data_dir = %dir, version, "edge started");
+    let (version, dir) = (env!("CARGO_PKG_VERSION"), config.gateway.data_dir.display());
+    tracing::info!(gateway = config.gateway.id, %http, data_dir = %dir, version, "edge started");
     if config.uplink.pulsar.is_empty() && config.joined.is_none() {
         tracing::warn!("no uplink is configured (uplink.pulsar); events are stored on disk but not delivered");
     }
@@ -432,6 +432,6 @@ fn collector(config: &EdgeConfig) -> Collector {
         proxy: config.uplink.proxy_rule(),
         sample,
         mode: "edge",
-        instance: config.node.id.clone(),
+        instance: config.gateway.id.clone(),
     }
 }

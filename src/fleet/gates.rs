@@ -1,6 +1,6 @@
 //! Evaluates rollout gates: limits on what a gateway measures for a new model version. [pure]
 //!
-//! Measurements are per node and start when the version begins scoring there. The denominator of a share is never less
+//! Measurements are per gateway and start when the version begins scoring there. The denominator of a share is never less
 //! than [`Gates::events_min`]. One bad event among the first few therefore does not fail a gate, but the gate fails as
 //! soon as later events could no longer make up for the bad ones.
 
@@ -43,7 +43,7 @@ pub struct Gates {
     pub backlog_growth_max_bytes: Option<u64>,
 }
 
-/// Counters that a node reports for one model version.
+/// Counters that a gateway reports for one model version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Measurements {
     pub scored: u64,

@@ -16,12 +16,12 @@ pub const WAVES_MAX: usize = 16;
 /// before the next one starts.
 pub const SOAK_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-/// One stage of a rollout, which extends it to a larger share of the nodes.
+/// One stage of a rollout, which extends it to a larger share of the gateways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Wave {
-    /// Cumulative share of the rollout's nodes, including those of earlier waves.
+    /// Cumulative share of the rollout's gateways, including those of earlier waves.
     pub share_ppm: Ppm,
     /// How long the wave must stay healthy before the next one starts, in milliseconds.
     pub soak_ms: u64,
@@ -33,7 +33,7 @@ pub struct Wave {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
-    /// Revert every node that received the rollout.
+    /// Revert every gateway that received the rollout.
     Abort,
     /// Stop updating further gateways until an operator resumes or aborts the rollout.
     Pause,
@@ -44,11 +44,11 @@ pub enum OnFailure {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RolloutPlan {
-    /// The waves in order. The last one must cover all nodes.
+    /// The waves in order. The last one must cover all gateways.
     pub waves: Vec<Wave>,
-    /// Maximum number of nodes that may fail before `on_failure` applies.
+    /// Maximum number of gateways that may fail before `on_failure` applies.
     pub failures_max: u32,
-    /// Maximum share of failed nodes among those that received the rollout.
+    /// Maximum share of failed gateways among those that received the rollout.
     pub failures_share_max_ppm: Ppm,
     /// Minimum share of the updated gateways that must report success. Gateways that have been offline for a long time
     /// are not counted. At least one must succeed.
@@ -90,7 +90,7 @@ pub enum PlanError {
     Waves(usize),
     #[error("rollout wave {0} must be larger than the one before it (each wave is a cumulative share of the gateways)")]
     Order(usize),
-    #[error("a rollout's last wave must cover all nodes (share_ppm = {ALL_PPM})")]
+    #[error("a rollout's last wave must cover all gateways (share_ppm = {ALL_PPM})")]
     Last,
     #[error("a ratio in the rollout plan must be at most {ALL_PPM} parts per million (100%), not {0}")]
     Share(Ppm),

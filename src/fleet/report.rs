@@ -1,10 +1,10 @@
-//! The signed reports that a node sends to the cloud about its state and its assignments. [pure]
+//! The signed reports that a gateway sends to the cloud about its state and its assignments. [pure]
 //!
 //! ```text
-//! {"node":"press-7","incarnation":"…","what":{"present":{…}}}                             the report
+//! {"gateway":"press-7","incarnation":"…","what":{"present":{…}}}                             the report
 //! {"key":"tidegate-pub-ed25519:…","sig":"…"}                                              its signature
 //! ```
-//! A message consists of these two lines. The node signs (Ed25519, RFC 8032) the DSSE pre-authentication encoding of
+//! A message consists of these two lines. The gateway signs (Ed25519, RFC 8032) the DSSE pre-authentication encoding of
 //! [`MEDIA_TYPE`] and the exact bytes of the first line, so the signature is not valid for any other payload type.
 //! Unlike documents, reports use no DSSE envelope: they are frequent, and base64 would double their size.
 
@@ -19,7 +19,7 @@ use super::assignment_number::{AssignmentNumber, is_zero};
 use crate::artifact::request::AnswerPart;
 use crate::health::Health;
 
-/// The DSSE payload type under which a node signs its reports.
+/// The DSSE payload type under which a gateway signs its reports.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
 
 /// Maximum size of a gateway's status report, in bytes. Reports hold only names, short texts and counters, so this is
@@ -34,20 +34,20 @@ pub const RUNS_MAX: usize = 192;
 /// It is first reported for the assignment, and after a while for each of its models.
 pub const MODELS_NOT_STORED: &str = "models-not-stored";
 
-/// A node's report to the cloud. Unknown fields from newer releases are ignored.
+/// A gateway's report to the cloud. Unknown fields from newer releases are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayReport {
-    /// The `node.id` of the sender.
-    pub node: String,
+    /// The `gateway.id` of the sender.
+    pub gateway: String,
     /// Random ID of the gateway's on-disk event queue. A new ID tells the cloud that the disk was lost or replaced.
     pub incarnation: String,
     /// Random ID of the sending process. It is never saved, so it differs between copies of a disk.
     #[serde(default)]
     pub process: String,
-    /// Time of the report in Unix milliseconds, or `None` while the node's clock is not trusted.
+    /// Time of the report in Unix milliseconds, or `None` while the gateway's clock is not trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_ms: Option<u64>,
-    /// The tidegate version that the node runs.
+    /// The tidegate version that the gateway runs.
     pub software: String,
     /// The last known good configuration: the most recent one that passed its trial run.
     pub committed: RunningConfig,
@@ -85,7 +85,7 @@ impl RunningConfig {
     }
 }
 
-/// The second line of a report message: the node's public key and signature.
+/// The second line of a report message: the gateway's public key and signature.
 #[derive(Serialize, Deserialize)]
 struct ReportSignature {
     key: PublicKey,
@@ -143,7 +143,7 @@ pub enum ReportBody {
         next_s: u64,
         #[serde(default)]
         lanes: Vec<LaneBacklog>,
-        /// The status of the node's models, at most [`MODELS_MAX`](super::artifact::model::MODELS_MAX) of them.
+        /// The status of the gateway's models, at most [`MODELS_MAX`](super::artifact::model::MODELS_MAX) of them.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         models: Vec<ModelStatus>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -151,7 +151,7 @@ pub enum ReportBody {
     },
     /// A part of the answer to the request `id`. The other fields of such a report say nothing.
     Answer { id: String, part: AnswerPart },
-    /// The node is shutting down cleanly.
+    /// The gateway is shutting down cleanly.
     Leaving,
     /// Reports the final outcome of a configuration change, such as committed, reverted or rejected.
     Decided {
@@ -278,7 +278,7 @@ pub struct LostEvents {
     pub reason: String,
 }
 
-/// The versions of one model on a node, and their scoring statistics.
+/// The versions of one model on a gateway, and their scoring statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct ModelStatus {
@@ -414,7 +414,7 @@ mod tests {
     #[test]
     fn gateway_report_round_trips_and_ignores_unknown_fields() {
         let report = GatewayReport {
-            node: "press-7".into(),
+            gateway: "press-7".into(),
             incarnation: "00ff".into(),
             process: String::new(),
             at_ms: None,
@@ -441,7 +441,7 @@ mod tests {
     #[test]
     fn gateway_report_verifies_only_with_its_own_key() {
         let report = GatewayReport {
-            node: "press-7".into(),
+            gateway: "press-7".into(),
             incarnation: "00ff".into(),
             process: String::new(),
             at_ms: None,
@@ -477,9 +477,9 @@ mod tests {
 
     fn of(what: ReportBody) -> GatewayReport {
         let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
-        let (node, incarnation, software) = ("press-7".into(), "00ff".into(), "0.1.0".into());
+        let (gateway, incarnation, software) = ("press-7".into(), "00ff".into(), "0.1.0".into());
         GatewayReport {
-            node,
+            gateway,
             incarnation,
             process: String::new(),
             at_ms: None,

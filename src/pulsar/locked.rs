@@ -110,8 +110,8 @@ impl std::fmt::Display for LockedTopic {
         let locks = format!("has locked {topic} with an exclusive producer, so gateways cannot deliver");
         let (problem, line) = match holder {
             Holder::Role(role) => {
-                return match names::node_of_role(role) {
-                    Some(node) => write!(f, "the role {role} {locks}; run `tidegate nodes revoke {node}`"),
+                return match names::gateway_of_role(role) {
+                    Some(gateway) => write!(f, "the role {role} {locks}; run `tidegate gateways revoke {gateway}`"),
                     None => write!(f, "the role {role} {locks}; run `tidegate access revoke NAME --role {role}`"),
                 };
             }
@@ -130,7 +130,7 @@ impl std::fmt::Display for LockedTopic {
         write!(
             f,
             "{problem}; only the log of the broker {broker} names its role, in the line {line}. If that is \
-             gw.NAME.KEY, run `tidegate nodes revoke NAME`"
+             gw.NAME.KEY, run `tidegate gateways revoke NAME`"
         )
     }
 }

@@ -29,7 +29,7 @@ pub const CLOUD: &str = "cloud";
 
 /// Name of the message property that identifies an event's origin: the gateway, its run and the lane.
 ///
-/// The value has the form `node.run.lane`.
+/// The value has the form `gateway.run.lane`.
 pub const STREAM: &str = "tg_stream";
 /// Message property with the event's sequence number in its lane, in decimal.
 pub const SEQ: &str = "tg_seq";
@@ -122,16 +122,16 @@ pub fn results_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{MODELS}/results")
 }
 
-/// Returns the broker role of the joined gateway `node` with the key ID `key`. A replacement has another role.
-pub fn gateway_role(node: &str, key: impl std::fmt::Display) -> String {
-    format!("gw.{node}.{key}")
+/// Returns the broker role of the joined gateway `gateway` with the key ID `key`. A replacement has another role.
+pub fn gateway_role(gateway: &str, key: impl std::fmt::Display) -> String {
+    format!("gw.{gateway}.{key}")
 }
 
 /// The wildcard that matches every [`gateway_role`], on a broker with `authorizationAllowWildcardsMatching`.
 pub const GATEWAY_ROLES: &str = "gw.*";
 
 /// Returns the name of the gateway in a [`gateway_role`], or `None` for any other role.
-pub fn node_of_role(role: &str) -> Option<&str> {
+pub fn gateway_of_role(role: &str) -> Option<&str> {
     Some(role.strip_prefix("gw.")?.split_once('.')?.0)
 }
 
@@ -167,25 +167,25 @@ impl std::fmt::Display for RunStart<'_> {
 /// The value of [`STREAM`]. Together with a sequence number, it names one event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Stream {
-    pub node: String,
+    pub gateway: String,
     /// The random ID of the start of the gateway that accepted the event.
     pub run: String,
     pub lane: String,
 }
 
 impl Stream {
-    /// Parses `node.run.lane`. The parts must not contain dots.
+    /// Parses `gateway.run.lane`. The parts must not contain dots.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.');
         let mut next = || parts.next().filter(|p| !p.is_empty()).map(str::to_owned);
-        let stream = Self { node: next()?, run: next()?, lane: next()? };
+        let stream = Self { gateway: next()?, run: next()?, lane: next()? };
         parts.next().is_none().then_some(stream)
     }
 }
 
 impl std::fmt::Display for Stream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}.{}.{}", self.node, self.run, self.lane)
+        write!(f, "{}.{}.{}", self.gateway, self.run, self.lane)
     }
 }
 
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn stream_name_parses_back_into_gateway_run_and_lane() {
-        let s = Stream { node: "press-7".into(), run: "00ff".into(), lane: "alarms".into() };
+        let s = Stream { gateway: "press-7".into(), run: "00ff".into(), lane: "alarms".into() };
         assert_eq!(s.to_string(), "press-7.00ff.alarms");
         assert_eq!(Stream::parse(&s.to_string()), Some(s));
         for bad in ["", "a.b", "a.b.c.d", "a..c"] {

@@ -55,13 +55,13 @@ impl Shard {
     }
 
     /// Returns the topic with a gateway's desired state. Each message supersedes all earlier ones.
-    pub fn inbox_topic(self, tenant: &str, node: &str) -> String {
-        format!("persistent://{tenant}/{}/inbox-{node}", self.namespace())
+    pub fn inbox_topic(self, tenant: &str, gateway: &str) -> String {
+        format!("persistent://{tenant}/{}/inbox-{gateway}", self.namespace())
     }
 
     /// Returns the topic with the commands for a gateway's devices. Each is pending until it is accepted or expires.
-    pub fn commands_topic(self, tenant: &str, node: &str) -> String {
-        format!("persistent://{tenant}/{}/commands-{node}", self.namespace())
+    pub fn commands_topic(self, tenant: &str, gateway: &str) -> String {
+        format!("persistent://{tenant}/{}/commands-{gateway}", self.namespace())
     }
 
     /// Returns the topic on which the shard's gateways report their state.
@@ -77,7 +77,7 @@ impl Shard {
 
 /// Returns one partition of the reports. It is a topic of its own, so that a gateway needs no request to find it.
 pub fn reports_topic(tenant: &str, partition: usize) -> String {
-    format!("persistent://{tenant}/{REPORTS}/{}", numbered("nodes", partition))
+    format!("persistent://{tenant}/{REPORTS}/{}", numbered("gateways", partition))
 }
 
 fn numbered(name: &str, number: usize) -> String {
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!([0, 1, 80, 81, 2000].map(|shard| Shard(shard).reports_partition()), [0, 1, 1, 2, 25]);
         assert_eq!(Shard::FIRST.inbox_topic("t", "a"), "persistent://t/control/inbox-a");
         assert_eq!(Shard(17).commands_topic("t", "a"), "persistent://t/control-17/commands-a");
-        assert_eq!(Shard(81).reports_topic("t"), "persistent://t/reports/nodes-2");
+        assert_eq!(Shard(81).reports_topic("t"), "persistent://t/reports/gateways-2");
     }
 
     #[test]

@@ -29,7 +29,7 @@ struct PlainProducer<'a> {
 impl WayIn for PlainProducer<'_> {
     async fn deliver(&mut self, lane: &str, events: &[(String, String)]) {
         let topic = tidegate_pulsar::names::lane_topic(self.tenant, lane);
-        send(&client(self.service).await, &topic, "node-1.0123456789abcdef.telemetry@east", events).await;
+        send(&client(self.service).await, &topic, "gateway-1.0123456789abcdef.telemetry@east", events).await;
     }
 }
 

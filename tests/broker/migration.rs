@@ -173,11 +173,11 @@ impl Server {
     fn gateway(&self, name: &str, url: &str) -> Tidegate {
         let dir = self.dir.path().join(name);
         let toml = format!(
-            "[node]\nid = \"{name}\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n",
+            "[gateway]\nid = \"{name}\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n",
             dir.join("data"),
         );
         // This token needs no approval for a name that already has groups.
-        start_gateway(&dir, &toml, self.operate(&format!("nodes replace {name}")).trim())
+        start_gateway(&dir, &toml, self.operate(&format!("gateways replace {name}")).trim())
     }
 
     /// Runs an operator's command, whose words are separated by spaces.
@@ -191,14 +191,14 @@ impl Server {
     /// Leaves a document, a model, a pending command, and events that one sink or both have not stored.
     fn fill_the_embedded_broker(&self, gateway: &mut Tidegate, devices: &HttpDevices, pulsar: &Broker) {
         let mut cloud = self.cloud(EMBEDDED, &SINKS);
-        wait_json(&mut cloud, "/v1/nodes/press-7", |node| node["present"] == true);
+        wait_json(&mut cloud, "/v1/gateways/press-7", |name| name["present"] == true);
         let (document, model, anna) = (self.path("all.toml"), self.path("model"), self.path("anna.key"));
         fs::write(&document, "[http]\nmax_batch = 77\n").unwrap();
         fs::write(&model, noise(1, 4 << 20)).unwrap();
         self.operate(&format!("config push {document} --sign {anna} --version 7 --all --waves 100% --soak 0s --wait"));
         self.operate(&format!("model publish press {model} --format opaque --sign {anna}"));
-        self.operate("nodes set press-8 --group new");
-        self.operate("command send valve close --node press-8 --id before");
+        self.operate("gateways set press-8 --group new");
+        self.operate("command send valve close --gateway press-8 --id before");
         self.send_without_a_gateway(1);
         wait_json(&mut cloud, "/v1/audit?sink=late", |audit| audit["totals"]["without_stream"] == 1);
         assert_eq!(cloud.terminate(PATIENCE), Some(0));
@@ -254,15 +254,15 @@ impl Server {
     /// A gateway that has never seen the embedded broker gets the document, the model and the command.
     fn serves_what_was_pushed_before(&self, cloud: &mut Tidegate, pulsar: &Broker) {
         let mut new = self.gateway("press-8", &pulsar.service_url());
-        for node in ["press-7", "press-8"] {
-            wait_json(cloud, &format!("/v1/nodes/{node}"), |node| node["committed"]["version"] == 7);
+        for gateway in ["press-7", "press-8"] {
+            wait_json(cloud, &format!("/v1/gateways/{gateway}"), |gateway| gateway["committed"]["version"] == 7);
         }
         wait_json(&mut new, "/v1/devices/valve/commands?wait=1s", |found| found["commands"][0]["id"] == "before");
         // The old gateway accepts this only if the assignment numbers continue.
-        self.operate("model assign press --version 1 --node press-7 --node press-8");
+        self.operate("model assign press --version 1 --gateway press-7 --gateway press-8");
         let model = fs::read(self.path("model")).unwrap();
-        for node in ["press-7", "press-8"] {
-            let current = self.dir.path().join(node).join("data/models/press/current/model");
+        for gateway in ["press-7", "press-8"] {
+            let current = self.dir.path().join(gateway).join("data/models/press/current/model");
             cloud.wait_for("to deliver the model", PATIENCE, |_| fs::read(&current).is_ok_and(|file| file == model));
         }
         new.wait_drained(PATIENCE);

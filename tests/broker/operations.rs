@@ -119,7 +119,7 @@ async fn only_an_allowed_successor_gets_events(blue: &Broker, green: &Broker) {
     };
     let mut config = config(&blue.service_url(), "restricted");
     let mut edge = InProcessUplink::start(config.clone());
-    config.node.data_dir = edge.dir.path().to_owned();
+    config.gateway.data_dir = edge.dir.path().to_owned();
     edge.uplink.configure(&edge.tasks, &config, only(&[blue]), &edge.outbox).await.unwrap();
     let is_refused = |error: &Option<String>| error.as_ref().is_some_and(|e| e.contains("not found its configuration"));
     eventually("the successor is refused", WITHIN, || edge.link().last_error, is_refused).await;

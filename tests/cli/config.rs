@@ -68,7 +68,7 @@ impl ConfigWorkspace {
     fn gateway_revoking(&self, artifact: &str, controller: &str, root: &str, revoked: &[PublicKey]) {
         self.write(
             "edge.toml",
-            "[node]\nid = \"press-7\"\ndata_dir = \"$CONFIG_DIR/data\"\n\
+            "[gateway]\nid = \"press-7\"\ndata_dir = \"$CONFIG_DIR/data\"\n\
              [uplink]\npulsar = [\"pulsar://127.0.0.1\"]\ntoken = \"own-s3cret\"\n\
              [downlink]\nallowed_servers = [\"pulsar+ssl://broker.example\"]\n",
         );

@@ -17,7 +17,7 @@ use crate::support::process::{Tidegate, run};
 fn config(dir: &Path, http: u16, more: &str) -> String {
     let data = dir.join("data");
     format!(
-        "[node]\nid = \"press-7\"\ndata_dir = {data:?}\n[http]\nlisten = \"127.0.0.1:{http}\"\n[mqtt]\nlisten = \"off\"\n{more}"
+        "[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n[http]\nlisten = \"127.0.0.1:{http}\"\n[mqtt]\nlisten = \"off\"\n{more}"
     )
 }
 
@@ -141,8 +141,8 @@ fn doctor_queries_running_gateway_without_disturbing_it() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     // The smallest budget: it is full after some MiB.
-    let node = format!("[node]\nid = \"press-7\"\ndata_dir = {data:?}\n[outbox]\nmax_bytes = \"16MiB\"\n");
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &node);
+    let gateway = format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n[outbox]\nmax_bytes = \"16MiB\"\n");
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &gateway);
     edge.wait_ready(Duration::from_secs(30));
     let text = std::fs::read_to_string(dir.path().join("edge.toml")).unwrap();
     let found = examined(dir.path(), "same", &text);
@@ -203,8 +203,8 @@ fn cli_commands_read_the_service_environment_file() {
     let (broker, data) = (format!("127.0.0.1:{}", free_port()), file("elsewhere"));
     std::fs::write(file("cloud.toml"), "[http]\nlisten = \"127.0.0.1:8900\"\n").unwrap();
     std::fs::write(file("cloud.env"), format!("TIDEGATE_PULSAR_ADMIN=http://{broker}\n")).unwrap();
-    std::fs::write(file("edge.toml"), "[node]\nid = \"press-7\"\n").unwrap();
-    std::fs::write(file("edge.env"), format!("TIDEGATE_NODE_DATA_DIR={data}\n")).unwrap();
+    std::fs::write(file("edge.toml"), "[gateway]\nid = \"press-7\"\n").unwrap();
+    std::fs::write(file("edge.env"), format!("TIDEGATE_GATEWAY_DATA_DIR={data}\n")).unwrap();
     for (words, config, known) in [
         (["provision", "--dry-run"].as_slice(), "cloud.toml", &broker),
         (&["access", "grant", "press-7", "--dry-run"], "cloud.toml", &broker),

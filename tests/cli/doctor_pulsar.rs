@@ -50,10 +50,10 @@ impl SecuredBroker {
     }
 
     /// Returns a gateway configuration without listeners.
-    fn node(&self) -> String {
+    fn gateway(&self) -> String {
         let Self { ca, shown, .. } = self;
         format!(
-            "[node]\nid = \"press-7\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"{}\"]\nca_file = {ca:?}\ntoken_file = {shown:?}\n",
+            "[gateway]\nid = \"press-7\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"{}\"]\nca_file = {ca:?}\ntoken_file = {shown:?}\n",
             self.data(),
             self.broker.tls_url()
         )
@@ -61,7 +61,7 @@ impl SecuredBroker {
 
     /// Runs the doctor for the stopped gateway.
     fn look(&self) -> DoctorOutput {
-        let text = format!("{}[http]\nlisten = \"127.0.0.1:{}\"\n[mqtt]\nlisten = \"off\"\n", self.node(), free_port());
+        let text = format!("{}[http]\nlisten = \"127.0.0.1:{}\"\n[mqtt]\nlisten = \"off\"\n", self.gateway(), free_port());
         examined(self.dir.path(), "stopped", &text)
     }
 }
@@ -125,7 +125,7 @@ fn authority_token_and_rights_are_wrong_in_turn(secured: &SecuredBroker) {
 /// The gateway's connection stays up while the doctor runs.
 fn a_running_gateway_is_not_disturbed(secured: &SecuredBroker) {
     let dir = &secured.dir;
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &secured.node());
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &secured.gateway());
     edge.wait_ready(WITHIN);
     let url = edge.url();
     let post = || ureq::post(format!("{url}/v1/devices/a/events")).content_type("application/json").send("7").unwrap();
@@ -152,8 +152,8 @@ fn a_stopped_one_is_known_to_the_broker(secured: &SecuredBroker) {
     secured.look().has("topics", "ok", "deduplication is on");
     let copy = dir.path().join("copy");
     assert!(Command::new("cp").arg("-a").arg(secured.data()).arg(&copy).status().unwrap().success());
-    let twin_node = secured.node().replace(secured.data().to_str().unwrap(), copy.to_str().unwrap());
-    let mut twin = Tidegate::start(Path::new(BINARY), "edge", &dir.path().join("twin"), &twin_node);
+    let twin_gateway = secured.gateway().replace(secured.data().to_str().unwrap(), copy.to_str().unwrap());
+    let mut twin = Tidegate::start(Path::new(BINARY), "edge", &dir.path().join("twin"), &twin_gateway);
     twin.wait_ready(WITHIN);
     twin.wait_for("to be connected", WITHIN, |twin| {
         twin.get("/v1/status").is_some_and(|s| s["lanes"][0]["link"]["state"] == "up")

@@ -17,7 +17,7 @@ fn gateway(dir: &Path) -> String {
     fs::create_dir_all(dir).unwrap();
     assert_eq!(run(Path::new(BINARY), &["keys", "outbox", key.to_str().unwrap()]).0, 0);
     let data = dir.join("data");
-    format!("[node]\nid = \"press-7\"\ndata_dir = {data:?}\n[outbox]\ncompress = true\nkey_file = {key:?}\n{LANES}")
+    format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n[outbox]\ncompress = true\nkey_file = {key:?}\n{LANES}")
 }
 
 /// `tidegate outbox …` with the file of the gateway in `dir`.
@@ -93,7 +93,7 @@ fn outbox_export_and_import_move_events_to_another_gateway_once() {
 #[test]
 fn missing_outbox_directory_is_a_usage_error() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("edge.toml"), format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path()))
+    fs::write(dir.path().join("edge.toml"), format!("[gateway]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path()))
         .unwrap();
     for words in [&["status"][..], &["verify"], &["peek"], &["export"]] {
         let (code, _, err) = outbox(dir.path(), words);

@@ -25,7 +25,7 @@ impl Manager {
         let (path, http) = (dir.join("notify"), format!("127.0.0.1:{}", free_port()));
         let socket = UnixDatagram::bind(&path).unwrap();
         let config = dir.join("edge.toml");
-        let text = format!("[node]\ndata_dir = {data:?}\n[http]\nlisten = \"{http}\"\n[mqtt]\nlisten = \"off\"\n");
+        let text = format!("[gateway]\ndata_dir = {data:?}\n[http]\nlisten = \"{http}\"\n[mqtt]\nlisten = \"off\"\n");
         std::fs::write(&config, text).unwrap();
         let log = crate::support::process::output_file(&dir.join("log"));
         let service = Command::new(env!("CARGO_BIN_EXE_tidegate"))

@@ -77,14 +77,14 @@ fn support_bundle_contains_no_planted_secret() {
         format!("TIDEGATE_CLOUD_TOKEN_FILE=/x\nTIDEGATE_BRIDGE_PASSWORD={SECRET}-service\n"),
     )
     .unwrap();
-    let node = format!(
-        "# {SECRET} in a comment\n[node]\nid = \"press-7\"\ndata_dir = {data:?}\n[uplink]\npulsar = [\"pulsar://127.0.0.1:1\"]\n\
+    let gateway = format!(
+        "# {SECRET} in a comment\n[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n[uplink]\npulsar = [\"pulsar://127.0.0.1:1\"]\n\
          token_file = {:?}\n[identity]\ndevices_file = {:?}\n[downlink]\nhealth_command = [\"/bin/true\", \"{SECRET}-argument\"]\n\
          [[model]]\nname = \"m\"\nhook = [\"/bin/true\", \"{SECRET}-argument\"]\nhttp = \"http://127.0.0.1:9/m?key={SECRET}\"\n",
         place("token"),
         place("devices.toml")
     );
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &node);
+    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &gateway);
     edge.wait_ready(Duration::from_secs(30));
     let secret_event = format!("\"{SECRET}-event\"");
     ureq::post(format!("{}/v1/devices/a/events", edge.url()))
@@ -96,7 +96,7 @@ fn support_bundle_contains_no_planted_secret() {
     let has = |files: &BTreeMap<String, String>, name: &str, words: &str| {
         assert!(files[name].contains(words), "{name}: {}", files[name]);
     };
-    has(&files, "status.json", "\"node\":\"press-7\"");
+    has(&files, "status.json", "\"gateway\":\"press-7\"");
     has(&files, "metrics.txt", "tidegate_uplink_connects");
     has(&files, "outbox.txt", "running, incarnation");
     has(&files, "doctor.txt", "Connection refused");

@@ -90,7 +90,7 @@ wait_for() {
 start_gateway() {
   { echo "# written by $0" && cat; } >"$work/edge.toml"
   rm -rf "$work/tidegate-data"
-  TIDEGATE_HTTP_LISTEN=127.0.0.1:$http_port TIDEGATE_MQTT_LISTEN=127.0.0.1:$mqtt_port TIDEGATE_NODE_DATA_DIR=$work/tidegate-data \
+  TIDEGATE_HTTP_LISTEN=127.0.0.1:$http_port TIDEGATE_MQTT_LISTEN=127.0.0.1:$mqtt_port TIDEGATE_GATEWAY_DATA_DIR=$work/tidegate-data \
     "$tidegate" edge --config "$work/edge.toml" >"$work/gateway.log" 2>&1 &
   gateway=$!
   wait_for 60 is_ready_or_gone

@@ -57,7 +57,7 @@ name = "telemetry"
 partitions = 2
 END
 cat >edge.toml <<END
-[node]
+[gateway]
 id = "gateway-1"
 data_dir = "$work/gateway"
 [http]

@@ -151,11 +151,11 @@ async fn cloud_api_rejects_requests_from_users_with_insufficient_permissions() {
         ("POST", "/v1/rollouts", vec![401, 403]),
         ("POST", "/v1/audit/accept", vec![401, 403, 403]),
         ("POST", "/v1/audit/close", vec![401, 403, 403]),
-        ("DELETE", "/v1/nodes/press-7", vec![401, 403, 403]),
-        ("POST", "/v1/nodes/press-7/approve", vec![401, 403, 403]),
-        ("POST", "/v1/nodes/press-7/revoke", vec![401, 403, 403]),
-        ("POST", "/v1/nodes/press-7/replace", vec![401, 403, 403]),
-        ("POST", "/v1/nodes/press-7/set", vec![401, 403]),
+        ("DELETE", "/v1/gateways/press-7", vec![401, 403, 403]),
+        ("POST", "/v1/gateways/press-7/approve", vec![401, 403, 403]),
+        ("POST", "/v1/gateways/press-7/revoke", vec![401, 403, 403]),
+        ("POST", "/v1/gateways/press-7/replace", vec![401, 403, 403]),
+        ("POST", "/v1/gateways/press-7/set", vec![401, 403]),
         ("GET", "/v1/join-tokens", vec![401, 403, 403]),
         ("POST", "/v1/join-tokens", vec![401, 403, 403]),
         ("DELETE", "/v1/join-tokens/00", vec![401, 403, 403]),
@@ -344,7 +344,7 @@ async fn cloud_without_broker_is_live_but_not_ready_with_reason() {
     assert_eq!((status, &document["ready"]), (200, &Value::Bool(false)));
     assert!(document["lanes"][0]["problems"]["topic"]["since_ms"].as_i64().unwrap() > 0, "{body}");
 
-    let (_, _, body) = ask(address, "GET", "/v1/audit?node=press-7&lane=telemetry");
+    let (_, _, body) = ask(address, "GET", "/v1/audit?gateway=press-7&lane=telemetry");
     let document: Value = serde_json::from_str(&body).unwrap();
     assert_eq!(document["totals"]["delivered"], 0);
     assert_eq!(document["totals"]["acknowledged"], 0);
@@ -375,11 +375,11 @@ async fn cloud_api_rejections_are_problem_documents_with_remedies() {
     };
     expect("GET", "/v1/nothing", 404, "/v1/audit");
     expect("GET", "/v1/audit?lane=alarms", 404, "telemetry");
-    expect("GET", "/v1/audit?nod=x", 400, "node");
+    expect("GET", "/v1/audit?nod=x", 400, "gateway");
     expect("GET", "/v1/audit?sink=lake", 404, "files");
     expect("GET", "/v1/stream?lane=alarms", 404, "telemetry");
-    expect("GET", "/v1/stream?node=%ff", 400, "UTF-8");
-    expect("GET", "/v1/stream?node=a&node=b", 400, "duplicate query parameter");
+    expect("GET", "/v1/stream?gateway=%ff", 400, "UTF-8");
+    expect("GET", "/v1/stream?gateway=a&gateway=b", 400, "duplicate query parameter");
     expect("POST", "/v1/audit", 405, "GET");
     expect("DELETE", "/", 404, "/healthz");
     assert!(running.tasks.stop(Duration::from_secs(10)).await);
@@ -454,6 +454,6 @@ async fn cloud_api_rejects_bad_requests_without_waiting_for_body() {
     assert_eq!(ask("POST", "/v1/rollouts/x/dance", json), 404);
     assert_eq!(ask("POST", "/v1/history", json), 405);
     assert_eq!(ask("GET", "/v1/rollouts", ""), 503, "the log cannot be read");
-    assert_eq!(ask("DELETE", "/v1/nodes/press-7", ""), 503);
+    assert_eq!(ask("DELETE", "/v1/gateways/press-7", ""), 503);
     assert_eq!(ask("GET", "/healthz", ""), 200);
 }

@@ -5,12 +5,12 @@ use crate::support::clickhouse::ClickHouse;
 use crate::support::cloud::Cloud;
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 
-const NODES: [&str; 3] = ["press-1", "press-2", "oven"];
+const GATEWAYS: [&str; 3] = ["press-1", "press-2", "oven"];
 
 async fn send(gateway: &mut LaneProducer, seqs: std::ops::Range<u64>) {
     for seq in seqs {
-        for node in NODES {
-            gateway.send(&format!("{node}.00ff00ff00ff00ff.telemetry"), seq).await;
+        for name in GATEWAYS {
+            gateway.send(&format!("{name}.00ff00ff00ff00ff.telemetry"), seq).await;
         }
     }
     gateway.flush().await;
@@ -87,7 +87,7 @@ async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
     );
 
     // Each row's data matches its key.
-    let whole = "select count(), uniqExact(node, seq), sum(JSONExtractFloat(data, 'n') = seq), uniqExact(device) from events final";
+    let whole = "select count(), uniqExact(gateway, seq), sum(JSONExtractFloat(data, 'n') = seq), uniqExact(device) from events final";
     assert_eq!(database.sql(whole), "18597\t18597\t18594\t1");
     let aside = "select count(), countIf(reason like '%no_seventh%') from events_rejected final";
     assert_eq!(database.sql(aside), "6\t6");

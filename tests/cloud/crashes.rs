@@ -55,7 +55,7 @@ impl SentEvents {
     /// Checks that a table has all sent events except the `refused` ones, and that each row's data matches its key.
     fn check_table(&self, database: &Postgres, table: &str, refused: impl Fn(u64) -> bool) {
         let rows = database.sql(&format!(
-            "select node || '.' || run || '.' || lane, seq from {table} \
+            "select gateway || '.' || run || '.' || lane, seq from {table} \
              where (data->'n')::int = seq and device = 'dev-1' and type = 'reading' and time = '2026-01-31 12:00Z'"
         ));
         let mut found: Vec<&str> = rows.lines().collect();
@@ -77,7 +77,7 @@ impl SentEvents {
         assert_eq!(audit["totals"]["order_violations"], 0, "{audit:#}");
         for stream in audit["streams"].as_array().unwrap() {
             let run = &stream["runs"][0];
-            let name = [&stream["node"], &run["run"], &stream["lane"]].map(|part| part.as_str().unwrap()).join(".");
+            let name = [&stream["gateway"], &run["run"], &stream["lane"]].map(|part| part.as_str().unwrap()).join(".");
             let seqs = &self.events[&name];
             let last = *seqs.last().unwrap();
             let gaps: Vec<[u64; 2]> = (1..last).filter(|seq| !seqs.contains(seq)).map(|seq| [seq, seq]).collect();
@@ -114,8 +114,8 @@ impl Listener {
 /// Sends sequence numbers `from..to` of three streams, skipping every 997th and duplicating every 50th.
 async fn send(gateway: &mut LaneProducer, lane: &str, from: u64, to: u64, sent: &mut SentEvents) {
     for seq in from..to {
-        for node in ["press-1", "press-2", "oven"] {
-            let stream = format!("{node}.00ff00ff00ff00ff.{lane}");
+        for name in ["press-1", "press-2", "oven"] {
+            let stream = format!("{name}.00ff00ff00ff00ff.{lane}");
             if seq % 997 == 0 {
                 continue;
             }
@@ -222,7 +222,7 @@ async fn a_value_that_no_table_holds(gateway: &mut LaneProducer, cloud: &mut Clo
     gateway.message(0, Message { payload: br#"{"secret":1}"#.to_vec(), ..Message::default() }).await;
     gateway.flush().await;
     cloud.wait_for("/v1/audit?sink=postgres", |audit| audit["totals"]["without_stream"] == 1);
-    let aside = database.sql("select convert_from(data, 'UTF8'), reason from events_rejected where node = ''");
+    let aside = database.sql("select convert_from(data, 'UTF8'), reason from events_rejected where gateway = ''");
     assert!(aside.starts_with(r#"{"secret":1}|new row for relation"#), "{aside}");
 }
 
@@ -300,7 +300,7 @@ async fn failing_cloud_lane_acknowledges_nothing_and_spares_other_lanes() {
     // A directory at the path of the state file makes every commit fail.
     fs::create_dir(cloud.events.join("bad/state.new")).unwrap();
     let (mut bad, mut good) = (SentEvents::default(), SentEvents::default());
-    let listener = Listener::connect(&cloud, "/v1/stream?lane=good&node=oven&device=dev-1&type=reading");
+    let listener = Listener::connect(&cloud, "/v1/stream?lane=good&gateway=oven&device=dev-1&type=reading");
     send(&mut LaneProducer::connect(&broker, "t", "bad").await, "bad", 1, 500, &mut bad).await;
     send(&mut LaneProducer::connect(&broker, "t", "good").await, "good", 1, 500, &mut good).await;
     cloud.wait_for("/v1/audit?lane=good", |audit| audit["totals"]["delivered"] == good.count());
@@ -309,7 +309,7 @@ async fn failing_cloud_lane_acknowledges_nothing_and_spares_other_lanes() {
     let stream = "oven.00ff00ff00ff00ff.good";
     let mut heard = listener.events(good.events[stream].len());
     heard.sort_unstable(); // partitions come in any order
-    assert_eq!(heard, good.events[stream], "duplicates are not shown, nor other nodes");
+    assert_eq!(heard, good.events[stream], "duplicates are not shown, nor other gateways");
     let ready = cloud.get("/readyz").unwrap();
     assert!(ready["detail"].to_string().contains("state"), "{ready}");
     assert_eq!(cloud.get("/healthz").unwrap()["status"], "alive");
@@ -346,7 +346,7 @@ impl Small {
         let dir = dir.join(on_full);
         let url = broker.service_url();
         let config = format!(
-            "[node]\nid = \"{on_full}\"\ndata_dir = {:?}\n[outbox]\nmax_bytes = \"16MiB\"\n\
+            "[gateway]\nid = \"{on_full}\"\ndata_dir = {:?}\n[outbox]\nmax_bytes = \"16MiB\"\n\
              [[lane]]\nname = \"telemetry\"\non_full = \"{on_full}\"\n\
              [uplink]\npulsar = [\"{url}\"]\ntenant = \"t\"\nretry_max = \"500ms\"\n",
             dir.join("data")
@@ -370,7 +370,7 @@ impl Small {
         let status = self.edge.get("/v1/status").unwrap();
         let lane = &status["lanes"][0];
         assert!(lane["disk_bytes"].as_u64().unwrap() < 16 << 20, "{lane:#}");
-        let refuses = status["node"] == "refuse";
+        let refuses = status["gateway"] == "refuse";
         assert_eq!((taken < 130, lane["lost"] == json!({})), (refuses, refuses), "{taken} taken: {lane:#}");
     }
 
@@ -427,16 +427,16 @@ async fn audit_accounts_exactly_for_events_evicted_by_full_gateways() {
         delivered.entry(stream.split('.').next().unwrap().to_owned()).or_default().push(seq);
     }
     for stream in audit["streams"].as_array().unwrap() {
-        let node = stream["node"].as_str().unwrap();
-        let gateway = gateways.iter().find(|g| g.edge.get("/v1/status").unwrap()["node"] == node).unwrap();
+        let name = stream["gateway"].as_str().unwrap();
+        let gateway = gateways.iter().find(|g| g.edge.get("/v1/status").unwrap()["gateway"] == name).unwrap();
         let number = |key: &str| stream[key].as_u64().unwrap();
         assert_eq!(number("acknowledged"), gateway.accepted, "{stream:#}");
         assert_eq!(number("delivered") + number("reported_lost"), gateway.accepted, "{stream:#}");
-        assert_eq!(number("delivered"), delivered[node].len() as u64, "{stream:#}");
+        assert_eq!(number("delivered"), delivered[name].len() as u64, "{stream:#}");
         // Depending on the policy, all, none or some of the oldest third remains.
-        let old = delivered[node].iter().filter(|seq| **seq <= gateway.accepted / 3).count() as u64;
+        let old = delivered[name].iter().filter(|seq| **seq <= gateway.accepted / 3).count() as u64;
         let reasons: Vec<&str> = stream["lost"].as_object().unwrap().keys().map(String::as_str).collect();
-        match node {
+        match name {
             "refuse" => assert_eq!((old, reasons.len()), (gateway.accepted / 3, 0), "{stream:#}"),
             "drop-oldest" => assert_eq!((old, reasons), (0, vec!["full"]), "{stream:#}"),
             _ => {

@@ -120,7 +120,7 @@ fn clickhouse_batch_with_too_many_partitions_is_split() {
 /// Inserts `rows` rows of `device`. `time` is SQL in which `n` counts them, and `received_at` is SQL too.
 fn insert(database: &Postgres, device: &str, rows: u32, time: &str, received_at: &str) {
     database.sql(&format!(
-        "insert into events (node, run, lane, seq, device, time, received_at) \
+        "insert into events (gateway, run, lane, seq, device, time, received_at) \
          select '{device}', 'run', 'telemetry', n, '{device}', {time}, {received_at} from generate_series(1, {rows}) n"
     ));
 }
@@ -158,17 +158,17 @@ fn failing_keep_for_shows_in_status_doctor_and_alert() {
     let options = CloudOptions { sink, ..CloudOptions::default() };
     let site = Site::with_cloud(Broker::shared(), "undeletable", options);
     site.wait(0, "/v1/status", |status| status["ready"] == true);
-    database.sql("create table notes as select node, run, lane, seq from events");
-    database.sql("alter table notes add foreign key (node, run, lane, seq) references events");
+    database.sql("create table notes as select gateway, run, lane, seq from events");
+    database.sql("alter table notes add foreign key (gateway, run, lane, seq) references events");
     database.sql(
-        "insert into events (node, run, lane, seq, time, received_at) values ('a', 'b', 'c', 1, '2020-01-01', '2020-01-01'); \
+        "insert into events (gateway, run, lane, seq, time, received_at) values ('a', 'b', 'c', 1, '2020-01-01', '2020-01-01'); \
          insert into notes values ('a', 'b', 'c', 1)",
     );
-    let names_cause = |value: &Value| value.to_string().contains("notes_node_run_lane_seq_fkey");
+    let names_cause = |value: &Value| value.to_string().contains("notes_gateway_run_lane_seq_fkey");
     let status = site.wait(0, "/v1/status", |status| names_cause(&status["lanes"][1]["problems"]));
     assert_eq!(status["ready"], true, "events are still stored");
     site.wait(0, "/v1/alerts", names_cause);
-    assert!(site.cli(0, &["doctor"]).1.contains("notes_node_run_lane_seq_fkey"));
+    assert!(site.cli(0, &["doctor"]).1.contains("notes_gateway_run_lane_seq_fkey"));
 
     database.sql("delete from notes");
     site.wait(0, "/v1/status", |status| status["lanes"][1]["problems"] == json!({}));
@@ -186,7 +186,7 @@ fn timescaledb_stores_scattered_times_and_expires_packed_rows() {
     for table in ["events", "events_rejected"] {
         database.sql(&format!("alter table {table} alter received_at set default now() + interval '1 day'"));
     }
-    database.sql("alter table events set (timescaledb.compress, timescaledb.compress_segmentby = 'node')");
+    database.sql("alter table events set (timescaledb.compress, timescaledb.compress_segmentby = 'gateway')");
     insert(&database, "old", 250_000, "timestamptz '2020-01-01' + n * interval '5 s'", "'2020-06-01'");
     insert(&database, "kept", 50_000, "timestamptz '2021-01-01' + n * interval '5 s'", "now() + interval '1 day'");
     database.sql(PACK);

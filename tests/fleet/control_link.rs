@@ -45,16 +45,16 @@ async fn shared_in(tenant: &str) -> (Arc<Broker>, Client) {
     (broker, client)
 }
 
-fn inbox(node: &str) -> String {
-    inbox_in(TENANT, node)
+fn inbox(gateway: &str) -> String {
+    inbox_in(TENANT, gateway)
 }
 
-fn inbox_in(tenant: &str, node: &str) -> String {
-    format!("persistent://{tenant}/control/inbox-{node}")
+fn inbox_in(tenant: &str, gateway: &str) -> String {
+    format!("persistent://{tenant}/control/inbox-{gateway}")
 }
 
-fn commands(node: &str) -> String {
-    format!("persistent://{TENANT}/control/commands-{node}")
+fn commands(gateway: &str) -> String {
+    format!("persistent://{TENANT}/control/commands-{gateway}")
 }
 
 fn numbered(range: std::ops::Range<usize>) -> Vec<(String, String)> {
@@ -71,28 +71,28 @@ async fn write(client: &Client, topic: &str, range: std::ops::Range<usize>) {
 async fn control_link_skips_to_the_newest_inbox_message_on_connect() {
     let (broker, client) = shared().await;
     write(&client, &inbox("newest"), 0..1001).await;
-    let mut node = InProcessLink::connected("newest", &broker.service_url(), "link", 1).await;
-    assert_eq!(node.inbox().await, "1000");
-    node.quiet().await;
+    let mut gateway = InProcessLink::connected("newest", &broker.service_url(), "link", 1).await;
+    assert_eq!(gateway.inbox().await, "1000");
+    gateway.quiet().await;
     for n in 1001..1005 {
         write(&client, &inbox("newest"), n..n + 1).await;
-        assert_eq!(node.inbox().await, n.to_string());
+        assert_eq!(gateway.inbox().await, n.to_string());
     }
     // Offline: no Pulsar at all, then back.
-    node.link.set(None, 2);
-    assert!(matches!(node.next().await, LinkEvent::Disconnected { generation: 2, .. }));
+    gateway.link.set(None, 2);
+    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { generation: 2, .. }));
     write(&client, &inbox("newest"), 2000..2010).await;
-    node.link.set(Some(settings(&broker.service_url(), "link", "newest")), 3);
-    node.until_connected(3).await;
-    assert!(matches!(node.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2009"));
-    node.quiet().await;
+    gateway.link.set(Some(settings(&broker.service_url(), "link", "newest")), 3);
+    gateway.until_connected(3).await;
+    assert!(matches!(gateway.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2009"));
+    gateway.quiet().await;
     // A broker's restart and an unload end the topic's open ledger: the last message is in one before it.
     broker.unload("link/control/inbox-newest");
-    assert_eq!(node.inbox().await, "2009");
+    assert_eq!(gateway.inbox().await, "2009");
     // The same settings again: the connection stays.
-    node.link.set(Some(settings(&broker.service_url(), "link", "newest")), 4);
-    node.until_connected(4).await;
-    node.quiet().await;
+    gateway.link.set(Some(settings(&broker.service_url(), "link", "newest")), 4);
+    gateway.until_connected(4).await;
+    gateway.quiet().await;
 }
 
 /// Any permitted writer can send such a message. While it is the last one, the broker reports no last message ID, or
@@ -106,10 +106,10 @@ async fn control_link_reads_newest_valid_inbox_message_when_last_one_is_unparsab
         let marker = MessageMetadata { marker_type: Some(10), ..odd.metadata() }.encode_to_vec();
         odd.send(Checksum::Right, if is_marker { &marker[..] } else { &b"\xff\xff"[..] }, b"odd").await;
         odd.finish().await;
-        let mut node = InProcessLink::connected(name, &broker.service_url(), "link", 1).await;
-        assert_eq!(node.inbox().await, "2");
+        let mut gateway = InProcessLink::connected(name, &broker.service_url(), "link", 1).await;
+        assert_eq!(gateway.inbox().await, "2");
         write(&client, &inbox(name), 3..4).await;
-        assert_eq!(node.inbox().await, "3");
+        assert_eq!(gateway.inbox().await, "3");
     }
 }
 
@@ -117,35 +117,35 @@ async fn control_link_reads_newest_valid_inbox_message_when_last_one_is_unparsab
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_message_does_not_block_later_control_link_messages() {
     let (broker, client) = shared().await;
-    let mut node = InProcessLink::connected("counts", &broker.service_url(), "link", 1).await;
+    let mut gateway = InProcessLink::connected("counts", &broker.service_url(), "link", 1).await;
     for topic in [inbox("counts"), commands("counts")] {
         let mut odd = RawProducer::open(&broker, &topic).await;
         odd.send_miscounted().await;
         odd.finish().await;
         write(&client, &topic, 7..8).await;
     }
-    assert_eq!(node.inbox().await, "7");
-    assert_eq!(node.command().await.0, "7");
+    assert_eq!(gateway.inbox().await, "7");
+    assert_eq!(gateway.command().await.0, "7");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn control_link_keeps_delivering_after_pulsar_unloads_its_topics() {
     let (broker, client) = shared_in(UNLOADED).await;
-    let mut node = InProcessLink::connected("fresh", &broker.service_url(), UNLOADED, 1).await;
-    node.quiet().await;
+    let mut gateway = InProcessLink::connected("fresh", &broker.service_url(), UNLOADED, 1).await;
+    gateway.quiet().await;
     write(&client, &inbox_in(UNLOADED, "fresh"), 7..8).await;
-    assert_eq!(node.inbox().await, "7");
+    assert_eq!(gateway.inbox().await, "7");
     for round in 0..3 {
-        for topic in ["control/inbox-fresh", "control/commands-fresh", "reports/nodes"] {
+        for topic in ["control/inbox-fresh", "control/commands-fresh", "reports/gateways"] {
             broker.unload(&format!("{UNLOADED}/{topic}"));
         }
         let n = 10 + round;
         write(&client, &inbox_in(UNLOADED, "fresh"), n..n + 1).await;
         write(&client, &format!("persistent://{UNLOADED}/control/commands-fresh"), n..n + 1).await;
-        node.report(n as u64).await;
+        gateway.report(n as u64).await;
         let (mut newest, mut command) = (false, false);
         while !(newest && command) {
-            match node.next().await {
+            match gateway.next().await {
                 LinkEvent::Inbox { bytes, .. } => newest |= bytes == n.to_string(),
                 LinkEvent::Command { bytes, ack } => {
                     // The broker may forget an acknowledgement when the topic moves (4.0.7): the link does not.
@@ -176,41 +176,41 @@ async fn control_link_redelivers_a_command_until_the_gateway_acknowledges_it() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
     write(&client, &commands("taker"), 0..40).await;
-    let mut node = InProcessLink::connected("taker", &url, "link", 1).await;
+    let mut gateway = InProcessLink::connected("taker", &url, "link", 1).await;
     let mut held = Vec::new();
     for n in 0..COMMANDS_MAX {
-        let (text, taken) = node.command().await;
+        let (text, taken) = gateway.command().await;
         assert_eq!(text, n.to_string());
         held.push(taken);
     }
-    node.quiet().await;
+    gateway.quiet().await;
     // An abandoned command is redelivered; those still held are not.
     drop(held.remove(3));
-    let (text, again) = node.command().await;
+    let (text, again) = gateway.command().await;
     assert_eq!(text, "3");
     again.done();
     held.remove(0).done();
     for n in [16, 17] {
-        let (text, taken) = node.command().await;
+        let (text, taken) = gateway.command().await;
         assert_eq!(text, n.to_string());
         held.push(taken);
     }
     // A reconnect redelivers held commands. The link does not hand them out twice, and acknowledges them on the new
     // connection.
     broker.unload("link/control/commands-taker");
-    node.quiet().await;
+    gateway.quiet().await;
     held.into_iter().for_each(|taken| taken.done());
     for n in 18..40 {
-        let (text, taken) = node.command().await;
+        let (text, taken) = gateway.command().await;
         assert_eq!(text, n.to_string());
         taken.done();
     }
     let backlog = || figures(&broker, "commands-taker")["subscriptions"]["tidegate"]["msgBacklog"].as_u64();
     eventually("all are acknowledged", Duration::from_secs(30), backlog, |b| *b == Some(0)).await;
-    drop(node);
+    drop(gateway);
     write(&client, &commands("taker"), 40..41).await;
-    let mut node = InProcessLink::connected("taker", &url, "link", 1).await;
-    assert_eq!(node.command().await.0, "40");
+    let mut gateway = InProcessLink::connected("taker", &url, "link", 1).await;
+    assert_eq!(gateway.command().await.0, "40");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,24 +218,24 @@ async fn control_link_redelivers_a_command_until_the_gateway_acknowledges_it() {
 async fn control_link_writes_reports_to_pulsar_keyed_by_gateway_name() {
     let (broker, _) = shared().await;
     create_namespace(&broker, "reporting");
-    let node = InProcessLink::start("reporter");
+    let gateway = InProcessLink::start("reporter");
     assert_eq!(
-        node.link.report(&crate::support::control_link::report("reporter", 0)).await.unwrap_err().to_string(),
+        gateway.link.report(&crate::support::control_link::report("reporter", 0)).await.unwrap_err().to_string(),
         "no uplink is configured (uplink.pulsar)"
     );
-    drop(node);
+    drop(gateway);
     // Deduplication would drop the second session's reports if they repeated the first one's name and sequence IDs.
     for life in 0..2 {
-        let node = InProcessLink::connected("reporter", &broker.service_url(), "reporting", 1).await;
-        let sent = join_all((0..10).map(|n| node.report(life * 10 + n))).await;
+        let gateway = InProcessLink::connected("reporter", &broker.service_url(), "reporting", 1).await;
+        let sent = join_all((0..10).map(|n| gateway.report(life * 10 + n))).await;
         assert_eq!(sent, [0; 10]);
-        node.link.set(None, 2);
+        gateway.link.set(None, 2);
     }
     let url = broker.service_url();
-    let read = tokio::task::spawn_blocking(move || topic::read(&url, "persistent://reporting/reports/nodes", 20));
+    let read = tokio::task::spawn_blocking(move || topic::read(&url, "persistent://reporting/reports/gateways", 20));
     for (n, message) in read.await.unwrap().into_iter().enumerate() {
-        let (node, random) = message.producer.split_once('.').unwrap();
-        assert_eq!((message.key.as_str(), node, random.len()), ("reporter", "reporter", 16));
+        let (gateway, random) = message.producer.split_once('.').unwrap();
+        assert_eq!((message.key.as_str(), gateway, random.len()), ("reporter", "reporter", 16));
         let report: serde_json::Value = serde_json::from_str(&message.data).unwrap();
         assert_eq!(report["committed"]["number"], n, "{}", message.data);
     }
@@ -246,7 +246,7 @@ async fn control_link_writes_reports_to_pulsar_keyed_by_gateway_name() {
 async fn control_link_keeps_working_after_compressed_batched_or_oversized_messages() {
     let (broker, client) = shared().await;
     let url = broker.service_url();
-    let mut node = InProcessLink::connected("tools", &url, "link", 1).await;
+    let mut gateway = InProcessLink::connected("tools", &url, "link", 1).await;
     let by_tool = |options: &'static str, messages: Vec<String>| {
         let url = url.clone();
         tokio::task::spawn_blocking(move || {
@@ -256,7 +256,7 @@ async fn control_link_keeps_working_after_compressed_batched_or_oversized_messag
     for options in ["lz4", "zlib", "zstd", "lz4,batch", "zstd,batch", "batch"] {
         let text = format!("{options} {}", "x".repeat(3000));
         by_tool(options, vec!["older".to_owned(), text.clone()]).await.unwrap();
-        node.inbox_until(&text).await;
+        gateway.inbox_until(&text).await;
     }
     let large = "x".repeat(2 << 20);
     for (options, text, reason) in [
@@ -266,23 +266,23 @@ async fn control_link_keeps_working_after_compressed_batched_or_oversized_messag
         ("chunk", "z".repeat(6 << 20), "too-large"),
     ] {
         by_tool(options, vec![text]).await.unwrap();
-        let heard = node.next().await;
+        let heard = gateway.next().await;
         assert!(matches!(&heard, LinkEvent::Unreadable { reason: r, .. } if *r == reason), "{options}: {heard:?}");
         // A chunked message causes several events.
-        while tokio::time::timeout(Duration::from_millis(300), node.heard.recv()).await.is_ok() {}
+        while tokio::time::timeout(Duration::from_millis(300), gateway.heard.recv()).await.is_ok() {}
     }
     // The link stays usable, even if such a message is the last one when it connects.
-    node.link.set(None, 2);
-    while !matches!(node.next().await, LinkEvent::Disconnected { generation: 2, .. }) {}
-    node.link.set(Some(settings(&url, "link", "tools")), 3);
-    node.until_connected(3).await;
-    assert!(matches!(node.next().await, LinkEvent::Unreadable { generation: 3, .. }));
+    gateway.link.set(None, 2);
+    while !matches!(gateway.next().await, LinkEvent::Disconnected { generation: 2, .. }) {}
+    gateway.link.set(Some(settings(&url, "link", "tools")), 3);
+    gateway.until_connected(3).await;
+    assert!(matches!(gateway.next().await, LinkEvent::Unreadable { generation: 3, .. }));
     by_tool("none", vec!["after".to_owned()]).await.unwrap();
-    assert_eq!(node.inbox().await, "after");
+    assert_eq!(gateway.inbox().await, "after");
     // A permanently invalid command does not block the next one.
     let payload = [("key".to_owned(), large), ("key".to_owned(), "small".to_owned())];
     send(&client, &commands("tools"), "cloud-tools", &payload).await;
-    assert_eq!(node.command().await.0, "small");
+    assert_eq!(gateway.command().await.0, "small");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -298,7 +298,7 @@ async fn two_gateways_with_same_identity_both_send_reports_and_receive_assignmen
     assert_eq!(first.inbox().await, "1");
     assert_eq!(second.inbox().await, "1");
     // Only one of them receives commands, and the other says why.
-    let warnings = || [&first, &second].map(|node| node.link.status().warning);
+    let warnings = || [&first, &second].map(|gateway| gateway.link.status().warning);
     let names_copy = |warnings: &[Option<String>; 2]| warnings.iter().flatten().any(|why| why.contains("copied disk"));
     eventually("a warning about commands", Duration::from_secs(60), warnings, names_copy).await;
 }
@@ -312,50 +312,50 @@ async fn control_link_reconnects_after_network_faults_and_broker_kill_or_change(
     create_namespace(&broker, "link");
     let url = broker.service_url();
     let client = client(&url).await;
-    let mut node = InProcessLink::connected("rough", &url, "link", 1).await;
+    let mut gateway = InProcessLink::connected("rough", &url, "link", 1).await;
     for n in 0..3 {
         broker.proxy().cut();
         write(&client, &inbox("rough"), n..n + 1).await;
-        node.inbox_until(&n.to_string()).await;
-        node.report(n as u64).await;
+        gateway.inbox_until(&n.to_string()).await;
+        gateway.report(n as u64).await;
     }
     // A half-open connection is detected, and reconnects fail until traffic resumes.
-    while node.heard.try_recv().is_ok() {}
+    while gateway.heard.try_recv().is_ok() {}
     broker.proxy().silence(true);
-    assert!(matches!(node.next().await, LinkEvent::Disconnected { why, .. } if why.contains("received nothing from")));
-    let refused = node.link.report(&crate::support::control_link::report("rough", 99)).await.unwrap_err();
+    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { why, .. } if why.contains("received nothing from")));
+    let refused = gateway.link.report(&crate::support::control_link::report("rough", 99)).await.unwrap_err();
     assert!(refused.to_string().starts_with("the control link is down: "), "{refused}");
     broker.proxy().silence(false);
-    node.until_connected(1).await;
-    assert_eq!(node.inbox().await, "2");
+    gateway.until_connected(1).await;
+    assert_eq!(gateway.inbox().await, "2");
     // kill -9 with an unacknowledged command.
     write(&client, &commands("rough"), 0..2).await;
-    let (_, taken) = node.command().await;
-    let (_, forgotten) = node.command().await;
+    let (_, taken) = gateway.command().await;
+    let (_, forgotten) = gateway.command().await;
     broker.kill9();
-    assert!(matches!(node.next().await, LinkEvent::Disconnected { .. }));
+    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { .. }));
     taken.done();
     drop(forgotten);
     broker.restart();
-    node.until_connected(1).await;
-    assert_eq!(node.inbox().await, "2");
+    gateway.until_connected(1).await;
+    assert_eq!(gateway.inbox().await, "2");
     // The broker resends both because the first acknowledgment was lost; the link filters out the first.
-    let (second, taken) = node.command().await;
+    let (second, taken) = gateway.command().await;
     assert_eq!(second, "1");
     taken.done();
     let backlog = || figures(&broker, "commands-rough")["subscriptions"]["tidegate"]["msgBacklog"].as_u64();
     eventually("both are acknowledged", Duration::from_secs(30), backlog, |b| *b == Some(0)).await;
     // To the other broker and back: each has its own newest message.
     write(&other_client, &inbox("rough"), 77..78).await;
-    node.link.set(Some(settings(&other.service_url(), "link", "rough")), 2);
-    node.until_connected(2).await;
-    assert!(matches!(node.next().await, LinkEvent::Inbox { generation: 2, bytes, .. } if bytes == "77"));
-    node.report(5).await;
-    node.link.set(Some(settings(&url, "link", "rough")), 3);
-    node.until_connected(3).await;
-    assert!(matches!(node.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2"));
-    node.report(6).await;
-    let metrics = node.metrics.text().unwrap();
+    gateway.link.set(Some(settings(&other.service_url(), "link", "rough")), 2);
+    gateway.until_connected(2).await;
+    assert!(matches!(gateway.next().await, LinkEvent::Inbox { generation: 2, bytes, .. } if bytes == "77"));
+    gateway.report(5).await;
+    gateway.link.set(Some(settings(&url, "link", "rough")), 3);
+    gateway.until_connected(3).await;
+    assert!(matches!(gateway.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2"));
+    gateway.report(6).await;
+    let metrics = gateway.metrics.text().unwrap();
     assert!(metrics.contains("tidegate_control_connected 1\n"), "{metrics}");
     assert!(metrics.contains("tidegate_control_errors_total{class=\"timeout\"}"), "{metrics}");
 }
@@ -384,25 +384,25 @@ async fn control_link_reconnects_over_tls_with_token() {
         Connector { credentials: Credentials::File(token_file.clone()), ca_file: Some(ca_file), ..Default::default() };
     let settings = Settings { connector, ..settings(&broker.tls_url(), "link", "secure") };
     std::fs::write(&token_file, "not.a.token").unwrap();
-    let mut node = InProcessLink::start("secure");
-    node.link.set(Some(settings), 1);
-    assert!(matches!(node.next().await, LinkEvent::Disconnected { why, .. } if why.contains("uplink.token_file")));
+    let mut gateway = InProcessLink::start("secure");
+    gateway.link.set(Some(settings), 1);
+    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { why, .. } if why.contains("uplink.token_file")));
     let claims = serde_json::json!({ "sub": "gateway", "exp": 4_000_000_000_u64 });
     let key = jsonwebtoken::EncodingKey::from_base64_secret(SIGNING_KEY).unwrap();
     let token = jsonwebtoken::encode(&jsonwebtoken::Header::default(), &claims, &key).unwrap();
     std::fs::write(&token_file, token).unwrap();
-    node.until_connected(1).await;
-    assert_eq!(node.inbox().await, "0");
-    node.report(1).await;
+    gateway.until_connected(1).await;
+    assert_eq!(gateway.inbox().await, "0");
+    gateway.report(1).await;
     broker.kill9();
-    assert!(matches!(node.next().await, LinkEvent::Disconnected { .. }));
+    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { .. }));
     broker.restart();
-    node.until_connected(1).await;
-    assert_eq!(node.inbox().await, "0");
-    node.report(2).await;
+    gateway.until_connected(1).await;
+    assert_eq!(gateway.inbox().await, "0");
+    gateway.report(2).await;
     let cloud = client(&broker.service_url()).await;
     write(&cloud, &inbox("secure"), 1..2).await;
-    assert_eq!(node.inbox().await, "1");
+    assert_eq!(gateway.inbox().await, "1");
 }
 
 /// Resident memory of this process, in KiB.
@@ -421,15 +421,15 @@ async fn many_concurrent_control_links_each_read_their_inbox_and_send_reports() 
         write(&client, &inbox_in(MANY, name), 0..2).await;
     }
     let before = resident_kib();
-    let mut nodes: Vec<InProcessLink> = names.iter().map(|n| InProcessLink::start(n)).collect();
-    for node in &nodes {
-        node.link.set(Some(settings(&broker.service_url(), MANY, &node.name)), 1);
+    let mut gateways: Vec<InProcessLink> = names.iter().map(|n| InProcessLink::start(n)).collect();
+    for gateway in &gateways {
+        gateway.link.set(Some(settings(&broker.service_url(), MANY, &gateway.name)), 1);
     }
-    for node in &mut nodes {
-        assert_eq!(node.inbox().await, "1");
+    for gateway in &mut gateways {
+        assert_eq!(gateway.inbox().await, "1");
     }
-    join_all(nodes.iter().map(|node| node.report(1))).await;
+    join_all(gateways.iter().map(|gateway| gateway.report(1))).await;
     println!("{} KiB resident for each of {links} links", (resident_kib() - before) / links as i64);
-    broker.unload(&format!("{MANY}/reports/nodes"));
-    join_all(nodes.iter().map(|node| node.report(2))).await;
+    broker.unload(&format!("{MANY}/reports/gateways"));
+    join_all(gateways.iter().map(|gateway| gateway.report(2))).await;
 }

@@ -52,14 +52,14 @@ async fn gateway_loses_no_events_while_committing_and_reverting_pushed_documents
 
     // The document is still in effect after kill -9.
     site.gateways[0].kill_and_restart();
-    let lanes = |node: &Gateway| node.process.get("/v1/status").unwrap()["lanes"].as_array().unwrap().len();
+    let lanes = |gateway: &Gateway| gateway.process.get("/v1/status").unwrap()["lanes"].as_array().unwrap().len();
     assert_eq!(
         (site.gateways[0].downlink_status()["committed"]["number"].as_u64(), lanes(&site.gateways[0])),
         (Some(1), 2)
     );
 
     // Limits apply immediately, and are reverted with a failed trial.
-    let limits = |node: &Gateway| node.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
+    let limits = |gateway: &Gateway| gateway.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
     let limited = site.push_document(&format!("{two}[http]\nmax_batch = 7\n")).await;
     assert_eq!((site.outcome(limited).await.0, limits(&site.gateways[0])), (Outcome::Committed, Some(7)));
 
@@ -86,7 +86,7 @@ async fn gateway_loses_no_events_while_committing_and_reverting_pushed_documents
     let (outcome, reason, detail) = site.outcome(wrong).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Refused, "invalid"), "{detail}");
     assert!(detail.contains("retry_mux"), "{detail}");
-    let never = site.push_document("[node]\nid = \"other\"\n").await;
+    let never = site.push_document("[gateway]\nid = \"other\"\n").await;
     assert_eq!(site.outcome(never).await.1, "invalid");
 
     // Return to the local configuration.
@@ -133,7 +133,7 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
     assert_eq!(site.outcome(good).await.0, Outcome::Committed);
 
     let text = versioned(document, 9);
-    let of = |node: &str, number: u64| assignment(node, number, Some(&text));
+    let of = |gateway: &str, number: u64| assignment(gateway, number, Some(&text));
     let keys = Keys::usual();
     let signed = document_envelope(&text).signed_by(&keys.artifact);
     let with = |assignment, document| InboxMessage { assignment, documents: vec![document] }.encode();
@@ -146,7 +146,7 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
         ("unsigned", with(of(&name, 9).to_envelope(), signed.clone())),
         ("unknown-key", with(of(&name, 9).to_envelope().signed_by(&stranger), signed.clone())),
         ("wrong-role", with(of(&name, 9).to_envelope().signed_by(&keys.artifact), signed.clone())),
-        ("foreign-node", with(ours(of("another", 9)), signed.clone())),
+        ("foreign-gateway", with(ours(of("another", 9)), signed.clone())),
         ("expired", with(ours(expired), signed.clone())),
         ("number-reused", with(ours(of(&name, good)), signed.clone())),
         ("digest-mismatch", with(ours(of(&name, 9)), document_envelope("x = 1").signed_by(&keys.artifact))),
@@ -201,8 +201,8 @@ async fn pushed_document_is_committed_only_if_health_command_succeeds() {
     assert!(metrics.contains("\ntidegate_downlink_committed_number 2\n"), "{metrics}");
 
     // The document still overrides the local configuration after that changes.
-    let limits = |node: &Gateway| {
-        let limits = node.process.get("/v1/status").unwrap()["limits"].take();
+    let limits = |gateway: &Gateway| {
+        let limits = gateway.process.get("/v1/status").unwrap()["limits"].take();
         (limits["batch_events_max"].as_u64(), limits["body_bytes_max"].as_u64())
     };
     let text = std::fs::read_to_string(&file).unwrap();
@@ -235,7 +235,7 @@ async fn cloud_command_reaches_its_device_and_result_returns() {
     let mut site = start_site("trial-command", "20s", "").await;
     let name = site.gateways[0].name.clone();
     let command = |id: &str, expires: i64| Command {
-        node: name.clone(),
+        gateway: name.clone(),
         device: "valve".to_owned(),
         id: id.to_owned(),
         name: "open".to_owned(),

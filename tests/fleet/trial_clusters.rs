@@ -111,7 +111,7 @@ async fn committed_document_is_reverted_when_its_broker_address_dies() {
     assert_eq!(site.outcome(first).await.0, Outcome::Committed);
     let doomed = site.push_document(&format!("[uplink]\npulsar = [\"{ours}\"]\n[http]\nmax_batch = 8\n")).await;
     assert_eq!(site.outcome(doomed).await.0, Outcome::Committed);
-    let limit = |node: &Gateway| node.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
+    let limit = |gateway: &Gateway| gateway.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
     assert_eq!(limit(&site.gateways[0]), Some(8));
     proxy.close();
     site.gateways[0].kill_and_restart();
@@ -151,7 +151,7 @@ async fn gateway_applies_pushed_document_once_its_storage_directory_is_repaired(
     std::fs::rename(&pushed, &away).unwrap();
     std::fs::write(&pushed, "no directory").unwrap();
     site.gateways[0].start_again();
-    let limit = |node: &Gateway| node.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
+    let limit = |gateway: &Gateway| gateway.process.get("/v1/status").unwrap()["limits"]["batch_events_max"].as_u64();
     assert_ne!(limit(&site.gateways[0]), Some(7), "the own file runs");
     assert_eq!(site.gateways[0].downlink_status()["open"], false);
     // This document arrives while the directory is unusable.

@@ -32,7 +32,7 @@ impl Answer {
 }
 
 fn edge(dir: &Path, extra: &str) -> Tidegate {
-    let config = format!("[node]\nid = \"bad-input\"\ndata_dir = {:?}\n\n{extra}", dir.join("data"));
+    let config = format!("[gateway]\nid = \"bad-input\"\ndata_dir = {:?}\n\n{extra}", dir.join("data"));
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir, &config);
     edge.wait_ready(Duration::from_secs(30));
     edge
@@ -141,7 +141,7 @@ fn slow_request_headers_and_bodies_time_out() {
         "edge",
         dir.path(),
         &format!(
-            "header_timeout = \"1s\"\nbody_timeout = \"1s\"\n\n[node]\ndata_dir = {:?}\n",
+            "header_timeout = \"1s\"\nbody_timeout = \"1s\"\n\n[gateway]\ndata_dir = {:?}\n",
             dir.path().join("data")
         ),
     );
@@ -189,7 +189,7 @@ fn enabling_mqtt_halves_http_connection_limit_derived_from_open_file_limit() {
         let script = format!("#!/bin/sh\nulimit -n 2000 && exec {BINARY:?} \"$@\"");
         let write = ["-c", "echo \"$1\" >\"$0\" && chmod +x \"$0\"", limited.to_str().unwrap(), &script];
         assert!(Command::new("sh").args(write).status().unwrap().success());
-        let config = format!("[node]\ndata_dir = {:?}\n[mqtt]\nlisten = {mqtt:?}\n", dir.path().join("data"));
+        let config = format!("[gateway]\ndata_dir = {:?}\n[mqtt]\nlisten = {mqtt:?}\n", dir.path().join("data"));
         let mut edge = Tidegate::start(&limited, "edge", dir.path(), &config);
         edge.wait_ready(Duration::from_secs(30));
         let expected = format!("tls=false connections_max={connections_max}");
@@ -201,7 +201,7 @@ fn enabling_mqtt_halves_http_connection_limit_derived_from_open_file_limit() {
 fn gateway_start_reports_config_error_with_its_line() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("edge.toml");
-    std::fs::write(&file, "[node]\nid = \"a.b\"\n\n[http]\nlisten = \"nonsense\"\nlissten = 1\n").unwrap();
+    std::fs::write(&file, "[gateway]\nid = \"a.b\"\n\n[http]\nlisten = \"nonsense\"\nlissten = 1\n").unwrap();
     let path = file.to_string_lossy().into_owned();
     for args in [vec!["edge", "--config", &path], vec!["check", &path]] {
         let (code, out, err) = run(Path::new(BINARY), &args);
@@ -220,7 +220,7 @@ fn gateway_start_reports_config_error_with_its_line() {
 fn empty_environment_variable_counts_as_unset() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
-    let names = ["TIDEGATE_CLOUD", "TIDEGATE_CLOUD_TOKEN_FILE", "TIDEGATE_CONFIG", "TIDEGATE_EDGE", "TIDEGATE_NODE_ID"];
+    let names = ["TIDEGATE_CLOUD", "TIDEGATE_CLOUD_TOKEN_FILE", "TIDEGATE_CONFIG", "TIDEGATE_EDGE", "TIDEGATE_GATEWAY_ID"];
     for words in [&["check"][..], &["command", "send", "d", "reboot", "--config", edge.config()]] {
         let out = Command::new(BINARY).args(words).envs(names.map(|name| (name, ""))).output().unwrap();
         assert!(out.status.success(), "{words:?}: {out:?}");

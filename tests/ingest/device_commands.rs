@@ -17,7 +17,7 @@ const SOON: Duration = Duration::from_secs(30);
 /// An edge without a broker.
 fn edge(dir: &Path, more: &str) -> Tidegate {
     let data = dir.join("data");
-    let config = format!("[node]\nid = \"press-7\"\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n{more}");
+    let config = format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n{more}");
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir, &config);
     edge.wait_ready(SOON);
     edge
@@ -470,7 +470,7 @@ fn cpu_ticks(edge: &Tidegate) -> u64 {
 fn gateway_rejects_excess_command_long_polls_to_keep_http_connections_free() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
-    let config = format!("[node]\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n");
+    let config = format!("[gateway]\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n");
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
     edge.kill9();
     let file = dir.path().join("edge.toml");

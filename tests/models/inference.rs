@@ -180,7 +180,7 @@ async fn model_scores_http_and_mqtt_events_and_raises_no_duplicate_alarms() {
     assert_eq!(alarms.len(), 1 + 10, "{alarms:?}");
     assert!(alarms.iter().all(|alarm| alarm.ty == "press.alarm" && alarm.subject.as_deref() == Some("press")));
     let sources: BTreeSet<&str> = alarms.iter().map(|alarm| alarm.source.as_str()).collect();
-    assert_eq!(sources, BTreeSet::from(["/nodes/edge/models/anomaly"]));
+    assert_eq!(sources, BTreeSet::from(["/gateways/edge/models/anomaly"]));
 }
 
 /// Posts the rows of a self-test file as events. Returns their scores, and the labels that scikit-learn gave them.

@@ -25,16 +25,16 @@ const OVER_IDLE_MAX_KIB: u64 = 16 << 10;
 const STARTING_MAX: usize = 4;
 
 /// A line of /proc/PID/status in KiB.
-fn memory_kib(node: &Gateway, line: &str) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", node.process.pid().unwrap())).unwrap();
+fn memory_kib(gateway: &Gateway, line: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", gateway.process.pid().unwrap())).unwrap();
     let value = status.lines().find_map(|l| l.strip_prefix(line)).unwrap_or_else(|| panic!("no {line} in {status}"));
     value.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
 /// Resets the peak resident size (proc(5), clear_refs) and returns the current one.
-fn begin_peak(node: &Gateway) -> u64 {
-    fs::write(format!("/proc/{}/clear_refs", node.process.pid().unwrap()), "5").unwrap();
-    memory_kib(node, "VmRSS:")
+fn begin_peak(gateway: &Gateway) -> u64 {
+    fs::write(format!("/proc/{}/clear_refs", gateway.process.pid().unwrap()), "5").unwrap();
+    memory_kib(gateway, "VmRSS:")
 }
 
 fn start(names: &[String], rest: &str) -> Vec<Gateway> {
@@ -58,35 +58,35 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     let url = broker.service_url();
     let rest = format!("[downlink]\ntrial_timeout = \"60s\"\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{TENANT}\"\n");
     let begun = Instant::now();
-    let mut nodes = tokio::task::spawn_blocking(move || start(&names, &rest)).await.unwrap();
+    let mut gateways = tokio::task::spawn_blocking(move || start(&names, &rest)).await.unwrap();
     println!("{count} gateways started in {:.1} s", begun.elapsed().as_secs_f64());
 
     let model = Version::new(&fake_cloud.keys.artifact, "anomaly", 1, noise(1, MODEL_BYTES), &[]);
     let client = client(&url).await;
     model.publish(&broker, &client, TENANT).await;
-    for node in &nodes {
-        let linked = || node.downlink_status()["link"]["state"].as_str().map(str::to_owned);
+    for gateway in &gateways {
+        let linked = || gateway.downlink_status()["link"]["state"].as_str().map(str::to_owned);
         crate::support::eventually("the link", Duration::from_secs(60), linked, |state| state.as_deref() == Some("up"))
             .await;
     }
-    let idle: Vec<u64> = nodes.iter().map(begin_peak).collect();
+    let idle: Vec<u64> = gateways.iter().map(begin_peak).collect();
 
     let begun = Instant::now();
     let mut numbers = Vec::new();
-    for node in &nodes {
-        numbers.push(fake_cloud.push_models(&node.name, vec![model.assigned(Mode::Active)]).await);
+    for gateway in &gateways {
+        numbers.push(fake_cloud.push_models(&gateway.name, vec![model.assigned(Mode::Active)]).await);
     }
     let mut first = None;
     let fake_cloud = Arc::new(fake_cloud);
-    for (node, number) in nodes.iter_mut().zip(numbers) {
-        let name = node.name.clone();
-        let (outcome, reason) = fake_cloud.wait_model(&name, (number, 1), || node.process.log_tail()).await;
+    for (gateway, number) in gateways.iter_mut().zip(numbers) {
+        let name = gateway.name.clone();
+        let (outcome, reason) = fake_cloud.wait_model(&name, (number, 1), || gateway.process.log_tail()).await;
         assert_eq!((outcome, reason.as_str()), (ModelOutcome::Active, ""), "{name}");
         first.get_or_insert(begun.elapsed());
     }
     let took = begun.elapsed().as_secs_f64();
-    for node in &nodes {
-        assert!(fs::read(node.models_dir().join("anomaly/current/model")).unwrap() == model.file, "{}", node.name);
+    for gateway in &gateways {
+        assert!(fs::read(gateway.models_dir().join("anomaly/current/model")).unwrap() == model.file, "{}", gateway.name);
     }
 
     let bytes = model.messages.iter().map(Vec::len).sum::<usize>() as u64;
@@ -102,7 +102,7 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
         "{bytes} bytes in {each} messages each: {} messages are due, and {messages} were sent",
         each * count as u64
     );
-    let peaks: Vec<u64> = nodes.iter().map(|node| memory_kib(node, "VmHWM:")).collect();
+    let peaks: Vec<u64> = gateways.iter().map(|gateway| memory_kib(gateway, "VmHWM:")).collect();
     let over: Vec<u64> = idle.iter().zip(&peaks).map(|(idle, peak)| peak.saturating_sub(*idle)).collect();
     let mean = |values: &[u64]| values.iter().sum::<u64>() as f64 / values.len() as f64 / 1024.0;
     let most = over.iter().max().copied().unwrap_or_default();

@@ -58,7 +58,7 @@ impl Server {
     /// Starts a gateway. `config` begins with keys of `[http]`.
     fn edge(config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let config = format!("{config}\n[node]\nid = \"gate\"\ndata_dir = {:?}\n", dir.path().join("data"));
+        let config = format!("{config}\n[gateway]\nid = \"gate\"\ndata_dir = {:?}\n", dir.path().join("data"));
         let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
         process.wait_ready(SOON);
         Self { process, dir }

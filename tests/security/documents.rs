@@ -78,7 +78,7 @@ fn run_with(variables: &[(&str, &str)], args: &[&str]) -> (Option<i32>, String) 
 fn rejection(local: &str, variables: &[(&str, &str)], document: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let [edge, pushed] = ["edge.toml", "pushed.toml"].map(|name| dir.path().join(name).display().to_string());
-    fs::write(&edge, format!("[node]\nid = \"press-7\"\n{local}")).unwrap();
+    fs::write(&edge, format!("[gateway]\nid = \"press-7\"\n{local}")).unwrap();
     fs::write(&pushed, document).unwrap();
     let (code, errors) = run_with(variables, &["config", "check", &pushed, "--config", &edge]);
     assert_eq!(code, Some(64), "{document}\n{errors}");
@@ -114,10 +114,10 @@ async fn start_site(name: &str) -> Site {
     Site::with_fake_cloud(broker, name, "80s", "", "").await
 }
 
-async fn push(fake_cloud: &FakeCloud, node: &mut Gateway, document: &str) -> (Outcome, String) {
-    let name = node.name.clone();
+async fn push(fake_cloud: &FakeCloud, gateway: &mut Gateway, document: &str) -> (Outcome, String) {
+    let name = gateway.name.clone();
     let number = fake_cloud.push(&name, document).await;
-    let decided = fake_cloud.wait_report(&name, number, || node.assert_running()).await;
+    let decided = fake_cloud.wait_report(&name, number, || gateway.assert_running()).await;
     (decided.outcome, decided.detail)
 }
 
@@ -129,23 +129,23 @@ fn bridge(to: &Server, password_file: &Path) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn pushed_bridge_may_read_password_file_only_if_local_configuration_allows_it() {
     let mut site = start_site("confined").await;
-    let (fake_cloud, node) = site.fake_cloud_and_gateway();
+    let (fake_cloud, gateway) = site.fake_cloud_and_gateway();
     let broker = Server::answering(|packet| match packet[0] {
         // CONNECT gets a CONNACK, and SUBSCRIBE a SUBACK with its packet ID (MQTT 3.1.1, sections 3.2 and 3.9).
         0x10 => vec![0x20, 2, 0, 0],
         0x82 => vec![0x90, 3, packet[2], packet[3], 1],
         _ => Vec::new(),
     });
-    let (other, file) = (broker, node.config_file().with_file_name("secret"));
+    let (other, file) = (broker, gateway.config_file().with_file_name("secret"));
     fs::write(&file, SECRET).unwrap();
     for line in [format!("allowed_servers = [\"mqtt://{}\"]", other.address), format!("allowed_files = [{file:?}]")] {
-        let (outcome, detail) = push(fake_cloud, node, &bridge(&other, &file)).await;
+        let (outcome, detail) = push(fake_cloud, gateway, &bridge(&other, &file)).await;
         assert_eq!((outcome, other.heard().as_str()), (Outcome::Refused, ""), "{detail}");
         assert!(detail.contains(&line), "{detail}");
-        fs::write(node.config_file(), fs::read_to_string(node.config_file()).unwrap() + &line + "\n").unwrap();
-        node.kill_and_restart();
+        fs::write(gateway.config_file(), fs::read_to_string(gateway.config_file()).unwrap() + &line + "\n").unwrap();
+        gateway.kill_and_restart();
     }
-    let (outcome, detail) = push(fake_cloud, node, &bridge(&other, &file)).await;
+    let (outcome, detail) = push(fake_cloud, gateway, &bridge(&other, &file)).await;
     assert_eq!(outcome, Outcome::Committed, "{detail}");
     eventually("the password", SOON, || other.heard(), |heard| heard.contains(SECRET)).await;
 }
@@ -153,21 +153,21 @@ async fn pushed_bridge_may_read_password_file_only_if_local_configuration_allows
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_does_not_apply_committed_document_that_references_a_forbidden_file() {
     let mut site = start_site("stored").await;
-    let (fake_cloud, node) = site.fake_cloud_and_gateway();
-    let (other, file) = (Server::start(b""), node.config_file().with_file_name("secret"));
+    let (fake_cloud, gateway) = site.fake_cloud_and_gateway();
+    let (other, file) = (Server::start(b""), gateway.config_file().with_file_name("secret"));
     fs::write(&file, SECRET).unwrap();
     let document = format!("[uplink]\ntoken_file = {file:?}\n{}", bridge(&other, &file));
     // Store it as committed, as if the local configuration had allowed the file then.
-    node.process.kill9();
+    gateway.process.kill9();
     let (text, number) = (versioned(&document, 2), fake_cloud.next("stored").into());
-    let (slots, digest) = (Slots::open(&node.downlink_dir()).unwrap(), Sha256Digest::of(text.as_bytes()).bytes());
+    let (slots, digest) = (Slots::open(&gateway.downlink_dir()).unwrap(), Sha256Digest::of(text.as_bytes()).bytes());
     slots.write(Slot::A, number, digest, text.as_bytes()).unwrap();
     let committed = Config { number, source: ConfigSource::Slot { slot: Slot::A, digest } };
     slots.persist(&TrialRecord { committed, settled: number, ..TrialRecord::default() }).unwrap();
 
     let line = format!(r#"add allowed_files = [\"{}\"] to [downlink]"#, file.display());
-    node.start_again();
-    eventually("the remedy in the log", SOON, || node.process.log(), |log| log.contains(&line)).await;
+    gateway.start_again();
+    eventually("the remedy in the log", SOON, || gateway.process.log(), |log| log.contains(&line)).await;
     assert!(!other.heard().contains(SECRET));
 }
 
@@ -260,10 +260,10 @@ async fn gateway_refuses_pulsar_cluster_migration_that_would_send_token_unencryp
     let url = format!("pulsar://{}", successor.address);
     let old = Server::answering(move |request| migrated_to(&url, request.into()));
     let local = format!("[uplink]\npulsar = [\"pulsar://{}\"]\ntoken = \"{SECRET}\"\n", old.address);
-    let node = Gateway::builder().name("migrated").mqtt("").managed().sections(&local).start();
+    let gateway = Gateway::builder().name("migrated").mqtt("").managed().sections(&local).start();
     let has_stayed = || {
         let is_refusal = |line: &str| line.contains("control link") && line.contains("with a service URL for TLS");
-        node.process.log().lines().any(is_refusal)
+        gateway.process.log().lines().any(is_refusal)
     };
     let state = || (has_stayed(), successor.heard());
     let (_, heard) = eventually("a decision", SOON, state, |(stayed, heard)| *stayed || !heard.is_empty()).await;
@@ -278,7 +278,7 @@ fn cli_follows_no_http_redirects() {
     let other = Server::start(NOT_FOUND);
     let redirect = format!("HTTP/1.1 302 Found\r\nlocation: http://{}/\r\ncontent-length: 0\r\n\r\n", other.address);
     let cloud = Server::start(redirect.as_bytes());
-    let (code, errors) = run_with(&[], &["nodes", "--cloud", &format!("http://{}", cloud.address)]);
+    let (code, errors) = run_with(&[], &["gateways", "--cloud", &format!("http://{}", cloud.address)]);
     assert!(code != Some(0) && cloud.heard().starts_with("GET /v1/"), "{errors}");
     assert_eq!(other.heard(), "");
 }
@@ -288,7 +288,7 @@ fn cli_bypasses_proxy_when_sending_local_token() {
     let (proxy, cloud) = (Server::start(NOT_FOUND), Server::start(NOT_FOUND));
     let url = format!("http://{}", proxy.address);
     let variables = [("ALL_PROXY", url.as_str()), ("TIDEGATE_CLOUD_TOKEN", SECRET)];
-    let (_, errors) = run_with(&variables, &["nodes", "--cloud", &format!("http://{}", cloud.address)]);
+    let (_, errors) = run_with(&variables, &["gateways", "--cloud", &format!("http://{}", cloud.address)]);
     assert_eq!(proxy.heard(), "");
     assert!(cloud.heard().contains(SECRET), "{errors}");
 }

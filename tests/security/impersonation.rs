@@ -162,14 +162,14 @@ async fn one_sparkplug_node_cannot_exhaust_rebirth_requests_of_others() {
     let gateway =
         start_gateway(REQUIRED, &(device("a", own) + &device("b", own)), "[[mapping]]\npreset = \"sparkplug-b\"");
     let mut flooder = connect(&gateway, "a", Options::new("a")).await;
-    for node in 0..1100 {
-        flooder.publish(&format!("spBv1.0/a/NDATA/{node}"), DATA, 0).await;
+    for name in 0..1100 {
+        flooder.publish(&format!("spBv1.0/a/NDATA/{name}"), DATA, 0).await;
     }
     flooder.publish_and_wait("spBv1.0/a/NDATA/last", DATA).await;
-    let mut node = connect(&gateway, "b", Options::new("b")).await;
-    node.subscribe("spBv1.0/b/NCMD/n", 0).await;
-    node.publish("spBv1.0/b/NDATA/n", DATA, 0).await;
-    assert!(matches!(node.next().await, Reply::Publish { topic, .. } if topic == "spBv1.0/b/NCMD/n"));
+    let mut name = connect(&gateway, "b", Options::new("b")).await;
+    name.subscribe("spBv1.0/b/NCMD/n", 0).await;
+    name.publish("spBv1.0/b/NDATA/n", DATA, 0).await;
+    assert!(matches!(name.next().await, Reply::Publish { topic, .. } if topic == "spBv1.0/b/NCMD/n"));
 }
 
 #[tokio::test]

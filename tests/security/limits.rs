@@ -115,7 +115,7 @@ async fn per_device_connection_limit_shows_in_log_metrics_and_doctor() {
 async fn gateway_reports_each_exceeded_http_limit_with_the_client_address() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!(
-        "max_body = \"4KiB\"\nmax_batch = 2\n[node]\nid = \"gate\"\ndata_dir = {:?}\n[state]\nmax_keys = 1\n\
+        "max_body = \"4KiB\"\nmax_batch = 2\n[gateway]\nid = \"gate\"\ndata_dir = {:?}\n[state]\nmax_keys = 1\n\
          [commands]\nmax_waiting = 1\n[identity]\nmode = \"open\"\n",
         dir.path().join("data")
     );
@@ -141,7 +141,7 @@ async fn gateway_reports_each_exceeded_http_limit_with_the_client_address() {
 async fn gateway_reports_each_exceeded_mqtt_limit_with_the_affected_client() {
     let (dir, mqtt) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], free_port())));
     let config = format!(
-        "[node]\nid = \"gate\"\ndata_dir = {:?}\n[mqtt]\nlisten = \"{mqtt}\"\nmax_packet = \"4KiB\"\nmax_queued = 1\n\
+        "[gateway]\nid = \"gate\"\ndata_dir = {:?}\n[mqtt]\nlisten = \"{mqtt}\"\nmax_packet = \"4KiB\"\nmax_queued = 1\n\
          max_retained = 1\n",
         dir.path().join("data")
     );
@@ -196,7 +196,7 @@ async fn doctor_reports_exhausted_http_connection_limit_although_it_cannot_conne
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config =
-        format!("max_connections = 16\nheader_timeout = \"5min\"\n[node]\nid = \"gate\"\ndata_dir = {data:?}\n");
+        format!("max_connections = 16\nheader_timeout = \"5min\"\n[gateway]\nid = \"gate\"\ndata_dir = {data:?}\n");
     let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
     process.wait_ready(SOON);
     let _held: Vec<_> = (0..17).map(|_| std::net::TcpStream::connect(address(&process)).unwrap()).collect();

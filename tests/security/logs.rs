@@ -99,7 +99,7 @@ fn unauthenticated_client_cannot_cause_a_cloud_log_line_per_request() {
     let url = cloud.url();
     cloud.wait_for("to listen", SOON, |_| ureq::get(format!("{url}/healthz")).call().is_ok());
     for n in 0..200 {
-        let answer = ureq::delete(format!("{url}/v1/nodes/press-{n}")).call();
+        let answer = ureq::delete(format!("{url}/v1/gateways/press-{n}")).call();
         assert!(matches!(answer, Err(ureq::Error::StatusCode(401 | 403 | 429))), "{answer:?}");
     }
     assert_throttled(&mut cloud, "denied an API request", 200);

@@ -65,12 +65,12 @@ fn may(broker: &Broker, role: &str, wishes: &[(&str, &str)]) -> Vec<bool> {
     said.lines().filter(|line| ["yes", "no"].contains(line)).map(|line| line == "yes").collect()
 }
 
-fn start(dir: &Path, node: &str, broker: &Broker) -> Tidegate {
-    let dir = dir.join(node);
+fn start(dir: &Path, gateway: &str, broker: &Broker) -> Tidegate {
+    let dir = dir.join(gateway);
     std::fs::create_dir_all(&dir).unwrap();
     let file = dir.join("token");
-    std::fs::write(&file, token(node, 3600)).unwrap();
-    let config = format!("{}token_file = {file:?}\n", setup::edge_toml_in(&dir.join("data"), node, broker));
+    std::fs::write(&file, token(gateway, 3600)).unwrap();
+    let config = format!("{}token_file = {file:?}\n", setup::edge_toml_in(&dir.join("data"), gateway, broker));
     let mut edge = start_gateway(&dir, &config, &fake_token());
     edge.wait_ready(WITHIN);
     edge
@@ -133,7 +133,7 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
         ("consume", "telemetry/telemetry"),
         ("produce", "control/inbox-press-7"),
         ("consume", "control/inbox-press-8"),
-        ("consume", "reports/nodes"),
+        ("consume", "reports/gateways"),
         ("produce", "rollouts/config"),
         ("produce", "models/updates"),
     ];
@@ -235,7 +235,7 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
     let named = format!("the role gw.thief.1 has locked {LANE}");
     cloud
         .wait_for("to name the role", WITHIN, |cloud| problems(cloud).contains(&named) && cloud.log().contains(&named));
-    assert!(tidegate("doctor").1.contains("tidegate nodes revoke thief"));
+    assert!(tidegate("doctor").1.contains("tidegate gateways revoke thief"));
     cloud.wait_ready(WITHIN);
     assert_eq!(edge.backlog(), Some(1));
 

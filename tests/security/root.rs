@@ -25,7 +25,7 @@ impl Machine {
         fs::create_dir(at("private")).unwrap();
         fs::set_permissions(at("private"), Permissions::from_mode(0o700)).unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
-        let config = format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", at("data"));
+        let config = format!("[gateway]\nid = \"press-7\"\ndata_dir = {:?}\n", at("data"));
         let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
         edge.wait_ready(SOON);
         assert_eq!(edge.terminate(SOON), Some(0));

@@ -52,7 +52,7 @@ fn root_and_release_keys_need_the_passphrase_and_the_spare_root_is_only_printed(
     assert_eq!(files_below(&server.path("offline-keys")).len(), 3);
 
     let _gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
-    server.wait_until("/v1/nodes/press-7", |node| node["present"] == true);
+    server.wait_until("/v1/gateways/press-7", |gateway| gateway["present"] == true);
     let document = laptop.path().join("fleet.toml");
     fs::write(&document, "[log]\nlevel = \"info\"\n").unwrap();
     let (code, said) = with_passphrase("", &format!("config push {} --all", document.display()));

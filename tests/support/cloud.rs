@@ -172,7 +172,7 @@ pub fn stored_in(dir: &Path) -> Vec<((String, u64), Value)> {
         let text = String::from_utf8(zstd::decode_all(File::open(path).unwrap()).unwrap()).unwrap();
         for line in text.lines() {
             let value: Value = serde_json::from_str(line).unwrap();
-            let stream = ["node", "run", "lane"].map(|part| value[part].as_str().unwrap_or("-").to_owned());
+            let stream = ["gateway", "run", "lane"].map(|part| value[part].as_str().unwrap_or("-").to_owned());
             lines.push(((stream.join("."), value["seq"].as_u64().unwrap_or(0)), value));
         }
     }

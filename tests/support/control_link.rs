@@ -28,23 +28,23 @@ pub struct InProcessLink {
     early: VecDeque<LinkEvent>,
 }
 
-/// Settings for `node` at the broker of `url`.
-pub fn settings(url: &str, tenant: &str, node: &str) -> Settings {
+/// Settings for `gateway` at the broker of `url`.
+pub fn settings(url: &str, tenant: &str, gateway: &str) -> Settings {
     Settings {
         broker_cas: Vec::new(),
         shard: Default::default(),
         addresses: vec![Address::parse(url).unwrap()],
         connector: Connector::default(),
         tenant: tenant.to_owned(),
-        node: node.to_owned(),
+        gateway: gateway.to_owned(),
         retry: RetrySchedule::between(Duration::ZERO, Duration::from_millis(800)),
     }
 }
 
 /// Returns a report that is identified by `seq`.
-pub fn report(node: &str, seq: u64) -> GatewayReport {
+pub fn report(gateway: &str, seq: u64) -> GatewayReport {
     GatewayReport {
-        node: node.to_owned(),
+        gateway: gateway.to_owned(),
         incarnation: "00ff".to_owned(),
         process: String::new(),
         at_ms: None,
@@ -68,10 +68,10 @@ impl InProcessLink {
 
     /// Starts a link and waits until it is connected as `generation`.
     pub async fn connected(name: &str, url: &str, tenant: &str, generation: u64) -> Self {
-        let mut node = Self::start(name);
-        node.link.set(Some(settings(url, tenant, name)), generation);
-        node.until_connected(generation).await;
-        node
+        let mut gateway = Self::start(name);
+        gateway.link.set(Some(settings(url, tenant, name)), generation);
+        gateway.until_connected(generation).await;
+        gateway
     }
 
     /// Returns the next event, skipping notices of an empty inbox.

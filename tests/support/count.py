@@ -38,8 +38,8 @@ def main(url, topic):
         wait_ms = 3000
         properties, key = message.properties(), message.partition_key()
         # Numbers continue from one run to the next.
-        node, _run, lane = properties["tg_stream"].split(".")
-        stream, seq = (node, lane), int(properties["tg_seq"])
+        gateway, _run, lane = properties["tg_stream"].split(".")
+        stream, seq = (gateway, lane), int(properties["tg_seq"])
         if first is None:
             first = {"key": key, "event_time": message.event_timestamp(), "properties": properties}
         messages += 1

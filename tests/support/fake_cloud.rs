@@ -51,14 +51,14 @@ pub struct FakeCloud {
 }
 
 impl FakeCloud {
-    /// Provisions `tenant` and starts collecting reports from `nodes`.
-    pub async fn start(broker: &Broker, tenant: &str, nodes: &[&str]) -> Self {
+    /// Provisions `tenant` and starts collecting reports from `gateways`.
+    pub async fn start(broker: &Broker, tenant: &str, gateways: &[&str]) -> Self {
         let mut config = provision::config_for(broker, tenant);
         config.lanes.push(tidegate_config::cloud::Lane { name: "alarms".into(), ..config.lanes[0].clone() });
         tokio::task::spawn_blocking(move || provision::provision(&config, false).unwrap()).await.unwrap();
         // Create the topics explicitly, independent of the namespace's auto-creation policy.
-        let mine = nodes.iter().flat_map(|node| {
-            [names::Shard::FIRST.inbox_topic(tenant, node), names::Shard::FIRST.commands_topic(tenant, node)]
+        let mine = gateways.iter().flat_map(|gateway| {
+            [names::Shard::FIRST.inbox_topic(tenant, gateway), names::Shard::FIRST.commands_topic(tenant, gateway)]
         });
         for topic in mine.chain([names::Shard::FIRST.reports_topic(tenant)]) {
             broker.admin("PUT", &topic.replace("persistent://", "persistent/"), "");
@@ -91,41 +91,41 @@ impl FakeCloud {
         Self { client, tenant, keys: Keys::usual(), numbers, heard, tasks }
     }
 
-    /// Assigns `document` (TOML without `[document]`) to `node` and returns the assignment number.
-    pub async fn push(&self, node: &str, document: &str) -> u64 {
-        let number = self.next(node);
-        let message = self.message(node, number, Some(document));
-        self.send(node, message.encode()).await;
+    /// Assigns `document` (TOML without `[document]`) to `gateway` and returns the assignment number.
+    pub async fn push(&self, gateway: &str, document: &str) -> u64 {
+        let number = self.next(gateway);
+        let message = self.message(gateway, number, Some(document));
+        self.send(gateway, message.encode()).await;
         number
     }
 
     /// Assigns the local configuration without a document.
-    pub async fn push_own_file(&self, node: &str) -> u64 {
-        let number = self.next(node);
-        let message = self.message(node, number, None);
-        self.send(node, message.encode()).await;
+    pub async fn push_own_file(&self, gateway: &str) -> u64 {
+        let number = self.next(gateway);
+        let message = self.message(gateway, number, None);
+        self.send(gateway, message.encode()).await;
         number
     }
 
     /// Assigns models with the local configuration and returns the assignment number.
-    pub async fn push_models(&self, node: &str, models: Vec<ModelAssignment>) -> u64 {
-        let number = self.next(node);
-        self.send(node, self.models_message(node, number, models)).await;
+    pub async fn push_models(&self, gateway: &str, models: Vec<ModelAssignment>) -> u64 {
+        let number = self.next(gateway);
+        self.send(gateway, self.models_message(gateway, number, models)).await;
         number
     }
 
     /// Builds a message that assigns `models` under `number`.
-    pub fn models_message(&self, node: &str, number: u64, models: Vec<ModelAssignment>) -> String {
-        let assignment = Assignment { models, ..assignment(node, number, None) };
+    pub fn models_message(&self, gateway: &str, number: u64, models: Vec<ModelAssignment>) -> String {
+        let assignment = Assignment { models, ..assignment(gateway, number, None) };
         let assignment = assignment.to_envelope().signed_by(&self.keys.controller);
         InboxMessage { assignment, documents: Vec::new() }.encode()
     }
 
-    /// Returns the outcomes and reasons that `node` reported for this assignment and version, in order and
+    /// Returns the outcomes and reasons that `gateway` reported for this assignment and version, in order and
     /// deduplicated.
-    pub fn model(&self, node: &str, number: u64, version: u64) -> Vec<(ModelOutcome, String)> {
+    pub fn model(&self, gateway: &str, number: u64, version: u64) -> Vec<(ModelOutcome, String)> {
         let mut told = BTreeMap::new();
-        for report in self.reports(node) {
+        for report in self.reports(gateway) {
             if let ReportBody::Model { seq, number: n, version: v, outcome, reason, .. } = report.what
                 && (n, v) == (number, version)
             {
@@ -138,48 +138,48 @@ impl FakeCloud {
     /// Waits for the final outcome of a model version.
     pub async fn wait_model(
         &self,
-        node: &str,
+        gateway: &str,
         (number, version): (u64, u64),
         alive: impl FnMut() -> String,
     ) -> (ModelOutcome, String) {
-        let last = || self.model(node, number, version).pop().filter(|(outcome, _)| *outcome != ModelOutcome::Fetched);
+        let last = || self.model(gateway, number, version).pop().filter(|(outcome, _)| *outcome != ModelOutcome::Fetched);
         self.wait(&format!("what becomes of version {version} by assignment {number}"), alive, last).await
     }
 
-    /// Allocates the next assignment number for `node`.
-    pub fn next(&self, node: &str) -> u64 {
+    /// Allocates the next assignment number for `gateway`.
+    pub fn next(&self, gateway: &str) -> u64 {
         let mut numbers = self.numbers.lock().unwrap();
-        let number = numbers.entry(node.to_owned()).or_default();
+        let number = numbers.entry(gateway.to_owned()).or_default();
         *number += 1;
         *number
     }
 
     /// Returns a valid message for a test to corrupt.
-    pub fn message(&self, node: &str, number: u64, document: Option<&str>) -> InboxMessage {
+    pub fn message(&self, gateway: &str, number: u64, document: Option<&str>) -> InboxMessage {
         let text = document.map(|text| versioned(text, number));
-        let assignment = assignment(node, number, text.as_deref());
+        let assignment = assignment(gateway, number, text.as_deref());
         InboxMessage {
             assignment: assignment.to_envelope().signed_by(&self.keys.controller),
             documents: text.map(|text| document_envelope(&text).signed_by(&self.keys.artifact)).into_iter().collect(),
         }
     }
 
-    /// Writes `message` to the inbox of `node` without validating it.
-    pub async fn send(&self, node: &str, message: String) {
-        self.put(&names::Shard::FIRST.inbox_topic(&self.tenant, node), node, message).await;
+    /// Writes `message` to the inbox of `gateway` without validating it.
+    pub async fn send(&self, gateway: &str, message: String) {
+        self.put(&names::Shard::FIRST.inbox_topic(&self.tenant, gateway), gateway, message).await;
     }
 
     /// Sends a trust bundle, signed by `key`.
-    pub async fn bundle(&self, node: &str, bundle: &TrustBundle, key: &SecretKey) {
-        let topic = names::Shard::FIRST.commands_topic(&self.tenant, node);
-        self.put(&topic, node, bundle.to_envelope().signed_by(key).encode()).await;
+    pub async fn bundle(&self, gateway: &str, bundle: &TrustBundle, key: &SecretKey) {
+        let topic = names::Shard::FIRST.commands_topic(&self.tenant, gateway);
+        self.put(&topic, gateway, bundle.to_envelope().signed_by(key).encode()).await;
     }
 
     /// Sends a command, signed by `key`.
     pub async fn command(&self, command: &Command, key: &SecretKey) {
         let envelope = command.to_envelope().signed_by(key);
-        let topic = names::Shard::FIRST.commands_topic(&self.tenant, &command.node);
-        self.put(&topic, &command.node, envelope.encode()).await;
+        let topic = names::Shard::FIRST.commands_topic(&self.tenant, &command.gateway);
+        self.put(&topic, &command.gateway, envelope.encode()).await;
     }
 
     async fn put(&self, topic: &str, key: &str, message: String) {
@@ -213,18 +213,18 @@ impl FakeCloud {
         tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("no event with {wanted}"))
     }
 
-    pub fn reports(&self, node: &str) -> Vec<GatewayReport> {
-        self.heard.lock().unwrap().iter().filter(|report| report.node == node).cloned().collect()
+    pub fn reports(&self, gateway: &str) -> Vec<GatewayReport> {
+        self.heard.lock().unwrap().iter().filter(|report| report.gateway == gateway).cloned().collect()
     }
 
-    /// Returns the first decision that `node` reported for assignment `number`.
-    pub fn decided(&self, node: &str, number: u64) -> Option<ReportedDecision> {
-        self.decisions(node, number).into_iter().next()
+    /// Returns the first decision that `gateway` reported for assignment `number`.
+    pub fn decided(&self, gateway: &str, number: u64) -> Option<ReportedDecision> {
+        self.decisions(gateway, number).into_iter().next()
     }
 
     /// Returns all reported decisions for assignment `number`, including repeats.
-    pub fn decisions(&self, node: &str, number: u64) -> Vec<ReportedDecision> {
-        let decided = self.reports(node).into_iter().filter_map(|report| match report.what {
+    pub fn decisions(&self, gateway: &str, number: u64) -> Vec<ReportedDecision> {
+        let decided = self.reports(gateway).into_iter().filter_map(|report| match report.what {
             ReportBody::Decided { number: of, outcome, reason, detail, .. } if of == number => {
                 Some(ReportedDecision { number, outcome, reason, detail, committed: report.committed.number })
             }
@@ -233,9 +233,9 @@ impl FakeCloud {
         decided.collect()
     }
 
-    /// Reasons for which `node` has refused messages and commands.
-    pub fn refused(&self, node: &str) -> Vec<String> {
-        let refused = self.reports(node).into_iter().filter_map(|report| match report.what {
+    /// Reasons for which `gateway` has refused messages and commands.
+    pub fn refused(&self, gateway: &str) -> Vec<String> {
+        let refused = self.reports(gateway).into_iter().filter_map(|report| match report.what {
             ReportBody::Refused { reason, .. } => Some(reason),
             _ => None,
         });
@@ -243,13 +243,13 @@ impl FakeCloud {
     }
 
     /// Waits for the outcome of assignment `number`. Calls `alive` periodically, which may fail the test.
-    pub async fn wait_report(&self, node: &str, number: u64, alive: impl FnMut() -> String) -> ReportedDecision {
-        self.wait(&format!("the report of assignment {number}"), alive, || self.decided(node, number)).await
+    pub async fn wait_report(&self, gateway: &str, number: u64, alive: impl FnMut() -> String) -> ReportedDecision {
+        self.wait(&format!("the report of assignment {number}"), alive, || self.decided(gateway, number)).await
     }
 
-    /// Waits until `node` has refused something for `reason`.
-    pub async fn wait_refused(&self, node: &str, reason: &str, alive: impl FnMut() -> String) {
-        let refused = || self.refused(node).contains(&reason.to_owned()).then_some(());
+    /// Waits until `gateway` has refused something for `reason`.
+    pub async fn wait_refused(&self, gateway: &str, reason: &str, alive: impl FnMut() -> String) {
+        let refused = || self.refused(gateway).contains(&reason.to_owned()).then_some(());
         self.wait(&format!("a refusal: {reason}"), alive, refused).await;
     }
 
@@ -288,9 +288,9 @@ pub fn document_envelope(text: &str) -> Envelope {
 }
 
 /// An assignment of the document `text`, whose version is its number.
-pub fn assignment(node: &str, number: u64, text: Option<&str>) -> Assignment {
+pub fn assignment(gateway: &str, number: u64, text: Option<&str>) -> Assignment {
     Assignment {
-        node: node.to_owned(),
+        gateway: gateway.to_owned(),
         epoch: 0,
         number,
         issued_at: in_seconds(0),

@@ -52,7 +52,7 @@ pub struct GatewayBuilder {
     ws: SocketAddr,
     wss: SocketAddr,
     http_keys: String,
-    node_keys: String,
+    gateway_keys: String,
     mqtt_keys: String,
     sections: String,
 }
@@ -83,7 +83,7 @@ impl Gateway {
             ws: OFF,
             wss: OFF,
             http_keys: String::new(),
-            node_keys: String::new(),
+            gateway_keys: String::new(),
             mqtt_keys: String::new(),
             sections: String::new(),
         }
@@ -128,7 +128,7 @@ impl Gateway {
             let is_up = |lane: &Value| lane["link"]["state"] == "up";
             status["membership"]["state"] == "joined" && status["lanes"].as_array().unwrap().iter().all(is_up)
         });
-        self.name = self.status()["node"].as_str().unwrap().to_owned();
+        self.name = self.status()["gateway"].as_str().unwrap().to_owned();
     }
 
     /// Connects an MQTT client over TCP and expects success.
@@ -198,7 +198,7 @@ impl GatewayBuilder {
         &self.dir
     }
 
-    /// Sets `node.id`.
+    /// Sets `gateway.id`.
     pub fn name(self, name: &str) -> Self {
         Self { name: Some(name.to_owned()), ..self }
     }
@@ -224,9 +224,9 @@ impl GatewayBuilder {
         Self { joining: Some(Joining::File(token.trim().to_owned())), ..self }
     }
 
-    /// Sets `node.hardware_id`.
+    /// Sets `gateway.hardware_id`.
     pub fn hardware(self, id: &str) -> Self {
-        Self { node_keys: format!("{}hardware_id = {id:?}\n", self.node_keys), ..self }
+        Self { gateway_keys: format!("{}hardware_id = {id:?}\n", self.gateway_keys), ..self }
     }
 
     /// Sets keys of `[http]`.
@@ -276,12 +276,12 @@ impl GatewayBuilder {
     /// Starts the gateway without waiting for it.
     pub fn spawn(self) -> Gateway {
         let Self { name, joining, dir, temporary, https, mqtt, mqtts, ws, wss, .. } = self;
-        let Self { http_keys, node_keys, mqtt_keys, sections, .. } = self;
+        let Self { http_keys, gateway_keys, mqtt_keys, sections, .. } = self;
         let name = name.or_else(|| joining.is_none().then(|| "edge-1".to_owned()));
         let id = name.as_ref().map(|name| format!("id = {name:?}\n")).unwrap_or_default();
         let listen = |(key, address)| if address == OFF { String::new() } else { format!("{key} = \"{address}\"\n") };
         let mut toml = format!("{}{http_keys}\n", listen(("tls_listen", https)));
-        toml += &format!("[node]\n{id}data_dir = {:?}\n{node_keys}", dir.join("data"));
+        toml += &format!("[gateway]\n{id}data_dir = {:?}\n{gateway_keys}", dir.join("data"));
         if mqtt != OFF {
             let listeners = [("listen", mqtt), ("tls_listen", mqtts), ("ws_listen", ws), ("wss_listen", wss)];
             toml += &format!("\n[mqtt]\n{}{mqtt_keys}\n", listeners.map(listen).concat());
@@ -291,7 +291,7 @@ impl GatewayBuilder {
         match joining {
             Some(Joining::Command(token)) => {
                 super::joining::join(&file, &token);
-                name = EdgeConfig::load(Some(&file), &Env::empty()).unwrap().0.node.id;
+                name = EdgeConfig::load(Some(&file), &Env::empty()).unwrap().0.gateway.id;
             }
             Some(Joining::File(token)) => {
                 fs::create_dir_all(dir.join("data")).unwrap();

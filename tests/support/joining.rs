@@ -117,14 +117,14 @@ impl Admission {
     }
 
     /// Registers `key` as a gateway would, and approves it if its name already has groups or a document.
-    pub fn register(&self, node: &str, key: &SecretKey, token: &str) {
+    pub fn register(&self, gateway: &str, key: &SecretKey, token: &str) {
         let challenge = self.request("GET", "/v1/join", "")["challenge"].as_str().unwrap().to_owned();
         let secret = Some(JoinToken::parse(token, TokenKind::Gateway).unwrap().secret);
-        let (name, hardware) = (node.to_owned(), String::new());
+        let (name, hardware) = (gateway.to_owned(), String::new());
         let request = JoinRequest {
             challenge,
             key: key.public().clone(),
-            node: name,
+            gateway: name,
             hardware,
             secret,
             receipt: None,
@@ -132,12 +132,12 @@ impl Admission {
             tag_generation: String::new(),
         };
         if self.request("POST", "/v1/join", &request.signed_by(key))["result"] == "pending" {
-            self.approve(node);
+            self.approve(gateway);
         }
     }
 
-    pub fn approve(&self, node: &str) {
-        self.request("POST", &format!("/v1/nodes/{node}/approve"), "{}");
+    pub fn approve(&self, gateway: &str) {
+        self.request("POST", &format!("/v1/gateways/{gateway}/approve"), "{}");
     }
 
     /// Waits until the cloud has applied all records of the keys topic.
@@ -183,7 +183,7 @@ pub fn fake_token_with(keys: &Keys, revoked: &[PublicKey]) -> String {
         ca: Fingerprint::NO_CA,
         root: Fingerprint::of_key(keys.root.public()),
         secret: SharedSecret::new([1; 32]),
-        node: None,
+        gateway: None,
     };
     token.reveal()
 }
@@ -195,7 +195,7 @@ fn serve(stream: &TcpStream, bundle: &str) -> io::Result<()> {
     respond(stream, &json!(Greeting { challenge: String::new(), bundle: Some(bundle.to_owned()) }))?;
     let request = JoinRequest::verify(&read_body(&mut input)?).map_err(io::Error::other)?;
     let credentials = Credentials {
-        node: request.node,
+        gateway: request.gateway,
         token: None,
         tag_secret: SharedSecret::new([2; 32]),
         tag_generation: String::new(),

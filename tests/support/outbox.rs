@@ -22,7 +22,7 @@ pub async fn events(outbox: &Outbox, lane: &str) -> Vec<Event> {
 /// Opens the outbox of a stopped gateway and returns a lane's events.
 pub async fn events_in(data_dir: &Path, lane: &str) -> Vec<Event> {
     let mut config = EdgeConfig::default();
-    config.node.data_dir = data_dir.to_owned();
+    config.gateway.data_dir = data_dir.to_owned();
     config.lanes[0].name = lane.to_owned();
     let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).unwrap();
     let events = events(&outbox, lane).await;

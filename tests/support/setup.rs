@@ -57,10 +57,10 @@ pub fn edge_toml(dir: &Path, broker: &Broker) -> String {
     edge_toml_in(&dir.join("data"), "edge-1", broker)
 }
 
-/// Returns an edge configuration with the given data directory and node ID.
-pub fn edge_toml_in(data: &Path, node: &str, broker: &Broker) -> String {
+/// Returns an edge configuration with the given data directory and gateway name.
+pub fn edge_toml_in(data: &Path, gateway: &str, broker: &Broker) -> String {
     format!(
-        "[node]\nid = \"{node}\"\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n[uplink]\npulsar = [\"{}\"]\n",
+        "[gateway]\nid = \"{gateway}\"\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n[uplink]\npulsar = [\"{}\"]\n",
         broker.service_url()
     )
 }

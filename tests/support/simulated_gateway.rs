@@ -84,7 +84,7 @@ pub struct FleetSettings {
 impl FleetSettings {
     pub fn new(url: String, tenant: &str, downlink: String, dir: &Path) -> Self {
         let mut config = EdgeConfig::default();
-        config.node.data_dir = dir.join("all");
+        config.gateway.data_dir = dir.join("all");
         let (clock, metrics) = (Clock::system(), Metrics::default());
         let journal = journal::JournalMetricsFamily::new(&metrics).of("commands");
         let commands = Commands::open(&config, &clock, &metrics, journal, Arc::new(Nowhere)).unwrap();
@@ -124,7 +124,7 @@ impl SimulatedGateway {
         let dir = this.dir();
         std::fs::create_dir_all(&dir).unwrap();
         let toml = format!(
-            "[node]\nid = \"{name}\"\ndata_dir = {dir:?}\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n{downlink}"
+            "[gateway]\nid = \"{name}\"\ndata_dir = {dir:?}\n[uplink]\npulsar = [\"{url}\"]\ntenant = \"{tenant}\"\n{downlink}"
         );
         std::fs::write(dir.join("edge.toml"), toml).unwrap();
         super::joining::join(&dir.join("edge.toml"), token);
@@ -273,18 +273,18 @@ impl Reconfigurable for Devices {
 
     fn probe(&self, (): &(), probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static {
         let (link, pushed, count) = (self.link.clone(), self.pushed.clone(), self.probes.clone());
-        let node = self.config.node.clone();
+        let gateway = self.config.gateway.clone();
         async move {
             let uptime_s = count.fetch_add(1, Ordering::Relaxed);
             let record = tokio::task::spawn_blocking(move || record(&pushed)).await.unwrap();
             let (committed, trial): (RunningConfig, Option<RunningConfig>) = status::running(&record);
             let what =
                 ReportBody::Present { uptime_s, next_s: 60, lanes: Vec::new(), models: Vec::new(), health: None };
-            let (node, incarnation) = (node.id, INCARNATION.to_owned());
+            let (gateway, incarnation) = (gateway.id, INCARNATION.to_owned());
             let software = "simulated".to_owned();
             // The config agent's own reports carry the accepted number.
             let report = GatewayReport {
-                node,
+                gateway,
                 incarnation,
                 process: String::new(),
                 at_ms: None,

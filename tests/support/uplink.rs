@@ -26,7 +26,7 @@ impl InProcessUplink {
     /// Starts an uplink for the configuration's lanes.
     pub fn start(mut config: EdgeConfig) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        config.node.data_dir = dir.path().to_owned();
+        config.gateway.data_dir = dir.path().to_owned();
         let (clock, metrics, links, tasks) = (Clock::system(), Metrics::default(), Links::default(), Tasks::new());
         let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
         let uplink = Uplink::new(links.clone(), clock, &Metrics::default());
@@ -47,7 +47,7 @@ impl InProcessUplink {
     /// Applies a configuration change that needs no new connections.
     pub fn change(&mut self, config: &EdgeConfig) {
         let mut config = config.clone();
-        config.node.data_dir = self.dir.path().to_owned();
+        config.gateway.data_dir = self.dir.path().to_owned();
         let set = self.uplink.configure(&self.tasks, &config, AddressAllowlist::All, &self.outbox);
         set.now_or_never().expect("there is nothing to wait for").unwrap();
     }
@@ -108,7 +108,7 @@ pub fn event(n: u64, keys: u64, size: usize) -> Event {
 /// A configuration with the lane "telemetry" towards `url`, in a tenant of its own.
 pub fn config(url: &str, tenant: &str) -> EdgeConfig {
     let mut config = EdgeConfig::default();
-    config.node.id = "test-node".to_owned();
+    config.gateway.id = "test-gateway".to_owned();
     config.uplink.pulsar = vec![url.to_owned()];
     config.uplink.tenant = tenant.to_owned();
     config

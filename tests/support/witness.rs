@@ -88,8 +88,8 @@ pub fn settle(witnesses: &[&Witness], count: u64, bound: Duration) -> Vec<Witnes
 pub fn assert_sequences_increase(seen: &[WitnessedMessage]) {
     let mut last = HashMap::new();
     for message in seen {
-        let node = message.stream.split('.').next();
-        let before = last.insert((&message.topic, node), message.seq);
+        let gateway = message.stream.split('.').next();
+        let before = last.insert((&message.topic, gateway), message.seq);
         assert!(before < Some(message.seq), "sequence {} after {before:?} in {}", message.seq, message.topic);
     }
 }

@@ -141,7 +141,7 @@ async fn uplink_loses_nothing_when_resent_batch_overlaps_stored_events() {
     edge.append(20, 3, 50).await;
     // The broker has 1 to 10 from an earlier run that crashed before it moved its cursor.
     let ids = SequenceIds::new(edge.outbox.reader("telemetry").unwrap().runs(), 20);
-    let stream = format!("test-node.{}.telemetry", ids.runs().current().id);
+    let stream = format!("test-gateway.{}.telemetry", ids.runs().current().id);
     let partition = "persistent://rule/telemetry/telemetry-partition-0";
     let mut raw =
         Raw::open(&broker, partition, &stream, &ids.name(edge.outbox.incarnation(), "telemetry", "standalone")).await;

@@ -139,7 +139,7 @@ async fn event_over_broker_size_limit_is_dead_lettered_without_blocking() {
 fn uplink_logs_each_unreachable_pulsar_address_once_despite_retries() {
     let (dir, [one, other]) = (tempfile::tempdir().unwrap(), crate::support::ports::free_ports());
     let config = format!(
-        "[node]\nid = \"away\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"pulsar://127.0.0.1:{one}\", \
+        "[gateway]\nid = \"away\"\ndata_dir = {:?}\n[uplink]\npulsar = [\"pulsar://127.0.0.1:{one}\", \
          \"pulsar://127.0.0.1:{other}\"]\ntenant = \"away\"\nretry_max = \"20ms\"\n",
         dir.path().join("data")
     );

@@ -19,9 +19,9 @@ const DEVICES: u64 = 5;
 const BACKLOG: u64 = 500;
 const AFTER_RESTART: u64 = 50;
 
-fn post(gateway: &Tidegate, node: u64, numbers: std::ops::Range<u64>) {
+fn post(gateway: &Tidegate, name: u64, numbers: std::ops::Range<u64>) {
     let event = |n: u64| {
-        let subject = format!("dev-{node}-{}", n % DEVICES);
+        let subject = format!("dev-{name}-{}", n % DEVICES);
         json!({"specversion": "1.0", "id": n.to_string(), "source": "urn:test", "type": "reading", "subject": subject})
     };
     for part in numbers.map(event).collect::<Vec<_>>().chunks(200) {
@@ -37,14 +37,14 @@ fn key_shared_consumers_get_each_device_on_one_worker_in_order() {
     broker.create_namespace("workers/telemetry");
     broker.create_partitioned_topic("workers/telemetry/telemetry", 4);
     let dir = tempfile::tempdir().unwrap();
-    let start = |node: u64, uplink: &str| {
-        let data = dir.path().join(format!("data-{node}"));
-        let config = format!("[node]\nid = \"press-{node}\"\ndata_dir = {data:?}\n{uplink}");
+    let start = |name: u64, uplink: &str| {
+        let data = dir.path().join(format!("data-{name}"));
+        let config = format!("[gateway]\nid = \"press-{name}\"\ndata_dir = {data:?}\n{uplink}");
         let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
         gateway.wait_ready(PATIENCE);
         gateway
     };
-    (0..GATEWAYS).for_each(|node| post(&start(node, ""), node, 0..BACKLOG));
+    (0..GATEWAYS).for_each(|name| post(&start(name, ""), name, 0..BACKLOG));
 
     let mut workers = Command::new(python())
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/workers.py"))
@@ -56,11 +56,11 @@ fn key_shared_consumers_get_each_device_on_one_worker_in_order() {
     let mut lines = BufReader::new(workers.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert_eq!(lines.next().as_deref(), Some("ready"));
     let uplink = format!("[uplink]\npulsar = [{:?}]\ntenant = \"workers\"\nbatch_events = 50\n", broker.service_url());
-    let deliver = |node| {
-        start(node, &uplink).wait_drained(PATIENCE);
+    let deliver = |name| {
+        start(name, &uplink).wait_drained(PATIENCE);
         // The first process was killed, so this one may also resend single events.
-        let gateway = start(node, &uplink);
-        post(&gateway, node, BACKLOG..BACKLOG + AFTER_RESTART);
+        let gateway = start(name, &uplink);
+        post(&gateway, name, BACKLOG..BACKLOG + AFTER_RESTART);
         gateway
     };
     let _running: Vec<Tidegate> = (0..GATEWAYS).map(deliver).collect();

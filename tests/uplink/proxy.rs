@@ -128,8 +128,8 @@ impl Factory {
 
     /// Writes the gateway's configuration, which ends with the keys `uplink`, and prepares a command that uses it.
     fn tidegate(&self, command: &str, uplink: &str) -> Command {
-        let node = format!("[node]\nid = \"press-7\"\ndata_dir = {:?}", self.path("data"));
-        fs::write(self.path("edge.toml"), format!("{node}\n[uplink]\ntenant = \"plant\"\n{uplink}\n")).unwrap();
+        let gateway = format!("[gateway]\nid = \"press-7\"\ndata_dir = {:?}", self.path("data"));
+        fs::write(self.path("edge.toml"), format!("{gateway}\n[uplink]\ntenant = \"plant\"\n{uplink}\n")).unwrap();
         let mut inside = self.inside();
         inside.arg(program(BINARY.as_ref())).args([command, "--config"]).arg(self.path("edge.toml"));
         inside

@@ -35,7 +35,7 @@ class Readings:
     faults: np.ndarray  # index of the report that covers the reading, or -1
     active: Scored
     shadow: Scored
-    nodes: list[str] = field(default_factory=list)
+    gateways: list[str] = field(default_factory=list)
 
     @property
     def faulty(self) -> np.ndarray:
@@ -94,7 +94,7 @@ def readings(events: Iterable[dict[str, Any]], fields: list[str], begins: str = 
     machines = np.array([event["subject"] for event in telemetry], dtype=object)
     times = np.array([seconds(event["time"]) for event in telemetry])
     rows = np.array([[event["data"][f] for f in fields] for event in telemetry], np.float32).reshape(-1, len(fields))
-    nodes = [event.get("node", "") for event in telemetry]
+    gateways = [event.get("gateway", "") for event in telemetry]
     return Readings(
         machines,
         times,
@@ -102,7 +102,7 @@ def readings(events: Iterable[dict[str, Any]], fields: list[str], begins: str = 
         marked(reports, machines, times),
         scored(telemetry, "tg"),
         scored(telemetry, "tgshadow"),
-        nodes,
+        gateways,
     )
 
 

@@ -184,8 +184,8 @@ class Plant:
 
     def present(self) -> int:
         """Returns the number of online gateways, or 0 while the cloud is still reading earlier reports."""
-        nodes = get(f"{self.cloud.url}/v1/nodes") or {}
-        return sum(bool(node.get("present")) for node in nodes.get("items", []))
+        gateways = get(f"{self.cloud.url}/v1/gateways") or {}
+        return sum(bool(gateway.get("present")) for gateway in gateways.get("items", []))
 
     def metric(self, gateway: str, name: str, **labels: str) -> float:
         """Sums a gateway's metric over all series that have these labels."""
@@ -258,7 +258,7 @@ dir = {quoted["models"]}
 def edge_config(name: str, data: Path, fields: tuple[str, ...]) -> str:
     """Returns edge.toml. latency_max is high because an event waits until its whole batch is scored."""
     pointers = json.dumps([f"/{field}" for field in fields])
-    return f"""[node]
+    return f"""[gateway]
 id = "{name}"
 data_dir = {json.dumps(str(data))}
 

@@ -12,7 +12,7 @@ edge:
   # require TLS and authentication. Port 8800 has no host port and serves only probes and metrics.
   # The gateway warns that this port has no TLS. Let no device use it.
   config: |
-    [node]
+    [gateway]
     data_dir = "/var/lib/tidegate"
 
     [http]

@@ -39,8 +39,8 @@ impl Session<'_> {
         let name: Arc<str> = match command.producer_name() {
             // Random, because deduplication remembers the names of earlier runs.
             "" => {
-                let node = names::node_of_role(&self.peer.role).map(|node| format!("{node}.")).unwrap_or_default();
-                format!("{node}{}-{}", self.broker.cluster, random::hex16()).into()
+                let gateway = names::gateway_of_role(&self.peer.role).map(|gateway| format!("{gateway}.")).unwrap_or_default();
+                format!("{gateway}{}-{}", self.broker.cluster, random::hex16()).into()
             }
             name => name.into(),
         };

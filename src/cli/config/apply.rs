@@ -22,7 +22,7 @@ The directory holds one file per layer, and each is optional:
 
   fleet.toml             for all gateways
   groups/plant-7.toml    for a group
-  nodes/press-7.toml     for one gateway
+  gateways/press-7.toml     for one gateway
 
 The command prints what differs, checks the result for every gateway, and then pushes the changed layers one after the
 other, waiting for each. A layer without a file is removed. Running it again changes nothing, so a pipeline can run it
@@ -66,19 +66,19 @@ struct LayerFile {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     args.how.plan(true)?;
     let cloud = args.at.client()?;
-    let mut nodes = cloud.nodes(&[], &[], true)?;
-    nodes.retain(|node| !node["last_seen_at"].is_null() && node["standing"] != "revoked");
-    let files = read_files(&args.dir, &nodes)?;
-    nodes.iter().try_for_each(|node| check_result(&files, node))?;
+    let mut gateways = cloud.gateways(&[], &[], true)?;
+    gateways.retain(|gateway| !gateway["last_seen_at"].is_null() && gateway["standing"] != "revoked");
+    let files = read_files(&args.dir, &gateways)?;
+    gateways.iter().try_for_each(|gateway| check_result(&files, gateway))?;
     let assigned =
-        nodes.iter().flat_map(|node| layers_of(node).into_iter().map(move |(layer, _)| place_of(node, layer)));
+        gateways.iter().flat_map(|gateway| layers_of(gateway).into_iter().map(move |(layer, _)| place_of(gateway, layer)));
     let removed: BTreeSet<Place> = assigned.filter(|place| !files.contains_key(place)).collect();
     // A layer comes after those that it needs, and goes before them.
     let all =
         files.iter().map(|(place, file)| (place, Some(file))).chain(removed.iter().rev().map(|place| (place, None)));
     let mut changes = Vec::new();
     for (place, file) in all {
-        if let Some(diff) = difference(&cloud, &nodes, place, file)? {
+        if let Some(diff) = difference(&cloud, &gateways, place, file)? {
             print(&diff);
             changes.push((place, file));
         }
@@ -90,7 +90,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     }
     let (key, mut gaps) = (args.at.signing_key(args.sign.as_deref(), ARTIFACT_KEY)?, Vec::new());
     for (place, file) in &changes {
-        let is_online = nodes.iter().any(|node| is_in(node, place) && node["present"] == true);
+        let is_online = gateways.iter().any(|gateway| is_in(gateway, place) && gateway["present"] == true);
         match roll_out(&cloud, args, (place, *file), &key, is_online) {
             Err(error) if error.code == EXIT_PARTIAL => gaps.push(error.message),
             done => print(&done?),
@@ -102,9 +102,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     }
 }
 
-fn read_files(dir: &Path, nodes: &[Value]) -> Result<BTreeMap<Place, LayerFile>, CliError> {
+fn read_files(dir: &Path, gateways: &[Value]) -> Result<BTreeMap<Place, LayerFile>, CliError> {
     let mut paths = BTreeMap::new();
-    for folder in ["", "groups", "nodes"] {
+    for folder in ["", "groups", "gateways"] {
         let entries = match std::fs::read_dir(dir.join(folder)) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound && !folder.is_empty() => continue,
             entries => {
@@ -119,7 +119,7 @@ fn read_files(dir: &Path, nodes: &[Value]) -> Result<BTreeMap<Place, LayerFile>,
                 "" if stem == "fleet" => (Layer::Fleet, String::new()),
                 "" => {
                     return Err(CliError::usage(format!(
-                        "{} is no layer; move it to groups/ or nodes/",
+                        "{} is no layer; move it to groups/ or gateways/",
                         path.display()
                     )));
                 }
@@ -131,27 +131,27 @@ fn read_files(dir: &Path, nodes: &[Value]) -> Result<BTreeMap<Place, LayerFile>,
     }
     if paths.is_empty() {
         let dir = dir.display();
-        return Err(CliError::usage(format!("{dir} has no fleet.toml, groups/*.toml or nodes/*.toml; check the path")));
+        return Err(CliError::usage(format!("{dir} has no fleet.toml, groups/*.toml or gateways/*.toml; check the path")));
     }
     let mut files = BTreeMap::new();
     for (place, path) in &paths {
         let (name, text) = (path.display().to_string(), DocumentFile::document(path)?);
-        let Some(node) = nodes.iter().find(|node| is_in(node, place)) else {
+        let Some(gateway) = gateways.iter().find(|gateway| is_in(gateway, place)) else {
             eprintln!("warning: {name} is skipped, because it is for no gateway that has reported");
             continue;
         };
         let is_needed = |(own, _): &&Place| {
-            *own < place.0 && (*own == Layer::Fleet || place.0 == Layer::Gateway && is_within(node, own))
+            *own < place.0 && (*own == Layer::Fleet || place.0 == Layer::Gateway && is_within(gateway, own))
         };
-        let TargetArgs { node: nodes, group, .. } = targets(place);
+        let TargetArgs { gateway: gateways, group, .. } = targets(place);
         let needs = paths.keys().filter(is_needed).map(|(layer, _)| layer.to_string()).collect();
-        let header = Header { group: group.first().cloned(), nodes, needs, ..Header::default() };
+        let header = Header { group: group.first().cloned(), gateways, needs, ..Header::default() };
         let version = Header::of(&name, &text).ok().and_then(|own| own.version).or(Some(1));
         let (document, _) =
             sign::validated(&name, &sign::with_header(&Header { version, ..header.clone() }, &name, &text)?)?;
         if document.scope.layer != place.0 {
             return Err(CliError::usage(format!(
-                "{name} calls itself the {} layer; remove group and nodes from it",
+                "{name} calls itself the {} layer; remove group and gateways from it",
                 document.scope.layer
             )));
         }
@@ -160,12 +160,12 @@ fn read_files(dir: &Path, nodes: &[Value]) -> Result<BTreeMap<Place, LayerFile>,
     Ok(files)
 }
 
-/// Checks what `node` would run in the end. The cloud checks each step again, with its policy.
-fn check_result(files: &BTreeMap<Place, LayerFile>, node: &Value) -> Result<(), CliError> {
+/// Checks what `gateway` would run in the end. The cloud checks each step again, with its policy.
+fn check_result(files: &BTreeMap<Place, LayerFile>, gateway: &Value) -> Result<(), CliError> {
     let documents: Vec<_> =
-        files.iter().filter(|(place, _)| is_in(node, place)).map(|(_, file)| &file.document).collect();
-    let name = text(node, "node");
-    let checked = merge(&documents, &name, &labels_of(node))
+        files.iter().filter(|(place, _)| is_in(gateway, place)).map(|(_, file)| &file.document).collect();
+    let name = text(gateway, "gateway");
+    let checked = merge(&documents, &name, &labels_of(gateway))
         .and_then(|text| check_alone(PushedDocument { name: "merged layers", text: &text }).map_err(|e| e.to_string()));
     checked
         .map(drop)
@@ -175,14 +175,14 @@ fn check_result(files: &BTreeMap<Place, LayerFile>, node: &Value) -> Result<(), 
 /// Describes how `file` differs from what the gateways in `place` have. Returns `None` if it does not.
 fn difference(
     cloud: &CloudClient,
-    nodes: &[Value],
+    gateways: &[Value],
     place: &Place,
     file: Option<&LayerFile>,
 ) -> Result<Option<String>, CliError> {
     let mut current = BTreeMap::<Option<String>, usize>::new();
-    for node in nodes.iter().filter(|node| is_in(node, place)) {
+    for gateway in gateways.iter().filter(|gateway| is_in(gateway, place)) {
         *current
-            .entry(layers_of(node).into_iter().find(|(own, _)| *own == place.0).map(|(_, sha256)| sha256))
+            .entry(layers_of(gateway).into_iter().find(|(own, _)| *own == place.0).map(|(_, sha256)| sha256))
             .or_default() += 1;
     }
     let (new, mut out) = (file.map(|file| &file.document), String::new());
@@ -228,30 +228,30 @@ fn roll_out(
     let stored = signed.map(|envelope| push::store(cloud, &envelope.signed_by(key))).transpose()?;
     let (to, id) = (targets(place), format!("apply-{}", &tidegate_common::sys::random::hex16()[..8]));
     let request =
-        RolloutRequest { id: &id, to: &to, plan: &args.how.plan(to.node.is_empty())?, how: &args.how, rollback: false };
+        RolloutRequest { id: &id, to: &to, plan: &args.how.plan(to.gateway.is_empty())?, how: &args.how, rollback: false };
     request.send(cloud, "/v1/rollouts", &[("document", stored.unwrap_or_default().1), ("layer", json!(place.0))])?;
     eprintln!("rollout {id}: {} layer {}", place.0, place.1);
     if !is_online {
         let message = format!("rollout {id} waits for gateways that are offline");
         return Err(CliError { code: EXIT_PARTIAL, message });
     }
-    wait(cloud, &[id], &to.node, args.how.wait.timeout)
+    wait(cloud, &[id], &to.gateway, args.how.wait.timeout)
 }
 
-fn place_of(node: &Value, layer: Layer) -> Place {
-    let name = if layer == Layer::Gateway { text(node, "node") } else { String::new() };
+fn place_of(gateway: &Value, layer: Layer) -> Place {
+    let name = if layer == Layer::Gateway { text(gateway, "gateway") } else { String::new() };
     (layer, name)
 }
 
-fn is_in(node: &Value, (layer, name): &Place) -> bool {
-    is_within(node, layer) && (*layer != Layer::Gateway || node["node"] == **name)
+fn is_in(gateway: &Value, (layer, name): &Place) -> bool {
+    is_within(gateway, layer) && (*layer != Layer::Gateway || gateway["gateway"] == **name)
 }
 
 fn targets((layer, name): &Place) -> TargetArgs {
-    let nobody = TargetArgs { node: Vec::new(), group: Vec::new(), all: false };
+    let nobody = TargetArgs { gateway: Vec::new(), group: Vec::new(), all: false };
     match layer {
         Layer::Fleet => TargetArgs { all: true, ..nobody },
         Layer::Group(group) => TargetArgs { group: vec![group.to_string()], ..nobody },
-        Layer::Gateway => TargetArgs { node: vec![name.clone()], ..nobody },
+        Layer::Gateway => TargetArgs { gateway: vec![name.clone()], ..nobody },
     }
 }

@@ -13,7 +13,7 @@ use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
 pub(super) const AFTER: &str = "\
 A document is the part of a gateway's configuration (edge.toml) that can be pushed: everything except the gateway's
-identity ([node]), its listen addresses, what documents may do ([downlink]), its tenant and the log format. A key in the
+identity ([gateway]), its listen addresses, what documents may do ([downlink]), its tenant and the log format. A key in the
 document replaces the local value; each array of tables, such as [[lane]], is replaced as a whole. Settings that need
 a restart, such as [commands] and [tls], must match the local configuration. Other files, and other addresses for a local
 token or password, need downlink.allowed_files or downlink.allowed_servers on the gateway.
@@ -92,8 +92,8 @@ pub(super) fn check_no_restart(
         Some(path) => EdgeConfig::load(Some(path), env).map_err(CliError::usage)?.0,
         None => EdgeConfig::default(),
     };
-    // A document cannot set `[node]` or `[downlink]`, so exclude them from the comparison.
-    let new = EdgeConfig { node: base.node.clone(), downlink: base.downlink.clone(), ..overlaid.config.clone() };
+    // A document cannot set `[gateway]` or `[downlink]`, so exclude them from the comparison.
+    let new = EdgeConfig { gateway: base.gateway.clone(), downlink: base.downlink.clone(), ..overlaid.config.clone() };
     let keys = Changes::between(&base, &new).needs_restart.join("; ");
     match (keys.is_empty(), local_file) {
         (true, _) => Ok(()),

@@ -9,7 +9,7 @@ use crate::shared::text::{document_label, text};
 
 pub(super) const AFTER: &str = "\
   tidegate config history
-  tidegate config history --node press-7        includes the outcome of each assignment
+  tidegate config history --gateway press-7        includes the outcome of each assignment
 
 Names marked \"(unverified)\" were supplied by the client; set control.operators_file in cloud.toml to authenticate
 operators.";
@@ -18,7 +18,7 @@ operators.";
 pub struct Args {
     /// Show only the entries that affect this gateway
     #[arg(long)]
-    node: Option<String>,
+    gateway: Option<String>,
     /// Maximum number of entries to show
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
@@ -30,8 +30,8 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let node = args.node.as_ref().map(|node| format!("&node={}", encode(node))).unwrap_or_default();
-    let answer = args.at.client()?.get(&format!("/v1/history?limit={}{node}", args.limit))?;
+    let gateway = args.gateway.as_ref().map(|gateway| format!("&gateway={}", encode(gateway))).unwrap_or_default();
+    let answer = args.at.client()?.get(&format!("/v1/history?limit={}{gateway}", args.limit))?;
     if args.json {
         return Ok(format!("{answer}\n"));
     }
@@ -44,7 +44,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         if let Some(wave) = line["wave"].as_u64() {
             what += &format!(" wave {}", wave + 1);
         }
-        match line["nodes"].as_u64() {
+        match line["gateways"].as_u64() {
             Some(1) => what += " 1 gateway",
             Some(n) if n > 1 => what += &format!(" {n} gateways"),
             _ => {}

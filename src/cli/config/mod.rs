@@ -29,10 +29,10 @@ To push a configuration document to gateways:
   tidegate config check press.toml --policy config/policy.rego
   tidegate config sign press.toml --key anna.key --version 1 --out press.signed
   tidegate config verify press.signed --config edge.toml
-  tidegate nodes                      lists the gateways and what each one runs
+  tidegate gateways                      lists the gateways and what each one runs
   tidegate config push press.signed --group plant-7 --wait
-  tidegate config show --node press-7
-  tidegate config history --node press-7";
+  tidegate config show --gateway press-7
+  tidegate config history --gateway press-7";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
@@ -90,20 +90,20 @@ fn fetch(cloud: &CloudClient, sha256: &str) -> Result<LayerDocument, CliError> {
 }
 
 /// Returns the layers that are assigned to a gateway, with the digests of their documents.
-fn layers_of(node: &Value) -> Vec<(Layer, String)> {
+fn layers_of(gateway: &Value) -> Vec<(Layer, String)> {
     let layer =
         |entry: &Value| Some((Layer::parse(entry["layer"].as_str()?).ok()?, entry["sha256"].as_str()?.to_owned()));
-    node["assignment"]["layers"].as_array().into_iter().flatten().filter_map(layer).collect()
+    gateway["assignment"]["layers"].as_array().into_iter().flatten().filter_map(layer).collect()
 }
 
 /// Returns whether a gateway is among those that `layer` is for.
-fn is_within(node: &Value, layer: &Layer) -> bool {
+fn is_within(gateway: &Value, layer: &Layer) -> bool {
     let Layer::Group(group) = layer else { return true };
-    node["groups"].as_array().is_some_and(|groups| groups.iter().any(|own| *own == **group))
+    gateway["groups"].as_array().is_some_and(|groups| groups.iter().any(|own| *own == **group))
 }
 
-fn labels_of(node: &Value) -> Labels {
-    serde_json::from_value(node["labels"].clone()).unwrap_or_default()
+fn labels_of(gateway: &Value) -> Labels {
+    serde_json::from_value(gateway["labels"].clone()).unwrap_or_default()
 }
 
 /// Contents of a document file: plain TOML or a signed envelope.

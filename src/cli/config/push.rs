@@ -21,24 +21,24 @@ The document is validated and signed on this machine. The cloud validates it aga
 A rollout then delivers it to the selected gateways. Each gateway runs it on trial, commits it if Pulsar is still
 reachable, and otherwise reverts on its own.
 
-  tidegate config push press.toml --node press-7 --wait
+  tidegate config push press.toml --gateway press-7 --wait
   tidegate config push press.toml --sign anna.key --group plant-7 --reason \"larger batches\"
   tidegate config push press.toml --sign anna.key --all --waves 1%,10%,100% --require-approval
   tidegate config push press.signed --all         already signed with \"tidegate config sign\"
 
 A gateway runs up to three kinds of layers, each from its own push: the fleet's (--all), its groups' (--group, in the
-order of their names) and its own (--node). A later layer replaces single keys of an earlier one, and a push replaces
+order of their names) and its own (--gateway). A later layer replaces single keys of an earlier one, and a push replaces
 only its own layer. \"${NAME}\" in a string is the gateway's label NAME; list its allowed values in
 [document.variables].
 
-With --node, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%, 10%,
+With --gateway, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%, 10%,
 50% and 100% that soak for ten minutes each. If more than 5% fail, the rollout is aborted and every gateway that
 received the document is reverted, including healthy ones; \"--failures-share 100%\" lets those keep it. Gateways that
 join the group later receive it too.
 
 If neither --version nor the document sets a version, it gets the cloud's highest version plus one.
 
-A gateway can be in only one rollout at a time. If a gateway given with --node is in another rollout, the push is
+A gateway can be in only one rollout at a time. If a gateway given with --gateway is in another rollout, the push is
 rejected unless you pass --skip-busy. With --group or --all, busy gateways are skipped with a warning.
 
 Exit codes: 0 stored and started (with --wait: all target gateways run it); 1 with --wait: it failed and was reverted,
@@ -106,20 +106,20 @@ fn scope(cloud: &CloudClient, to: &TargetArgs) -> Result<Header, CliError> {
     let layer = to.layer()?;
     let mut gateways = Vec::new();
     for group in &to.group {
-        gateways.extend(cloud.get_all("/v1/nodes", &format!("&group={}", encode(group)))?);
+        gateways.extend(cloud.get_all("/v1/gateways", &format!("&group={}", encode(group)))?);
     }
-    for node in &to.node {
-        gateways.push(cloud.find(&format!("/v1/nodes/{}", encode(node)))?.unwrap_or_default());
+    for gateway in &to.gateway {
+        gateways.push(cloud.find(&format!("/v1/gateways/{}", encode(gateway)))?.unwrap_or_default());
     }
     // A group's future gateways need not be in the other groups of today's.
-    let is_needed = |node: &Value, own: &Layer| {
-        *own == Layer::Fleet || layer == Layer::Gateway && *own < layer && is_within(node, own)
+    let is_needed = |gateway: &Value, own: &Layer| {
+        *own == Layer::Fleet || layer == Layer::Gateway && *own < layer && is_within(gateway, own)
     };
     let below =
-        |node: &Value| layers_of(node).into_iter().map(|(own, _)| own).filter(|own| is_needed(node, own)).collect();
+        |gateway: &Value| layers_of(gateway).into_iter().map(|(own, _)| own).filter(|own| is_needed(gateway, own)).collect();
     let common = gateways.iter().map(below).reduce(|all: BTreeSet<Layer>, own| &all & &own);
     let needs = common.iter().flatten().map(Layer::to_string).collect();
-    Ok(Header { group: to.group.first().cloned(), nodes: to.node.clone(), needs, ..Header::default() })
+    Ok(Header { group: to.group.first().cloned(), gateways: to.gateway.clone(), needs, ..Header::default() })
 }
 
 /// Adds `header` to `text`, and validates the result. Without a version, it gets the cloud's next one.
@@ -154,7 +154,7 @@ mod tests {
 
     use super::*;
     use tidegate_cloud::fleet::rollout::{
-        Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, Rollouts, Verdict,
+        Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId, Rollouts, Verdict,
     };
 
     #[derive(Parser)]
@@ -171,10 +171,10 @@ mod tests {
 
     #[test]
     fn config_push_uses_waves_except_for_named_gateways() {
-        assert!(plan(&["--node", "a"]).unwrap().wait_for_all);
+        assert!(plan(&["--gateway", "a"]).unwrap().wait_for_all);
         let of =
             |plan: RolloutPlan| plan.waves.iter().map(|w| (w.share_ppm, w.soak_ms, w.approval)).collect::<Vec<_>>();
-        assert_eq!(of(plan(&["--node", "a", "--node", "b"]).unwrap()), [(ALL_PPM, 0, false)]);
+        assert_eq!(of(plan(&["--gateway", "a", "--gateway", "b"]).unwrap()), [(ALL_PPM, 0, false)]);
         assert_eq!(plan(&["--all"]).unwrap(), RolloutPlan::default());
         assert_eq!(
             of(plan(&["--group", "g", "--waves", "0.5%, 100%", "--soak", "1h", "--require-approval"]).unwrap()),
@@ -192,7 +192,7 @@ mod tests {
             state.apply(&event).unwrap()
         };
         let (rollout, reason, audience) = (RolloutId::from("r"), String::new(), Audience::default());
-        let nodes = (0..10).map(|n| NodeId::from(format!("press-{n}"))).collect();
+        let gateways = (0..10).map(|n| GatewayName::from(format!("press-{n}"))).collect();
         let id = rollout.clone();
         order(
             &mut state,
@@ -207,10 +207,10 @@ mod tests {
                 rollback: false,
             },
         );
-        order(&mut state, EventKind::Enrolled { rollout: id.clone(), nodes });
+        order(&mut state, EventKind::Enrolled { rollout: id.clone(), gateways });
         let given = order(&mut state, EventKind::Started { rollout: id });
         let number = state.index();
-        let fails = |node| NodeVerdict { node, number, model: None, verdict: Verdict::Failure, reason: String::new() };
+        let fails = |gateway| GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, reason: String::new() };
         let reports = given.into_iter().take(failed).map(fails).collect();
         order(&mut state, EventKind::Reported { reports });
         state.decide(0).is_empty()
@@ -232,8 +232,8 @@ mod tests {
             (&["--all", "--waves", "50%,10%,100%"], "must be larger"),
             (&["--all", "--waves", "101%"], "is not a valid percentage"),
             (&["--all", "--soak", "soon"], "--soak"),
-            (&[], "--node"),
-            (&["--all", "--node", "a"], "cannot be used with"),
+            (&[], "--gateway"),
+            (&["--all", "--gateway", "a"], "cannot be used with"),
         ] {
             let error = plan(args).unwrap_err();
             assert!(error.contains(words), "{args:?}: {error}");

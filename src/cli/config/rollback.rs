@@ -12,7 +12,7 @@ use crate::shared::rollout::wait::wait;
 use crate::shared::text::document_label;
 
 pub(super) const AFTER: &str = "\
-A rollback changes one layer: the fleet's (--all), the group's (--group) or the gateway's own (--node). A gateway that
+A rollback changes one layer: the fleet's (--all), the group's (--group) or the gateway's own (--gateway). A gateway that
 never had that layer takes back its last change instead.
 
 Without --to, each gateway returns to the last document that it ran successfully before the current one, ignoring
@@ -20,9 +20,9 @@ aborted rollouts. If that differs between gateways, one rollout per document sta
 or --all, the rollouts that are undone are also closed for those gateways, so a gateway that joins later receives the
 earlier document. To undo an unfinished rollout, use \"tidegate rollout abort\".
 
-  tidegate config rollback --node press-7 --wait
+  tidegate config rollback --gateway press-7 --wait
   tidegate config rollback --group plant-7 --to 12
-  tidegate config rollback --node press-7 --to none    removes its own layer
+  tidegate config rollback --gateway press-7 --to none    removes its own layer
   tidegate config rollback --all --to local     only the local configuration, no document
 
 All gateways roll back at the same time unless you pass --waves and --soak. A rollback can start even when the limit on
@@ -80,7 +80,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     }
     if args.how.wait.wait && !started.is_empty() {
         started.iter().for_each(|id| eprintln!("rollout {id}"));
-        match wait(&cloud, &started, &args.to_whom.node, args.how.wait.timeout) {
+        match wait(&cloud, &started, &args.to_whom.gateway, args.how.wait.timeout) {
             Ok(text) => out = text,
             Err(e) => failed = Some(merge_errors(failed, e)),
         }
@@ -135,25 +135,25 @@ type Targets = Vec<([Value; 2], TargetArgs)>;
 /// Also returns the IDs of the rollouts to close. These delivered the current configurations to a group or to all
 /// gateways.
 fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, BTreeSet<String>), CliError> {
-    let is_meant = |node: &Value| {
-        let groups = node["groups"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let is_meant = |gateway: &Value| {
+        let groups = gateway["groups"].as_array().map(Vec::as_slice).unwrap_or_default();
         to.all
-            || to.node.iter().any(|name| node["node"] == **name)
+            || to.gateway.iter().any(|name| gateway["gateway"] == **name)
             || to.group.iter().any(|group| groups.iter().any(|of| of == group.as_str()))
     };
-    let nodes: Vec<Value> = cloud.get_all("/v1/nodes", "")?.into_iter().filter(|node| is_meant(node)).collect();
-    let name = |node: &Value| node["node"].as_str().unwrap_or_default().to_owned();
-    if let Some(missing) = to.node.iter().find(|wanted| !nodes.iter().any(|node| name(node) == **wanted)) {
+    let gateways: Vec<Value> = cloud.get_all("/v1/gateways", "")?.into_iter().filter(|gateway| is_meant(gateway)).collect();
+    let name = |gateway: &Value| gateway["gateway"].as_str().unwrap_or_default().to_owned();
+    if let Some(missing) = to.gateway.iter().find(|wanted| !gateways.iter().any(|gateway| name(gateway) == **wanted)) {
         return Err(CliError::usage(format!(
-            "the gateway {missing:?} has never reported to the cloud; `tidegate nodes` lists the known gateways"
+            "the gateway {missing:?} has never reported to the cloud; `tidegate gateways` lists the known gateways"
         )));
     }
-    if let Some(node) = nodes.iter().find(|node| node["rollout"].is_string()) {
-        let rollout = node["rollout"].as_str().unwrap_or_default();
+    if let Some(gateway) = gateways.iter().find(|gateway| gateway["rollout"].is_string()) {
+        let rollout = gateway["rollout"].as_str().unwrap_or_default();
         return Err(CliError::usage(format!(
             "{} is in the unfinished rollout {rollout}; `tidegate rollout abort {rollout}` reverts all of its \
              gateways",
-            name(node)
+            name(gateway)
         )));
     }
     // A rollout that lists its gateways by name never applies to others, so it need not be closed.
@@ -165,29 +165,29 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
     let completed: Vec<&Value> = rollouts["items"].as_array().into_iter().flatten().filter(stands).collect();
     let own_layer = json!(to.layer().ok());
     let (mut targets, mut ends) = (BTreeMap::<String, ([Value; 2], TargetArgs)>::new(), BTreeSet::new());
-    for node in &nodes {
-        let all = node["previous"].as_array().map(Vec::as_slice).unwrap_or_default();
+    for gateway in &gateways {
+        let all = gateway["previous"].as_array().map(Vec::as_slice).unwrap_or_default();
         let Some(previous) = all.iter().find(|entry| entry["layer"] == own_layer).or(all.first()) else {
-            eprintln!("{}: skipped, because no previous document is known", name(node));
+            eprintln!("{}: skipped, because no previous document is known", name(gateway));
             continue;
         };
         let key = previous.to_string();
         let none = || {
             (
                 [previous["sha256"].clone(), previous["layer"].clone()],
-                TargetArgs { node: Vec::new(), group: Vec::new(), all: false },
+                TargetArgs { gateway: Vec::new(), group: Vec::new(), all: false },
             )
         };
-        targets.entry(key).or_insert_with(none).1.node.push(name(node));
+        targets.entry(key).or_insert_with(none).1.gateway.push(name(gateway));
         ends.extend(
-            source_rollout(&completed, node, &previous["layer"])
+            source_rollout(&completed, gateway, &previous["layer"])
                 .and_then(|rollout| rollout["id"].as_str())
                 .map(str::to_owned),
         );
         let layer = previous["layer"].as_str().unwrap_or_default();
         match previous["sha256"].is_null() {
-            true => eprintln!("{}: removing the {layer} layer", name(node)),
-            false => eprintln!("{}: rolling back to {} of the {layer} layer", name(node), document_label(previous)),
+            true => eprintln!("{}: removing the {layer} layer", name(gateway)),
+            false => eprintln!("{}: rolling back to {} of the {layer} layer", name(gateway), document_label(previous)),
         }
     }
     if targets.is_empty() {
@@ -199,11 +199,11 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
     Ok((targets.into_values().collect(), ends))
 }
 
-fn source_rollout<'r>(completed: &[&'r Value], node: &Value, layer: &Value) -> Option<&'r Value> {
-    let mut layers = node["assignment"]["layers"].as_array().into_iter().flatten();
+fn source_rollout<'r>(completed: &[&'r Value], gateway: &Value, layer: &Value) -> Option<&'r Value> {
+    let mut layers = gateway["assignment"]["layers"].as_array().into_iter().flatten();
     let assigned = layers.find(|own| own["layer"] == *layer).unwrap_or(&Value::Null);
     let is_of = |audience: &Value| {
-        let has = |group: &Value| node["groups"].as_array().is_some_and(|groups| groups.contains(group));
+        let has = |group: &Value| gateway["groups"].as_array().is_some_and(|groups| groups.contains(group));
         audience["all"] == true || audience["groups"].as_array().into_iter().flatten().any(has)
     };
     // The document comes from the newest rollout of its layer that still applies to the gateway.

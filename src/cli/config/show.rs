@@ -17,8 +17,8 @@ pub(super) const AFTER: &str = "\
 The gateway itself answers, so the list includes its local file, its variables and what it got by joining. Secrets are
 hidden. For a gateway that is offline, it shows only what its assigned layers set.
 
-  tidegate config show --node press-7
-  tidegate config show --node press-7 --defaults | grep uplink";
+  tidegate config show --gateway press-7
+  tidegate config show --gateway press-7 --defaults | grep uplink";
 
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -26,7 +26,7 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 pub struct Args {
     /// Name of the gateway
     #[arg(long)]
-    node: String,
+    gateway: String,
     /// Also list the keys that have their default value
     #[arg(long)]
     defaults: bool,
@@ -38,10 +38,10 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let (cloud, name) = (args.at.client()?, &args.node);
-    let node = cloud.nodes(std::slice::from_ref(name), &[], false)?.pop().unwrap_or_default();
+    let (cloud, name) = (args.at.client()?, &args.gateway);
+    let gateway = cloud.gateways(std::slice::from_ref(name), &[], false)?.pop().unwrap_or_default();
     let mut request =
-        (node["present"] == true).then(|| remote::Request::send(&cloud, name, &Action::Configuration)).transpose()?;
+        (gateway["present"] == true).then(|| remote::Request::send(&cloud, name, &Action::Configuration)).transpose()?;
     let answer = request.as_mut().map(|request| request.wait(&cloud, ANSWER_WAIT_MAX)).transpose()?.flatten();
     let mut rows: Vec<[String; 3]> = match answer {
         Some(json) => {
@@ -49,7 +49,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         }
         None => {
             eprintln!("tidegate: {name} does not answer; showing its assigned layers, without its local configuration");
-            assigned(&cloud, &node)?
+            assigned(&cloud, &gateway)?
         }
     };
     let count = rows.len();
@@ -66,9 +66,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     Ok(table(&["KEY", "SOURCE", "VALUE"], &rows) + &rest.unwrap_or_default())
 }
 
-fn assigned(cloud: &CloudClient, node: &Value) -> Result<Vec<[String; 3]>, CliError> {
-    let documents = layers_of(node).iter().map(|(_, sha256)| fetch(cloud, sha256)).collect::<Result<Vec<_>, _>>()?;
-    let merged = layers::merge(&documents.iter().collect::<Vec<_>>(), &text(node, "node"), &labels_of(node));
+fn assigned(cloud: &CloudClient, gateway: &Value) -> Result<Vec<[String; 3]>, CliError> {
+    let documents = layers_of(gateway).iter().map(|(_, sha256)| fetch(cloud, sha256)).collect::<Result<Vec<_>, _>>()?;
+    let merged = layers::merge(&documents.iter().collect::<Vec<_>>(), &text(gateway, "gateway"), &labels_of(gateway));
     let Some(merged) = layers::parse_merged(&merged.map_err(CliError::usage)?) else { return Ok(Vec::new()) };
     let row = |(key, value): (String, layers::SettingValue)| {
         [key.clone(), value.to_string(), merged.source_of(&key).unwrap_or_default()]

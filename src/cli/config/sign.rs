@@ -16,7 +16,7 @@ use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 
 pub(super) const AFTER: &str = "\
 The document is validated first and is not signed if it has errors. --version and --expires are added to its [document]
-section, which the signature covers. It is the fleet layer unless that section has group = \"NAME\" or nodes = [\"NAME\"].
+section, which the signature covers. It is the fleet layer unless that section has group = \"NAME\" or gateways = [\"NAME\"].
 
 Signing an already signed file adds a signature, so the file stays valid if either key is revoked.
 
@@ -103,10 +103,10 @@ pub(super) fn with_header(wanted: &Header, name: &str, text: &str) -> Result<Str
         (None, Some(given)) => lines += &format!("expires = {given}\n"),
         _ => {}
     }
-    let has_target = header.group.is_some() || !header.nodes.is_empty();
+    let has_target = header.group.is_some() || !header.gateways.is_empty();
     let additions = [
         ("group", wanted.group.clone().filter(|_| !has_target).map(toml::Value::from)),
-        ("nodes", (!has_target && !wanted.nodes.is_empty()).then(|| wanted.nodes.clone().into())),
+        ("gateways", (!has_target && !wanted.gateways.is_empty()).then(|| wanted.gateways.clone().into())),
         ("needs", (header.needs.is_empty() && !wanted.needs.is_empty()).then(|| wanted.needs.clone().into())),
     ];
     lines.extend(additions.into_iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))));

@@ -40,9 +40,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let now = Timestamp::from_unix_ms(Clock::system().unix_ms());
     let judged = match envelope.kind() {
         Some(PayloadKind::Config) => return document(args, &env, envelope, &trust, now),
-        Some(PayloadKind::Command) => command(envelope, &trust, &local.node.id, now),
+        Some(PayloadKind::Command) => command(envelope, &trust, &local.gateway.id, now),
         // `assignment()` rejects all other payload types.
-        _ => assignment(envelope, &trust, &local.node.id, now),
+        _ => assignment(envelope, &trust, &local.gateway.id, now),
     };
     let what = judged.map_err(|refusal| rejected(&args.file, &refusal))?;
     Ok(format!("{}: ok ({what})\n", args.file.display()))
@@ -80,17 +80,17 @@ fn document(
     Ok(out)
 }
 
-fn assignment(envelope: Envelope, trust: &TrustStore, node: &str, now: Timestamp) -> Result<String, Rejection> {
+fn assignment(envelope: Envelope, trust: &TrustStore, gateway: &str, now: Timestamp) -> Result<String, Rejection> {
     let assignment = Assignment::of(&trust.verify(envelope, PayloadKind::Assignment)?)?;
-    assignment.check_applies_to(node, Some(now))?;
+    assignment.check_applies_to(gateway, Some(now))?;
     let name = |document: &DocumentRef| format!("document version {}, sha256 {}", document.version, document.sha256);
     let documents: Vec<String> = assignment.documents.iter().map(name).collect();
     let what = if documents.is_empty() { "local configuration only".to_owned() } else { documents.join("; ") };
-    Ok(format!("assignment {} of {node}: {what}", assignment.assignment_number()))
+    Ok(format!("assignment {} of {gateway}: {what}", assignment.assignment_number()))
 }
 
-fn command(envelope: Envelope, trust: &TrustStore, node: &str, now: Timestamp) -> Result<String, Rejection> {
+fn command(envelope: Envelope, trust: &TrustStore, gateway: &str, now: Timestamp) -> Result<String, Rejection> {
     let command = Command::of(&trust.verify(envelope, PayloadKind::Command)?)?;
-    command.remaining_lifetime(node, Some(now))?;
-    Ok(format!("command {:?} for {:?} of {node}, until {}", command.name, command.device, command.expires_at))
+    command.remaining_lifetime(gateway, Some(now))?;
+    Ok(format!("command {:?} for {:?} of {gateway}, until {}", command.name, command.device, command.expires_at))
 }

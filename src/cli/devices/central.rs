@@ -12,7 +12,7 @@ use crate::shared::cloud_client::{CloudAddressArgs, CloudArgs, CloudClient, enco
 use crate::shared::error::CliError;
 use crate::shared::server_files::ARTIFACT_KEY;
 use crate::shared::text::text;
-use tidegate_config::node_id;
+use tidegate_config::gateway_name;
 use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::artifact::{DeviceList, Envelope, PayloadKind, PublicKey, TrustStore};
 use tidegate_fleet::assignment_number::NEW_EPOCH;
@@ -24,10 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(clap::Args, Clone, Debug)]
 pub struct CentralArgs {
     /// Use this gateway's list in the cloud
-    #[arg(long, value_parser = node_id, conflicts_with_all = ["group", "file"])]
-    node: Option<String>,
+    #[arg(long, value_parser = gateway_name, conflicts_with_all = ["group", "file"])]
+    gateway: Option<String>,
     /// Use this group's list in the cloud, which its future gateways get too
-    #[arg(long, value_parser = node_id, conflicts_with = "file")]
+    #[arg(long, value_parser = gateway_name, conflicts_with = "file")]
     group: Option<String>,
     /// File with the artifact key that signs the list [default: the one from `tidegate init`, if it is on this machine]
     #[arg(long, value_name = "FILE")]
@@ -53,7 +53,7 @@ pub struct CentralList {
 impl CentralArgs {
     /// Returns the list that the options name, if they name one.
     pub fn list(&self, config: Option<&Path>) -> Result<Option<CentralList>, CliError> {
-        let owner = self.node.clone().map(ListOwner::Node).or(self.group.clone().map(ListOwner::Group));
+        let owner = self.gateway.clone().map(ListOwner::Gateway).or(self.group.clone().map(ListOwner::Group));
         let (Some(owner), at) = (owner, self.at.with(config)) else { return Ok(None) };
         Ok(Some(CentralList { owner, args: self.clone(), cloud: at.client()?, at }))
     }
@@ -68,25 +68,25 @@ impl fmt::Display for CentralList {
 impl CentralList {
     /// Returns this list, and before it those of a gateway's groups.
     pub fn with_groups(self) -> Result<Vec<Self>, CliError> {
-        let nodes = if matches!(self.owner, ListOwner::Node(_)) { self.gateways()? } else { Vec::new() };
+        let gateways = if matches!(self.owner, ListOwner::Gateway(_)) { self.gateways()? } else { Vec::new() };
         let groups =
-            nodes.iter().flat_map(|node| node["groups"].as_array().into_iter().flatten()).filter_map(Value::as_str);
+            gateways.iter().flat_map(|gateway| gateway["groups"].as_array().into_iter().flatten()).filter_map(Value::as_str);
         let owners = groups.map(|group| ListOwner::Group(group.to_owned())).chain([self.owner.clone()]);
         Ok(owners.map(|owner| Self { owner, ..self.clone() }).collect())
     }
 
     /// Returns all lists that this list's gateways have.
     pub fn related(&self) -> Result<Vec<Self>, CliError> {
-        let nodes = self.gateways()?;
-        let of_node = |node: &Value| {
-            node["health"]["device_lists"]
+        let gateways = self.gateways()?;
+        let of_gateway = |gateway: &Value| {
+            gateway["health"]["device_lists"]
                 .as_object()
                 .into_iter()
                 .flatten()
                 .map(|(owner, _)| owner.clone())
                 .collect::<Vec<_>>()
         };
-        let owners: BTreeSet<String> = nodes.iter().flat_map(of_node).collect();
+        let owners: BTreeSet<String> = gateways.iter().flat_map(of_gateway).collect();
         Ok(owners.into_iter().flat_map(ListOwner::try_from).map(|owner| Self { owner, ..self.clone() }).collect())
     }
 
@@ -111,7 +111,7 @@ impl CentralList {
         let old = self.fetch()?.map(verify).transpose()?.unwrap_or_else(|| DeviceList::empty(self.owner.clone()));
         let epoch = self.cloud.get("/v1/status")?["control"]["bundle_epoch"].as_u64().unwrap_or(0);
         let is_replaced =
-            |node: &Value| self.is_unknown_on(node) && self.version_on(node).is_some_and(|has| has.epoch < epoch);
+            |gateway: &Value| self.is_unknown_on(gateway) && self.version_on(gateway).is_some_and(|has| has.epoch < epoch);
         let replaced = names(&self.gateways()?, is_replaced);
         let list = DeviceList { devices: change(&old.devices)?, ..old.next(epoch) };
         self.cloud.post("/v1/device-lists", &list.to_envelope().signed_by(&key).encode())?;
@@ -130,29 +130,29 @@ impl CentralList {
         let version = list.list_version();
         // A later change that the cloud knows includes this one.
         let has_it = |has: ListVersion| has.number() >= version.number();
-        let is_late = |node: &Value| {
-            node["present"] == true && !self.is_unknown_on(node) && !self.version_on(node).is_some_and(has_it)
+        let is_late = |gateway: &Value| {
+            gateway["present"] == true && !self.is_unknown_on(gateway) && !self.version_on(gateway).is_some_and(has_it)
         };
         let started = Instant::now();
-        let (nodes, late) = loop {
-            let nodes = self.gateways()?;
-            let late = names(&nodes, is_late);
+        let (gateways, late) = loop {
+            let gateways = self.gateways()?;
+            let late = names(&gateways, is_late);
             if late.is_empty() || !self.args.wait || started.elapsed() > WAIT_MAX {
-                break (nodes, late);
+                break (gateways, late);
             }
             std::thread::sleep(POLL_INTERVAL);
         };
         let notes = [
-            (names(&nodes, |node| node["present"] != true), "offline, and get the list when they return"),
+            (names(&gateways, |gateway| gateway["present"] != true), "offline, and get the list when they return"),
             (
-                names(&nodes, |node| node["health"]["is_open"] == true),
+                names(&gateways, |gateway| gateway["health"]["is_open"] == true),
                 "open to clients without a credential; push identity.mode = \"required\"",
             ),
         ];
         for (names, what) in notes.iter().filter(|(names, _)| !names.is_empty()) {
             print_note(&format!("these gateways are {what}: {names}"));
         }
-        let ahead = names(&nodes, |node| self.is_unknown_on(node));
+        let ahead = names(&gateways, |gateway| self.is_unknown_on(gateway));
         if !ahead.is_empty() {
             let problem = format!(
                 "the change does not reach {ahead}, whose list the cloud does not know; after a restore or a stolen \
@@ -165,7 +165,7 @@ impl CentralList {
         }
         if self.args.wait && !late.is_empty() {
             return Err(CliError::temporary(format!(
-                "{late} did not confirm the list; `tidegate logs --node` says why"
+                "{late} did not confirm the list; `tidegate logs --gateway` says why"
             )));
         }
         Ok(())
@@ -178,17 +178,17 @@ impl CentralList {
 
     fn gateways(&self) -> Result<Vec<Value>, CliError> {
         match &self.owner {
-            ListOwner::Node(node) => self.cloud.nodes(std::slice::from_ref(node), &[], false),
-            ListOwner::Group(group) => self.cloud.nodes(&[], std::slice::from_ref(group), false),
+            ListOwner::Gateway(gateway) => self.cloud.gateways(std::slice::from_ref(gateway), &[], false),
+            ListOwner::Group(group) => self.cloud.gateways(&[], std::slice::from_ref(group), false),
         }
     }
 
-    fn version_on(&self, node: &Value) -> Option<ListVersion> {
-        serde_json::from_value(node["health"]["device_lists"][self.owner.to_string()].clone()).ok()
+    fn version_on(&self, gateway: &Value) -> Option<ListVersion> {
+        serde_json::from_value(gateway["health"]["device_lists"][self.owner.to_string()].clone()).ok()
     }
 
-    fn is_unknown_on(&self, node: &Value) -> bool {
-        node["unknown_device_lists"].as_array().is_some_and(|owners| owners.contains(&self.owner.to_string().into()))
+    fn is_unknown_on(&self, gateway: &Value) -> bool {
+        gateway["unknown_device_lists"].as_array().is_some_and(|owners| owners.contains(&self.owner.to_string().into()))
     }
 }
 
@@ -196,6 +196,6 @@ fn unverified(envelope: &Envelope) -> Option<DeviceList> {
     serde_json::from_slice(envelope.unverified_payload()).ok()
 }
 
-fn names(nodes: &[Value], which: impl Fn(&Value) -> bool) -> String {
-    nodes.iter().filter(|node| which(node)).map(|node| text(node, "node")).collect::<Vec<_>>().join(", ")
+fn names(gateways: &[Value], which: impl Fn(&Value) -> bool) -> String {
+    gateways.iter().filter(|gateway| which(gateway)).map(|gateway| text(gateway, "gateway")).collect::<Vec<_>>().join(", ")
 }

@@ -28,12 +28,12 @@ The devices file is --file, or else identity.devices_file of --config (or TIDEGA
 TIDEGATE_IDENTITY_DEVICES_FILE). A running gateway reloads it within two seconds and disconnects only the devices that
 changed.
 
-With --node or --group, the command changes a list in the cloud instead. It is signed with an artifact key, holds only
+With --gateway or --group, the command changes a list in the cloud instead. It is signed with an artifact key, holds only
 hashes, and reaches the gateways within seconds, or when they return. It adds to their files; a device that any list or
 file disables is disabled.
 
   tidegate devices add pump-3 --group plant-7 --wait
-  tidegate devices disable pump-3 --node press-7
+  tidegate devices disable pump-3 --gateway press-7
   tidegate devices add press-7 --file devices.toml     prints a token, only once
   curl -H \"authorization: Bearer $TOKEN\" …             HTTP
   mosquitto_pub -u press-7 -P \"$TOKEN\" …               MQTT: the token is the password
@@ -454,7 +454,7 @@ impl DevicesFileArgs {
         print_warnings(&warnings);
         let path = config.identity.devices_file.ok_or_else(|| {
             CliError::usage(
-                "no devices file; pass --node, --group or --file, or --config with a configuration that contains:\n\
+                "no devices file; pass --gateway, --group or --file, or --config with a configuration that contains:\n\
                  [identity]\nmode = \"required\"\ndevices_file = \"/etc/tidegate/devices.toml\"",
             )
         })?;

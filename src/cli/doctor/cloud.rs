@@ -175,7 +175,7 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
         section: "pulsar",
     };
     let topics = config.lanes.iter().map(|lane| names::lane_topic(&pulsar.tenant, &lane.name));
-    let lanes = topics.map(|topic| LaneTarget { node: String::new(), topic, stopped: None }).collect();
+    let lanes = topics.map(|topic| LaneTarget { gateway: String::new(), topic, stopped: None }).collect();
     Check::new("pulsar", async move {
         known.extend(endpoint.check(lanes).await);
         known

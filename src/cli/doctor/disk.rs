@@ -260,7 +260,7 @@ mod tests {
     fn disk_check_of_missing_directory_probes_parent_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
         let budget = |max| Some((max, "outbox.max_bytes"));
-        let store = |max| DiskTarget { dir: dir.path().join("a/b"), key: "node.data_dir", budget: budget(max) };
+        let store = |max| DiskTarget { dir: dir.path().join("a/b"), key: "gateway.data_dir", budget: budget(max) };
         let found = check(&store(1 << 20));
         assert!(found.iter().any(|f| f.check == NAME && f.what.contains("syncing 4 KiB takes")), "{found:?}");
         assert!(found.iter().all(|f| f.level < Level::Error), "{found:?}");
@@ -277,9 +277,9 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         for place in [file.clone(), file.join("data")] {
-            let found = check(&DiskTarget { dir: place, key: "node.data_dir", budget: None });
+            let found = check(&DiskTarget { dir: place, key: "gateway.data_dir", budget: None });
             assert_eq!((found.len(), found[0].level), (1, Level::Error), "{found:?}");
-            assert_eq!(found[0].remedy, "correct node.data_dir");
+            assert_eq!(found[0].remedy, "correct gateway.data_dir");
         }
     }
 
@@ -292,7 +292,7 @@ mod tests {
             File::create(dir.path().join(part).join("db")).unwrap().set_len(HAS).unwrap();
             let max = DiskSpace::of(dir.path()).unwrap().free + HAS / 2;
             let budget = Some((max, "outbox.max_bytes"));
-            let store = DiskTarget { dir: dir.path().to_owned(), key: "node.data_dir", budget };
+            let store = DiskTarget { dir: dir.path().to_owned(), key: "gateway.data_dir", budget };
             assert_eq!(check_free_space(&store, dir.path()).level, level, "{part}");
         }
     }

@@ -39,9 +39,9 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
     findings.extend(notes.into_iter().map(|note| Finding::ok("configuration", note)));
     let why = "the gateway does not run the configuration that the cloud assigned";
     findings.extend(
-        warnings.iter().map(|warning| Finding::from_error("configuration", warning, why, "tidegate nodes").downgrade()),
+        warnings.iter().map(|warning| Finding::from_error("configuration", warning, why, "tidegate gateways").downgrade()),
     );
-    let data = config.node.data_dir.clone();
+    let data = config.gateway.data_dir.clone();
     let run_state = RunState::of(&data);
     let clock = Clock::system();
     let mut checks = Vec::new();
@@ -56,7 +56,7 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
     checks.push(Check::blocking("clock", move || clock::check(&here, &written, &servers)));
     let store = DiskTarget {
         dir: data.clone(),
-        key: "node.data_dir",
+        key: "gateway.data_dir",
         budget: Some((config.outbox.max_bytes, "outbox.max_bytes")),
     };
     checks.push(Check::blocking("disk", move || disk::check(&store)));
@@ -79,7 +79,7 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
 
 /// Returns whether the gateway writes the file itself, because it has joined or is about to.
 fn is_managed(config: &EdgeConfig, path: &Path) -> bool {
-    config.joined.is_some() && [TOKEN_FILE, CA_FILE].iter().any(|name| path == config.node.data_dir.join(name))
+    config.joined.is_some() && [TOKEN_FILE, CA_FILE].iter().any(|name| path == config.gateway.data_dir.join(name))
 }
 
 fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
@@ -129,7 +129,7 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
 }
 
 fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
-    let data_dir = &config.node.data_dir;
+    let data_dir = &config.gateway.data_dir;
     let outbox = if run_state == RunState::Stopped { outbox::inspect(data_dir).ok() } else { None };
     let stopped = |name: &str| {
         let confirmed = outbox.as_ref()?.lanes.iter().find(|lane| lane.status.lane == name)?.status.confirmed;
@@ -140,7 +140,7 @@ fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
         })
     };
     let lane = |name: &str| LaneTarget {
-        node: config.node.id.clone(),
+        gateway: config.gateway.id.clone(),
         topic: names::lane_topic(&config.uplink.tenant, name),
         stopped: stopped(name),
     };
@@ -149,7 +149,7 @@ fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
 
 /// Returns local files whose modification times can reveal a system clock that is behind.
 fn reference_files(config: &EdgeConfig, target: &Target) -> Vec<PathBuf> {
-    let outbox = config.node.data_dir.join("outbox");
+    let outbox = config.gateway.data_dir.join("outbox");
     let marks = config.lanes.iter().map(|lane| outbox.join(&lane.name).join("mark"));
     marks.chain(target.file.clone()).chain(std::env::current_exe().ok()).collect()
 }

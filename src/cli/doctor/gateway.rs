@@ -46,18 +46,18 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
         return ports(config);
     }
     let status = local_process::get(config.http.listen, "/v1/status").and_then(|text| read(&text));
-    let limits = limits::check(status.as_ref().unwrap_or(&Value::Null), &config.node.data_dir);
+    let limits = limits::check(status.as_ref().unwrap_or(&Value::Null), &config.gateway.data_dir);
     let mut findings = match (status, run_state) {
         (Ok(status), _) => status_findings(&status, run_state.pid()),
         (Err(e), RunState::Running(pid)) => {
             let who = pid.map_or_else(|| "a process".to_owned(), |pid| format!("process {pid}"));
-            let what = format!("{who} has locked {}, but {e}", config.node.data_dir.display());
+            let what = format!("{who} has locked {}, but {e}", config.gateway.data_dir.display());
             let why =
                 "the gateway is hung, is still starting, has no free connection, or uses a different configuration";
             vec![Finding::error(NAME, what, why, "sudo journalctl -u tidegate-edge -n 50")]
         }
         (Err(e), _) => {
-            let what = format!("cannot access {}, and {e}", config.node.data_dir.display());
+            let what = format!("cannot access {}, and {e}", config.gateway.data_dir.display());
             let why = "cannot determine whether the gateway is running";
             let remedy = "run this command with sudo; if you did, look for links and foreign files there with ls -l";
             vec![Finding::warning(NAME, what, why, remedy)]

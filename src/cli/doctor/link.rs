@@ -23,7 +23,7 @@ const WHY: &str = "events wait on disk until the connection works; nothing is lo
 
 #[derive(Clone, Debug)]
 pub struct LaneTarget {
-    pub node: String,
+    pub gateway: String,
     pub topic: String,
     /// The lane's state on disk, if the gateway is stopped.
     pub stopped: Option<OfflineLane>,
@@ -114,7 +114,7 @@ impl PulsarEndpoint {
         let topic = lane.topic.trim_start_matches("persistent://");
         let missing = "tidegate provision --config cloud.toml";
         let why = "this lane's events wait on disk";
-        let to = Destination { connector: &self.connector, url, topic: &lane.topic, node: &lane.node, is_bulk: false };
+        let to = Destination { connector: &self.connector, url, topic: &lane.topic, gateway: &lane.gateway, is_bulk: false };
         match to.connect(&mut Route::default()).await {
             Err(error) => return vec![self.error_finding("topics", &error, why)],
             Ok((_, partition)) if partition == lane.topic => {
@@ -133,7 +133,7 @@ impl PulsarEndpoint {
         };
         let saved = routes.current_at(&self.cluster);
         let confirmed = if saved.is_some() { *confirmed } else { 0 };
-        let (name, mut route) = saved.unwrap_or_else(|| (format!("{}.probe", lane.node), Route::default()));
+        let (name, mut route) = saved.unwrap_or_else(|| (format!("{}.probe", lane.gateway), Route::default()));
         vec![match to.last_id(&name, &mut route).await {
             Err(error) => self.error_finding("topics", &error, why),
             Ok(last) => dedup_finding(topic, last, confirmed),
@@ -203,7 +203,7 @@ mod tests {
     async fn doctor_reports_each_unreachable_pulsar_address_with_matching_remedy() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let url = format!("pulsar://{free}");
-        let lane = LaneTarget { node: "a".into(), topic: "persistent://t/telemetry/a".into(), stopped: None };
+        let lane = LaneTarget { gateway: "a".into(), topic: "persistent://t/telemetry/a".into(), stopped: None };
         let found = way(&[&url, "pulsar://no.such.name.invalid"], "pulsar").check(vec![lane]).await;
         assert_eq!(found.len(), 2, "nobody is there to be asked for lanes: {found:?}");
         assert!(found[0].remedy.contains("check that Pulsar is running there"), "{found:?}");

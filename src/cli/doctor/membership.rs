@@ -17,9 +17,9 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
     let page = (run_state != RunState::Stopped).then(|| local_process::get(config.http.listen, "/v1/status").ok());
     let page: Value = serde_json::from_str(&page.flatten().unwrap_or_default()).unwrap_or_default();
     let failure = page["membership"]["problem"].as_str().map(str::to_owned);
-    match (tidegate_membership::status(&config.node), failure) {
+    match (tidegate_membership::status(&config.gateway), failure) {
         (Ok(Some(status)), failure) => {
-            findings(&config.node.id, &MembershipStatus { problem: failure.or(status.problem.clone()), ..status })
+            findings(&config.gateway.id, &MembershipStatus { problem: failure.or(status.problem.clone()), ..status })
         }
         // The gateway check reports a directory that this user cannot read.
         (Err(_), None) if run_state == RunState::Unknown => Vec::new(),
@@ -28,17 +28,17 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
     }
 }
 
-fn findings(node: &str, status: &MembershipStatus) -> Vec<Finding> {
+fn findings(gateway: &str, status: &MembershipStatus) -> Vec<Finding> {
     let MembershipStatus { state, key, hardware, is_clone, problem } = status;
     let machine = if hardware.is_empty() { "no hardware ID".to_owned() } else { format!("hardware ID {hardware}") };
     let mut findings = vec![match (*state, problem) {
-        ("joined", None) => Finding::ok(NAME, format!("joined as {node}, with key {key} and {machine}")),
+        ("joined", None) => Finding::ok(NAME, format!("joined as {gateway}, with key {key} and {machine}")),
         ("joined", Some(problem)) => {
             let why = "the credentials are not renewed, so delivery ends when the token expires";
             Finding::from_error(NAME, problem, why, "check the cloud").downgrade()
         }
         ("pending", Some(problem)) => Finding::from_error(NAME, problem, NOT_ADMITTED, "").downgrade(),
-        (_, None) => Finding::warning(NAME, format!("{node} has not joined yet"), NOT_ADMITTED, "start the gateway"),
+        (_, None) => Finding::warning(NAME, format!("{gateway} has not joined yet"), NOT_ADMITTED, "start the gateway"),
         (_, Some(problem)) => Finding::from_error(
             NAME,
             &format!("{state}: {problem}"),
@@ -47,8 +47,8 @@ fn findings(node: &str, status: &MembershipStatus) -> Vec<Finding> {
         ),
     }];
     if *is_clone {
-        let what = format!("this machine is a clone: the key of {node} was registered on other hardware");
-        let remedy = format!("on the server: tidegate nodes approve {node} --machine {hardware} --as NEWNAME");
+        let what = format!("this machine is a clone: the key of {gateway} was registered on other hardware");
+        let remedy = format!("on the server: tidegate gateways approve {gateway} --machine {hardware} --as NEWNAME");
         findings.push(Finding::warning(NAME, what, "both machines deliver under one name", remedy));
     }
     findings

@@ -53,7 +53,7 @@ edge.env or cloud.env in the same directory. Some checks require root. In the di
 \"tidegate standalone\", or with one of its files, it checks both of its parts instead.
 
   sudo tidegate doctor
-  tidegate doctor --node press-7      from the center; also --group
+  tidegate doctor --gateway press-7      from the center; also --group
   sudo tidegate doctor --json | jq '.findings[] | select(.level != \"ok\")'
 
 It takes at most 15 s, even without a network, and is safe to run while the gateway is running.
@@ -121,16 +121,16 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
 /// Lets gateways examine themselves. Their JSON has one line per gateway.
 fn ask_gateways(args: &DoctorArgs) -> Result<ExitCode, CliError> {
     let (cloud, mut code) = (args.remote.client(args.config.config.as_deref())?, ExitCode::SUCCESS);
-    args.remote.ask_all(&cloud, &Action::Doctor, |node, answer| {
+    args.remote.ask_all(&cloud, &Action::Doctor, |gateway, answer| {
         let mut report: serde_json::Map<_, _> = serde_json::from_slice(&answer).unwrap_or_default();
         let findings = report.get("findings").and_then(|all| serde_json::from_value::<Vec<Finding>>(all.clone()).ok());
         let findings = findings
-            .ok_or_else(|| CliError::usage(format!("{node}: its answer cannot be read; upgrade this program")))?;
+            .ok_or_else(|| CliError::usage(format!("{gateway}: its answer cannot be read; upgrade this program")))?;
         if findings.iter().any(|finding| finding.level == Level::Error) {
             code = ExitCode::from(EXIT_UNHEALTHY);
         }
-        report.insert("node".to_owned(), node.into());
-        print(&if args.json { format!("{}\n", json!(report)) } else { format!("{node}\n{}\n", list(&findings)) });
+        report.insert("gateway".to_owned(), gateway.into());
+        print(&if args.json { format!("{}\n", json!(report)) } else { format!("{gateway}\n{}\n", list(&findings)) });
         Ok(())
     })?;
     Ok(code)
@@ -161,7 +161,7 @@ fn advise_standalone(findings: &mut [Finding], port: u16) {
 /// Switches file access from root to the service user, if that user owns a directory that the service writes to.
 fn act_as_service_of(loaded: &LoadedConfig) -> Result<UserGuard, CliError> {
     let config = match loaded {
-        LoadedConfig::Edge(local) => return act_as_service(&local.config().node.data_dir),
+        LoadedConfig::Edge(local) => return act_as_service(&local.config().gateway.data_dir),
         LoadedConfig::Cloud(config) => config,
     };
     let sinks =
@@ -214,7 +214,7 @@ fn run_checks(target: &Target) -> Report {
             };
             let (heading, checks) = match loaded {
                 LoadedConfig::Edge(local) => {
-                    (format!("{name}: edge {}", local.config().node.id), edge::checks(&local, target, &mut findings))
+                    (format!("{name}: edge {}", local.config().gateway.id), edge::checks(&local, target, &mut findings))
                 }
                 #[cfg(feature = "cloud")]
                 LoadedConfig::Cloud(config) => (format!("{name}: cloud"), cloud::checks(*config, target)),

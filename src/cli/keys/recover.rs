@@ -104,7 +104,7 @@ fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[S
         steps.push("Replace Pulsar's token key, its copy on this server, and the cloud's token.".to_owned());
     }
     steps.push("Change the passwords and tokens of sinks and alert receivers.".to_owned());
-    steps.push("Start the cloud. Repeat each \"tidegate nodes revoke\" and \"remove\" since the backup.".to_owned());
+    steps.push("Start the cloud. Repeat each \"tidegate gateways revoke\" and \"remove\" since the backup.".to_owned());
     steps.push(
         "Repeat each push and device change since the backup. Gateways go back to the backup's documents at once, and \
          to its devices, also blocked ones, with the next device change or artifact key."
@@ -115,6 +115,6 @@ fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[S
         let names = former_operators.join(", ");
         steps.push(format!("Give these operators new tokens with \"tidegate operators add\": {names}."));
     }
-    steps.push("Check \"tidegate nodes\". Approve the keys of your later gateways, and remove strangers.".to_owned());
+    steps.push("Check \"tidegate gateways\". Approve the keys of your later gateways, and remove strangers.".to_owned());
     steps
 }

@@ -171,7 +171,7 @@ impl<'k> Check<'k> {
         let scope = LayerDocument::parse("document", &document.text).ok()?.scope;
         let read = check_alone(PushedDocument { name: "document", text: &document.text });
         let sets = read.map_or_else(|_| "unknown keys".to_owned(), |read| Vec::from_iter(read.sets).join(", "));
-        let target = if scope.nodes.is_empty() { scope.layer.to_string() } else { scope.nodes.join(", ") };
+        let target = if scope.gateways.is_empty() { scope.layer.to_string() } else { scope.gateways.join(", ") };
         Some(Item {
             digest: document.sha256,
             description: format!("document {} for {target}, {}: sets {sets}", document.version, stored(origin)),

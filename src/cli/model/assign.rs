@@ -14,12 +14,12 @@ All selected gateways receive the version immediately, so test it on one gateway
 version with --shadow. Each gateway fetches the missing chunks, verifies the model, and activates it. If the version is
 unhealthy, the gateway reverts on its own and reports that.
 
-  tidegate model assign press-anomaly --version 7 --node press-7
+  tidegate model assign press-anomaly --version 7 --gateway press-7
   tidegate model assign press-anomaly --version 7 --group plant-7 --shadow
   tidegate model assign press-anomaly --version 6 --all --reason \"7 misses too much\"
-  tidegate model assign press-anomaly --off --node press-9
+  tidegate model assign press-anomaly --off --gateway press-9
 
-Assign a lower version to roll back. Assigning an active version ends any shadow version. \"tidegate nodes --json\" shows
+Assign a lower version to roll back. Assigning an active version ends any shadow version. \"tidegate gateways --json\" shows
 each gateway's outcome under \"models\". Gateways in an unfinished rollout are skipped with a warning. Gateways that join
 later do not receive the version; assign it again for them.
 
@@ -50,11 +50,11 @@ pub struct Args {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let mode = mode(args.shadow, args.off);
-    let TargetArgs { node, group, all } = &args.to;
+    let TargetArgs { gateway, group, all } = &args.to;
     let request = json!({
         "version": args.version,
         "mode": mode,
-        "nodes": node,
+        "gateways": gateway,
         "groups": group,
         "all": all,
         "reason": args.reason,
@@ -62,13 +62,13 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let path = format!("/v1/models/{}/assign", encode(args.name.as_str()));
     let answer = args.at.client()?.post(&path, &request.to_string())?;
     print_cloud_warnings(&answer);
-    let gateways = match answer["nodes"].as_u64() {
+    let gateways = match answer["gateways"].as_u64() {
         Some(1) => "1 gateway".to_owned(),
-        _ => format!("{} gateways", answer["nodes"]),
+        _ => format!("{} gateways", answer["gateways"]),
     };
     let (name, version) = (&args.name, &answer["version"]);
     // The gateways report the outcome later.
     Ok(format!(
-        "model {name} version {version} is assigned ({mode}) to {gateways}; see the outcome with `tidegate nodes NODE --json`\n"
+        "model {name} version {version} is assigned ({mode}) to {gateways}; see the outcome with `tidegate gateways GATEWAY --json`\n"
     ))
 }

@@ -85,7 +85,7 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
         out += &format!("version {version} is being published: {at} of {of} messages\n");
     }
     if args.gateways {
-        let rows: Vec<_> = cloud.get_all("/v1/nodes", "")?.iter().flat_map(|node| scores(node, &args.name)).collect();
+        let rows: Vec<_> = cloud.get_all("/v1/gateways", "")?.iter().flat_map(|gateway| scores(gateway, &args.name)).collect();
         out += &match rows.is_empty() {
             true => "no gateway has reported this model\n".to_owned(),
             false => {
@@ -98,8 +98,8 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
 }
 
 /// Returns table rows with a gateway's inference statistics for the active and shadow versions of a model.
-fn scores(node: &Value, name: &ModelName) -> Vec<Vec<String>> {
-    let present = node["models"]["present"].as_array().map(Vec::as_slice).unwrap_or_default();
+fn scores(gateway: &Value, name: &ModelName) -> Vec<Vec<String>> {
+    let present = gateway["models"]["present"].as_array().map(Vec::as_slice).unwrap_or_default();
     let Some(model) = present.iter().find(|model| model["name"] == name.as_str()) else { return Vec::new() };
     let scores = &model["scores"];
     let row = |use_: &str, version: &Value, run: &Value| {
@@ -113,7 +113,7 @@ fn scores(node: &Value, name: &ModelName) -> Vec<Vec<String>> {
             _ => "-".to_owned(),
         };
         Some(vec![
-            text(node, "node"),
+            text(gateway, "gateway"),
             use_.to_owned(),
             version.to_string(),
             number(&run["scored"]),

@@ -56,7 +56,7 @@ fn find_models(data_dir: &Path) -> Result<(), CliError> {
 
 /// Reads the model status from disk. This is safe while the gateway runs, because it changes the files atomically.
 pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
-    let dir = args.place.config_for_status()?.node.data_dir;
+    let dir = args.place.config_for_status()?.gateway.data_dir;
     let _service = act_as_service(&dir)?;
     find_models(&dir)?;
     let models = dir.join(DIR);
@@ -106,7 +106,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
 
 pub(super) fn rollback(args: &RollbackArgs) -> Result<String, CliError> {
     let config = args.place.config()?;
-    let dir = &config.node.data_dir;
+    let dir = &config.gateway.data_dir;
     let _service = act_as_service(dir)?;
     find_models(dir)?;
     let version = match ModelStore::open(dir, config.models.max_bytes) {

@@ -14,7 +14,7 @@ use tidegate_fleet::manifest::ModelName;
 
 pub(super) const AFTER: &str = "\
 With --group or --all, gateways receive the version in waves of 1%, 10%, 50% and 100% that soak for ten minutes each;
-with --node, immediately. The next wave starts when 90% of the current wave use the version and are healthy: the hook
+with --gateway, immediately. The next wave starts when 90% of the current wave use the version and are healthy: the hook
 and the health command succeed, and built-in inference loads the model and scores events. If more than 5% fail, the
 rollout is aborted and every gateway that received the version reverts this model; its configuration and other models
 are unaffected. Gateways that join the group later receive the version too. Use \"tidegate rollout\" to show, pause or

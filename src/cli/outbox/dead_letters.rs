@@ -117,7 +117,7 @@ struct GatewayDeadLetters {
 impl GatewayDeadLetters {
     fn open(args: &DataDirArgs) -> Result<Self, CliError> {
         let config = args.config()?;
-        let data_dir = config.node.data_dir.clone();
+        let data_dir = config.gateway.data_dir.clone();
         if !data_dir.is_dir() {
             let dir = data_dir.display();
             let text = format!("the data directory {dir} does not exist; pass the gateway's --data-dir or --config");

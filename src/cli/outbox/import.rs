@@ -52,7 +52,7 @@ pub struct ImportArgs {
 
 pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
     let config = args.place.config()?;
-    check_owner(&config.node.data_dir)?;
+    check_owner(&config.gateway.data_dir)?;
     let name = args.file.display().to_string();
     let failed = |e: io::Error| CliError::usage(format!("cannot read {name}: {e}"));
     let input: Box<dyn BufRead> = match name.as_str() {
@@ -60,7 +60,7 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
         _ => Box::new(BufReader::new(File::open(&args.file).map_err(failed)?)),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
-    let _service = service_user::act_as_link_owner(&config.node.data_dir).map_err(CliError::usage)?;
+    let _service = service_user::act_as_link_owner(&config.gateway.data_dir).map_err(CliError::usage)?;
     runtime.block_on(async {
         let mut importer = Importer::start(&config, args.lane.clone())?;
         let mut done = Ok(());
@@ -119,7 +119,7 @@ impl Importer {
             return Err(CliError::usage(format!("the configuration has no lane {lane}")));
         }
         let context = Context {
-            node: config.node.id.clone(),
+            gateway: config.gateway.id.clone(),
             device: None,
             subject: None,
             source: None,

@@ -95,7 +95,7 @@ pub fn render_status(config: &EdgeConfig) -> String {
 }
 
 fn read_status(config: &EdgeConfig, data_dir: Option<&Path>) -> Result<Value, CliError> {
-    let dir = data_dir.unwrap_or(&config.node.data_dir);
+    let dir = data_dir.unwrap_or(&config.gateway.data_dir);
     let _service = act_as_service(dir)?;
     if matches!(dir.try_exists(), Ok(false)) {
         let dir = dir.display();

@@ -276,7 +276,7 @@ mod tests {
     /// Prints `event` as a line and decodes it again.
     fn back(event: &Event) -> Event {
         let context = Context {
-            node: "n".into(),
+            gateway: "n".into(),
             device: None,
             subject: None,
             source: None,

@@ -35,7 +35,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<(), CliError> {
         lanes.push((lane.clone(), stopped.verify(&lane).map_err(CliError::temporary)?));
     }
     let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
-    let letters = DeadLetterDir::of(&config.node.data_dir, codec);
+    let letters = DeadLetterDir::of(&config.gateway.data_dir, codec);
     let all = letters.list().map_err(CliError::temporary)?;
     let bad: Vec<String> = all.iter().filter_map(|letter| letters.open(letter).err()).map(|e| e.to_string()).collect();
     print(&if args.json { json(&lanes, all.len(), &bad) } else { render(&lanes, all.len(), &bad) });

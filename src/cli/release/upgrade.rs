@@ -16,7 +16,7 @@ minutes (downlink.upgrade_trial), and commits it if the broker has confirmed an 
 the old program runs again, and the rollout stops and shows the reason. Waves work as for \"tidegate config push\".
 
   tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz
-  tidegate upgrade 0.3.1 --node press-7 --wait
+  tidegate upgrade 0.3.1 --gateway press-7 --wait
   tidegate upgrade 0.3.1 --group plant-7
   tidegate upgrade 0.3.0 --all --rollback
 
@@ -48,17 +48,17 @@ pub fn run(args: &UpgradeArgs) -> Result<String, CliError> {
     let UpgradeArgs { version, rollback, to, how, .. } = args;
     let plan = how.plan((to.all || !to.group.is_empty()) && !rollback)?;
     let mut catalog = Catalog::fetch(args.at.client()?)?;
-    let nodes = catalog.cloud.nodes(&to.node, &to.group, to.all)?;
+    let gateways = catalog.cloud.gateways(&to.gateway, &to.group, to.all)?;
     let runs =
-        nodes.iter().filter_map(|node| Some((Version::parse(&text(node, "software")).ok()?, text(node, "node"))));
+        gateways.iter().filter_map(|gateway| Some((Version::parse(&text(gateway, "software")).ok()?, text(gateway, "gateway"))));
     let newest = runs.max().filter(|(running, _)| running > version);
     let number = match (rollback, newest) {
         (true, newest) => {
             let from = catalog.versions().last().copied().max(newest.map(|(running, _)| running));
             catalog.add_release(*version, from, &args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?)?
         }
-        (false, Some((running, node))) => {
-            return Err(CliError::usage(format!("{node} runs {running}, which is newer; to go back, add --rollback")));
+        (false, Some((running, gateway))) => {
+            return Err(CliError::usage(format!("{gateway} runs {running}, which is newer; to go back, add --rollback")));
         }
         (false, None) => catalog.number(*version).ok_or_else(|| {
             CliError::usage(format!(

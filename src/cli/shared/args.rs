@@ -9,7 +9,7 @@ use clap::Args;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::units::parse_duration;
-use tidegate_config::{Mode, node_id};
+use tidegate_config::{Mode, gateway_name};
 
 #[derive(Args, Clone, Debug)]
 pub struct ConfigArgs {
@@ -41,7 +41,7 @@ impl ModeArgs {
 #[derive(Args, Clone, Debug)]
 pub struct ProfileArgs {
     /// Group of the gateway, which documents and models can target; can be repeated
-    #[arg(long, value_parser = node_id)]
+    #[arg(long, value_parser = gateway_name)]
     pub group: Vec<String>,
     /// Label of the gateway, or NAME= to delete one; can be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = label)]

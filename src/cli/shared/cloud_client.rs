@@ -193,7 +193,7 @@ impl CloudArgs {
 /// [`CloudArgs`] for a command that has a `--config` of its own.
 #[derive(Args, Clone, Debug)]
 pub struct CloudAddressArgs {
-    /// With --node or --group: URL of the cloud's API [default: from the configuration, or from `tidegate login`]
+    /// With --gateway or --group: URL of the cloud's API [default: from the configuration, or from `tidegate login`]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
     #[command(flatten)]
@@ -372,23 +372,23 @@ impl CloudClient {
     }
 
     /// Returns the gateways that are named, in one of `groups`, or all. A name or group without a gateway is an error.
-    pub fn nodes(&self, names: &[String], groups: &[String], all: bool) -> Result<Vec<Value>, CliError> {
-        let mut found = if all { self.get_all("/v1/nodes", "")? } else { Vec::new() };
+    pub fn gateways(&self, names: &[String], groups: &[String], all: bool) -> Result<Vec<Value>, CliError> {
+        let mut found = if all { self.get_all("/v1/gateways", "")? } else { Vec::new() };
         for name in names {
-            let unknown = || CliError::usage(format!("there is no gateway {name}; `tidegate nodes` lists them"));
-            found.push(self.find(&format!("/v1/nodes/{}", encode(name)))?.ok_or_else(unknown)?);
+            let unknown = || CliError::usage(format!("there is no gateway {name}; `tidegate gateways` lists them"));
+            found.push(self.find(&format!("/v1/gateways/{}", encode(name)))?.ok_or_else(unknown)?);
         }
         for group in groups {
-            let members = self.get_all("/v1/nodes", &format!("&group={}", encode(group)))?;
+            let members = self.get_all("/v1/gateways", &format!("&group={}", encode(group)))?;
             if members.is_empty() {
                 return Err(CliError::usage(format!(
-                    "the group {group} has no gateways; `tidegate nodes` shows the groups"
+                    "the group {group} has no gateways; `tidegate gateways` shows the groups"
                 )));
             }
             found.extend(members);
         }
-        found.sort_by(|a, b| a["node"].as_str().cmp(&b["node"].as_str()));
-        found.dedup_by(|a, b| a["node"] == b["node"]);
+        found.sort_by(|a, b| a["gateway"].as_str().cmp(&b["gateway"].as_str()));
+        found.dedup_by(|a, b| a["gateway"] == b["gateway"]);
         Ok(found)
     }
 
@@ -473,7 +473,7 @@ mod tests {
 
     #[test]
     fn cloud_url_without_scheme_is_rejected_with_hint() {
-        for command in ["nodes --cloud", "tail --cloud", "command list press-7 --url", "command send a b --cloud"] {
+        for command in ["gateways --cloud", "tail --cloud", "command list press-7 --url", "command send a b --cloud"] {
             let with = |url| format!("tidegate {command} {url}");
             let parsed = |line: String| crate::help::command().try_get_matches_from(line.split(' '));
             let error = parsed(with("gw.example:8800")).unwrap_err().to_string();
@@ -493,7 +493,7 @@ mod tests {
                 // A TLS `protocol_version` alert.
                 std::io::Write::write_all(&mut client, &[21, 3, 3, 0, 2, 2, 70]).unwrap();
             });
-            CloudArgs::new(Some(url), None, None).client().unwrap().get("/v1/nodes").unwrap_err()
+            CloudArgs::new(Some(url), None, None).client().unwrap().get("/v1/gateways").unwrap_err()
         });
         assert!(error.message.contains("use an https:// URL"), "{}", error.message);
     }

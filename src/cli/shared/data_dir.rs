@@ -19,7 +19,7 @@ use tidegate_storage::service_user::UserGuard;
 pub struct DataDirArgs {
     #[command(flatten)]
     pub config: ConfigArgs,
-    /// Data directory of the gateway [default: node.data_dir of the configuration]
+    /// Data directory of the gateway [default: gateway.data_dir of the configuration]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 }
@@ -46,11 +46,11 @@ impl DataDirArgs {
     fn load(&self, file: Option<&Path>) -> Result<EdgeConfig, CliError> {
         let mut env = service_env(file);
         // The name of a gateway that has joined is in that directory.
-        self.data_dir.iter().for_each(|dir| env.set_default("TIDEGATE_NODE_DATA_DIR", dir));
+        self.data_dir.iter().for_each(|dir| env.set_default("TIDEGATE_GATEWAY_DATA_DIR", dir));
         let (mut config, warnings) = EdgeConfig::load(file, &env).map_err(|e| load_error(file, Mode::Edge, e))?;
         print_warnings(&warnings);
         if let Some(dir) = &self.data_dir {
-            config.node.data_dir.clone_from(dir);
+            config.gateway.data_dir.clone_from(dir);
         }
         Ok(config)
     }
@@ -59,9 +59,9 @@ impl DataDirArgs {
     pub fn open_offline(&self) -> Result<(EdgeConfig, OfflineOutbox, UserGuard), CliError> {
         let config = self.config()?;
         let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
-        let service = act_as_service(&config.node.data_dir)?;
-        let stopped = OfflineOutbox::open(&config.node.data_dir, codec).map_err(CliError::temporary)?;
-        let stopped = stopped.ok_or_else(|| no_outbox(&config.node.data_dir))?;
+        let service = act_as_service(&config.gateway.data_dir)?;
+        let stopped = OfflineOutbox::open(&config.gateway.data_dir, codec).map_err(CliError::temporary)?;
+        let stopped = stopped.ok_or_else(|| no_outbox(&config.gateway.data_dir))?;
         Ok((config, stopped, service))
     }
 }

@@ -24,7 +24,7 @@ pub struct EffectiveConfig {
 /// running.
 pub fn load(local: &LocalConfig) -> EffectiveConfig {
     let mut found = EffectiveConfig { config: local.config().clone(), notes: Vec::new(), warnings: Vec::new() };
-    let data_dir = &local.config().node.data_dir;
+    let data_dir = &local.config().gateway.data_dir;
     let dir = data_dir.join(DIR);
     let _service = match act_as_service(data_dir) {
         Ok(guard) => guard,
@@ -104,7 +104,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("edge.toml");
         let data = dir.path().join("data");
-        std::fs::write(&file, format!("[node]\nid = \"press-7\"\ndata_dir = {data:?}\n")).unwrap();
+        std::fs::write(&file, format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n")).unwrap();
         let own = LocalConfig::load(Some(&file), Env::empty()).unwrap();
         let look = || load(&own);
         assert!(look().notes.is_empty() && look().warnings.is_empty() && !data.exists());

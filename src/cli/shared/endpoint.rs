@@ -34,7 +34,7 @@ impl LocalProcess {
         })?;
         Ok(match loaded {
             LoadedConfig::Edge(local) => {
-                let (http, data_dir) = (&local.config().http, &local.config().node.data_dir);
+                let (http, data_dir) = (&local.config().http, &local.config().gateway.data_dir);
                 // A pushed document may turn on authentication.
                 let names_operators = effective_config::load(&local).config.identity.mode.is_some();
                 Self::new("http", http.listen, (!names_operators).then_some(data_dir))
@@ -132,7 +132,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (file, data_dir) = (dir.path().join("edge.toml"), dir.path().join("data"));
         let write = |more: &str| {
-            fs::write(&file, format!("[http]\nlisten = \"127.0.0.1:8811\"\n[node]\ndata_dir = {data_dir:?}\n{more}"))
+            fs::write(&file, format!("[http]\nlisten = \"127.0.0.1:8811\"\n[gateway]\ndata_dir = {data_dir:?}\n{more}"))
                 .unwrap();
         };
         let of = |url: &str| token(url, Some(&file), Mode::Edge);

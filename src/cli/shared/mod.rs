@@ -20,7 +20,7 @@ pub mod local_process;
 pub mod login;
 #[cfg(feature = "cloud")]
 pub mod new_key;
-pub mod node_state;
+pub mod gateway_state;
 #[cfg(feature = "cloud")]
 pub mod operators;
 #[cfg(feature = "cloud")]

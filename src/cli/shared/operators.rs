@@ -20,7 +20,7 @@ pub fn login_token(
         (None, first) => first.clone(),
     };
     let (ca, root) = (bundle.cas.first()?.fingerprint(), Fingerprint::of_key(signer));
-    Some(JoinToken { kind: TokenKind::Operator, address, ca, root, secret, node: None }.reveal())
+    Some(JoinToken { kind: TokenKind::Operator, address, ca, root, secret, gateway: None }.reveal())
 }
 
 /// Returns `text` with one more operator.

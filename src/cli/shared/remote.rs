@@ -21,8 +21,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(clap::Args, Clone, Debug)]
 pub struct RemoteArgs {
     /// Ask this gateway, through the cloud; can be repeated
-    #[arg(long, value_name = "NODE")]
-    pub node: Vec<String>,
+    #[arg(long, value_name = "GATEWAY")]
+    pub gateway: Vec<String>,
     /// Ask the gateways in this group; can be repeated
     #[arg(long, value_name = "GROUP")]
     pub group: Vec<String>,
@@ -30,7 +30,7 @@ pub struct RemoteArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Fetch the answer to an earlier request instead of asking again
-    #[arg(long, value_name = "ID", requires = "node", conflicts_with = "group")]
+    #[arg(long, value_name = "ID", requires = "gateway", conflicts_with = "group")]
     request: Option<String>,
     #[command(flatten)]
     at: CloudAddressArgs,
@@ -38,7 +38,7 @@ pub struct RemoteArgs {
 
 /// A request whose answer has not been read to its end.
 pub struct Request {
-    node: String,
+    gateway: String,
     id: String,
     next_part: usize,
     content: Vec<u8>,
@@ -46,11 +46,11 @@ pub struct Request {
 
 impl RemoteArgs {
     pub fn is_given(&self) -> bool {
-        !self.node.is_empty() || !self.group.is_empty()
+        !self.gateway.is_empty() || !self.group.is_empty()
     }
 
     pub fn is_single(&self) -> bool {
-        self.node.len() == 1 && self.group.is_empty()
+        self.gateway.len() == 1 && self.group.is_empty()
     }
 
     pub fn client(&self, config: Option<&Path>) -> Result<CloudClient, CliError> {
@@ -65,10 +65,10 @@ impl RemoteArgs {
         mut take: impl FnMut(&str, Vec<u8>) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
         let (mut open, mut errors) = (Vec::new(), Vec::new());
-        for node in cloud.nodes(&self.node, &self.group, false)? {
+        for gateway in cloud.gateways(&self.gateway, &self.group, false)? {
             let sent = match &self.request {
-                Some(id) => Ok(Request::new(&text(&node, "node"), id)),
-                None => Request::send(cloud, &text(&node, "node"), action).inspect(|_| note_if_offline(&node)),
+                Some(id) => Ok(Request::new(&text(&gateway, "gateway"), id)),
+                None => Request::send(cloud, &text(&gateway, "gateway"), action).inspect(|_| note_if_offline(&gateway)),
             };
             sent.map_or_else(|e| errors.push(e), |request| open.push(request));
         }
@@ -77,7 +77,7 @@ impl RemoteArgs {
             open.retain_mut(|request| {
                 let done = match request.poll(cloud) {
                     Ok(false) => return true,
-                    Ok(true) => take(&request.node, std::mem::take(&mut request.content)),
+                    Ok(true) => take(&request.gateway, std::mem::take(&mut request.content)),
                     Err(e) => Err(e),
                 };
                 errors.extend(done.err());
@@ -91,25 +91,25 @@ impl RemoteArgs {
 }
 
 impl Request {
-    fn new(node: &str, id: &str) -> Self {
-        Self { node: node.to_owned(), id: id.to_owned(), next_part: 0, content: Vec::new() }
+    fn new(gateway: &str, id: &str) -> Self {
+        Self { gateway: gateway.to_owned(), id: id.to_owned(), next_part: 0, content: Vec::new() }
     }
 
-    pub fn send(cloud: &CloudClient, node: &str, action: &Action) -> Result<Self, CliError> {
+    pub fn send(cloud: &CloudClient, gateway: &str, action: &Action) -> Result<Self, CliError> {
         let sent =
-            cloud.post(&format!("/v1/nodes/{}/requests", encode(node)), &json!({ "action": action }).to_string())?;
-        Ok(Self::new(node, &text(&sent, "id")))
+            cloud.post(&format!("/v1/gateways/{}/requests", encode(gateway)), &json!({ "action": action }).to_string())?;
+        Ok(Self::new(gateway, &text(&sent, "id")))
     }
 
     /// Fetches the parts that have arrived, and returns whether the answer is complete.
     pub fn poll(&mut self, cloud: &CloudClient) -> Result<bool, CliError> {
         std::thread::sleep(POLL_PAUSE);
-        let path = format!("/v1/nodes/{}/requests/{}?offset={}", encode(&self.node), encode(&self.id), self.next_part);
+        let path = format!("/v1/gateways/{}/requests/{}?offset={}", encode(&self.gateway), encode(&self.id), self.next_part);
         let mut found = match cloud.get(&path) {
             Err(e) if e.code == EXIT_TEMPORARY => return Ok(false),
             found => found?,
         };
-        let failed = |why: &str| CliError { code: EXIT_FAILED, message: format!("{}: {why}", self.node) };
+        let failed = |why: &str| CliError { code: EXIT_FAILED, message: format!("{}: {why}", self.gateway) };
         for part in serde_json::from_value::<Vec<AnswerPart>>(found["parts"].take()).unwrap_or_default() {
             if let Some(error) = &part.error {
                 return Err(failed(error));
@@ -142,28 +142,28 @@ impl Request {
     }
 
     fn unanswered(&self) -> CliError {
-        let Self { node, id, .. } = self;
+        let Self { gateway, id, .. } = self;
         CliError::temporary(format!(
-            "{node} has not answered; the request waits a day for it. To fetch the answer, repeat the command \
-             with --node {node} --request {id}"
+            "{gateway} has not answered; the request waits a day for it. To fetch the answer, repeat the command \
+             with --gateway {gateway} --request {id}"
         ))
     }
 }
 
 /// Asks one gateway and returns its answer.
-pub fn ask(cloud: &CloudClient, node: &str, action: &Action, within: Duration) -> Result<Vec<u8>, CliError> {
-    let mut request = Request::send(cloud, node, action)?;
-    cloud.nodes(&[node.to_owned()], &[], false)?.iter().for_each(note_if_offline);
-    let late = || CliError::temporary(format!("{node} has not answered; the request waits a day for it"));
+pub fn ask(cloud: &CloudClient, gateway: &str, action: &Action, within: Duration) -> Result<Vec<u8>, CliError> {
+    let mut request = Request::send(cloud, gateway, action)?;
+    cloud.gateways(&[gateway.to_owned()], &[], false)?.iter().for_each(note_if_offline);
+    let late = || CliError::temporary(format!("{gateway} has not answered; the request waits a day for it"));
     request.wait(cloud, within)?.ok_or_else(late)
 }
 
-pub fn note_if_offline(node: &Value) {
-    if node["present"] != true {
+pub fn note_if_offline(gateway: &Value) {
+    if gateway["present"] != true {
         eprintln!(
             "tidegate: {} is offline (last seen: {}); waiting for it",
-            text(node, "node"),
-            ago(&node["last_seen_at"])
+            text(gateway, "gateway"),
+            ago(&gateway["last_seen_at"])
         );
     }
 }

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 
 use super::embedded;
 use tidegate_common::sys::files;
-use tidegate_config::edge::Node;
+use tidegate_config::edge::Gateway;
 use tidegate_config::{CONFIG_DIR, CloudConfig, ConfigErrors, Env, LocalConfig, Mode};
 use tidegate_fleet::artifact::{BundleChain, TrustBundle};
 
-/// How much of `edge.toml` is searched for `node.data_dir`. No configuration file may be larger.
+/// How much of `edge.toml` is searched for `gateway.data_dir`. No configuration file may be larger.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Returns the data directory that applies before any file is read.
 pub fn default_data_dir() -> PathBuf {
-    let given = std::env::var_os("TIDEGATE_NODE_DATA_DIR").filter(|dir| !dir.is_empty());
-    given.map_or_else(|| Node::default().data_dir, PathBuf::from)
+    let given = std::env::var_os("TIDEGATE_GATEWAY_DATA_DIR").filter(|dir| !dir.is_empty());
+    given.map_or_else(|| Gateway::default().data_dir, PathBuf::from)
 }
 
 pub fn path(data_dir: &Path, mode: Mode) -> PathBuf {
@@ -50,7 +50,7 @@ fn is_data_dir(dir: &Path) -> bool {
     let file = path(dir, Mode::Edge);
     let bytes = file.is_file().then(|| files::read_prefix(&file, FILE_BYTES_MAX).ok()).flatten().unwrap_or_default();
     let keys = String::from_utf8_lossy(&bytes).parse::<toml::Table>().unwrap_or_default();
-    keys.get("node").and_then(|node| node.get("data_dir")?.as_str()) == Some(CONFIG_DIR)
+    keys.get("gateway").and_then(|gateway| gateway.get("data_dir")?.as_str()) == Some(CONFIG_DIR)
 }
 
 /// Returns the file for `mode`: `given` or its sibling, or else that of the standalone in this directory.

@@ -32,7 +32,7 @@ pub fn store_token(edge: &EdgeConfig, cloud: &CloudConfig) -> Result<(), CliErro
         ca: bundle.ca(),
         root: Fingerprint::of_key(&signer),
         secret: SharedSecret::new(random::bytes()),
-        node: Some(edge.node.id.clone()),
+        gateway: Some(edge.gateway.id.clone()),
     };
-    tidegate_membership::store_token(&edge.node, &token).map_err(CliError::temporary)
+    tidegate_membership::store_token(&edge.gateway, &token).map_err(CliError::temporary)
 }

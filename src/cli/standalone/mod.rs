@@ -113,7 +113,7 @@ impl Setup {
         let given = args.edge_config.clone().or_else(sibling);
         let edge_file = given_or_created(given.as_deref(), &dir, Mode::Edge, first_edge_toml)?;
         let (edge, _) = EdgeConfig::load(Some(&edge_file), &Env::of_process()).map_err(config_error)?;
-        let dir = &edge.node.data_dir;
+        let dir = &edge.gateway.data_dir;
         check_not_running(dir)?;
         let cloud_file = given_or_created(args.cloud_config.as_deref(), dir, Mode::Cloud, || first_cloud_toml(&edge))?;
         let env = Env::of_process().for_standalone_cloud();
@@ -188,7 +188,7 @@ fn given_or_created(
     if !file.exists() {
         let written = files::create_data_dir(data_dir).and_then(|()| files::replace(&file, text().as_bytes()));
         written.map_err(|e| {
-            let remedy = "start in a directory that this user may write to, or set TIDEGATE_NODE_DATA_DIR";
+            let remedy = "start in a directory that this user may write to, or set TIDEGATE_GATEWAY_DATA_DIR";
             CliError::temporary(format!("cannot write {}: {e}; {remedy}", file.display()))
         })?;
     }
@@ -235,12 +235,12 @@ fn token_line(cloud: &CloudConfig, cloud_file: &Path) -> Option<String> {
 
 fn first_edge_toml() -> String {
     // The name is written down, because the audit needs it to stay the same when the host is renamed.
-    let id = EdgeConfig::load(None, &Env::of_process()).map_or_else(|_| "standalone".into(), |(edge, _)| edge.node.id);
+    let id = EdgeConfig::load(None, &Env::of_process()).map_or_else(|_| "standalone".into(), |(edge, _)| edge.gateway.id);
     format!(
         "# The gateway of \"tidegate standalone\". Tidegate's config/edge.toml explains every key.\n\
          # Without uplink.pulsar, the gateway delivers to the broker of cloud.toml.\n\
          # {CONFIG_DIR} is the directory of this file.\n\n\
-         [node]\nid = \"{id}\"\ndata_dir = \"{CONFIG_DIR}\"\n\n\
+         [gateway]\nid = \"{id}\"\ndata_dir = \"{CONFIG_DIR}\"\n\n\
          [http]\n#listen = \"127.0.0.1:8800\"\nmax_connections = 4096\n\n\
          [mqtt]\n#listen = \"127.0.0.1:1883\"\nmax_connections = 4096\n\n\
          [log]\nlevel = \"warn\"\n"
@@ -262,7 +262,7 @@ fn first_cloud_toml(edge: &EdgeConfig) -> String {
 
 /// Lists the data directory, and the directories with events that are outside of it.
 fn data_dirs(edge: &EdgeConfig, cloud: &CloudConfig) -> String {
-    let data_dir = &edge.node.data_dir;
+    let data_dir = &edge.gateway.data_dir;
     let sinks =
         cloud.sinks.iter().filter_map(|sink| if let Sink::Files(files) = sink { Some(&files.dir) } else { None });
     let others = sinks.chain(cloud.is_embedded.then_some(&cloud.broker.dir)).filter(|dir| !dir.starts_with(data_dir));

@@ -35,7 +35,7 @@ doctor\". If a cloud process has control.operators_file and requires a token for
 token in TIDEGATE_CLOUD_TOKEN_FILE.
 
   sudo tidegate support-bundle
-  tidegate support-bundle --node press-7      from the center; --group writes one file per gateway
+  tidegate support-bundle --gateway press-7      from the center; --group writes one file per gateway
   tar xzOf tidegate-support-*.tar.gz | less
 
 Exit codes: 0 written; 64 invalid command line; 75 the file cannot be written.";
@@ -82,11 +82,11 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
 /// Gets the bundles of gateways through the cloud.
 fn fetch(args: &SupportArgs, now_s: u64) -> Result<(), CliError> {
     if args.log.is_some() || args.out.is_some() && !args.remote.is_single() {
-        return Err(CliError::usage("--log needs a local process, and --out a single --node"));
+        return Err(CliError::usage("--log needs a local process, and --out a single --gateway"));
     }
     let cloud = args.remote.client(args.config.config.as_deref())?;
-    args.remote.ask_all(&cloud, &Action::SupportBundle, |node, archive| {
-        let out = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{}-{node}.tar.gz", name(now_s))));
+    args.remote.ask_all(&cloud, &Action::SupportBundle, |gateway, archive| {
+        let out = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{}-{gateway}.tar.gz", name(now_s))));
         create(&out).and_then(|mut file| file.write_all(&archive)).map_err(|e| write_error(&out, e))?;
         print(&format!("{}\n", out.display()));
         Ok(())

@@ -128,7 +128,7 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
         role: "edge",
         listen: local.http.listen,
         cloud: None,
-        data: vec![local.node.data_dir.clone()],
+        data: vec![local.gateway.data_dir.clone()],
         configuration: text,
         outbox: Some(outbox::render_status(local)),
         secrets,
@@ -136,7 +136,7 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
 }
 
 pub fn edge_secrets(config: &EdgeConfig) -> Vec<String> {
-    let mut secrets: Vec<String> = read_secret(&config.node.data_dir.join(local_token::FILE)).into_iter().collect();
+    let mut secrets: Vec<String> = read_secret(&config.gateway.data_dir.join(local_token::FILE)).into_iter().collect();
     secrets.extend(config.joined.iter().flat_map(|joined| joined.tag_secrets.values().cloned()));
     let uplink = &config.uplink;
     let bridges = config.bridges.iter().map(|bridge| (&bridge.password, &bridge.password_file));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::engine::Key;
 use crate::fleet::Control;
-use crate::fleet::node_view::NodeCondition;
+use crate::fleet::gateway_view::GatewayCondition;
 use crate::history::History;
 use crate::store::lane_monitor::LaneMonitor;
 use crate::store::retention::{self, Forecast};
@@ -58,15 +58,15 @@ fn at(ms: i64) -> Timestamp {
 impl Conditions {
     /// Returns what each rule finds, unless that cannot be known now. Blocks on disk I/O.
     pub fn check<'r>(&mut self, rules: &'r [AlertRule], history: &History, now_ms: i64) -> Vec<(&'r AlertRule, Found)> {
-        let nodes = self.control.conditions();
+        let gateways = self.control.conditions();
         let of_rule = |rule: &'r AlertRule| {
             let mut found = Found::default();
             match rule.condition() {
                 When::Value | When::Alarm => return None,
                 When::Offline | When::Unhealthy => {
-                    nodes.as_ref()?.iter().for_each(|node| gateway(rule, node, &mut found))
+                    gateways.as_ref()?.iter().for_each(|gateway| gateway(rule, gateway, &mut found))
                 }
-                When::Silent => self.silent_devices(rule, (history, nodes.as_ref()?), now_ms, &mut found)?,
+                When::Silent => self.silent_devices(rule, (history, gateways.as_ref()?), now_ms, &mut found)?,
                 When::Gap => self.gaps(rule, &mut found)?,
                 When::DiskFull => {
                     self.disks(now_ms).iter().for_each(|(sink, what)| found.add(rule, ["", "", sink], what));
@@ -83,7 +83,7 @@ impl Conditions {
     fn silent_devices(
         &self,
         rule: &AlertRule,
-        (history, nodes): (&History, &BTreeMap<String, NodeCondition>),
+        (history, gateways): (&History, &BTreeMap<String, GatewayCondition>),
         now_ms: i64,
         found: &mut Found,
     ) -> Option<()> {
@@ -95,9 +95,9 @@ impl Conditions {
         for (gateway, device, seen_ms) in
             history.last_seen_in(range, (&rule.gateway, &rule.device), SILENT_DEVICES_MAX).ok()?
         {
-            let shown_ms = *delivering_ms.entry(gateway.clone()).or_insert_with(|| match nodes.get(&gateway) {
+            let shown_ms = *delivering_ms.entry(gateway.clone()).or_insert_with(|| match gateways.get(&gateway) {
                 None => Some(now_ms),
-                Some(node) if node.is_delivering => history.last_seen_of(&gateway).ok()?.max(node.last_seen_ms),
+                Some(name) if name.is_delivering => history.last_seen_of(&gateway).ok()?.max(name.last_seen_ms),
                 Some(_) => None,
             });
             if shown_ms.is_some_and(|ms| ms - seen_ms > time_ms) {
@@ -113,16 +113,16 @@ impl Conditions {
         let (sink, mut missing) = (self.monitors.first()?.sink(), BTreeMap::<String, u64>::new());
         for monitor in self.monitors.iter().filter(|monitor| monitor.sink() == sink) {
             monitor.unavailable_reason().is_none().then_some(())?;
-            for (node, events) in monitor.missing_by_node() {
-                let sum = missing.entry(node).or_default();
+            for (gateway, events) in monitor.missing_by_gateway() {
+                let sum = missing.entry(gateway).or_default();
                 *sum = sum.saturating_add(events);
             }
         }
-        for (node, events) in missing {
+        for (gateway, events) in missing {
             found.add(
                 rule,
-                [&node, "", ""],
-                &format!("{node}: {events} of its events are missing; run \"tidegate audit {node}\""),
+                [&gateway, "", ""],
+                &format!("{gateway}: {events} of its events are missing; run \"tidegate audit {gateway}\""),
             );
         }
         Some(())
@@ -161,10 +161,10 @@ impl Conditions {
     }
 }
 
-fn gateway(rule: &AlertRule, (name, node): (&String, &NodeCondition), found: &mut Found) {
-    let problems: Vec<&str> = node.problems.iter().map(|problem| problem.summary.as_str()).collect();
-    match (rule.condition(), node.last_seen_ms) {
-        (When::Offline, Some(last_seen_ms)) if !node.is_online => {
+fn gateway(rule: &AlertRule, (name, gateway): (&String, &GatewayCondition), found: &mut Found) {
+    let problems: Vec<&str> = gateway.problems.iter().map(|problem| problem.summary.as_str()).collect();
+    match (rule.condition(), gateway.last_seen_ms) {
+        (When::Offline, Some(last_seen_ms)) if !gateway.is_online => {
             found.add(
                 rule,
                 [name, "", ""],
@@ -174,7 +174,7 @@ fn gateway(rule: &AlertRule, (name, node): (&String, &NodeCondition), found: &mu
         (When::Unhealthy, _) if !problems.is_empty() => {
             found.add(rule, [name, "", ""], &format!("{name}: {}", problems.join("; ")))
         }
-        (When::Unhealthy, _) if !node.is_online => found.unknown.push(name.clone()),
+        (When::Unhealthy, _) if !gateway.is_online => found.unknown.push(name.clone()),
         _ => {}
     }
 }

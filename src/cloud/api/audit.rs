@@ -11,8 +11,8 @@ use warp::reply::Response;
 
 use super::response::{Problem, Query, json_with_summary};
 use super::{ApiContext, lane_exists};
-use crate::audit::{AuditAction, OTHERS, RunSummary, Summary, node_of};
-use crate::store::lane_monitor::{LaneMonitor, NodePattern};
+use crate::audit::{AuditAction, OTHERS, RunSummary, Summary, gateway_of};
+use crate::store::lane_monitor::{LaneMonitor, GatewayPattern};
 use tidegate_common::event::Timestamp;
 
 /// Maximum number of streams listed in one response. The totals always cover all streams.
@@ -39,7 +39,7 @@ pub struct AuditResponse {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 struct ForgedEvents {
     /// The gateway that the events name. Empty if they name none, or if there are too many names to list.
-    node: String,
+    gateway: String,
     lane: String,
     #[cfg_attr(test, schemars(extend("enum" = ["untagged", "wrong-tag", "revoked", "not-joined"])))]
     reason: &'static str,
@@ -56,8 +56,8 @@ struct Totals {
     closed_streams: usize,
     #[serde(flatten)]
     counters: Counters,
-    /// Number of stored events without a gateway sequence number. `None` when filtering by node, because they belong to
-    /// no node.
+    /// Number of stored events without a gateway sequence number. `None` when filtering by gateway, because they belong to
+    /// no gateway.
     without_stream: Option<u64>,
 }
 
@@ -79,7 +79,7 @@ struct Counters {
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "StreamAudit"))]
 struct StreamView {
-    node: String,
+    gateway: String,
     lane: String,
     first: u64,
     last: u64,
@@ -101,27 +101,27 @@ struct StreamView {
 #[serde(deny_unknown_fields)]
 pub struct ActionRequest {
     /// A gateway's name, or a prefix of names followed by `*`.
-    node: String,
+    gateway: String,
     lane: Option<String>,
     sink: Option<String>,
     reason: String,
 }
 
-/// Builds the audit for the sink, lane and node that `query` selects.
+/// Builds the audit for the sink, lane and gateway that `query` selects.
 pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Problem> {
-    let nodes = query.get("node").map(|node| NodePattern(node.to_owned()));
+    let gateways = query.get("gateway").map(|gateway| GatewayPattern(gateway.to_owned()));
     let limit = query.get("limit").map(|_| query.limit()).transpose()?;
     let (sink, monitors) = select(shared, query.get("sink"), query.get("lane"))?;
     let (mut totals, mut all, mut forged) = (Totals::default(), Vec::new(), Vec::new());
     for monitor in monitors {
-        for ((node, reason), events) in monitor.forged() {
-            if nodes.as_ref().is_none_or(|nodes| nodes.matches(&node)) {
+        for ((gateway, reason), events) in monitor.forged() {
+            if gateways.as_ref().is_none_or(|gateways| gateways.matches(&gateway)) {
                 let lane = monitor.lane().to_string();
-                forged.push(ForgedEvents { node, lane, reason: reason.code(), advice: reason.advice(), events });
+                forged.push(ForgedEvents { gateway, lane, reason: reason.code(), advice: reason.advice(), events });
             }
         }
-        let (mut found, without_stream) = monitor.audit(|name| nodes.as_ref().is_none_or(|n| n.matches(node_of(name))));
-        if nodes.is_none() {
+        let (mut found, without_stream) = monitor.audit(|name| gateways.as_ref().is_none_or(|n| n.matches(gateway_of(name))));
+        if gateways.is_none() {
             *totals.without_stream.get_or_insert(0) += without_stream;
         } else if found.is_empty() {
             // The gateway may be among those that the audit has no capacity for.
@@ -148,7 +148,7 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
 
 /// Accepts the gaps of streams or closes them, and answers once the sink has stored that.
 pub async fn handle_action(shared: &ApiContext, action: AuditAction, body: &[u8]) -> Result<Response, Problem> {
-    let ActionRequest { node, lane, sink, reason } =
+    let ActionRequest { gateway, lane, sink, reason } =
         tidegate_common::json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request: {e}")))?;
     if reason.trim().is_empty() {
         return Err(Problem::bad_request("the reason is empty; say why, for the operator log"));
@@ -160,7 +160,7 @@ pub async fn handle_action(shared: &ApiContext, action: AuditAction, body: &[u8]
     }
     let (mut streams, mut events) = (0, 0_u64);
     for monitor in monitors {
-        let result = tokio::time::timeout(ACTION_TIMEOUT, monitor.request(action, NodePattern(node.clone()))).await;
+        let result = tokio::time::timeout(ACTION_TIMEOUT, monitor.request(action, GatewayPattern(gateway.clone()))).await;
         let Ok(Ok(result)) = result else {
             let text = format!("sink {sink} has not stored the change for lane {}; try again", monitor.lane());
             return Err(Problem::unavailable(text));
@@ -168,10 +168,10 @@ pub async fn handle_action(shared: &ApiContext, action: AuditAction, body: &[u8]
         (streams, events) = (streams + result.0, events.saturating_add(result.1));
     }
     if streams == 0 {
-        return Err(Problem::not_found(format!("no open stream of {node:?}; `tidegate audit` lists the streams")));
+        return Err(Problem::not_found(format!("no open stream of {gateway:?}; `tidegate audit` lists the streams")));
     }
     let lane = lane.map_or_else(|| "all lanes".to_owned(), |lane| format!("lane {lane}"));
-    let about = format!("{events} events of {node}, {lane}, sink {sink}: {reason}");
+    let about = format!("{events} events of {gateway}, {lane}, sink {sink}: {reason}");
     Ok(json_with_summary(StatusCode::OK, &serde_json::json!({"streams": streams, "events": events}), about))
 }
 
@@ -223,12 +223,12 @@ impl Counters {
 
 impl StreamView {
     fn of(name: &str, topic_lane: &str, summary: Summary) -> Self {
-        let (node, lane) = name.split_once('.').unwrap_or((name, topic_lane));
+        let (gateway, lane) = name.split_once('.').unwrap_or((name, topic_lane));
         let at = |ms| (summary.delivered > 0).then(|| Timestamp::from_unix_ms(ms).to_string());
         let mut counters = Counters::default();
         counters.add(&summary);
         Self {
-            node: node.to_owned(),
+            gateway: gateway.to_owned(),
             lane: lane.to_owned(),
             first: summary.first,
             last: summary.last,

@@ -11,10 +11,10 @@ use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary, typed};
 use super::{AuthorizedRequest, no_handler};
 use crate::fleet::commands::{ActionOrder, CommandRequest};
-use crate::fleet::node_filter::{NodeFilter, NodeStateFilter};
+use crate::fleet::gateway_filter::{GatewayFilter, GatewayStateFilter};
 use crate::fleet::operator_requests::{RequestError, RolloutActionRequest, RolloutRequest};
-use crate::fleet::rollout::NodeId;
-use crate::fleet::state::is_node;
+use crate::fleet::rollout::GatewayName;
+use crate::fleet::state::is_gateway;
 use crate::fleet::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::artifact::device_list::ListOwner;
@@ -30,27 +30,27 @@ pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[
 async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
     let query = request.query;
     match request.path {
-        ["nodes"] => {
+        ["gateways"] => {
             require_loaded(control, REPORTS)?;
-            Ok(json(StatusCode::OK, &control.nodes(&node_filter(query)?, query.get("after"), query.limit()?)))
+            Ok(json(StatusCode::OK, &control.gateways(&gateway_filter(query)?, query.get("after"), query.limit()?)))
         }
-        ["nodes", node] => {
+        ["gateways", gateway] => {
             require_loaded(control, REPORTS)?;
             let view = control
-                .node(node)
-                .ok_or_else(|| Problem::not_found(format!("the gateway {node:?} has never reported")))?;
+                .gateway(gateway)
+                .ok_or_else(|| Problem::not_found(format!("the gateway {gateway:?} has never reported")))?;
             Ok(json(StatusCode::OK, &view))
         }
-        ["nodes", node, "requests", id] => {
+        ["gateways", gateway, "requests", id] => {
             require_loaded(control, REPORTS)?;
             let from = query.get("offset").map_or(Ok(0), str::parse);
             let from = from.map_err(|_| Problem::bad_request("offset must be the index of a part"))?;
-            Ok(json(StatusCode::OK, &json!({ "parts": control.answer_parts(node, id, from) })))
+            Ok(json(StatusCode::OK, &json!({ "parts": control.answer_parts(gateway, id, from) })))
         }
         // Browsers cannot decompress zstd.
-        ["nodes", node, "requests", id, "text"] => {
+        ["gateways", gateway, "requests", id, "text"] => {
             require_loaded(control, REPORTS)?;
-            let parts = control.answer_parts(node, id, 0);
+            let parts = control.answer_parts(gateway, id, 0);
             let content =
                 || parts.iter().filter_map(|part| part.content()).flatten().take(ANSWER_BYTES_MAX).collect::<Vec<u8>>();
             let text =
@@ -92,7 +92,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
         }
         ["history"] => {
             require_loaded(control, LOG)?;
-            Ok(json(StatusCode::OK, &control.history(query.get("node"), query.limit()?)))
+            Ok(json(StatusCode::OK, &control.history(query.get("gateway"), query.limit()?)))
         }
         _ => Err(no_handler(request)),
     }
@@ -116,10 +116,10 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
             let about = format!("device list of {}, version {}", list.owner, list.version);
             Ok(json_with_summary(StatusCode::CREATED, &json!({ "version": list.version }), about))
         }
-        ("POST", ["nodes", node, "requests"]) => {
+        ("POST", ["gateways", gateway, "requests"]) => {
             let order: ActionOrder = parse_json(body)?;
             let about = order.action.describe();
-            let (id, expires) = Box::pin(control.request(node, order, by)).await?;
+            let (id, expires) = Box::pin(control.request(gateway, order, by)).await?;
             let answer = json!({ "id": id, "expires": expires.to_string() });
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
@@ -135,34 +135,34 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
             control.act(id, action, &act, by).await?;
             Ok(json_with_summary(StatusCode::OK, &json!({ "rollout": control.rollout(id, usize::MAX) }), act.reason))
         }
-        ("POST", ["nodes", node, "devices", device, "commands"]) => {
+        ("POST", ["gateways", gateway, "devices", device, "commands"]) => {
             let order: CommandRequest = parse_json(body)?;
             let about = format!("command {}", order.name);
-            let (id, expires) = Box::pin(control.command((node, device), order, by)).await?;
+            let (id, expires) = Box::pin(control.command((gateway, device), order, by)).await?;
             let answer = json!({ "id": id, "expires": expires.to_string() });
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
-        (_, ["nodes", node, action @ ..]) => {
-            let node = NodeId::from(valid_node_name(node)?);
-            Box::pin(change_node(control, &node, action, body, by)).await
+        (_, ["gateways", gateway, action @ ..]) => {
+            let gateway = GatewayName::from(valid_gateway_name(gateway)?);
+            Box::pin(change_gateway(control, &gateway, action, body, by)).await
         }
         _ => Err(no_handler(request)),
     }
 }
 
-async fn change_node(
+async fn change_gateway(
     control: &Control,
-    node: &NodeId,
+    gateway: &GatewayName,
     action: &[&str],
     body: &[u8],
     by: &str,
 ) -> Result<Response, Problem> {
     let changed = match action {
-        ["approve"] => control.approve(node, &parse_json(body)?, by).await?,
-        ["revoke"] => control.revoke_node(node, by).await?,
-        ["replace"] => control.replace(node, &parse_json(body)?, by).await?,
-        ["set"] => control.set_node(node, parse_json(body)?, by).await?,
-        [] => control.remove_node(node, by).await?,
+        ["approve"] => control.approve(gateway, &parse_json(body)?, by).await?,
+        ["revoke"] => control.revoke_gateway(gateway, by).await?,
+        ["replace"] => control.replace(gateway, &parse_json(body)?, by).await?,
+        ["set"] => control.set_gateway(gateway, parse_json(body)?, by).await?,
+        [] => control.remove_gateway(gateway, by).await?,
         _ => return Err(Problem::not_found("unknown action")),
     };
     // These requests hold only names, and their responses may hold a token.
@@ -184,22 +184,22 @@ fn require_loaded(control: &Control, topic: usize) -> Result<(), Problem> {
     }
 }
 
-/// Returns `node`, or fails with 404 if it is not a valid gateway name.
-fn valid_node_name(node: &str) -> Result<&str, Problem> {
-    let none = || Problem::not_found(format!("there is no gateway named {node:?}"));
-    Some(node).filter(|node| is_node(node)).ok_or_else(none)
+/// Returns `gateway`, or fails with 404 if it is not a valid gateway name.
+fn valid_gateway_name(gateway: &str) -> Result<&str, Problem> {
+    let none = || Problem::not_found(format!("there is no gateway named {gateway:?}"));
+    Some(gateway).filter(|gateway| is_gateway(gateway)).ok_or_else(none)
 }
 
-fn node_filter(query: &Query) -> Result<NodeFilter, Problem> {
+fn gateway_filter(query: &Query) -> Result<GatewayFilter, Problem> {
     let parameter = |name| query.get(name).map(str::to_owned);
     let which = |text: &str| {
-        NodeStateFilter::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
-            let all = NodeStateFilter::ALL.map(|(name, _)| name).join(", ");
+        GatewayStateFilter::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
+            let all = GatewayStateFilter::ALL.map(|(name, _)| name).join(", ");
             Problem::bad_request(format!("unknown state {text:?}; the states are {all}"))
         })
     };
     let state = query.get("state").map(which).transpose()?;
-    Ok(NodeFilter { group: parameter("group"), name: query.get("name").map(str::to_lowercase), state })
+    Ok(GatewayFilter { group: parameter("group"), name: query.get("name").map(str::to_lowercase), state })
 }
 
 impl From<RequestError> for Problem {

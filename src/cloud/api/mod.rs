@@ -339,7 +339,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let is_starting = || match path {
         ["models" | "in-use", ..] => shared.models.is_starting() || shared.control.is_starting(),
-        ["join-tokens" | "nodes" | "device-lists" | "documents" | "rollouts" | "history", ..] => {
+        ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "history", ..] => {
             shared.control.is_starting()
         }
         _ => false,
@@ -385,7 +385,7 @@ async fn dispatch<B: Buf>(
             Box::pin(history::handle(shared, authorized, &body.bytes)).await
         }
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
-        ["nodes" | "device-lists" | "documents" | "rollouts" | "history", ..] => {
+        ["gateways" | "device-lists" | "documents" | "rollouts" | "history", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await
         }
         _ => get(shared, request, authorized),

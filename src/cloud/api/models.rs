@@ -18,7 +18,7 @@ use tidegate_common::observe::limit::Limit;
 use tidegate_fleet::manifest::ModelName;
 
 /// Maximum number of gateway names listed in the API response after a model is assigned to gateways.
-const NODES_SHOWN: usize = 100;
+const GATEWAYS_SHOWN: usize = 100;
 
 pub async fn handle(models: &Models, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     models.require_read().map_err(|e| problem(&e))?;
@@ -41,13 +41,13 @@ async fn assign(models: &Models, name: &str, order: &AssignRequest, by: &str) ->
     let model = models.resolve_version(name, order.version, order.mode)?;
     let (version, mode) = (model.version, model.mode.text());
     let given = models.control().assign_model(model, order, by).await?;
-    let nodes: Vec<&str> = given.nodes.iter().take(NODES_SHOWN).map(|node| node.as_str()).collect();
+    let gateways: Vec<&str> = given.gateways.iter().take(GATEWAYS_SHOWN).map(|gateway| gateway.as_str()).collect();
     let answer = serde_json::json!({
         "name": name,
         "version": version,
         "mode": mode,
-        "nodes": given.nodes.len(),
-        "named": nodes,
+        "gateways": given.gateways.len(),
+        "named": gateways,
         "warnings": given.warnings,
     });
     Ok(json_with_summary(StatusCode::OK, &answer, format!("version {version}, {mode}")))

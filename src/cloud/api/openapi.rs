@@ -17,10 +17,10 @@ use crate::fleet::commands::{ActionOrder, CommandRequest};
 use crate::fleet::joining::approval::UnknownKeyList;
 use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
-use crate::fleet::node_requests::{
-    ApproveRequest, JoinTokenRequest, NodeChange, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
+use crate::fleet::gateway_requests::{
+    ApproveRequest, JoinTokenRequest, GatewayChange, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
 };
-use crate::fleet::node_view::NodeView;
+use crate::fleet::gateway_view::GatewayView;
 use crate::fleet::operator_requests::{RolloutActionRequest, RolloutRequest};
 use crate::fleet::views::{DocumentView, HistoryView, RolloutView};
 use crate::history::query::{Chart, DevicePage, EventPage};
@@ -49,13 +49,13 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ),
     (
         "POST /v1/audit/accept",
-        "Accepts the missing and unchecked events of a gateway's streams. A node that ends in * is a prefix",
+        "Accepts the missing and unchecked events of a gateway's streams. A gateway that ends in * is a prefix",
         "AuditActionRequest",
         "200 AuditActionResult, 404",
     ),
     (
         "POST /v1/audit/close",
-        "Removes a gateway's streams from the audit, until they get a new event. A node that ends in * is a prefix",
+        "Removes a gateway's streams from the audit, until they get a new event. A gateway that ends in * is a prefix",
         "AuditActionRequest",
         "200 AuditActionResult, 404",
     ),
@@ -77,23 +77,23 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
     ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 OperatorLog"),
     ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
-    ("GET /v1/nodes", "Lists the gateways, ordered by name", "", "200 NodePage"),
-    ("GET /v1/nodes/{node}", "Returns a gateway's reported state and assignment", "", "200 Node"),
-    ("DELETE /v1/nodes/{node}", "Locks a gateway out, deletes its topics and frees its name", "", "200 NodeChange"),
+    ("GET /v1/gateways", "Lists the gateways, ordered by name", "", "200 GatewayPage"),
+    ("GET /v1/gateways/{gateway}", "Returns a gateway's reported state and assignment", "", "200 Gateway"),
+    ("DELETE /v1/gateways/{gateway}", "Locks a gateway out, deletes its topics and frees its name", "", "200 GatewayChange"),
     (
-        "POST /v1/nodes/{node}/approve",
+        "POST /v1/gateways/{gateway}/approve",
         "Lets a pending gateway in, or decides about a clone",
         "ApproveRequest",
-        "200 NodeChange",
+        "200 GatewayChange",
     ),
-    ("POST /v1/nodes/{node}/revoke", "Locks a gateway out, and keeps its name blocked", "", "200 NodeChange"),
+    ("POST /v1/gateways/{gateway}/revoke", "Locks a gateway out, and keeps its name blocked", "", "200 GatewayChange"),
     (
-        "POST /v1/nodes/{node}/replace",
+        "POST /v1/gateways/{gateway}/replace",
         "Locks a gateway out, and reserves its name for another",
         "ReplaceRequest",
-        "200 NodeChange",
+        "200 GatewayChange",
     ),
-    ("POST /v1/nodes/{node}/set", "Changes a gateway's groups and labels", "SetRequest", "200 NodeChange"),
+    ("POST /v1/gateways/{gateway}/set", "Changes a gateway's groups and labels", "SetRequest", "200 GatewayChange"),
     (
         "GET /v1/join",
         "Returns a challenge, and the trust bundles unless the newest has the given version",
@@ -116,30 +116,30 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "200 UnknownKeyList",
     ),
     (
-        "POST /v1/nodes/{node}/devices/{device}/commands",
+        "POST /v1/gateways/{gateway}/devices/{device}/commands",
         "Sends a command to a device",
         "CommandRequest",
         "201 SentCommand",
     ),
     (
-        "POST /v1/nodes/{node}/requests",
+        "POST /v1/gateways/{gateway}/requests",
         "Asks a gateway for a diagnosis, or restarts it",
         "ActionOrder",
         "201 SentCommand",
     ),
     (
-        "GET /v1/nodes/{node}/requests/{request}",
+        "GET /v1/gateways/{gateway}/requests/{request}",
         "Returns the parts of a gateway's answer that have arrived",
         "",
         "200 Answer",
     ),
     (
-        "GET /v1/nodes/{node}/requests/{request}/text",
+        "GET /v1/gateways/{gateway}/requests/{request}/text",
         "Returns that answer as text, once it is complete",
         "",
         "200 AnswerText",
     ),
-    ("GET /v1/device-lists/{owner}", "Returns the signed device list of group:NAME or node:NAME", "", "200 Envelope"),
+    ("GET /v1/device-lists/{owner}", "Returns the signed device list of group:NAME or gateway:NAME", "", "200 Envelope"),
     (
         "POST /v1/device-lists",
         "Stores a signed device list, and sends it to its gateways",
@@ -210,7 +210,7 @@ untyped_bodies! {
     Health { #[schemars(extend("enum" = ["alive", "ready"]))] status: String }
     AuditActionResult { streams: u64, events: u64 }
     ReceiverList { items: Vec<crate::alerts::ReceiverView> }
-    NodePage { items: Vec<NodeView>, next: Option<String> }
+    GatewayPage { items: Vec<GatewayView>, next: Option<String> }
     JoinTokenList { items: Vec<TokenView> }
     SentCommand { id: String, #[schemars(extend("format" = "date-time"))] expires: String }
     DocumentPage { items: Vec<DocumentView>, next: Option<String>, version_max: u64 }
@@ -227,7 +227,7 @@ untyped_bodies! {
     ModelSummary { #[serde(flatten)] newest: VersionView, versions: u64 }
     Model { name: String, highest: u64, publishing: Option<PublishProgress>, versions: Vec<VersionView> }
     PublishProgress { version: u64, messages: u64, of: u64 }
-    AssignResult { name: String, version: u64, mode: Mode, nodes: u64, named: Vec<String>, warnings: Vec<String> }
+    AssignResult { name: String, version: u64, mode: Mode, gateways: u64, named: Vec<String>, warnings: Vec<String> }
     ReplayList { items: Vec<ReplayView> }
 }
 
@@ -239,7 +239,7 @@ fn schemas() -> Map<String, Value> {
     };
     let responses: &[AddSchema] = schema_types! {
         Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
-        HistoryView, NodePage, NodeChange, SentCommand, DocumentPage, Envelope, StoredDocument,
+        HistoryView, GatewayPage, GatewayChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
         Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList, crate::fleet::in_use::InUse,
         Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
@@ -251,7 +251,7 @@ fn schemas() -> Map<String, Value> {
 /// Example values for path parameters.
 const EXAMPLES: [(&str, &str); 6] = [
     ("owner", "group:plant-7"),
-    ("node", "press-7"),
+    ("gateway", "press-7"),
     ("device", "sensor-3"),
     ("rollout", "push-1"),
     ("model", "press-anomaly"),

@@ -197,14 +197,14 @@ mod tests {
 
     #[test]
     fn query_string_is_parsed_and_invalid_parameters_are_named() {
-        let query = Query::parse("node=press%207&lane=&x+y=1").unwrap();
-        assert_eq!(query.get("node"), Some("press 7"));
+        let query = Query::parse("gateway=press%207&lane=&x+y=1").unwrap();
+        assert_eq!(query.get("gateway"), Some("press 7"));
         assert_eq!(query.get("lane"), Some(""));
         assert_eq!(query.get("x y"), Some("1"));
-        assert!(query.reject_unknown(&["node", "lane"]).unwrap_err().detail.contains("\"x y\""));
-        let query = Query::parse("$.a=1&node=x&%24.b.c=2").unwrap();
+        assert!(query.reject_unknown(&["gateway", "lane"]).unwrap_err().detail.contains("\"x y\""));
+        let query = Query::parse("$.a=1&gateway=x&%24.b.c=2").unwrap();
         assert_eq!(query.paths().collect::<Vec<_>>(), [("$.a", "1"), ("$.b.c", "2")]);
-        assert!(query.reject_unknown(&["node", PATHS]).is_ok() && query.reject_unknown(&["node"]).is_err());
+        assert!(query.reject_unknown(&["gateway", PATHS]).is_ok() && query.reject_unknown(&["gateway"]).is_err());
         assert!(Query::parse("a=1&a=2").unwrap_err().detail.contains("duplicate query parameter"));
         assert!(Query::parse("a=%ff").unwrap_err().detail.contains("UTF-8"));
         assert!(Query::parse(&"a".repeat(5000)).unwrap_err().detail.contains("5000"));

@@ -10,8 +10,8 @@ use crate::fleet::operator_requests::ACTIONS;
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::join;
 
-/// Maximum body size of a request that lists nodes, in bytes. It fits 100,000 names of 64 characters, with a margin.
-const NODE_LIST_BYTES_MAX: usize = 8 << 20;
+/// Maximum body size of a request that lists gateways, in bytes. It fits 100,000 names of 64 characters, with a margin.
+const GATEWAY_LIST_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum body size, in bytes, of a request such as pausing or aborting a rollout. The body holds only a reason and a
 /// few group names.
@@ -74,14 +74,14 @@ pub static ROUTES: &[Route] = &[
     open("/openapi.json"),
     view(METRICS, &[]),
     view("/v1/status", &[]),
-    view("/v1/audit", &["node", "lane", "sink", "limit"]),
+    view("/v1/audit", &["gateway", "lane", "sink", "limit"]),
     change(Admin, "POST", "/v1/audit/accept", BodyKind::Json(ACTION_BYTES_MAX)),
     change(Admin, "POST", "/v1/audit/close", BodyKind::Json(ACTION_BYTES_MAX)),
-    view(STREAM, &["node", "device", "type", "lane", "after", PATHS]),
-    view("/v1/devices", &["node", "name", "offset"]),
-    view("/v1/series", &["node", "device", "name", "offset", "from", "to"]),
-    view("/v1/events", &["node", "device", "from", "to"]),
-    view("/v1/export", &["format", "node", "device", "type", "lane", "series", "from", "to", PATHS]),
+    view(STREAM, &["gateway", "device", "type", "lane", "after", PATHS]),
+    view("/v1/devices", &["gateway", "name", "offset"]),
+    view("/v1/series", &["gateway", "device", "name", "offset", "from", "to"]),
+    view("/v1/events", &["gateway", "device", "from", "to"]),
+    view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", PATHS]),
     view("/v1/exports/{export}", &[]),
     view("/v1/alerts", &[]),
     change(Operator, "POST", "/v1/alerts/test", BodyKind::Nothing),
@@ -89,7 +89,7 @@ pub static ROUTES: &[Route] = &[
     change(Operator, "DELETE", "/v1/alerts/silences/{silence}", BodyKind::Nothing),
     open(OPERATOR),
     view("/v1/operator-log", &["limit"]),
-    view("/v1/history", &["node", "limit"]),
+    view("/v1/history", &["gateway", "limit"]),
     // A gateway's request proves itself, with a signature.
     Route { role: Guest, ..view(join::PATH, &["bundle"]) },
     change(Guest, "POST", join::PATH, BodyKind::Json(JOIN_BYTES_MAX)),
@@ -97,18 +97,18 @@ pub static ROUTES: &[Route] = &[
     change(Admin, "POST", "/v1/join-tokens", BodyKind::Json(ACTION_BYTES_MAX)),
     Route { query: &["gateways"], ..change(Admin, "DELETE", "/v1/join-tokens/{token}", BodyKind::Nothing) },
     view("/v1/unknown-keys", &[]),
-    view("/v1/nodes", &["group", "name", "state", "after", "limit"]),
-    view("/v1/nodes/{node}", &[]),
-    change(Admin, "DELETE", "/v1/nodes/{node}", BodyKind::Nothing),
-    change(Admin, "POST", "/v1/nodes/{node}/approve", BodyKind::Json(ACTION_BYTES_MAX)),
-    change(Admin, "POST", "/v1/nodes/{node}/revoke", BodyKind::Nothing),
-    change(Admin, "POST", "/v1/nodes/{node}/replace", BodyKind::Json(ACTION_BYTES_MAX)),
-    post("/v1/nodes/{node}/set", ACTION_BYTES_MAX),
-    post("/v1/nodes/{node}/devices/{device}/commands", ENVELOPE_BYTES_MAX),
-    post("/v1/nodes/{node}/requests", ACTION_BYTES_MAX),
+    view("/v1/gateways", &["group", "name", "state", "after", "limit"]),
+    view("/v1/gateways/{gateway}", &[]),
+    change(Admin, "DELETE", "/v1/gateways/{gateway}", BodyKind::Nothing),
+    change(Admin, "POST", "/v1/gateways/{gateway}/approve", BodyKind::Json(ACTION_BYTES_MAX)),
+    change(Admin, "POST", "/v1/gateways/{gateway}/revoke", BodyKind::Nothing),
+    change(Admin, "POST", "/v1/gateways/{gateway}/replace", BodyKind::Json(ACTION_BYTES_MAX)),
+    post("/v1/gateways/{gateway}/set", ACTION_BYTES_MAX),
+    post("/v1/gateways/{gateway}/devices/{device}/commands", ENVELOPE_BYTES_MAX),
+    post("/v1/gateways/{gateway}/requests", ACTION_BYTES_MAX),
     // Logs name devices and addresses.
-    Route { role: Operator, ..view("/v1/nodes/{node}/requests/{request}", &["offset"]) },
-    Route { role: Operator, ..view("/v1/nodes/{node}/requests/{request}/text", &[]) },
+    Route { role: Operator, ..view("/v1/gateways/{gateway}/requests/{request}", &["offset"]) },
+    Route { role: Operator, ..view("/v1/gateways/{gateway}/requests/{request}/text", &[]) },
     // A list has the hashes of passwords.
     Route { role: Operator, ..view("/v1/device-lists/{owner}", &[]) },
     post("/v1/device-lists", ENVELOPE_BYTES_MAX),
@@ -119,13 +119,13 @@ pub static ROUTES: &[Route] = &[
     Route { role: Operator, ..view("/v1/in-use", &[]) },
     view("/v1/rollouts", &[]),
     view("/v1/rollouts/{rollout}", &[]),
-    post("/v1/rollouts", NODE_LIST_BYTES_MAX),
+    post("/v1/rollouts", GATEWAY_LIST_BYTES_MAX),
     Route { actions: &ACTIONS, ..post("/v1/rollouts/{rollout}/{action}", ACTION_BYTES_MAX) },
     view("/v1/models", &["after", "limit"]),
     view("/v1/models/{model}", &[]),
     change(Operator, "POST", "/v1/models/{model}/versions", BodyKind::Model),
-    post("/v1/models/{model}/assign", NODE_LIST_BYTES_MAX),
-    post("/v1/models/{model}/rollouts", NODE_LIST_BYTES_MAX),
+    post("/v1/models/{model}/assign", GATEWAY_LIST_BYTES_MAX),
+    post("/v1/models/{model}/rollouts", GATEWAY_LIST_BYTES_MAX),
     view("/v1/replays", &[]),
     view("/v1/replays/{replay}", &[]),
     post("/v1/replays", ACTION_BYTES_MAX),
@@ -199,17 +199,17 @@ mod tests {
     fn cloud_router_matches_the_whole_request_path() {
         let parts = |all: &[&str]| all.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>();
         assert_eq!(found(Method::HEAD, "/healthz"), Ok(("/healthz", parts(&["healthz"]))));
-        let key = found(Method::POST, "/v1/nodes/press%207/revoke");
-        assert_eq!(key, Ok(("/v1/nodes/{node}/revoke", parts(&["nodes", "press 7", "revoke"]))));
+        let key = found(Method::POST, "/v1/gateways/press%207/revoke");
+        assert_eq!(key, Ok(("/v1/gateways/{gateway}/revoke", parts(&["gateways", "press 7", "revoke"]))));
         let act = |action: &str| found(Method::POST, &format!("/v1/rollouts/r1/{action}")).map(|(path, _)| path);
         assert_eq!((act("pause"), act("dance")), (Ok("/v1/rollouts/{rollout}/{action}"), Err(404)));
         for (method, path, status) in [
-            (Method::GET, "/v1/nodes/", 404),
-            (Method::GET, "/v1/nodes/a/b", 404),
-            (Method::GET, "/v2/nodes", 404),
+            (Method::GET, "/v1/gateways/", 404),
+            (Method::GET, "/v1/gateways/a/b", 404),
+            (Method::GET, "/v2/gateways", 404),
             (Method::GET, "/v1/audit/close", 405),
             (Method::PUT, "/v1/rollouts", 405),
-            (Method::GET, "/v1/nodes/%ff", 400),
+            (Method::GET, "/v1/gateways/%ff", 400),
         ] {
             assert_eq!(found(method, path), Err(status), "{path}");
         }

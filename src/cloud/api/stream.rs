@@ -122,7 +122,7 @@ pub fn subscribe(
 pub(super) fn filter(query: &Query) -> Result<Filter, Problem> {
     let parameter = |name| query.get(name).map(Into::into);
     let mut filter = Filter {
-        node: parameter("node"),
+        gateway: parameter("gateway"),
         device: parameter("device"),
         ty: parameter("type"),
         lane: parameter("lane"),

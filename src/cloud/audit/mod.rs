@@ -55,7 +55,7 @@ const INTERVALS_MAX: usize = 2 << 20;
 /// [`INTERVALS_MAX`] ranges in total. A run typically needs one.
 const INTERVALS_FAIR: usize = 16;
 
-/// Maximum length of the property `tg_stream` (`node.run.lane`), in bytes. A valid name has at most 162 characters.
+/// Maximum length of the property `tg_stream` (`gateway.run.lane`), in bytes. A valid name has at most 162 characters.
 pub const STREAM_BYTES_MAX: usize = 256;
 
 const SNAPSHOT_VERSION: u8 = 3;
@@ -152,7 +152,7 @@ pub const RUNS_LISTED_MAX: usize = 16;
 /// Delivery audit of all streams of one lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaneAudit {
-    /// The index of each stream, by its name `node.lane`.
+    /// The index of each stream, by its name `gateway.lane`.
     names: HashMap<Box<str>, usize>,
     streams: Vec<StreamAudit>,
     /// Number of open streams.
@@ -172,7 +172,7 @@ pub struct LaneAudit {
 pub struct SnapshotError;
 
 impl LaneAudit {
-    /// Records the arrival of the event `seq` of `run`, which is `node.run.lane`, and returns whether it is new.
+    /// Records the arrival of the event `seq` of `run`, which is `gateway.run.lane`, and returns whether it is new.
     pub fn observe(&mut self, run: &str, seq: u64, arrival: EventArrival) -> Verdict {
         let Some((index, id)) = self.locate(run) else { return self.observe_unchecked(None, run, seq, arrival) };
         let key = RunKey::of(id);
@@ -219,18 +219,18 @@ impl LaneAudit {
         Verdict::Unchecked
     }
 
-    /// Records where `run`, which is `node.run.lane`, starts.
+    /// Records where `run`, which is `gateway.run.lane`, starts.
     pub fn start(&mut self, run: &str, start: RunStart<'_>) {
         if let Some((index, id)) = self.locate(run) {
             self.update(index, |stream, may_add| stream.start(id, start, may_add));
         }
     }
 
-    /// Records the progress that the gateway `node` has reported. Returns `true` if that changes the audit.
-    pub fn report(&mut self, node: &str, progress: &LaneProgress) -> bool {
+    /// Records the progress that the gateway `gateway` has reported. Returns `true` if that changes the audit.
+    pub fn report(&mut self, gateway: &str, progress: &LaneProgress) -> bool {
         let index = match progress.runs.last() {
-            None => self.names.get(&*format!("{node}.{}", progress.lane)).copied(),
-            Some(newest) => self.index(node, &progress.lane).or_else(|| {
+            None => self.names.get(&*format!("{gateway}.{}", progress.lane)).copied(),
+            Some(newest) => self.index(gateway, &progress.lane).or_else(|| {
                 let (others, events) = (self.others(), newest.last - newest.first + 1);
                 let unchecked = &mut self.mark_changed(others).unchecked;
                 *unchecked = events.max(*unchecked);
@@ -251,23 +251,23 @@ impl LaneAudit {
     pub fn apply(&mut self, action: AuditAction, selects: impl Fn(&str) -> bool) -> (u64, u64) {
         let (mut streams, mut events) = (0, 0_u64);
         for index in 0..self.streams.len() {
-            if !self.streams[index].closed && selects(node_of(&self.streams[index].name)) {
+            if !self.streams[index].closed && selects(gateway_of(&self.streams[index].name)) {
                 (streams, events) = (streams + 1, events.saturating_add(self.update(index, |s, _| s.apply(action))));
             }
         }
         (streams, events)
     }
 
-    /// Returns the index of the stream and the run's ID for `node.run.lane`, adding the stream if the limits allow it.
+    /// Returns the index of the stream and the run's ID for `gateway.run.lane`, adding the stream if the limits allow it.
     fn locate<'r>(&mut self, run: &'r str) -> Option<(usize, &'r str)> {
-        let (node, rest) = run.split_once('.').filter(|_| run.len() <= STREAM_BYTES_MAX)?;
+        let (gateway, rest) = run.split_once('.').filter(|_| run.len() <= STREAM_BYTES_MAX)?;
         let (id, lane) = rest.split_once('.')?;
-        Some((self.index(node, lane)?, id))
+        Some((self.index(gateway, lane)?, id))
     }
 
-    fn index(&mut self, node: &str, lane: &str) -> Option<usize> {
+    fn index(&mut self, gateway: &str, lane: &str) -> Option<usize> {
         self.name.clear();
-        self.name.extend([node, ".", lane]);
+        self.name.extend([gateway, ".", lane]);
         let known = self.names.get(&*self.name).copied();
         let index = known.or_else(|| (self.open < STREAMS_MAX).then(|| self.add((*self.name).into())));
         self.name.clear();
@@ -378,8 +378,8 @@ impl LaneAudit {
     }
 
     /// Returns the partition in which the stream's newest run has arrived, or `None` if no event has.
-    pub fn partition_of(&self, node: &str, lane: &str) -> Option<u32> {
-        let stream = &self.streams[*self.names.get(&*format!("{node}.{lane}"))?];
+    pub fn partition_of(&self, gateway: &str, lane: &str) -> Option<u32> {
+        let stream = &self.streams[*self.names.get(&*format!("{gateway}.{lane}"))?];
         stream.runs.iter().rfind(|run| run.latest.1 > 0).map(|run| run.latest.0)
     }
 
@@ -408,6 +408,6 @@ impl LaneAudit {
 }
 
 /// Returns the gateway's name from the name of a stream.
-pub fn node_of(stream: &str) -> &str {
-    stream.split_once('.').map_or(stream, |(node, _)| node)
+pub fn gateway_of(stream: &str) -> &str {
+    stream.split_once('.').map_or(stream, |(gateway, _)| gateway)
 }

@@ -48,7 +48,7 @@ proptest! {
     ) {
         let (mut audit, mut model) = (LaneAudit::default(), Model::default());
         for (i, (stream, partition, seq, is_redelivery)) in events.into_iter().enumerate() {
-            let stream = format!("node{stream}.life.lane");
+            let stream = format!("gateway{stream}.life.lane");
             let arrival = EventArrival { partition, at_ms: i as i64, is_redelivery };
             let expected = model.observe(&stream, partition, seq, is_redelivery);
             prop_assert_eq!(audit.observe(&stream, seq, arrival), expected);

@@ -169,7 +169,7 @@ impl Job {
             series::readings(event, time, &mut |reading| {
                 let is_wanted = self.plan.series.as_ref().is_none_or(|pattern| matches(pattern, reading.series));
                 if let (Ok(before), true) = (&rows, is_wanted && range.contains(&reading.time)) {
-                    rows = table.add(Row::new(event.node(), event.device(), &reading)).map(|()| before + 1);
+                    rows = table.add(Row::new(event.gateway(), event.device(), &reading)).map(|()| before + 1);
                 }
             });
             rows
@@ -190,8 +190,8 @@ impl Job {
                 return Err(io::Error::other("the export was interrupted"));
             }
             let Some((event, time)) = finder.find(line).and_then(|_| StoredEvent::parse(line)) else { return Ok(()) };
-            let (node, device, ty) = (Some(event.node()), Some(event.device()), Some(event.ty()));
-            if filter.matches(FilterInput { lane: event.lane(), node, device, ty, line }) {
+            let (gateway, device, ty) = (Some(event.gateway()), Some(event.device()), Some(event.ty()));
+            if filter.matches(FilterInput { lane: event.lane(), gateway, device, ty, line }) {
                 let rows = take(&event, time, line)?;
                 lock(&self.progress).rows += rows;
             }

@@ -3,7 +3,7 @@
 //! This follows a restore, a lost rollout log or a stolen key. A report can also be forged, so it never changes a number
 //! of the cloud. The operator decides, and starts a new epoch.
 
-use super::rollout::NodeId;
+use super::rollout::GatewayName;
 use super::state::{ControlState, artifact};
 use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNKNOWN};
 
@@ -11,29 +11,29 @@ use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNK
 const GRACE_MS: u64 = 3_000;
 
 impl ControlState {
-    pub fn is_ahead(&self, node: &NodeId, now_ms: u64) -> bool {
-        self.has_unknown_assignment(node, now_ms)
-            || self.has_unassigned_document(node)
-            || !self.unknown_device_lists(node).is_empty()
+    pub fn is_ahead(&self, gateway: &GatewayName, now_ms: u64) -> bool {
+        self.has_unknown_assignment(gateway, now_ms)
+            || self.has_unassigned_document(gateway)
+            || !self.unknown_device_lists(gateway).is_empty()
     }
 
-    /// Returns whether `node` rejects this cloud's changes until a new epoch. Otherwise the next change reaches it.
-    pub fn needs_epoch(&self, node: &NodeId, now_ms: u64) -> bool {
-        let health = self.fleet.get(node).and_then(|seen| seen.health.as_ref());
-        let lists = self.unknown_device_lists(node);
+    /// Returns whether `gateway` rejects this cloud's changes until a new epoch. Otherwise the next change reaches it.
+    pub fn needs_epoch(&self, gateway: &GatewayName, now_ms: u64) -> bool {
+        let health = self.fleet.get(gateway).and_then(|seen| seen.health.as_ref());
+        let lists = self.unknown_device_lists(gateway);
         let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
-        self.has_unknown_assignment(node, now_ms) || versions.any(|list| list.epoch >= self.documents.trust().epoch())
+        self.has_unknown_assignment(gateway, now_ms) || versions.any(|list| list.epoch >= self.documents.trust().epoch())
     }
 
-    /// Returns the problem and its remedy if any of `nodes` is ahead.
-    pub fn ahead_problem<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, now_ms: u64) -> Option<String> {
-        let ahead: Vec<&NodeId> = nodes.filter(|node| self.is_ahead(node, now_ms)).collect();
+    /// Returns the problem and its remedy if any of `gateways` is ahead.
+    pub fn ahead_problem<'n>(&self, gateways: impl Iterator<Item = &'n GatewayName>, now_ms: u64) -> Option<String> {
+        let ahead: Vec<&GatewayName> = gateways.filter(|gateway| self.is_ahead(gateway, now_ms)).collect();
         let (first, others) = ahead.split_first()?;
         let who = match others.len() {
             0 => format!("gateway {first} reports"),
             others => format!("{first} and {others} more gateways report"),
         };
-        let remedy = if ahead.iter().any(|node| self.needs_epoch(node, now_ms)) {
+        let remedy = if ahead.iter().any(|gateway| self.needs_epoch(gateway, now_ms)) {
             format!(
                 "after a restore or a stolen key, {NEW_EPOCH} and repeat the changes that were lost, because gateways \
                  then go back to what this cloud has"
@@ -44,28 +44,28 @@ impl ControlState {
         Some(format!("{who} an assignment or a device list that this cloud does not know; {remedy}"))
     }
 
-    /// Returns whether `node` runs a document of an earlier epoch, which no assignment of this cloud replaces.
-    fn has_unassigned_document(&self, node: &NodeId) -> bool {
+    /// Returns whether `gateway` runs a document of an earlier epoch, which no assignment of this cloud replaces.
+    fn has_unassigned_document(&self, gateway: &GatewayName) -> bool {
         let epoch = self.documents.trust().epoch();
-        let committed = self.fleet.get(node).map(|seen| &seen.committed);
+        let committed = self.fleet.get(gateway).map(|seen| &seen.committed);
         committed.is_some_and(|running| running.sha256.is_some() && running.epoch < epoch)
-            && self.rollouts.assignment(node).is_none()
+            && self.rollouts.assignment(gateway).is_none()
     }
 
-    fn has_unknown_assignment(&self, node: &NodeId, now_ms: u64) -> bool {
-        let Some(seen) = self.fleet.get(node) else { return false };
+    fn has_unknown_assignment(&self, gateway: &GatewayName, now_ms: u64) -> bool {
+        let Some(seen) = self.fleet.get(gateway) else { return false };
         // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
         let (accepted, since_ms) = seen.accepted.unwrap_or_else(|| (seen.number(), seen.last_seen_ms));
         if now_ms.saturating_sub(since_ms) < GRACE_MS {
             return false;
         }
         let epoch = self.documents.trust().epoch();
-        let Some(assigned) = self.rollouts.assignment(node) else {
+        let Some(assigned) = self.rollouts.assignment(gateway) else {
             return accepted > AssignmentNumber::new(epoch, self.rollouts.index());
         };
         let number = AssignmentNumber::new(epoch, assigned.number);
         accepted > number
-            || self.rollouts.is_outstanding(node) && seen.has_other_document(number, assigned.target.map(artifact))
+            || self.rollouts.is_outstanding(gateway) && seen.has_other_document(number, assigned.target.map(artifact))
     }
 }
 
@@ -80,15 +80,15 @@ mod tests {
     struct Site(ControlState);
 
     impl Site {
-        fn assign(&mut self, node: &str, target: Option<TargetDigest>) {
-            let what = EventKind::Assigned { nodes: vec![node.into()], target: target.into() };
+        fn assign(&mut self, gateway: &str, target: Option<TargetDigest>) {
+            let what = EventKind::Assigned { gateways: vec![gateway.into()], target: target.into() };
             let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
             self.0.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
         }
 
-        fn says(&mut self, node: &str, accepted: &str, committed: u64) {
+        fn says(&mut self, gateway: &str, accepted: &str, committed: u64) {
             let text = format!(
-                r#"{{"node":"{node}","incarnation":"0","software":"1","committed":{{"number":{committed}}},{accepted}"what":"leaving"}}"#
+                r#"{{"gateway":"{gateway}","incarnation":"0","software":"1","committed":{{"number":{committed}}},{accepted}"what":"leaving"}}"#
             );
             self.0.fleet.apply(serde_json::from_str(&text).unwrap(), 0, LogContext::default()).unwrap();
         }
@@ -98,8 +98,8 @@ mod tests {
         }
 
         fn ahead(&self, now_ms: u64) -> Vec<&str> {
-            let nodes = self.0.fleet.after(None).map(|(node, _)| node);
-            nodes.filter(|node| self.0.is_ahead(node, now_ms)).map(NodeId::as_str).collect()
+            let gateways = self.0.fleet.after(None).map(|(gateway, _)| gateway);
+            gateways.filter(|gateway| self.0.is_ahead(gateway, now_ms)).map(GatewayName::as_str).collect()
         }
     }
 
@@ -113,7 +113,7 @@ mod tests {
         site.says("d", r#""accepted":{"epoch":2,"number":1},"#, 0);
         assert!(site.ahead(GRACE_MS - 1).is_empty());
         assert_eq!(site.ahead(GRACE_MS), ["b", "c", "d"]);
-        let text = site.0.ahead_problem(site.0.fleet.after(None).map(|(node, _)| node), GRACE_MS).unwrap();
+        let text = site.0.ahead_problem(site.0.fleet.after(None).map(|(gateway, _)| gateway), GRACE_MS).unwrap();
         assert!(text.starts_with("b and 2 more gateways") && text.contains(NEW_EPOCH), "{text}");
         site.start_epoch(3);
         assert!(site.ahead(GRACE_MS).is_empty());

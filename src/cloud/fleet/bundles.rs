@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::joining::{Joining, SignedBundle};
 use super::registry::ReportedState;
-use super::rollout::NodeId;
+use super::rollout::GatewayName;
 use super::state::ControlState;
 use super::{Control, REPORTS, secret_key};
 use tidegate_fleet::artifact::{Role, TrustBundle, TrustStore};
@@ -77,7 +77,7 @@ impl Control {
     }
 
     /// Returns the gateways that are online and lack the bundle, if this process is the leader.
-    fn gateways_without_bundle(&self) -> Vec<NodeId> {
+    fn gateways_without_bundle(&self) -> Vec<GatewayName> {
         let (now_ms, present_ms) = (self.now_ms(), self.present_ms());
         let shared = self.lock();
         if !shared.is_leader || !shared.progress(REPORTS).is_read {
@@ -88,13 +88,13 @@ impl Control {
             .fleet
             .after(None)
             .filter(|(_, seen)| seen.is_present(now_ms, present_ms) && shared.state.lacks_trust_bundle(seen));
-        lacking.map(|(node, _)| node.clone()).collect()
+        lacking.map(|(gateway, _)| gateway.clone()).collect()
     }
 
-    async fn send_bundle(&self, node: NodeId, signed: &SignedBundle) {
+    async fn send_bundle(&self, gateway: GatewayName, signed: &SignedBundle) {
         for envelope in signed.chain.envelopes() {
-            if let Err(error) = self.enqueue(node.as_str(), envelope).await {
-                return tracing::warn!(%node, %error, "cannot send a gateway the trust bundle; retrying later");
+            if let Err(error) = self.enqueue(gateway.as_str(), envelope).await {
+                return tracing::warn!(%gateway, %error, "cannot send a gateway the trust bundle; retrying later");
             }
         }
     }
@@ -111,7 +111,7 @@ impl ControlState {
 /// Follows the file, and sends its bundles while this process is the leader, until `stop` is canceled.
 pub async fn run(control: Control, stop: CancellationToken) {
     let Some(joining) = &control.0.joining else { return };
-    let mut attempts = BTreeMap::<NodeId, Attempt>::new();
+    let mut attempts = BTreeMap::<GatewayName, Attempt>::new();
     let mut sent_version = String::new();
     while stop.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
         control.follow_bundle();
@@ -123,13 +123,13 @@ pub async fn run(control: Control, stop: CancellationToken) {
         let now = Instant::now();
         let mut earlier = std::mem::take(&mut attempts);
         let mut sends = Vec::new();
-        for node in control.gateways_without_bundle() {
-            let mut attempt = earlier.remove(&node).unwrap_or(Attempt { again_at: now, delay: RESEND_DELAY });
+        for gateway in control.gateways_without_bundle() {
+            let mut attempt = earlier.remove(&gateway).unwrap_or(Attempt { again_at: now, delay: RESEND_DELAY });
             if attempt.again_at <= now {
                 attempt = Attempt { again_at: now + attempt.delay, delay: (2 * attempt.delay).min(RESEND_DELAY_MAX) };
-                sends.push(control.send_bundle(node.clone(), &signed));
+                sends.push(control.send_bundle(gateway.clone(), &signed));
             }
-            attempts.insert(node, attempt);
+            attempts.insert(gateway, attempt);
         }
         stop.run_until_cancelled(futures_util::stream::iter(sends).buffer_unordered(WINDOW).count()).await;
     }

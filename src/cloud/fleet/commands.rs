@@ -11,8 +11,8 @@ use serde_json::value::RawValue;
 
 use super::membership::Standing;
 use super::operator_requests::RequestError;
-use super::rollout::NodeId;
-use super::state::is_node;
+use super::rollout::GatewayName;
+use super::state::is_gateway;
 use super::{COMMAND_LOCKS, Control, REPORTS};
 use crate::topics::OutgoingMessage;
 use tidegate_common::event::Timestamp;
@@ -27,7 +27,7 @@ const EXPIRES_IN: Duration = Duration::from_secs(24 * 3600);
 
 const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Request body of `POST /v1/nodes/{node}/devices/{device}/commands`, in the same format as on a gateway.
+/// Request body of `POST /v1/gateways/{gateway}/devices/{device}/commands`, in the same format as on a gateway.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -50,7 +50,7 @@ pub struct CommandRequest {
     datacontenttype: Option<String>,
 }
 
-/// Request body of `POST /v1/nodes/{node}/requests`.
+/// Request body of `POST /v1/gateways/{gateway}/requests`.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -65,12 +65,12 @@ impl Control {
     /// Signs a command and publishes it to the gateway's command topic. Returns its ID and expiry time.
     pub async fn command(
         &self,
-        (node, device): (&str, &str),
+        (gateway, device): (&str, &str),
         request: CommandRequest,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
         let refused = |text: String| Err(RequestError::Invalid(text));
-        let key = self.signing_key_for(node)?;
+        let key = self.signing_key_for(gateway)?;
         let (issued_at, expires_at) = self.lifetime(request.expires_in.as_deref())?;
         let (payload, content_type) = match (request.data, request.data_base64) {
             (Some(_), Some(_)) => {
@@ -87,7 +87,7 @@ impl Control {
             (None, None) => (Vec::new(), None),
         };
         let command = Command {
-            node: node.to_owned(),
+            gateway: gateway.to_owned(),
             device: device.to_owned(),
             id: request.id.unwrap_or_else(random::uuid_v7),
             name: request.name,
@@ -103,39 +103,39 @@ impl Control {
         if let Err(refusal) = verified.and_then(|verified| Command::of(&verified)) {
             return refused(refusal.to_string());
         }
-        self.enqueue(node, &envelope).await.map(|()| (command.id, command.expires_at))
+        self.enqueue(gateway, &envelope).await.map(|()| (command.id, command.expires_at))
     }
 
     /// Signs an operator's request and publishes it to the gateway's command topic. Returns its ID and expiry time.
-    pub async fn request(&self, node: &str, order: ActionOrder, by: &str) -> Result<(String, Timestamp), RequestError> {
+    pub async fn request(&self, gateway: &str, order: ActionOrder, by: &str) -> Result<(String, Timestamp), RequestError> {
         if matches!(order.action, Action::DeviceLists { .. }) {
             return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
         }
         order.action.check().map_err(RequestError::Invalid)?;
-        self.send_request(node, order.action, order.expires_in.as_deref(), by).await
+        self.send_request(gateway, order.action, order.expires_in.as_deref(), by).await
     }
 
     pub(super) async fn send_request(
         &self,
-        node: &str,
+        gateway: &str,
         action: Action,
         expires_in: Option<&str>,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
-        let key = self.signing_key_for(node)?;
+        let key = self.signing_key_for(gateway)?;
         let (issued_at, expires_at) = self.lifetime(expires_in)?;
-        let (node, id, by) = (node.to_owned(), random::hex16(), by.to_owned());
-        let request = GatewayRequest { node, id, action, issued_at, expires_at, by };
-        self.enqueue(&request.node, &request.to_envelope().signed_by(&key)).await.map(|()| (request.id, expires_at))
+        let (gateway, id, by) = (gateway.to_owned(), random::hex16(), by.to_owned());
+        let request = GatewayRequest { gateway, id, action, issued_at, expires_at, by };
+        self.enqueue(&request.gateway, &request.to_envelope().signed_by(&key)).await.map(|()| (request.id, expires_at))
     }
 
     /// Returns the parts of an answer that have arrived, starting at the index `from`.
-    pub fn answer_parts(&self, node: &str, id: &str, from: usize) -> Vec<AnswerPart> {
-        self.with(|state| state.answers.get(&NodeId::from(node), id).into_iter().skip(from).cloned().collect())
+    pub fn answer_parts(&self, gateway: &str, id: &str, from: usize) -> Vec<AnswerPart> {
+        self.with(|state| state.answers.get(&GatewayName::from(gateway), id).into_iter().skip(from).cloned().collect())
     }
 
-    /// Returns the controller key, if there is one and `node` can ever read what it signs.
-    fn signing_key_for(&self, node: &str) -> Result<Arc<SecretKey>, RequestError> {
+    /// Returns the controller key, if there is one and `gateway` can ever read what it signs.
+    fn signing_key_for(&self, gateway_name: &str) -> Result<Arc<SecretKey>, RequestError> {
         self.follow_bundle();
         let Some(key) = self.controller_key() else {
             let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
@@ -145,18 +145,18 @@ impl Control {
         if let Some(problem) = self.controller_key_problem() {
             return Err(RequestError::Unavailable(problem));
         }
-        if !is_node(node) {
-            let text = format!("invalid gateway name {node:?}; use 1 to 64 letters, digits, - and _");
+        if !is_gateway(gateway_name) {
+            let text = format!("invalid gateway name {gateway_name:?}; use 1 to 64 letters, digits, - and _");
             return Err(RequestError::Invalid(text));
         }
         self.require_read(REPORTS, "the reports topic")?;
-        let name = NodeId::from(node);
+        let name = GatewayName::from(gateway_name);
         match self.with(|state| (state.is_known(&name), state.members.get(&name).map(|gateway| gateway.standing))) {
             (false, _) => {
-                Err(RequestError::NotFound(format!("there is no gateway {node}; \"tidegate nodes\" lists them")))
+                Err(RequestError::NotFound(format!("there is no gateway {gateway_name}; \"tidegate gateways\" lists them")))
             }
             (_, Some(Standing::Revoked)) => Err(RequestError::Conflict(format!(
-                "{node} is revoked and receives nothing; run \"tidegate nodes replace {node}\" first"
+                "{gateway_name} is revoked and receives nothing; run \"tidegate gateways replace {gateway_name}\" first"
             ))),
             _ => Ok(key),
         }
@@ -175,11 +175,11 @@ impl Control {
         Ok((Timestamp::from_unix_ms(now_ms), Timestamp::from_unix_ms(now_ms.saturating_add(signed_millis(expires_in)))))
     }
 
-    pub(super) async fn enqueue(&self, node: &str, envelope: &Envelope) -> Result<(), RequestError> {
+    pub(super) async fn enqueue(&self, gateway: &str, envelope: &Envelope) -> Result<(), RequestError> {
         let message =
-            OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
-        let topic = self.shard(&node.into()).commands_topic(&self.0.tenant, node);
-        let turn = node.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
+            OutgoingMessage { key: gateway.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
+        let topic = self.shard(&gateway.into()).commands_topic(&self.0.tenant, gateway);
+        let turn = gateway.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
         let _turn = self.0.command_locks[turn % COMMAND_LOCKS].lock().await;
         self.0.inboxes.send(&topic, &message, || true).await.map_err(|why| RequestError::Unavailable(why.to_string()))
     }

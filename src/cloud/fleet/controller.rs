@@ -10,7 +10,7 @@ use super::gate_monitor::GateMonitor;
 use super::layers::{self, LayerChange};
 use super::registry::{NEXT_S_MAX, ReportedState};
 use super::rollout::{
-    Assignment, Author, BATCH_MAX, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, Stack, UnixMs, Verdict,
+    Assignment, Author, BATCH_MAX, EventKind, EventRejection, GatewayName, GatewayVerdict, RolloutId, Stack, UnixMs, Verdict,
     VerdictModel,
 };
 use super::state::{ControlState, artifact};
@@ -171,13 +171,13 @@ struct ControllerMemory {
     reports_since: Option<Instant>,
     absent_checked_at: Option<Instant>,
     ahead_checked_at: Option<Instant>,
-    resends: BTreeMap<NodeId, ResendState>,
+    resends: BTreeMap<GatewayName, ResendState>,
     has_logged_ahead: bool,
-    rejections: BTreeMap<NodeId, RejectionTracker>,
+    rejections: BTreeMap<GatewayName, RejectionTracker>,
     gates: GateMonitor,
     /// Gateways that the controller has already tried to add to a running rollout. The `u64` is the gateway's
     /// first-seen time.
-    tried: BTreeSet<(NodeId, RolloutId, u64)>,
+    tried: BTreeSet<(GatewayName, RolloutId, u64)>,
 }
 
 /// Tracks a gateway's rejections of an update, to decide when the gateway counts as failed.
@@ -213,7 +213,7 @@ struct ResendState {
 
 impl ControllerMemory {
     fn log_ahead(&mut self, state: &ControlState, now_ms: UnixMs) {
-        let problem = state.ahead_problem(state.fleet.after(None).map(|(node, _)| node), now_ms);
+        let problem = state.ahead_problem(state.fleet.after(None).map(|(gateway, _)| gateway), now_ms);
         if let Some(problem) = problem.as_ref().filter(|_| !self.has_logged_ahead) {
             tracing::warn!("{problem}");
         }
@@ -223,9 +223,9 @@ impl ControllerMemory {
     /// Returns whether it is time to resend an update to an online gateway that lacks it.
     ///
     /// `is_due` is `true` if the gateway has not reported a result for the update yet.
-    fn should_resend(&mut self, node: &NodeId, number: u64, is_due: bool) -> bool {
+    fn should_resend(&mut self, gateway: &GatewayName, number: u64, is_due: bool) -> bool {
         let new = || ResendState { number, at: Instant::now(), lost_delay: LOST_RESEND_DELAY };
-        let again = self.resends.entry(node.clone()).or_insert_with(new);
+        let again = self.resends.entry(gateway.clone()).or_insert_with(new);
         if again.number != number {
             *again = new();
         }
@@ -243,21 +243,21 @@ impl ControllerMemory {
     /// `timeout` has passed.
     fn rejection_verdict(
         &mut self,
-        node: &NodeId,
+        gateway: &GatewayName,
         seen: &ReportedState,
         assignment: &Assignment,
         timeout: Duration,
-    ) -> Option<NodeVerdict> {
+    ) -> Option<GatewayVerdict> {
         let refused = seen.rejected.as_ref()?;
         let new = || RejectionTracker::new(assignment, refused.received_ms);
-        let refusing = self.rejections.entry(node.clone()).or_insert_with(new);
+        let refusing = self.rejections.entry(gateway.clone()).or_insert_with(new);
         if refusing.number != assignment.number {
             *refusing = new();
         }
         let is_final = refusing.is_final(refused.received_ms, timeout);
         let reason = super::registry::sanitize(format!("refused: {}", refused.reason));
-        is_final.then(|| NodeVerdict {
-            node: node.clone(),
+        is_final.then(|| GatewayVerdict {
+            gateway: gateway.clone(),
             number: assignment.number,
             model: None,
             verdict: Verdict::Failure,
@@ -280,7 +280,7 @@ impl Control {
         due.extend(state.decide(lead_ms, reports_current));
         if reports_current {
             let current_since = *watch.reports_since.get_or_insert_with(Instant::now);
-            // Mark nodes absent only after watching the reports long enough to notice an absence.
+            // Mark gateways absent only after watching the reports long enough to notice an absence.
             let since = reports.since.unwrap_or(current_since);
             let patience = self.0.config.absent_after;
             let is_seen = since.elapsed() >= patience && current_since.elapsed() >= patience.min(REPORT_GAP_GRACE);
@@ -310,41 +310,41 @@ impl Control {
 
 #[derive(Default)]
 struct MissingAssignments {
-    labels: Vec<(NodeId, Labels)>,
-    joins: BTreeMap<RolloutId, Vec<NodeId>>,
-    stacks: BTreeMap<Stack, Vec<NodeId>>,
+    labels: Vec<(GatewayName, Labels)>,
+    joins: BTreeMap<RolloutId, Vec<GatewayName>>,
+    stacks: BTreeMap<Stack, Vec<GatewayName>>,
 }
 
 impl MissingAssignments {
-    fn check(&mut self, state: &ControlState, watch: &mut ControllerMemory, (node, seen): (&NodeId, &ReportedState)) {
-        match state.layer_change(node) {
+    fn check(&mut self, state: &ControlState, watch: &mut ControllerMemory, (gateway, seen): (&GatewayName, &ReportedState)) {
+        match state.layer_change(gateway) {
             Ok(Some(LayerChange::Join(rollout, labels))) => {
-                if watch.tried.insert((node.clone(), rollout.clone(), seen.first_seen_ms)) {
-                    self.labels.extend(labels.map(|labels| (node.clone(), labels)));
-                    self.joins.entry(rollout).or_default().push(node.clone());
+                if watch.tried.insert((gateway.clone(), rollout.clone(), seen.first_seen_ms)) {
+                    self.labels.extend(labels.map(|labels| (gateway.clone(), labels)));
+                    self.joins.entry(rollout).or_default().push(gateway.clone());
                 }
             }
             Ok(Some(LayerChange::Assign(stack))) => {
-                watch.tried.retain(|(tried, ..)| tried != node);
-                self.stacks.entry(stack).or_default().push(node.clone());
+                watch.tried.retain(|(tried, ..)| tried != gateway);
+                self.stacks.entry(stack).or_default().push(gateway.clone());
             }
             // The gateway's view shows the error.
             Ok(None) | Err(_) => {
-                // Once all reports have been read, the node's reported state is current.
-                if let Some(stack) = watch.reports_since.and_then(|_| lost_document(state, node, seen)) {
-                    self.stacks.entry(stack).or_default().push(node.clone());
+                // Once all reports have been read, the gateway's reported state is current.
+                if let Some(stack) = watch.reports_since.and_then(|_| lost_document(state, gateway, seen)) {
+                    self.stacks.entry(stack).or_default().push(gateway.clone());
                 }
             }
         }
     }
 
     fn into_events(self) -> impl Iterator<Item = EventKind> {
-        let chunks = |nodes: Vec<NodeId>| nodes.chunks(BATCH_MAX).map(<[NodeId]>::to_vec).collect::<Vec<_>>();
-        let joins = self.joins.into_iter().flat_map(move |(rollout, nodes)| {
-            chunks(nodes).into_iter().map(move |nodes| EventKind::Enrolled { rollout: rollout.clone(), nodes })
+        let chunks = |gateways: Vec<GatewayName>| gateways.chunks(BATCH_MAX).map(<[GatewayName]>::to_vec).collect::<Vec<_>>();
+        let joins = self.joins.into_iter().flat_map(move |(rollout, gateways)| {
+            chunks(gateways).into_iter().map(move |gateways| EventKind::Enrolled { rollout: rollout.clone(), gateways })
         });
-        let stacks = self.stacks.into_iter().flat_map(move |(stack, nodes)| {
-            chunks(nodes).into_iter().map(move |nodes| EventKind::Assigned { nodes, target: stack.clone() })
+        let stacks = self.stacks.into_iter().flat_map(move |(stack, gateways)| {
+            chunks(gateways).into_iter().map(move |gateways| EventKind::Assigned { gateways, target: stack.clone() })
         });
         layers::labeled(self.labels).into_iter().chain(joins).chain(stacks)
     }
@@ -356,65 +356,65 @@ impl MissingAssignments {
 ///
 /// The gateway must report the loss. Running the local configuration is not enough, because it may have abandoned a
 /// document that cut off its link. A gateway that lost all its state retries its latest assignment first.
-fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> Option<Stack> {
+fn lost_document(state: &ControlState, gateway: &GatewayName, seen: &ReportedState) -> Option<Stack> {
     let epoch = state.documents.trust().epoch();
     let lost = seen.lost.filter(|lost| lost.epoch == epoch);
-    let document = lost.and_then(|lost| state.rollouts.kept_document(node, Some(lost.n)));
-    document.or_else(|| state.rollouts.kept_document(node, None).filter(|_| seen.has_lost_everything(epoch)))
+    let document = lost.and_then(|lost| state.rollouts.kept_document(gateway, Some(lost.n)));
+    document.or_else(|| state.rollouts.kept_document(gateway, None).filter(|_| seen.has_lost_everything(epoch)))
 }
 
 /// Filters out irrelevant failures from a gateway that cannot store models.
 ///
 /// Such a gateway reports every model as failed. Only the failure of the model being rolled out is counted.
-fn is_counted(state: &ControlState, said: &NodeVerdict) -> bool {
-    let brought = || state.rollouts.model_of(&said.node).zip(said.model.as_ref());
+fn is_counted(state: &ControlState, said: &GatewayVerdict) -> bool {
+    let brought = || state.rollouts.model_of(&said.gateway).zip(said.model.as_ref());
     !said.reason.starts_with(MODELS_NOT_STORED) || brought().is_some_and(|(model, said)| said.concerns(model))
 }
 
 fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeout: Duration) -> Vec<EventKind> {
     let mut lacking = MissingAssignments::default();
-    let (mut reports, epoch) = (Vec::<NodeVerdict>::new(), state.documents.trust().epoch());
-    for node in state.fleet.take_fresh() {
-        let Some(seen) = state.fleet.get(&node) else { continue };
-        state.lists_to_check.insert(node.clone());
+    let (mut reports, epoch) = (Vec::<GatewayVerdict>::new(), state.documents.trust().epoch());
+    for gateway in state.fleet.take_fresh() {
+        let Some(seen) = state.fleet.get(&gateway) else { continue };
+        state.lists_to_check.insert(gateway.clone());
         // The same number from another log, with a different document, is not a success of this assignment.
-        let is_other = state.rollouts.assignment(&node).is_some_and(|assigned| {
+        let is_other = state.rollouts.assignment(&gateway).is_some_and(|assigned| {
             seen.has_other_document(AssignmentNumber::new(epoch, assigned.number), assigned.target.map(artifact))
         });
-        let counts = |report: &NodeVerdict| !is_other || report.verdict != Verdict::Success;
-        let verdicts = seen.verdicts(&node, epoch).filter(counts);
-        let of_models = seen.model_verdicts(&node, epoch).filter(|said| is_counted(state, said));
+        let counts = |report: &GatewayVerdict| !is_other || report.verdict != Verdict::Success;
+        let verdicts = seen.verdicts(&gateway, epoch).filter(counts);
+        let of_models = seen.model_verdicts(&gateway, epoch).filter(|said| is_counted(state, said));
         let verdicts =
             verdicts.chain(of_models.filter_map(|said| watch.gates.apply_gates(&state.rollouts, seen, said)));
         reports.extend(verdicts.filter(|report| state.rollouts.is_changed_by(report)));
-        lacking.check(state, watch, (&node, seen));
-        let Some(assignment) = state.rollouts.assignment(&node) else { continue };
+        lacking.check(state, watch, (&gateway, seen));
+        let Some(assignment) = state.rollouts.assignment(&gateway) else { continue };
         let at = AssignmentNumber::new(epoch, assignment.number);
-        // This includes a node with a higher number, which rejects this assignment as outdated.
-        match state.rollouts.is_outstanding(&node) && seen.number() != at {
+        // This includes a gateway with a higher number, which rejects this assignment as outdated.
+        match state.rollouts.is_outstanding(&gateway) && seen.number() != at {
             true => {
-                let failed = watch.rejection_verdict(&node, seen, &assignment, timeout);
+                let failed = watch.rejection_verdict(&gateway, seen, &assignment, timeout);
                 // Rejecting the message also rejects the model that the rollout assigns with it.
-                let model = failed.as_ref().and_then(|failed| Some((failed, state.rollouts.model_of(&node)?)));
-                let model = model.map(|(failed, model)| NodeVerdict {
+                let model = failed.as_ref().and_then(|failed| Some((failed, state.rollouts.model_of(&gateway)?)));
+                let model = model.map(|(failed, model)| GatewayVerdict {
                     model: Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None }),
                     ..failed.clone()
                 });
                 reports.extend(failed.into_iter().chain(model).filter(|report| state.rollouts.is_changed_by(report)));
             }
-            false => drop(watch.rejections.remove(&node)),
+            false => drop(watch.rejections.remove(&gateway)),
         }
-        // A trust bundle with a higher epoch invalidates the node's assignment, even one that it has already decided on.
+        // A trust bundle with a higher epoch invalidates the gateway's assignment, even one that it has already decided on.
         let is_past = seen.accepted.is_some_and(|(accepted, _)| accepted.epoch < epoch);
-        let is_outstanding = state.rollouts.is_outstanding(&node);
+        let is_outstanding = state.rollouts.is_outstanding(&gateway);
         if seen.number() < at {
             // The epoch may have begun while no leader ran, as in a recovery. The inbox then has a void assignment.
-            let may_be_unsent = is_past && !is_outstanding && !watch.resends.contains_key(&node);
-            if watch.should_resend(&node, assignment.number, is_outstanding || is_past) || may_be_unsent {
-                state.to_send.insert(node);
+            let may_be_unsent = is_past && !is_outstanding && !watch.resends.contains_key(&gateway);
+            if watch.should_resend(&gateway, assignment.number, is_outstanding || is_past) || may_be_unsent {
+                state.to_send.insert(gateway);
             }
         } else {
-            watch.resends.remove(&node);
+            watch.resends.remove(&gateway);
         }
     }
     let reported = reports.chunks(BATCH_MAX).map(|reports| EventKind::Reported { reports: reports.to_vec() });
@@ -423,7 +423,7 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeo
 
 struct AbsenceThresholds {
     now_ms: UnixMs,
-    /// Time without a report after which a node may be marked absent, in milliseconds.
+    /// Time without a report after which a gateway may be marked absent, in milliseconds.
     absent_after_ms: u64,
     /// Maximum age of a gateway's last report for the gateway to count as online, in milliseconds.
     present_ms: u64,
@@ -436,24 +436,24 @@ struct AbsenceThresholds {
 /// A gateway qualifies if it was already offline when its update was sent. It must also not have reported within
 /// `control.absent_after`.
 ///
-/// A node that went silent after its assignment may have been broken by it. The rollout waits for such a node until an
+/// A gateway that went silent after its assignment may have been broken by it. The rollout waits for such a gateway until an
 /// operator promotes the wave.
 fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind> {
-    let was_away = |node: &NodeId, at_ms: UnixMs| match state.fleet.get(node) {
+    let was_away = |gateway: &GatewayName, at_ms: UnixMs| match state.fleet.get(gateway) {
         Some(seen) => seen.last_seen_ms < at_ms && !seen.is_present(at_ms, times.present_ms),
-        // Older reports may have expired, but the leader at that time has already judged the node.
+        // Older reports may have expired, but the leader at that time has already judged the gateway.
         None => times.known_ms <= at_ms,
     };
-    let is_gone = |node: &&NodeId| {
-        let last_seen_ms = state.fleet.get(node).map_or(0, |seen| seen.last_seen_ms);
+    let is_gone = |gateway: &&GatewayName| {
+        let last_seen_ms = state.fleet.get(gateway).map_or(0, |seen| seen.last_seen_ms);
         times.now_ms.saturating_sub(last_seen_ms) > times.absent_after_ms
-            && state.rollouts.assignment(node).is_some_and(|assigned| was_away(node, assigned.at_ms))
+            && state.rollouts.assignment(gateway).is_some_and(|assigned| was_away(gateway, assigned.at_ms))
     };
     let mut due = Vec::new();
     for id in state.rollouts.ids() {
-        let gone: Vec<NodeId> = state.rollouts.pending_nodes(id).filter(is_gone).cloned().collect();
+        let gone: Vec<GatewayName> = state.rollouts.pending_gateways(id).filter(is_gone).cloned().collect();
         due.extend(
-            gone.chunks(BATCH_MAX).map(|nodes| EventKind::Absent { rollout: id.clone(), nodes: nodes.to_vec() }),
+            gone.chunks(BATCH_MAX).map(|gateways| EventKind::Absent { rollout: id.clone(), gateways: gateways.to_vec() }),
         );
     }
     due

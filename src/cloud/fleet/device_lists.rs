@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 
 use super::operator_requests::{RequestError, refused};
-use super::rollout::NodeId;
+use super::rollout::GatewayName;
 use super::state::ControlState;
 use super::{Control, DOCUMENTS};
 use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
@@ -57,44 +57,44 @@ impl Control {
         self.with(|state| Some(state.documents.device_list(owner)?.envelope.encode()))
     }
 
-    async fn send_device_lists(&self, node: NodeId, Shortfall { owners, lists, .. }: Shortfall) {
+    async fn send_device_lists(&self, gateway: GatewayName, Shortfall { owners, lists, .. }: Shortfall) {
         let mut lists: Vec<_> = lists.iter().map(|(owner, _)| self.device_list(owner)).collect();
         // A gateway that has only left a group needs the owners alone.
         lists.resize(lists.len().max(1), None);
         for list in lists {
             let action = Action::DeviceLists { owners: owners.clone(), list };
-            if let Err(error) = self.send_request(node.as_str(), action, None, "the cloud").await {
-                return tracing::warn!(%node, %error, "cannot send a gateway its device lists; retrying later");
+            if let Err(error) = self.send_request(gateway.as_str(), action, None, "the cloud").await {
+                return tracing::warn!(%gateway, %error, "cannot send a gateway its device lists; retrying later");
             }
         }
     }
 }
 
 impl ControlState {
-    /// Returns the owners whose lists apply to `node`.
-    pub fn list_owners(&self, node: &NodeId) -> Vec<ListOwner> {
-        let groups = self.members.groups(node).iter().cloned().map(ListOwner::Group);
-        groups.chain([ListOwner::Node(node.to_string())]).collect()
+    /// Returns the owners whose lists apply to `gateway`.
+    pub fn list_owners(&self, gateway: &GatewayName) -> Vec<ListOwner> {
+        let groups = self.members.groups(gateway).iter().cloned().map(ListOwner::Group);
+        groups.chain([ListOwner::Gateway(gateway.to_string())]).collect()
     }
 
-    /// Returns whether the last heartbeat of `node` shows other device lists than it should have.
-    pub fn lacks_device_lists(&self, node: &NodeId) -> bool {
-        self.shortfall(node).is_some() || !self.unknown_device_lists(node).is_empty()
+    /// Returns whether the last heartbeat of `gateway` shows other device lists than it should have.
+    pub fn lacks_device_lists(&self, gateway: &GatewayName) -> bool {
+        self.shortfall(gateway).is_some() || !self.unknown_device_lists(gateway).is_empty()
     }
 
-    /// Returns the owners for which `node` reports a list that this cloud has lost or never had.
-    pub fn unknown_device_lists(&self, node: &NodeId) -> Vec<ListOwner> {
-        let Some(health) = self.fleet.get(node).and_then(|seen| seen.health.as_ref()) else { return Vec::new() };
+    /// Returns the owners for which `gateway` reports a list that this cloud has lost or never had.
+    pub fn unknown_device_lists(&self, gateway: &GatewayName) -> Vec<ListOwner> {
+        let Some(health) = self.fleet.get(gateway).and_then(|seen| seen.health.as_ref()) else { return Vec::new() };
         let is_unknown = |owner: &ListOwner| {
             let stored = self.documents.device_list(owner);
             health.device_lists.get(owner).is_some_and(|has| stored.is_none_or(|stored| stored.conflicts_with(*has)))
         };
-        self.list_owners(node).into_iter().filter(is_unknown).collect()
+        self.list_owners(gateway).into_iter().filter(is_unknown).collect()
     }
 
-    fn shortfall(&self, node: &NodeId) -> Option<Shortfall> {
-        let seen = self.fleet.get(node)?;
-        let (has, owners) = (&seen.health.as_ref()?.device_lists, self.list_owners(node));
+    fn shortfall(&self, gateway: &GatewayName) -> Option<Shortfall> {
+        let seen = self.fleet.get(gateway)?;
+        let (has, owners) = (&seen.health.as_ref()?.device_lists, self.list_owners(gateway));
         let newer = |owner: &ListOwner| {
             let stored = self.documents.device_list(owner)?;
             let is_due = has.get(owner).is_none_or(|has| *has != stored.version && !stored.conflicts_with(*has));
@@ -110,22 +110,22 @@ impl ControlState {
 
 /// Sends the missing lists to gateways that are online while this process is the leader, until `stop` is canceled.
 pub async fn run(control: Control, stop: CancellationToken) {
-    let mut attempts = BTreeMap::<NodeId, Attempt>::new();
+    let mut attempts = BTreeMap::<GatewayName, Attempt>::new();
     while stop.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
         let (now, now_ms, present_ms, mut due) = (Instant::now(), control.now_ms(), control.present_ms(), Vec::new());
         {
             let mut shared = control.lock();
             let (is_leader, state) = (shared.is_leader, &mut shared.state);
             let changed = std::mem::take(&mut state.lists_to_check);
-            for node in &changed {
-                attempts.entry(node.clone()).or_insert(Attempt { sent: None, again_at: now, delay: RESEND_DELAY });
+            for gateway in &changed {
+                attempts.entry(gateway.clone()).or_insert(Attempt { sent: None, again_at: now, delay: RESEND_DELAY });
             }
-            attempts.retain(|node, attempt| {
-                if now < attempt.again_at && !changed.contains(node) {
+            attempts.retain(|gateway, attempt| {
+                if now < attempt.again_at && !changed.contains(gateway) {
                     return is_leader;
                 }
-                let is_present = state.fleet.get(node).is_some_and(|seen| seen.is_present(now_ms, present_ms));
-                let Some(shortfall) = state.shortfall(node).filter(|_| is_leader && is_present) else { return false };
+                let is_present = state.fleet.get(gateway).is_some_and(|seen| seen.is_present(now_ms, present_ms));
+                let Some(shortfall) = state.shortfall(gateway).filter(|_| is_leader && is_present) else { return false };
                 let is_on_its_way = attempt.sent.as_ref().is_some_and(|sent| {
                     sent.owners == shortfall.owners
                         && sent.lacks_bundle == shortfall.lacks_bundle
@@ -134,12 +134,12 @@ pub async fn run(control: Control, stop: CancellationToken) {
                 if !is_on_its_way || now >= attempt.again_at {
                     let delay = if is_on_its_way { (attempt.delay * 2).min(RESEND_DELAY_MAX) } else { RESEND_DELAY };
                     *attempt = Attempt { sent: Some(shortfall.clone()), again_at: now + delay, delay };
-                    due.push((node.clone(), shortfall));
+                    due.push((gateway.clone(), shortfall));
                 }
                 true
             });
         }
-        let sends: Vec<_> = due.into_iter().map(|(node, lacking)| control.send_device_lists(node, lacking)).collect();
+        let sends: Vec<_> = due.into_iter().map(|(gateway, lacking)| control.send_device_lists(gateway, lacking)).collect();
         stop.run_until_cancelled(futures_util::stream::iter(sends).buffer_unordered(WINDOW).count()).await;
     }
 }

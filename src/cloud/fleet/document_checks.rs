@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::operator_requests::{RequestError, RolloutRequest, refused, rejection_error};
 use super::policy::{DocumentPolicy, POLICY_BYTES_MAX};
-use super::rollout::{NodeId, Stack, TargetDigest};
+use super::rollout::{GatewayName, Stack, TargetDigest};
 use super::state::artifact;
 use super::{Control, layers};
 use tidegate_common::event::Timestamp;
@@ -36,38 +36,38 @@ impl Control {
     /// Checks that a rollout changes the layer of a group or a gateway only there.
     pub(super) fn check_audience(&self, request: &RolloutRequest) -> Result<(), RequestError> {
         let has_only = |group: &str| {
-            let is_in = |node: &String| {
-                self.with(|state| state.members.groups(&NodeId::from(&**node)).iter().any(|of| of == group))
+            let is_in = |gateway: &String| {
+                self.with(|state| state.members.groups(&GatewayName::from(&**gateway)).iter().any(|of| of == group))
             };
-            request.groups.iter().all(|of| of == group) && request.nodes.iter().all(is_in)
+            request.groups.iter().all(|of| of == group) && request.gateways.iter().all(is_in)
         };
         let text = match &request.layer {
             Some(Layer::Group(group)) if request.all || !has_only(group) => {
                 format!("the document is only for the gateways of the group {group}; use --group {group}")
             }
             Some(Layer::Gateway) if request.all || !request.groups.is_empty() => {
-                "the document is only for the gateways that it names; use --node".to_owned()
+                "the document is only for the gateways that it names; use --gateway".to_owned()
             }
             _ => return Ok(()),
         };
         Err(RequestError::Invalid(text))
     }
 
-    /// Checks what each of `nodes` would run after `change`, and appends the labels that it needs to the log.
+    /// Checks what each of `gateways` would run after `change`, and appends the labels that it needs to the log.
     pub(super) async fn prepare_targets(
         &self,
-        nodes: &[NodeId],
+        gateways: &[GatewayName],
         (layer, document): (Option<Layer>, Option<TargetDigest>),
         by: &str,
     ) -> Result<(), RequestError> {
-        let (mut stacks, mut labels, mut failures) = (BTreeMap::<Stack, Vec<NodeId>>::new(), Vec::new(), Vec::new());
-        for node in nodes {
-            match self.with(|state| state.stack_after(node, layer.as_ref(), document)) {
+        let (mut stacks, mut labels, mut failures) = (BTreeMap::<Stack, Vec<GatewayName>>::new(), Vec::new(), Vec::new());
+        for gateway in gateways {
+            match self.with(|state| state.stack_after(gateway, layer.as_ref(), document)) {
                 Ok((stack, has_new_labels)) => {
-                    labels.extend(has_new_labels.then(|| (node.clone(), stack.labels.clone())));
-                    stacks.entry(stack).or_default().push(node.clone());
+                    labels.extend(has_new_labels.then(|| (gateway.clone(), stack.labels.clone())));
+                    stacks.entry(stack).or_default().push(gateway.clone());
                 }
-                Err(why) => failures.push((node.clone(), why)),
+                Err(why) => failures.push((gateway.clone(), why)),
             }
         }
         let mut documents = BTreeMap::new();
@@ -79,12 +79,12 @@ impl Control {
         if let Some(text) = own {
             self.check_alone(text).await?;
         }
-        let count = nodes.len();
+        let count = gateways.len();
         self.with_policy(move |policy| {
-            for (stack, nodes) in stacks.iter().filter(|(stack, _)| !stack.layers().is_empty()) {
+            for (stack, gateways) in stacks.iter().filter(|(stack, _)| !stack.layers().is_empty()) {
                 let layers: Vec<_> = stack.documents().filter_map(|digest| documents.get(&digest)).collect();
-                if let Some(Err(why)) = nodes.first().map(|node| check_stack(&layers, node, stack, policy)) {
-                    failures.extend(nodes.iter().map(|node| (node.clone(), why.clone())));
+                if let Some(Err(why)) = gateways.first().map(|gateway| check_stack(&layers, gateway, stack, policy)) {
+                    failures.extend(gateways.iter().map(|gateway| (gateway.clone(), why.clone())));
                 }
             }
             if failures.is_empty() { Ok(()) } else { Err(describe(&failures, count)) }
@@ -128,7 +128,7 @@ impl Control {
 
 fn check_stack(
     layers: &[&(String, LayerDocument)],
-    node: &NodeId,
+    gateway: &GatewayName,
     stack: &Stack,
     policy: Option<&DocumentPolicy>,
 ) -> Result<(), String> {
@@ -137,7 +137,7 @@ fn check_stack(
         return Err(format!("its layers have {bytes} bytes together, the limit is {DOCUMENT_BYTES_MAX}"));
     }
     let documents: Vec<_> = layers.iter().map(|(_, document)| document).collect();
-    check_result(&merge(&documents, node.as_str(), &stack.labels)?, policy)
+    check_result(&merge(&documents, gateway.as_str(), &stack.labels)?, policy)
 }
 
 /// Checks a complete document against the gateway's validation rules and the policy.
@@ -148,8 +148,8 @@ fn check_result(text: &str, policy: Option<&DocumentPolicy>) -> Result<(), Strin
     if denied.is_empty() { Ok(()) } else { Err(denied.join("\n")) }
 }
 
-fn describe(failures: &[(NodeId, String)], count: usize) -> String {
-    let shown: Vec<_> = failures.iter().take(FAILURES_SHOWN).map(|(node, why)| format!("{node}: {why}")).collect();
+fn describe(failures: &[(GatewayName, String)], count: usize) -> String {
+    let shown: Vec<_> = failures.iter().take(FAILURES_SHOWN).map(|(gateway, why)| format!("{gateway}: {why}")).collect();
     format!(
         "nothing was rolled out, because {} of {count} gateways could not run the result\n{}",
         failures.len(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::registry::ReportedState;
-use super::rollout::{GateResult, Gates, Measurements, NodeId, NodeVerdict, Rollouts, Verdict, VerdictModel};
+use super::rollout::{GateResult, Gates, Measurements, GatewayName, GatewayVerdict, Rollouts, Verdict, VerdictModel};
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::ModelScores;
 
@@ -11,7 +11,7 @@ use tidegate_fleet::report::ModelScores;
 ///
 /// The baselines are kept only in memory. A new leader measures new baselines, and so underestimates the growth.
 #[derive(Debug, Default)]
-pub struct GateMonitor(BTreeMap<NodeId, BacklogBaseline>);
+pub struct GateMonitor(BTreeMap<GatewayName, BacklogBaseline>);
 
 #[derive(Clone, Copy, Debug)]
 struct BacklogBaseline {
@@ -27,35 +27,35 @@ impl GateMonitor {
     /// Checks a gateway's new model version against the rollout's health thresholds.
     ///
     /// Turns a success into a failure if a threshold is violated. Returns `None` until there is enough data.
-    pub fn apply_gates(&mut self, rollouts: &Rollouts, seen: &ReportedState, said: NodeVerdict) -> Option<NodeVerdict> {
-        let Some((model, gates)) = rollouts.gates_of(&said.node) else {
-            self.0.remove(&said.node);
+    pub fn apply_gates(&mut self, rollouts: &Rollouts, seen: &ReportedState, said: GatewayVerdict) -> Option<GatewayVerdict> {
+        let Some((model, gates)) = rollouts.gates_of(&said.gateway) else {
+            self.0.remove(&said.gateway);
             return Some(said);
         };
         let concerns_model = said.model.as_ref().is_some_and(|about| about.concerns(model));
-        let number = rollouts.assignment(&said.node).map(|assigned| assigned.number);
+        let number = rollouts.assignment(&said.gateway).map(|assigned| assigned.number);
         if !concerns_model || said.verdict != Verdict::Success || number != Some(said.number) {
             return Some(said);
         }
-        match self.evaluate((&said.node, said.number), seen, model, gates) {
+        match self.evaluate((&said.gateway, said.number), seen, model, gates) {
             GateResult::Pending => None,
             GateResult::Passed => Some(said),
             GateResult::Failed(reason) => {
                 let model = Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None });
-                Some(NodeVerdict { model, verdict: Verdict::Failure, reason, ..said })
+                Some(GatewayVerdict { model, verdict: Verdict::Failure, reason, ..said })
             }
         }
     }
 
     fn evaluate(
         &mut self,
-        (node, number): (&NodeId, u64),
+        (gateway, number): (&GatewayName, u64),
         seen: &ReportedState,
         model: &ModelAssignment,
         gates: &Gates,
     ) -> GateResult {
         let new = BacklogBaseline { number, before_ms: seen.present_ms, backlog: None };
-        let watched = self.0.entry(node.clone()).or_insert(new);
+        let watched = self.0.entry(gateway.clone()).or_insert(new);
         if watched.number != number {
             *watched = new;
         }
@@ -105,7 +105,7 @@ mod tests {
     /// Starts a rollout of version 7 with `gates` to one gateway, and returns it with the gateway's assignment number.
     fn begun(gates: Gates) -> (Rollouts, u64) {
         let mut rollouts = Rollouts::default();
-        let (id, node) = (RolloutId::from("r"), NodeId::from("press-7"));
+        let (id, gateway) = (RolloutId::from("r"), GatewayName::from("press-7"));
         let wave = Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false };
         let plan = RolloutPlan { waves: vec![wave], gates, ..RolloutPlan::default() };
         let model = ModelAssignment {
@@ -126,21 +126,21 @@ mod tests {
                 audience,
                 rollback: false,
             },
-            EventKind::Enrolled { rollout: id.clone(), nodes: vec![node.clone()] },
+            EventKind::Enrolled { rollout: id.clone(), gateways: vec![gateway.clone()] },
             EventKind::Started { rollout: id },
         ] {
             rollouts.apply(&Event { at_ms: 0, by: Author::Operator { name: "ada".into() }, what }).unwrap();
         }
-        let number = rollouts.assignment(&node).unwrap().number;
+        let number = rollouts.assignment(&gateway).unwrap().number;
         (rollouts, number)
     }
 
     fn say(fleet: &mut Fleet, heard_ms: u64, what: report::ReportBody) {
         let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
-        let (node, incarnation, software) = ("press-7".into(), "0".into(), "1".into());
+        let (gateway, incarnation, software) = ("press-7".into(), "0".into(), "1".into());
         let (trial, accepted) = (None, None);
         let said = report::GatewayReport {
-            node,
+            gateway,
             incarnation,
             process: String::new(),
             at_ms: None,
@@ -167,9 +167,9 @@ mod tests {
     }
 
     fn counted(gated: &mut GateMonitor, rollouts: &Rollouts, fleet: &Fleet) -> Vec<(Verdict, String)> {
-        let node = NodeId::from("press-7");
-        let seen = fleet.get(&node).unwrap();
-        let said = seen.model_verdicts(&node, 0).filter_map(|said| gated.apply_gates(rollouts, seen, said));
+        let gateway = GatewayName::from("press-7");
+        let seen = fleet.get(&gateway).unwrap();
+        let said = seen.model_verdicts(&gateway, 0).filter_map(|said| gated.apply_gates(rollouts, seen, said));
         said.map(|said| (said.verdict, said.reason)).collect()
     }
 

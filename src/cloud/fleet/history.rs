@@ -1,4 +1,4 @@
-//! Keeps the newest rollout log events and each node's newest assignments, so that operators can see who changed what
+//! Keeps the newest rollout log events and each gateway's newest assignments, so that operators can see who changed what
 //! and when. [pure]
 
 use std::borrow::Cow;
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::rollout::{
-    Assignment, Author, Event, EventKind, EventRejection, NodeId, RolloutId, Rollouts, Stack, TargetDigest, UnixMs,
+    Assignment, Author, Event, EventKind, EventRejection, GatewayName, RolloutId, Rollouts, Stack, TargetDigest, UnixMs,
     Verdict,
 };
 use tidegate_config::layers::Layer;
@@ -39,9 +39,9 @@ pub struct HistoryEntry {
     pub wave: Option<usize>,
     pub reason: String,
     /// Total number of gateways listed in the event, which can exceed the length of `named`.
-    pub nodes: usize,
+    pub gateways: usize,
     /// Names of the gateways that the event affects, truncated to [`NAMED_MAX`].
-    pub named: Vec<NodeId>,
+    pub named: Vec<GatewayName>,
     /// The reason why the event had no effect, if it was rejected.
     pub rejection: Option<String>,
 }
@@ -61,16 +61,16 @@ pub struct Change {
     pub reverted: bool,
 }
 
-/// Recent rollout log events and each node's recent assignments.
+/// Recent rollout log events and each gateway's recent assignments.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct History {
     lines: VecDeque<HistoryEntry>,
-    nodes: BTreeMap<NodeId, Changes>,
+    gateways: BTreeMap<GatewayName, Changes>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Changes {
-    /// The node's recent assignments, oldest first.
+    /// The gateway's recent assignments, oldest first.
     known: VecDeque<Change>,
     /// Whether older entries were dropped from the gateway's history to limit its length.
     is_truncated: bool,
@@ -78,14 +78,14 @@ struct Changes {
 
 impl History {
     /// Records an event that `rollouts` has just applied, together with its result.
-    pub fn apply(&mut self, event: &Event, result: &Result<Vec<NodeId>, EventRejection>, rollouts: &Rollouts) {
+    pub fn apply(&mut self, event: &Event, result: &Result<Vec<GatewayName>, EventRejection>, rollouts: &Rollouts) {
         match (&event.what, result) {
             (EventKind::Reported { reports }, Ok(_)) => {
                 // Verdicts on models do not decide the outcome of a document.
                 for report in reports.iter().filter(|report| report.model.is_none()) {
                     let change = self
-                        .nodes
-                        .get_mut(&report.node)
+                        .gateways
+                        .get_mut(&report.gateway)
                         .and_then(|changes| changes.known.iter_mut().find(|change| change.number == report.number));
                     let is_news = |change: &Change| change.outcome.as_ref().map(|o| o.0) < Some(report.verdict);
                     if let Some(change) = change.filter(|change| is_news(change)) {
@@ -95,18 +95,18 @@ impl History {
                 return;
             }
             (EventKind::Labeled { .. }, _) => return,
-            (EventKind::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| _ = self.nodes.remove(node)),
+            (EventKind::Departed { gateways }, Ok(_)) => gateways.iter().for_each(|gateway| _ = self.gateways.remove(gateway)),
             (EventKind::Aborted { rollout, .. }, Ok(changed)) => {
                 // Aborting a model rollout leaves the document in place.
                 let is_document = rollouts.created(rollout).is_some_and(|created| created.model.is_none());
-                for node in changed {
+                for gateway in changed {
                     if is_document {
-                        self.mark_reverted(node, rollout);
+                        self.mark_reverted(gateway, rollout);
                     }
-                    self.change(node, rollouts.assignment(node));
+                    self.change(gateway, rollouts.assignment(gateway));
                 }
             }
-            (_, Ok(changed)) => changed.iter().for_each(|node| self.change(node, rollouts.assignment(node))),
+            (_, Ok(changed)) => changed.iter().for_each(|gateway| self.change(gateway, rollouts.assignment(gateway))),
             (_, Err(_)) => {}
         }
         if self.lines.len() >= LINES_MAX {
@@ -115,29 +115,29 @@ impl History {
         self.lines.push_back(HistoryEntry::of(event, result, rollouts.index()));
     }
 
-    fn change(&mut self, node: &NodeId, assignment: Option<Assignment>) {
+    fn change(&mut self, gateway: &GatewayName, assignment: Option<Assignment>) {
         let Some(Assignment { number, stack: target, at_ms, rollout, .. }) = assignment else { return };
         let change = Change { number, at_ms, target, rollout, outcome: None, reverted: false };
-        self.nodes.entry(node.clone()).or_default().push(change);
+        self.gateways.entry(gateway.clone()).or_default().push(change);
     }
 
-    fn mark_reverted(&mut self, node: &NodeId, rollout: &RolloutId) {
-        let changes = self.nodes.get_mut(node).into_iter().flat_map(|changes| &mut changes.known);
+    fn mark_reverted(&mut self, gateway: &GatewayName, rollout: &RolloutId) {
+        let changes = self.gateways.get_mut(gateway).into_iter().flat_map(|changes| &mut changes.known);
         let given = changes.filter(|change| change.rollout.as_ref() == Some(rollout));
         given.for_each(|change| change.reverted = true);
     }
 
-    /// Returns the history entries, newest first. If `node` is given, returns only the entries about that gateway or
+    /// Returns the history entries, newest first. If `gateway` is given, returns only the entries about that gateway or
     /// about its rollouts.
-    pub fn lines(&self, node: Option<&NodeId>) -> impl Iterator<Item = &HistoryEntry> {
-        let rollouts: Vec<&RolloutId> = match node.and_then(|node| self.nodes.get(node)) {
+    pub fn lines(&self, gateway: Option<&GatewayName>) -> impl Iterator<Item = &HistoryEntry> {
+        let rollouts: Vec<&RolloutId> = match gateway.and_then(|gateway| self.gateways.get(gateway)) {
             Some(changes) => changes.known.iter().filter_map(|change| change.rollout.as_ref()).collect(),
             None => Vec::new(),
         };
-        let node = node.cloned();
-        self.lines.iter().rev().filter(move |line| match &node {
+        let gateway = gateway.cloned();
+        self.lines.iter().rev().filter(move |line| match &gateway {
             None => true,
-            Some(node) => line.named.contains(node) || line.rollout.as_ref().is_some_and(|id| rollouts.contains(&id)),
+            Some(gateway) => line.named.contains(gateway) || line.rollout.as_ref().is_some_and(|id| rollouts.contains(&id)),
         })
     }
 
@@ -146,17 +146,17 @@ impl History {
         self.lines.len() >= LINES_MAX
     }
 
-    pub fn changes(&self, node: &NodeId) -> impl Iterator<Item = &Change> {
-        self.nodes.get(node).into_iter().flat_map(|changes| changes.known.iter().rev())
+    pub fn changes(&self, gateway: &GatewayName) -> impl Iterator<Item = &Change> {
+        self.gateways.get(gateway).into_iter().flat_map(|changes| changes.known.iter().rev())
     }
 
-    /// Returns, for each layer, the last document that the node ran successfully before its current one. `None` means
+    /// Returns, for each layer, the last document that the gateway ran successfully before its current one. `None` means
     /// that it had no such layer. The layer that has changed last comes first.
-    pub fn previous(&self, node: &NodeId) -> Vec<(Layer, Option<TargetDigest>)> {
-        let changes: Vec<&Change> = self.changes(node).collect();
+    pub fn previous(&self, gateway: &GatewayName) -> Vec<(Layer, Option<TargetDigest>)> {
+        let changes: Vec<&Change> = self.changes(gateway).collect();
         let Some((now, earlier)) = changes.split_first() else { return Vec::new() };
-        let is_complete = self.nodes.get(node).is_some_and(|changes| !changes.is_truncated);
-        // Before its first assignment, the node ran its local configuration.
+        let is_complete = self.gateways.get(gateway).is_some_and(|changes| !changes.is_truncated);
+        // Before its first assignment, the gateway ran its local configuration.
         let local = Stack::default();
         let good = earlier.iter().filter(|change| change.is_good()).map(|change| &change.target);
         let mut found: Vec<(Layer, Option<TargetDigest>)> = Vec::new();
@@ -198,7 +198,7 @@ impl Change {
 }
 
 impl HistoryEntry {
-    fn of(event: &Event, result: &Result<Vec<NodeId>, EventRejection>, index: u64) -> Self {
+    fn of(event: &Event, result: &Result<Vec<GatewayName>, EventRejection>, index: u64) -> Self {
         let by = match &event.by {
             Author::Controller { epoch, name } => format!("controller {name} ({epoch})"),
             Author::Operator { name } => name.clone(),
@@ -246,13 +246,13 @@ impl HistoryEntry {
             EventKind::Paused { reason, .. } | EventKind::Aborted { reason, .. } => self.reason.clone_from(reason),
             _ => {}
         }
-        if let EventKind::Enrolled { nodes, .. }
-        | EventKind::Absent { nodes, .. }
-        | EventKind::Departed { nodes }
-        | EventKind::Assigned { nodes, .. }
-        | EventKind::ModelAssigned { nodes, .. } = what
+        if let EventKind::Enrolled { gateways, .. }
+        | EventKind::Absent { gateways, .. }
+        | EventKind::Departed { gateways }
+        | EventKind::Assigned { gateways, .. }
+        | EventKind::ModelAssigned { gateways, .. } = what
         {
-            (self.nodes, self.named) = (nodes.len(), nodes.iter().take(NAMED_MAX).cloned().collect());
+            (self.gateways, self.named) = (gateways.len(), gateways.iter().take(NAMED_MAX).cloned().collect());
         }
     }
 }
@@ -265,7 +265,7 @@ fn describe_model(model: &ModelAssignment, reason: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::rollout::{Audience, NodeVerdict, RolloutPlan};
+    use crate::fleet::rollout::{Audience, GatewayVerdict, RolloutPlan};
     use tidegate_fleet::artifact::model::ModelName;
     use tidegate_fleet::artifact::{self, Mode};
 
@@ -275,8 +275,8 @@ mod tests {
         history: History,
     }
 
-    fn press() -> NodeId {
-        NodeId::from("press-7")
+    fn press() -> GatewayName {
+        GatewayName::from("press-7")
     }
 
     fn document(n: u8) -> Option<TargetDigest> {
@@ -295,12 +295,12 @@ mod tests {
         fn runs(&mut self) {
             let number = self.rollouts.assignment(&press()).unwrap().number;
             let (verdict, reason) = (Verdict::Success, String::new());
-            let report = NodeVerdict { node: press(), number, model: None, verdict, reason };
+            let report = GatewayVerdict { gateway: press(), number, model: None, verdict, reason };
             self.order(EventKind::Reported { reports: vec![report] });
         }
 
         fn give(&mut self, n: u8) {
-            self.order(EventKind::Assigned { nodes: vec![press()], target: document(n).into() });
+            self.order(EventKind::Assigned { gateways: vec![press()], target: document(n).into() });
             self.runs();
         }
     }
@@ -322,7 +322,7 @@ mod tests {
             audience,
             rollback: false,
         });
-        log.order(EventKind::Enrolled { rollout: id.clone(), nodes: vec![press()] });
+        log.order(EventKind::Enrolled { rollout: id.clone(), gateways: vec![press()] });
         log.order(EventKind::Started { rollout: id.clone() });
         log.runs();
         assert_eq!(log.history.previous(&press()), [(Layer::Fleet, document(2))]);
@@ -340,7 +340,7 @@ mod tests {
             for version in 1..=2 * CHANGES_MAX as u64 {
                 let (name, digest) = (ModelName::parse("press").unwrap(), artifact::Sha256Digest::of(b""));
                 let model = ModelAssignment { name, version, digest, mode: Mode::Active };
-                log.order(EventKind::ModelAssigned { nodes: vec![press()], model, reason: String::new() });
+                log.order(EventKind::ModelAssigned { gateways: vec![press()], model, reason: String::new() });
                 log.runs();
             }
             assert_eq!(log.history.previous(&press()), [(Layer::Fleet, before)], "document {now}");

@@ -58,7 +58,7 @@ impl Control {
         self.require_read(DOCUMENTS, "the documents topic")?;
         Ok(self.with(|state| {
             let of_rollouts = state.rollouts.ids().filter_map(|id| state.rollouts.created(id)?.target);
-            let digests: BTreeSet<Sha256Digest> = state.node_documents().chain(of_rollouts).map(artifact).collect();
+            let digests: BTreeSet<Sha256Digest> = state.gateway_documents().chain(of_rollouts).map(artifact).collect();
             let known = state.documents.newest_first().filter(|known| digests.contains(&known.sha256));
             let documents =
                 known.map(|known| DocumentInUse { sha256: known.sha256, origin: Origin::new(&known.by, known.at_ms) });

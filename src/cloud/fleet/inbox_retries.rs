@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::rollout::{self, NodeId};
+use super::rollout::{self, GatewayName};
 
 /// Initial delay before retrying a failed write to a gateway's inbox, the Pulsar topic that carries its control
 /// messages.
@@ -19,7 +19,7 @@ pub const WAIT_MAX: Duration = Duration::from_secs(300);
 pub const WAIT_MAX_LINK: Duration = Duration::from_secs(30);
 
 /// Maximum number of gateways with a pending retry.
-pub const NODES_MAX: usize = rollout::NODES_MAX;
+pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
 
 #[derive(Clone, Copy, Debug)]
 struct RetryState {
@@ -32,60 +32,60 @@ struct RetryState {
 /// Retry schedule for failed writes to gateways' inbox topics, with a separate exponential backoff per gateway.
 #[derive(Debug, Default)]
 pub struct InboxRetryQueue {
-    nodes: BTreeMap<NodeId, RetryState>,
+    gateways: BTreeMap<GatewayName, RetryState>,
     /// Gateways whose failed write is waiting to be retried, ordered by retry time.
-    queue: BTreeSet<(Instant, NodeId)>,
+    queue: BTreeSet<(Instant, GatewayName)>,
 }
 
 impl InboxRetryQueue {
-    /// Schedules a retry of a failed write to the Pulsar topic of `node`. `alone` is `true` if the error affects only
+    /// Schedules a retry of a failed write to the Pulsar topic of `gateway`. `alone` is `true` if the error affects only
     /// this topic, not the whole broker.
-    pub fn failed(&mut self, node: NodeId, alone: bool, now: Instant) {
-        if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
+    pub fn failed(&mut self, gateway: GatewayName, alone: bool, now: Instant) {
+        if self.gateways.len() >= GATEWAYS_MAX && !self.gateways.contains_key(&gateway) {
             return;
         }
-        let wait = self.nodes.entry(node.clone()).or_insert(RetryState { next: WAIT_MIN, due: None });
+        let wait = self.gateways.entry(gateway.clone()).or_insert(RetryState { next: WAIT_MIN, due: None });
         let max = if alone { WAIT_MAX } else { WAIT_MAX_LINK };
         let due = now + wait.next.min(max);
         wait.next = (wait.next * 2).min(max);
         if let Some(before) = wait.due.replace(due) {
-            self.queue.remove(&(before, node.clone()));
+            self.queue.remove(&(before, gateway.clone()));
         }
-        self.queue.insert((due, node));
+        self.queue.insert((due, gateway));
     }
 
-    /// Clears the retry and backoff state of `node` after a successful write to its Pulsar topic.
-    pub fn done(&mut self, node: &NodeId) {
-        if let Some(due) = self.nodes.remove(node).and_then(|wait| wait.due) {
-            self.queue.remove(&(due, node.clone()));
+    /// Clears the retry and backoff state of `gateway` after a successful write to its Pulsar topic.
+    pub fn done(&mut self, gateway: &GatewayName) {
+        if let Some(due) = self.gateways.remove(gateway).and_then(|wait| wait.due) {
+            self.queue.remove(&(due, gateway.clone()));
         }
     }
 
-    pub fn is_scheduled(&self, node: &NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|wait| wait.due.is_some())
+    pub fn is_scheduled(&self, gateway: &GatewayName) -> bool {
+        self.gateways.get(gateway).is_some_and(|wait| wait.due.is_some())
     }
 
-    /// Returns the next node whose delay has expired, and marks its retry as in flight.
-    pub fn due(&mut self, now: Instant) -> Option<NodeId> {
+    /// Returns the next gateway whose delay has expired, and marks its retry as in flight.
+    pub fn due(&mut self, now: Instant) -> Option<GatewayName> {
         self.queue.first().filter(|(due, _)| *due <= now)?;
-        let (_, node) = self.queue.pop_first()?;
-        if let Some(wait) = self.nodes.get_mut(&node) {
+        let (_, gateway) = self.queue.pop_first()?;
+        if let Some(wait) = self.gateways.get_mut(&gateway) {
             wait.due = None;
         }
-        Some(node)
+        Some(gateway)
     }
 
     /// Returns the number of retries in flight.
     pub fn in_flight(&self) -> usize {
-        self.nodes.len() - self.queue.len()
+        self.gateways.len() - self.queue.len()
     }
 
     pub fn len(&self) -> usize {
-        self.nodes.len()
+        self.gateways.len()
     }
 
     pub fn clear(&mut self) {
-        (self.nodes, self.queue) = Default::default();
+        (self.gateways, self.queue) = Default::default();
     }
 }
 
@@ -95,24 +95,24 @@ mod tests {
 
     #[test]
     fn failed_assignment_send_is_retried_with_capped_exponential_backoff() {
-        let (mut later, node, mut now) = (InboxRetryQueue::default(), NodeId::from("press-7"), Instant::now());
+        let (mut later, gateway, mut now) = (InboxRetryQueue::default(), GatewayName::from("press-7"), Instant::now());
         let mut waits = Vec::new();
         for _ in 0..9 {
-            later.failed(node.clone(), true, now);
+            later.failed(gateway.clone(), true, now);
             let begun = now;
             while later.due(now).is_none() {
-                assert!(later.is_scheduled(&node) && later.in_flight() == 0);
+                assert!(later.is_scheduled(&gateway) && later.in_flight() == 0);
                 now += Duration::from_secs(1);
             }
-            assert!(!later.is_scheduled(&node) && later.in_flight() == 1);
+            assert!(!later.is_scheduled(&gateway) && later.in_flight() == 1);
             waits.push((now - begun).as_secs());
         }
         assert_eq!(waits, [3, 6, 12, 24, 48, 96, 192, 300, 300]);
-        later.failed(node.clone(), false, now);
-        assert_eq!(later.due(now + WAIT_MAX_LINK), Some(node.clone()), "it is not its fault");
-        later.done(&node);
+        later.failed(gateway.clone(), false, now);
+        assert_eq!(later.due(now + WAIT_MAX_LINK), Some(gateway.clone()), "it is not its fault");
+        later.done(&gateway);
         assert_eq!(later.len(), 0);
-        later.failed(node.clone(), true, now);
-        assert_eq!(later.due(now + WAIT_MIN), Some(node));
+        later.failed(gateway.clone(), true, now);
+        assert_eq!(later.due(now + WAIT_MIN), Some(gateway));
     }
 }

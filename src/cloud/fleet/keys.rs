@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::membership::{Members, Standing};
 use super::reports::ReportRejection;
-use super::rollout::NodeId;
+use super::rollout::GatewayName;
 use tidegate_fleet::artifact::PublicKey;
 
 /// Records that status reports in a gateway's name were signed with the wrong key.
@@ -26,43 +26,43 @@ pub struct KeyConflict {
 /// The wrong keys that this process has seen in the reports of joined gateways.
 #[derive(Debug, Default)]
 pub struct Keys {
-    conflicts: BTreeMap<NodeId, KeyConflict>,
+    conflicts: BTreeMap<GatewayName, KeyConflict>,
 }
 
 impl Keys {
-    /// Checks that `node` has joined with `key`. The caller must verify the signature.
+    /// Checks that `gateway` has joined with `key`. The caller must verify the signature.
     pub fn check(
         &mut self,
         members: &Members,
-        node: &NodeId,
+        name: &GatewayName,
         key: &PublicKey,
         last_seen_ms: u64,
     ) -> Result<(), ReportRejection> {
         if members.is_revoked(key) {
             return Err(ReportRejection::Revoked);
         }
-        match members.get(node).map(|gateway| gateway.standing) {
+        match members.get(name).map(|gateway| gateway.standing) {
             Some(Standing::Joined) => {}
             Some(Standing::Revoked | Standing::Retired) => return Err(ReportRejection::Revoked),
             _ => return Err(ReportRejection::NotJoined),
         }
-        if members.key(node) == Some(key) {
+        if members.key(name) == Some(key) {
             return Ok(());
         }
-        let reports = self.conflict(node).map_or(0, |conflict| conflict.reports).saturating_add(1);
-        self.conflicts.insert(node.clone(), KeyConflict { key: key.clone(), reports, last_seen_ms });
+        let reports = self.conflict(name).map_or(0, |conflict| conflict.reports).saturating_add(1);
+        self.conflicts.insert(name.clone(), KeyConflict { key: key.clone(), reports, last_seen_ms });
         Err(ReportRejection::KeyConflict { key: key.id() })
     }
 
-    pub fn conflict(&self, node: &NodeId) -> Option<&KeyConflict> {
-        self.conflicts.get(node)
+    pub fn conflict(&self, gateway: &GatewayName) -> Option<&KeyConflict> {
+        self.conflicts.get(gateway)
     }
 
-    pub fn restore_conflict(&mut self, node: NodeId, conflict: KeyConflict) {
-        self.conflicts.insert(node, conflict);
+    pub fn restore_conflict(&mut self, gateway: GatewayName, conflict: KeyConflict) {
+        self.conflicts.insert(gateway, conflict);
     }
 
-    pub fn forget(&mut self, node: &NodeId) {
-        self.conflicts.remove(node);
+    pub fn forget(&mut self, gateway: &GatewayName) {
+        self.conflicts.remove(gateway);
     }
 }

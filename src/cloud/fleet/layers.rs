@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::rollout::{BATCH_MAX, EventKind, NodeId, RolloutId, Stack, TargetDigest};
+use super::rollout::{BATCH_MAX, EventKind, GatewayName, RolloutId, Stack, TargetDigest};
 use super::state::{ControlState, artifact};
 use tidegate_config::layers::{LAYERS_MAX, Labels, Layer};
 
@@ -16,21 +16,21 @@ pub enum LayerChange {
 }
 
 impl ControlState {
-    /// Returns `stack` with the current labels of `node` that its documents use. The error says which document the
+    /// Returns `stack` with the current labels of `gateway` that its documents use. The error says which document the
     /// gateway would reject.
-    pub fn resolve(&self, node: &NodeId, mut stack: Stack) -> Result<Stack, String> {
+    pub fn resolve(&self, gateway_name: &GatewayName, mut stack: Stack) -> Result<Stack, String> {
         let layers: Vec<Layer> = stack.layers().iter().map(|(layer, _)| layer.clone()).collect();
         if layers.len() > LAYERS_MAX {
             return Err(format!("it would have more than {LAYERS_MAX} layers; put it into fewer groups"));
         }
         let none = Labels::new();
-        let labels = self.members.get(node).map_or(&none, |gateway| &gateway.profile.labels);
+        let labels = self.members.get(gateway_name).map_or(&none, |gateway| &gateway.profile.labels);
         let mut used = Labels::new();
         for (layer, document) in stack.layers() {
             // Right after a start, the document may not have been read yet.
             let Some(known) = self.documents.get(artifact(*document)) else { return Ok(stack) };
             let about = |why| format!("the {layer} layer, version {}, {why}", known.version);
-            known.scope.check(node.as_str(), &layers, labels).map_err(about)?;
+            known.scope.check(gateway_name.as_str(), &layers, labels).map_err(about)?;
             let is_used = |(name, _): &(&String, &String)| known.scope.variables.contains_key(*name);
             used.extend(labels.iter().filter(is_used).map(|(name, value)| (name.clone(), value.clone())));
         }
@@ -38,33 +38,33 @@ impl ControlState {
         Ok(stack)
     }
 
-    /// Returns the stack that a rollout of `document` in `layer` gives to `node`, and whether its labels must be
+    /// Returns the stack that a rollout of `document` in `layer` gives to `gateway`, and whether its labels must be
     /// appended to the log first.
     pub fn stack_after(
         &self,
-        node: &NodeId,
+        gateway: &GatewayName,
         layer: Option<&Layer>,
         document: Option<TargetDigest>,
     ) -> Result<(Stack, bool), String> {
-        let logged = self.rollouts.next_stack(node, layer, document);
-        let stack = self.resolve(node, logged.clone())?;
+        let logged = self.rollouts.next_stack(gateway, layer, document);
+        let stack = self.resolve(gateway, logged.clone())?;
         let has_new_labels = stack != logged;
         Ok((stack, has_new_labels))
     }
 
-    /// Returns the next step that brings `node` in line with its groups and labels, or why there is none.
-    pub fn layer_change(&self, node: &NodeId) -> Result<Option<LayerChange>, String> {
-        if self.rollouts.rollout_of(node).is_some() {
+    /// Returns the next step that brings `gateway` in line with its groups and labels, or why there is none.
+    pub fn layer_change(&self, gateway: &GatewayName) -> Result<Option<LayerChange>, String> {
+        if self.rollouts.rollout_of(gateway).is_some() {
             return Ok(None);
         }
-        let groups = self.members.groups(node);
-        let assigned = self.rollouts.assignment(node).map(|assigned| assigned.stack).unwrap_or_default();
-        let own = self.resolve(node, assigned.clone().within(groups));
+        let groups = self.members.groups(gateway);
+        let assigned = self.rollouts.assignment(gateway).map(|assigned| assigned.stack).unwrap_or_default();
+        let own = self.resolve(gateway, assigned.clone().within(groups));
         // The layer of a former group goes first, because it may conflict with that of the new one.
         let has_left = own.as_ref().is_ok_and(|own| own.layers() != assigned.layers());
-        if let Some(id) = self.rollouts.to_join(node, groups).filter(|_| !has_left) {
+        if let Some(id) = self.rollouts.to_join(gateway, groups).filter(|_| !has_left) {
             let of_document = self.rollouts.created(id).filter(|spec| spec.model.is_none());
-            let after = of_document.map(|spec| self.stack_after(node, spec.layer, spec.target)).transpose()?;
+            let after = of_document.map(|spec| self.stack_after(gateway, spec.layer, spec.target)).transpose()?;
             let labels = after.and_then(|(stack, is_new)| is_new.then_some(stack.labels));
             return Ok(Some(LayerChange::Join(id.clone(), labels)));
         }
@@ -73,11 +73,11 @@ impl ControlState {
 }
 
 /// Returns the events that store the labels of these gateways.
-pub fn labeled(nodes: impl IntoIterator<Item = (NodeId, Labels)>) -> Vec<EventKind> {
-    let mut alike = BTreeMap::<Labels, Vec<NodeId>>::new();
-    for (node, labels) in nodes {
-        alike.entry(labels).or_default().push(node);
+pub fn labeled(gateways: impl IntoIterator<Item = (GatewayName, Labels)>) -> Vec<EventKind> {
+    let mut alike = BTreeMap::<Labels, Vec<GatewayName>>::new();
+    for (gateway, labels) in gateways {
+        alike.entry(labels).or_default().push(gateway);
     }
-    let batches = alike.iter().flat_map(|(labels, nodes)| nodes.chunks(BATCH_MAX).map(move |nodes| (labels, nodes)));
-    batches.map(|(labels, nodes)| EventKind::Labeled { nodes: nodes.to_vec(), labels: labels.clone() }).collect()
+    let batches = alike.iter().flat_map(|(labels, gateways)| gateways.chunks(BATCH_MAX).map(move |gateways| (labels, gateways)));
+    batches.map(|(labels, gateways)| EventKind::Labeled { gateways: gateways.to_vec(), labels: labels.clone() }).collect()
 }

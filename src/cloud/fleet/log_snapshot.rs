@@ -30,7 +30,7 @@ const PART: &str = "tg_part";
 const PART_BYTES: usize = 512 << 10;
 
 /// A snapshot is due after this many bytes of events per gateway, which are about ten pushes, but at least the minimum.
-const BYTES_PER_NODE: usize = 1 << 10;
+const BYTES_PER_GATEWAY: usize = 1 << 10;
 const BYTES_MIN: usize = 256 << 10;
 
 /// Retention of the log and of the snapshots, in MiB. At most 400 MiB of events follow a snapshot.
@@ -82,7 +82,7 @@ impl LogSnapshot {
 
     fn if_due(shared: &SharedState) -> Option<(Self, usize)> {
         let (state, unsaved) = (&shared.state, &shared.unsaved_events);
-        let is_due = unsaved.bytes >= BYTES_MIN.max(state.rollouts.node_count() * BYTES_PER_NODE);
+        let is_due = unsaved.bytes >= BYTES_MIN.max(state.rollouts.gateway_count() * BYTES_PER_GATEWAY);
         let last = unsaved.last.clone().filter(|_| is_due && shared.is_leader && state.unknown_event.is_none())?;
         let (rollouts, history) = (state.rollouts.clone(), state.history.clone());
         Some((Self { last, rollouts, history, aborted_ms: state.aborted_ms }, unsaved.bytes))

@@ -14,7 +14,7 @@ use super::joining::JoinError;
 use super::membership::Members;
 use super::registry::ReportedState;
 use super::reports::ReportRejection;
-use super::rollout::NodeId;
+use super::rollout::GatewayName;
 use super::state::ControlState;
 use tidegate_common::observe::metrics::family;
 use tidegate_fleet::health::Problem;
@@ -151,19 +151,19 @@ impl Collector for GatewayCollector {
         let (online, problems, gauges) =
             (Gauges::default(), Gauges::default(), GATEWAY_GAUGES.map(|_| Gauges::default()));
         self.0.with(|state| {
-            // Service discovery on Kubernetes would overwrite a label called "node".
-            let of = |node: &NodeId| vec![("gateway", node.to_string())];
-            for (node, seen) in state.fleet.after(None).take(SERIES_MAX) {
-                online.get_or_create(&of(node)).set(seen.is_present(now_ms, present_ms).into());
+            // Service discovery on Kubernetes would overwrite a label called "gateway".
+            let of = |gateway: &GatewayName| vec![("gateway", gateway.to_string())];
+            for (gateway, seen) in state.fleet.after(None).take(SERIES_MAX) {
+                online.get_or_create(&of(gateway)).set(seen.is_present(now_ms, present_ms).into());
                 for (family, (.., value)) in gauges.iter().zip(GATEWAY_GAUGES) {
-                    value(seen).map(|value| family.get_or_create(&of(node)).set(value));
+                    value(seen).map(|value| family.get_or_create(&of(gateway)).set(value));
                 }
             }
-            let all = state.fleet.after(None).flat_map(|(node, _)| {
-                state.problems(node, now_ms, present_ms).into_iter().map(move |problem| (node, problem))
+            let all = state.fleet.after(None).flat_map(|(gateway, _)| {
+                state.problems(gateway, now_ms, present_ms).into_iter().map(move |problem| (gateway, problem))
             });
-            for (node, Problem { code, severity, .. }) in all.take(SERIES_MAX) {
-                let labels = [of(node), vec![("problem", code), ("severity", severity.text().to_owned())]].concat();
+            for (gateway, Problem { code, severity, .. }) in all.take(SERIES_MAX) {
+                let labels = [of(gateway), vec![("problem", code), ("severity", severity.text().to_owned())]].concat();
                 problems.get_or_create(&labels).set(1);
             }
         });
@@ -188,7 +188,7 @@ impl fmt::Debug for GatewayCollector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::rollout::{Audience, Author, Event, EventKind, NodeId, RolloutId, RolloutPlan};
+    use crate::fleet::rollout::{Audience, Author, Event, EventKind, GatewayName, RolloutId, RolloutPlan};
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_fleet::artifact::TrustStore;
 
@@ -229,7 +229,7 @@ mod tests {
             log(
                 at_ms,
                 &operator,
-                EventKind::Enrolled { rollout: rollout.clone(), nodes: vec![NodeId::from("press-7")] },
+                EventKind::Enrolled { rollout: rollout.clone(), gateways: vec![GatewayName::from("press-7")] },
             );
             log(at_ms, &operator, EventKind::Started { rollout: rollout.clone() });
             let paused = log(at_ms, by, EventKind::Paused { rollout: rollout.clone(), reason: String::new() });

@@ -5,7 +5,7 @@
 //!  operators ─ api ──► requests ─► writer ─► rollouts/config ────► reader ─► state (Rollouts, History)
 //!                          └─────► writer ─► rollouts/documents ─► reader ─► state (Documents)     ▲ every process
 //!  gateways ─ api ──► joining ───► writer ─► rollouts/keys ──────► reader ─► state (Members)       │ has all state
-//!                                            reports/nodes-… ────► reader ─► state (Fleet)         ▼
+//!                                            reports/gateways-… ────► reader ─► state (Fleet)         ▼
 //!                                                                              │
 //!  rollouts/lead ─► leader ─► controller: decides, appends, reads back ◄───────┤
 //!                             └► sender: signs assignments ─► control/inbox-… ◄┘
@@ -44,9 +44,9 @@ pub mod membership;
 mod metrics;
 pub(crate) mod model_assignment;
 pub mod models;
-pub(crate) mod node_filter;
-pub(crate) mod node_requests;
-pub mod node_view;
+pub(crate) mod gateway_filter;
+pub(crate) mod gateway_requests;
+pub mod gateway_view;
 pub(crate) mod operator_requests;
 mod permissions;
 pub mod policy;
@@ -268,7 +268,7 @@ impl Control {
         Ok(this)
     }
 
-    /// Periodically forgets silent nodes and updates the gauges that are computed from the state.
+    /// Periodically forgets silent gateways and updates the gauges that are computed from the state.
     async fn update_metrics(self, stop: CancellationToken) {
         let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         let metrics = &self.0.metrics;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 
 use super::operator_requests::{NAMED_MAX, RequestError, RolloutRequest, rejection_error};
-use super::rollout::{Audience, BATCH_MAX, EventKind, NodeId, RolloutPlan};
-use super::state::{ControlState, is_node};
+use super::rollout::{Audience, BATCH_MAX, EventKind, GatewayName, RolloutPlan};
+use super::state::{ControlState, is_gateway};
 use super::{Control, LOG, REPORTS};
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::ModelOutcome;
@@ -25,11 +25,11 @@ pub struct AssignRequest {
     #[serde(default = "active")]
     pub mode: Mode,
     #[serde(default)]
-    pub nodes: Vec<String>,
-    /// Selects the currently known nodes of these groups.
+    pub gateways: Vec<String>,
+    /// Selects the currently known gateways of these groups.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// Selects all currently known nodes.
+    /// Selects all currently known gateways.
     #[serde(default)]
     pub all: bool,
     #[serde(default)]
@@ -48,7 +48,7 @@ pub struct ModelRolloutRequest {
     pub mode: Mode,
     pub id: String,
     #[serde(default)]
-    pub nodes: Vec<String>,
+    pub gateways: Vec<String>,
     #[serde(default)]
     pub groups: Vec<String>,
     #[serde(default)]
@@ -67,14 +67,14 @@ pub struct ModelRolloutRequest {
 
 impl ModelRolloutRequest {
     pub fn into_request(self, model: ModelAssignment) -> RolloutRequest {
-        let Self { id, nodes, groups, all, plan, reason, start, rollback, skip_busy, .. } = self;
+        let Self { id, gateways, groups, all, plan, reason, start, rollback, skip_busy, .. } = self;
         let (document, model) = (None, Some(model));
         RolloutRequest {
             id,
             document,
             layer: None,
             model,
-            nodes,
+            gateways,
             groups,
             all,
             plan,
@@ -93,7 +93,7 @@ fn active() -> Mode {
 #[derive(Debug)]
 pub struct AssignResult {
     /// Gateways to which the version is now assigned.
-    pub nodes: Vec<NodeId>,
+    pub gateways: Vec<GatewayName>,
     pub warnings: Vec<String>,
 }
 
@@ -110,24 +110,24 @@ impl Control {
         if !request.groups.is_empty() || request.all {
             self.require_read(REPORTS, "the reports topic")?;
         }
-        let selected = self.nodes_to_assign(request)?;
-        let is_free = |node: &NodeId| self.with(|state| state.rollouts.rollout_of(node).is_none());
-        let has = |node: &NodeId| self.with(|state| is_assigned(state, node, &model));
-        let has_failed = |node: &NodeId| self.with(|state| has_failed(state, node, &model));
-        let (had, lacking): (Vec<NodeId>, Vec<NodeId>) = selected.into_iter().partition(|n| has(n) && !has_failed(n));
-        let (free, busy): (Vec<NodeId>, Vec<NodeId>) = lacking.into_iter().partition(is_free);
-        for nodes in free.chunks(BATCH_MAX) {
+        let selected = self.gateways_to_assign(request)?;
+        let is_free = |gateway: &GatewayName| self.with(|state| state.rollouts.rollout_of(gateway).is_none());
+        let has = |gateway: &GatewayName| self.with(|state| is_assigned(state, gateway, &model));
+        let has_failed = |gateway: &GatewayName| self.with(|state| has_failed(state, gateway, &model));
+        let (had, lacking): (Vec<GatewayName>, Vec<GatewayName>) = selected.into_iter().partition(|n| has(n) && !has_failed(n));
+        let (free, busy): (Vec<GatewayName>, Vec<GatewayName>) = lacking.into_iter().partition(is_free);
+        for gateways in free.chunks(BATCH_MAX) {
             let (model, reason) = (model.clone(), request.reason.clone());
-            let what = EventKind::ModelAssigned { nodes: nodes.to_vec(), model, reason };
+            let what = EventKind::ModelAssigned { gateways: gateways.to_vec(), model, reason };
             what.check().map_err(|e| RequestError::Invalid(e.to_string()))?;
             self.append_as_operator(by, what).await?.map_err(rejection_error)?;
         }
-        // Check the result in the log, because a rollout may have claimed a node in the meantime.
-        let (given, passed): (Vec<NodeId>, Vec<NodeId>) = free.into_iter().partition(has);
-        let passed: Vec<NodeId> = busy.into_iter().chain(passed).collect();
+        // Check the result in the log, because a rollout may have claimed a gateway in the meantime.
+        let (given, passed): (Vec<GatewayName>, Vec<GatewayName>) = free.into_iter().partition(has);
+        let passed: Vec<GatewayName> = busy.into_iter().chain(passed).collect();
         let mut warnings = Vec::new();
         if !passed.is_empty() {
-            let shown: Vec<&str> = passed.iter().take(WARNING_NAMES_MAX).map(NodeId::as_str).collect();
+            let shown: Vec<&str> = passed.iter().take(WARNING_NAMES_MAX).map(GatewayName::as_str).collect();
             warnings.push(format!(
                 "skipped {} gateways that are in active rollouts or have reached their model limit: {}{}; assign the \
                  model to them later",
@@ -139,58 +139,58 @@ impl Control {
         if given.is_empty() && had.is_empty() {
             return Err(RequestError::Conflict(warnings.join("\n")));
         }
-        let nodes: Vec<NodeId> = had.into_iter().chain(given).collect();
-        warnings.extend(self.unknown_nodes_warning(&nodes));
-        Ok(AssignResult { nodes, warnings })
+        let gateways: Vec<GatewayName> = had.into_iter().chain(given).collect();
+        warnings.extend(self.unknown_gateways_warning(&gateways));
+        Ok(AssignResult { gateways, warnings })
     }
 
     /// Returns a warning that lists gateways that have never reported. This is not an error, because they may connect
     /// later.
-    fn unknown_nodes_warning(&self, nodes: &[NodeId]) -> Option<String> {
+    fn unknown_gateways_warning(&self, gateways: &[GatewayName]) -> Option<String> {
         let unknown: Vec<&str> = self.with(|state| {
-            let unknown = nodes.iter().filter(|node| state.fleet.get(node).is_none());
-            unknown.map(NodeId::as_str).collect()
+            let unknown = gateways.iter().filter(|gateway| state.fleet.get(gateway).is_none());
+            unknown.map(GatewayName::as_str).collect()
         });
         let shown = unknown.get(..unknown.len().min(WARNING_NAMES_MAX)).unwrap_or_default().join(", ");
         let more = if unknown.len() > WARNING_NAMES_MAX { ", …" } else { "" };
         (!unknown.is_empty()).then(|| {
             format!(
                 "{} of the gateways have never reported: {shown}{more}; they get the model when they connect, so \
-                 check their names (\"tidegate nodes\" lists the known ones)",
+                 check their names (\"tidegate gateways\" lists the known ones)",
                 unknown.len()
             )
         })
     }
 
-    /// Resolves the nodes that a request selects. Fails if there are none.
-    fn nodes_to_assign(&self, request: &AssignRequest) -> Result<BTreeSet<NodeId>, RequestError> {
-        if request.nodes.len() > NAMED_MAX {
-            let text = format!("the request names {} nodes, the limit is {NAMED_MAX}", request.nodes.len());
+    /// Resolves the gateways that a request selects. Fails if there are none.
+    fn gateways_to_assign(&self, request: &AssignRequest) -> Result<BTreeSet<GatewayName>, RequestError> {
+        if request.gateways.len() > NAMED_MAX {
+            let text = format!("the request names {} gateways, the limit is {NAMED_MAX}", request.gateways.len());
             return Err(RequestError::Invalid(text));
         }
-        if let Some(name) = request.nodes.iter().find(|name| !is_node(name)) {
+        if let Some(name) = request.gateways.iter().find(|name| !is_gateway(name)) {
             let shown: String = name.chars().take(64).collect();
             let text = format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _");
             return Err(RequestError::Invalid(text));
         }
         let audience = Audience { all: request.all, groups: request.groups.clone() };
-        let selected: BTreeSet<NodeId> = self.with(|state| {
+        let selected: BTreeSet<GatewayName> = self.with(|state| {
             let members = state.audience(&audience);
-            let named = request.nodes.iter().map(|name| NodeId::from(name.as_str()));
+            let named = request.gateways.iter().map(|name| GatewayName::from(name.as_str()));
             members.cloned().chain(named).collect()
         });
         if selected.is_empty() {
-            let text = "the request selects no gateway; specify nodes, groups with known gateways, or all (\"tidegate \
-                 nodes\" lists them)";
+            let text = "the request selects no gateway; specify gateways, groups with known gateways, or all (\"tidegate \
+                 gateways\" lists them)";
             return Err(RequestError::Invalid(text.to_owned()));
         }
         Ok(selected)
     }
 }
 
-/// Returns whether exactly this version and mode is already assigned to the node.
-fn is_assigned(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> bool {
-    let models = state.rollouts.assignment(node).map(|assigned| assigned.models).unwrap_or_default();
+/// Returns whether exactly this version and mode is already assigned to the gateway.
+fn is_assigned(state: &ControlState, gateway: &GatewayName, model: &ModelAssignment) -> bool {
+    let models = state.rollouts.assignment(gateway).map(|assigned| assigned.models).unwrap_or_default();
     let mut of_name = models.iter().filter(|had| had.name == model.name);
     match model.mode {
         // No other version of this model may be assigned.
@@ -202,8 +202,8 @@ fn is_assigned(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> 
 /// Returns whether the gateway rejected or reverted this model version.
 ///
 /// A manual rollback on the gateway also counts. It is detected from the version that the gateway reports.
-fn has_failed(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> bool {
-    let Some(seen) = state.fleet.get(node) else { return false };
+fn has_failed(state: &ControlState, gateway: &GatewayName, model: &ModelAssignment) -> bool {
+    let Some(seen) = state.fleet.get(gateway) else { return false };
     let uses_other = || seen.models.iter().any(|uses| uses.name == model.name && uses.version != Some(model.version));
     let mut results = seen.model_results.iter().filter(|told| told.name == model.name && told.version == model.version);
     results.any(|told| match told.outcome {
@@ -223,16 +223,16 @@ mod tests {
 
     #[test]
     fn locally_reverted_model_version_can_be_assigned_again() {
-        let (mut state, press) = (ControlState::new(TrustStore::default()), NodeId::from("press-7"));
+        let (mut state, press) = (ControlState::new(TrustStore::default()), GatewayName::from("press-7"));
         let name = ModelName::parse("anomaly").unwrap();
         let model =
             ModelAssignment { name: name.clone(), version: 7, digest: Sha256Digest::of(b"7"), mode: Mode::Active };
         let mut says = |what: Said| {
-            let (node, incarnation, software) = ("press-7".to_owned(), "0".to_owned(), "1".to_owned());
+            let (gateway, incarnation, software) = ("press-7".to_owned(), "0".to_owned(), "1".to_owned());
             let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
             let (trial, accepted) = (None, None);
             let report = GatewayReport {
-                node,
+                gateway,
                 incarnation,
                 process: String::new(),
                 at_ms: None,

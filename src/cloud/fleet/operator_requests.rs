@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, NodeId, RolloutId, RolloutPlan, Stage};
-use super::state::{is_node, target};
+use super::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, GatewayName, RolloutId, RolloutPlan, Stage};
+use super::state::{is_gateway, target};
 use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::topics::OutgoingMessage;
 use tidegate_common::event::Timestamp;
@@ -16,7 +16,7 @@ use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::acceptance::verify_document;
 use tidegate_fleet::artifact::{Envelope, ModelAssignment, Rejection, Sha256Digest};
 
-/// Maximum number of nodes named in one request, equal to the maximum size of a rollout.
+/// Maximum number of gateways named in one request, equal to the maximum size of a rollout.
 pub const NAMED_MAX: usize = super::rollout::MEMBERS_MAX;
 
 /// Maximum number of gateways named in the message about gateways that are busy with another rollout.
@@ -89,11 +89,11 @@ pub struct RolloutRequest {
     #[serde(skip)]
     pub model: Option<ModelAssignment>,
     #[serde(default)]
-    pub nodes: Vec<String>,
-    /// Selects the nodes of these groups, including nodes that first appear after the rollout has started.
+    pub gateways: Vec<String>,
+    /// Selects the gateways of these groups, including gateways that first appear after the rollout has started.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// Selects all nodes, including nodes that first appear after the rollout has started.
+    /// Selects all gateways, including gateways that first appear after the rollout has started.
     #[serde(default)]
     pub all: bool,
     /// Wave sizes and failure thresholds.
@@ -107,7 +107,7 @@ pub struct RolloutRequest {
     /// Whether this rollout is a rollback. Rollbacks are exempt from the limit on concurrent rollouts.
     #[serde(default)]
     pub rollback: bool,
-    /// Whether to skip named nodes that are in another rollout, instead of rejecting the request.
+    /// Whether to skip named gateways that are in another rollout, instead of rejecting the request.
     #[serde(default)]
     pub skip_busy: bool,
 }
@@ -135,9 +135,9 @@ impl RolloutRequest {
     }
 }
 
-struct ResolvedNodes {
+struct ResolvedGateways {
     /// The selected gateways that can take part, because no other active rollout includes them.
-    nodes: Vec<NodeId>,
+    gateways: Vec<GatewayName>,
     warnings: Vec<String>,
 }
 
@@ -165,18 +165,18 @@ impl RolloutRequest {
         if self.id.chars().any(|c| !(c.is_ascii_alphanumeric() || "-_.".contains(c))) {
             return refused(format!("invalid rollout ID {:?}; use only letters, digits and -_.", self.id));
         }
-        if self.nodes.len() > NAMED_MAX {
+        if self.gateways.len() > NAMED_MAX {
             return refused(format!(
-                "the request names {} nodes, the limit for a rollout is {NAMED_MAX}",
-                self.nodes.len()
+                "the request names {} gateways, the limit for a rollout is {NAMED_MAX}",
+                self.gateways.len()
             ));
         }
-        if let Some(name) = self.nodes.iter().find(|name| !is_node(name)) {
+        if let Some(name) = self.gateways.iter().find(|name| !is_gateway(name)) {
             let shown: String = name.chars().take(64).collect();
             return refused(format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _"));
         }
-        if self.nodes.is_empty() && self.groups.is_empty() && !self.all {
-            return refused("the request selects no gateway; specify nodes, groups, or all".to_owned());
+        if self.gateways.is_empty() && self.groups.is_empty() && !self.all {
+            return refused("the request selects no gateway; specify gateways, groups, or all".to_owned());
         }
         Ok(())
     }
@@ -223,7 +223,7 @@ impl Control {
         self.0.documents.write(message, AppendError::NotReadBack).await?.map_err(RequestError::Conflict)
     }
 
-    /// Creates a draft rollout, enrolls its nodes, and starts it if requested. Returns whether it is new, and any
+    /// Creates a draft rollout, enrolls its gateways, and starts it if requested. Returns whether it is new, and any
     /// warnings.
     pub async fn create(&self, request: &RolloutRequest, by: &str) -> Result<(bool, Vec<String>), RequestError> {
         self.require_read(LOG, "the rollout log")?;
@@ -231,9 +231,9 @@ impl Control {
         let id = request.id();
         let is_finished =
             |state: &super::state::ControlState| state.rollouts.progress(&id).is_some_and(|p| !p.stage.is_active());
-        let ResolvedNodes { nodes, warnings } = match self.with(is_finished) {
-            true => ResolvedNodes { nodes: Vec::new(), warnings: Vec::new() },
-            false => self.resolve_nodes(request)?,
+        let ResolvedGateways { gateways, warnings } = match self.with(is_finished) {
+            true => ResolvedGateways { gateways: Vec::new(), warnings: Vec::new() },
+            false => self.resolve_gateways(request)?,
         };
         let request = &mut request.clone();
         if let Some(sha256) = request.document {
@@ -245,13 +245,13 @@ impl Control {
         }
         if request.model.is_none() {
             self.check_audience(request)?;
-            self.prepare_targets(&nodes, (request.layer.clone(), request.document.map(target)), by).await?;
+            self.prepare_targets(&gateways, (request.layer.clone(), request.document.map(target)), by).await?;
         }
         let is_new = self.draft(&id, request, by).await?;
         if !self.with(|state| state.rollouts.progress(&id)).is_some_and(|p| p.stage.is_active()) {
             return Ok((is_new, warnings));
         }
-        let started = self.enroll_and_start(request, &nodes, by).await;
+        let started = self.enroll_and_start(request, &gateways, by).await;
         if request.start
             && let Err(RequestError::Conflict(why) | RequestError::Invalid(why)) = &started
         {
@@ -263,14 +263,14 @@ impl Control {
         started.map(|()| (is_new, warnings))
     }
 
-    /// Enrolls nodes in a draft or running rollout, and starts it if requested.
-    async fn enroll_and_start(&self, request: &RolloutRequest, nodes: &[NodeId], by: &str) -> Result<(), RequestError> {
+    /// Enrolls gateways in a draft or running rollout, and starts it if requested.
+    async fn enroll_and_start(&self, request: &RolloutRequest, gateways: &[GatewayName], by: &str) -> Result<(), RequestError> {
         let id = request.id();
-        let is_in = |node: &NodeId| self.with(|state| state.rollouts.rollout_of(node) == Some(&id));
-        let nodes: Vec<NodeId> = nodes.iter().filter(|node| !is_in(node)).cloned().collect();
-        for nodes in nodes.chunks(BATCH_MAX) {
+        let is_in = |gateway: &GatewayName| self.with(|state| state.rollouts.rollout_of(gateway) == Some(&id));
+        let gateways: Vec<GatewayName> = gateways.iter().filter(|gateway| !is_in(gateway)).cloned().collect();
+        for gateways in gateways.chunks(BATCH_MAX) {
             let enrolled =
-                self.append_as_operator(by, EventKind::Enrolled { rollout: id.clone(), nodes: nodes.to_vec() }).await?;
+                self.append_as_operator(by, EventKind::Enrolled { rollout: id.clone(), gateways: gateways.to_vec() }).await?;
             enrolled.map_err(rejection_error)?;
         }
         if request.start { self.act(&request.id, "start", &RolloutActionRequest::default(), by).await } else { Ok(()) }
@@ -301,30 +301,30 @@ impl Control {
     ///
     /// A request to start immediately fails if it selects no gateways or too many rollouts are active. This check runs
     /// before anything is stored.
-    fn resolve_nodes(&self, request: &RolloutRequest) -> Result<ResolvedNodes, RequestError> {
+    fn resolve_gateways(&self, request: &RolloutRequest) -> Result<ResolvedGateways, RequestError> {
         let (id, audience) = (request.id(), request.audience());
         if !audience.is_empty() {
             self.require_read(REPORTS, "the reports topic")?;
         }
         self.with(|state| {
-            let named: BTreeSet<NodeId> = request.nodes.iter().map(|name| NodeId::from(name.as_str())).collect();
-            let never_reported = named.iter().filter(|node| state.fleet.get(node).is_none()).count();
+            let named: BTreeSet<GatewayName> = request.gateways.iter().map(|name| GatewayName::from(name.as_str())).collect();
+            let never_reported = named.iter().filter(|gateway| state.fleet.get(gateway).is_none()).count();
             let members = state.audience(&audience);
-            let all: BTreeSet<NodeId> = members.cloned().chain(named.iter().cloned()).collect();
-            let other = |node: &NodeId| state.rollouts.rollout_of(node).filter(|other| **other != id);
-            let (busy, nodes): (Vec<NodeId>, Vec<NodeId>) = all.into_iter().partition(|node| other(node).is_some());
+            let all: BTreeSet<GatewayName> = members.cloned().chain(named.iter().cloned()).collect();
+            let other = |gateway: &GatewayName| state.rollouts.rollout_of(gateway).filter(|other| **other != id);
+            let (busy, gateways): (Vec<GatewayName>, Vec<GatewayName>) = all.into_iter().partition(|gateway| other(gateway).is_some());
             let mut warnings = Vec::new();
             if never_reported > 0 {
                 warnings.push(format!("{never_reported} of the named gateways have never reported; check their names, or whether they are \
                      installed"));
             }
-            let in_words = |nodes: &[&NodeId]| {
-                let one = |node: &&NodeId| Some(format!("{node} in {}", other(node)?));
-                let shown: Vec<String> = nodes.iter().take(BUSY_SHOWN).filter_map(one).collect();
-                let more = nodes.len().saturating_sub(shown.len());
+            let in_words = |gateways: &[&GatewayName]| {
+                let one = |gateway: &&GatewayName| Some(format!("{gateway} in {}", other(gateway)?));
+                let shown: Vec<String> = gateways.iter().take(BUSY_SHOWN).filter_map(one).collect();
+                let more = gateways.len().saturating_sub(shown.len());
                 shown.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }
             };
-            let busy_named: Vec<&NodeId> = busy.iter().filter(|node| named.contains(*node)).collect();
+            let busy_named: Vec<&GatewayName> = busy.iter().filter(|gateway| named.contains(*gateway)).collect();
             if !busy_named.is_empty() && !request.skip_busy {
                 return Err(RequestError::Conflict(format!(
                     "some gateways are in active rollouts: {}; abort those rollouts (\"tidegate rollout abort\"), \
@@ -338,16 +338,16 @@ impl Control {
                     in_words(&busy.iter().collect::<Vec<_>>())
                 ));
             }
-            if request.start && nodes.is_empty() {
+            if request.start && gateways.is_empty() {
                 let none = "the rollout has no gateways, because none of the selected ones has reported yet; \"tidegate \
-                     nodes\" lists the known ones";
+                     gateways\" lists the known ones";
                 let why = if busy.is_empty() { none.to_owned() } else { warnings.join("\n") };
                 return Err(RequestError::Conflict(why));
             }
             if request.start && state.rollouts.progress(&id).is_none_or(|p| p.stage == Stage::Draft) {
                 state.rollouts.check_capacity(request.rollback).map_err(rejection_error)?;
             }
-            Ok(ResolvedNodes { nodes, warnings })
+            Ok(ResolvedGateways { gateways, warnings })
         })
     }
 

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::membership::record::{Change, Cleanup};
 use super::operator_requests::{RequestError, rejection_error};
-use super::rollout::{EventKind, NodeId};
+use super::rollout::{EventKind, GatewayName};
 use super::{Control, LOG};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_config::CloudConfig;
@@ -157,13 +157,13 @@ pub async fn run(control: Control, stop: CancellationToken) {
 }
 
 impl Control {
-    /// Makes sure that `role` has the permissions of gateway `node`, unless the role has lost that name.
-    pub(super) async fn grant(&self, node: &NodeId, role: &str, is_new: bool) -> Result<(), GrantFailure> {
+    /// Makes sure that `role` has the permissions of gateway `gateway`, unless the role has lost that name.
+    pub(super) async fn grant(&self, gateway: &GatewayName, role: &str, is_new: bool) -> Result<(), GrantFailure> {
         let Permissions { clusters, is_granting: true, .. } = &self.0.permissions else { return Ok(()) };
         let grant = |index: usize| async move {
             let (cluster, is_own_cluster) = (&clusters[index], index == 0);
             let limit = if is_own_cluster { OWN_GRANT_MAX } else { OTHER_GRANT_MAX };
-            let reason = match tokio::time::timeout(limit, self.grant_at(cluster, node, role, is_new)).await {
+            let reason = match tokio::time::timeout(limit, self.grant_at(cluster, gateway, role, is_new)).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(e)) => e.to_string(),
                 Err(_) => format!("cluster {} timed out", cluster.config.pulsar.clusters.join(", ")),
@@ -178,14 +178,14 @@ impl Control {
     async fn grant_at(
         &self,
         cluster: &ClusterAdmin,
-        node: &NodeId,
+        gateway: &GatewayName,
         role: &str,
         is_new: bool,
     ) -> Result<(), PermissionError> {
-        let shard = self.shard(node);
+        let shard = self.shard(gateway);
         let grant = |dry_run| {
-            let (node, role) = (node.clone(), role.to_owned());
-            move |config: &CloudConfig| access::grant(config, (shard, node.as_str()), &role, dry_run)
+            let (gateway, role) = (gateway.clone(), role.to_owned());
+            move |config: &CloudConfig| access::grant(config, (shard, gateway.as_str()), &role, dry_run)
         };
         if !is_new {
             let missing = cluster.call(cluster.turn(1).await?, grant(true)).await?;
@@ -197,7 +197,7 @@ impl Control {
         let turn = cluster.turn(if is_apart { 1 } else { TURNS }).await?;
         // This comes before the check, so that a revocation after the check finds the role.
         cluster.granted.lock().await.insert(role.to_owned());
-        if !self.is_stale(node, role) {
+        if !self.is_stale(gateway, role) {
             let done = cluster.call(turn, grant(false)).await?;
             cluster
                 .has_wildcard
@@ -233,19 +233,19 @@ impl Control {
                 return Ok(None);
             }
             let result = match cleanup.clone() {
-                Cleanup::Withdraw { node, role } => {
-                    let shard = self.shard(&node);
-                    cluster.call(turn, move |config| withdraw(config, (shard, node.as_str()), &role)).await
+                Cleanup::Withdraw { gateway: name, role } => {
+                    let shard = self.shard(&name);
+                    cluster.call(turn, move |config| withdraw(config, (shard, name.as_str()), &role)).await
                 }
-                Cleanup::DeleteTopics(node) => {
-                    let shard = self.shard(&node);
-                    cluster.call(turn, move |config| access::delete_topics(config, (shard, node.as_str()))).await
+                Cleanup::DeleteTopics(name) => {
+                    let shard = self.shard(&name);
+                    cluster.call(turn, move |config| access::delete_topics(config, (shard, name.as_str()))).await
                 }
-                Cleanup::LeaveRollouts(node) => {
+                Cleanup::LeaveRollouts(name) => {
                     drop(turn);
                     self.require_read(LOG, "the rollout log")?;
-                    let by = self.with(|state| state.members.get(&node).map(|gateway| gateway.excluded_by.clone()));
-                    let departed = EventKind::Departed { nodes: vec![node] };
+                    let by = self.with(|state| state.members.get(&name).map(|gateway| gateway.excluded_by.clone()));
+                    let departed = EventKind::Departed { gateways: vec![name] };
                     self.append_as_operator(&by.unwrap_or_default(), departed).await?.map_err(rejection_error)?;
                     break;
                 }
@@ -281,10 +281,10 @@ impl Control {
         self.catch_up_with_keys().await?;
         let granted = cluster.granted.lock().await.clone();
         for role in roles.union(&granted) {
-            let Some(node) = names::node_of_role(role).map(NodeId::from) else { continue };
-            if self.is_stale(&node, role) {
-                let (turn, stale, shard) = (cluster.turn(TURNS).await?, role.clone(), self.shard(&node));
-                cluster.call(turn, move |config| withdraw(config, (shard, node.as_str()), &stale)).await?;
+            let Some(gateway) = names::gateway_of_role(role).map(GatewayName::from) else { continue };
+            if self.is_stale(&gateway, role) {
+                let (turn, stale, shard) = (cluster.turn(TURNS).await?, role.clone(), self.shard(&gateway));
+                cluster.call(turn, move |config| withdraw(config, (shard, gateway.as_str()), &stale)).await?;
                 cluster.granted.lock().await.remove(role);
                 if roles.contains(role) {
                     tracing::info!(role, "withdrew the permissions of a key that does not have its name");
@@ -294,22 +294,22 @@ impl Control {
         Ok(())
     }
 
-    pub(super) fn shard(&self, node: &NodeId) -> Shard {
-        self.with(|state| state.members.shard(node))
+    pub(super) fn shard(&self, gateway: &GatewayName) -> Shard {
+        self.with(|state| state.members.shard(gateway))
     }
 
     /// Returns whether the name is known, and `role` does not have it. An unknown name may still bring a receipt.
-    fn is_stale(&self, node: &NodeId, role: &str) -> bool {
-        self.with(|state| state.members.get(node).is_some_and(|gateway| gateway.role(node).as_deref() != Some(role)))
+    fn is_stale(&self, name: &GatewayName, role: &str) -> bool {
+        self.with(|state| state.members.get(name).is_some_and(|gateway| gateway.role(name).as_deref() != Some(role)))
     }
 }
 
 /// A gateway on its own chooses its name, which may be that of a role with other duties.
-fn withdraw(config: &CloudConfig, (shard, node): access::Gateway<'_>, role: &str) -> Result<(), ProvisionError> {
-    if role != node {
-        access::revoke(config, (shard, node), role)?;
-    } else if access::is_gateway_role(config, node, role)? {
-        access::revoke(config, (Shard::FIRST, node), role)?;
+fn withdraw(config: &CloudConfig, (shard, gateway): access::Gateway<'_>, role: &str) -> Result<(), ProvisionError> {
+    if role != gateway {
+        access::revoke(config, (shard, gateway), role)?;
+    } else if access::is_gateway_role(config, gateway, role)? {
+        access::revoke(config, (Shard::FIRST, gateway), role)?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Detects a duplicate identity: several machines that report under one node's name at the same time. [pure]
+//! Detects a duplicate identity: several machines that report under one gateway's name at the same time. [pure]
 //!
 //! Copies of a disk differ only in the random ID of their process. A restart or a restore replaces one ID with the next
 //! for good. An ID that reports both before and after another one therefore ran beside it.
@@ -10,7 +10,7 @@ use tidegate_fleet::report::ReportBody;
 /// A process counts as ended once its second heartbeat in a row is this late, in milliseconds.
 const LATE_MAX_MS: u64 = 30_000;
 
-/// Maximum number of processes kept per node. Two are enough to detect a clone, and the others allow for restarts.
+/// Maximum number of processes kept per gateway. Two are enough to detect a clone, and the others allow for restarts.
 const PROCESSES_MAX: usize = 8;
 
 /// The processes that have recently reported under one name, in the order of their latest reports.

@@ -159,7 +159,7 @@ impl Control {
         } else if is_headless && !was_read {
             tracing::warn!(
                 "the oldest events of the rollout log are missing, possibly deleted by Pulsar's retention; gateways may \
-                 reject new configurations as outdated, so check them with `tidegate nodes`"
+                 reject new configurations as outdated, so check them with `tidegate gateways`"
             );
         }
     }
@@ -220,10 +220,10 @@ impl Control {
             Ok(record) => {
                 let state = &mut shared.state;
                 let applied = state.apply_record(record);
-                for node in applied.iter().flatten() {
-                    match state.members.get(node).and_then(|gateway| gateway.sender(self.0.is_join_required)) {
-                        Some(sender) => self.0.senders.set(node.as_str(), sender),
-                        None => self.0.senders.remove(node.as_str()),
+                for name in applied.iter().flatten() {
+                    match state.members.get(name).and_then(|gateway| gateway.sender(self.0.is_join_required)) {
+                        Some(sender) => self.0.senders.set(name.as_str(), sender),
+                        None => self.0.senders.remove(name.as_str()),
                     }
                 }
                 if let Some(joining) = &self.0.joining {
@@ -271,9 +271,9 @@ impl Control {
     /// Passes the progress that gateways have reported to the audits.
     fn forward_progress(&self) {
         let progress = std::mem::take(&mut self.lock().state.progress);
-        for (node, progress) in progress {
+        for (gateway, progress) in progress {
             let lanes = self.0.lanes.iter().filter(|lane| **lane.lane() == *progress.lane);
-            lanes.for_each(|lane| lane.report(&node, progress.clone()));
+            lanes.for_each(|lane| lane.report(&gateway, progress.clone()));
         }
     }
 }
@@ -295,7 +295,7 @@ impl SharedState {
         let logged_at = self.rejection_logged_at.get(dropped.code());
         if logged_at.is_none_or(|told| now.duration_since(*told) >= REJECTION_LOG_INTERVAL) {
             self.rejection_logged_at.insert(dropped.code(), now);
-            tracing::warn!(node = key, reason = %dropped, "rejected a gateway report; further rejections for the same \
+            tracing::warn!(gateway = key, reason = %dropped, "rejected a gateway report; further rejections for the same \
                  reason are counted but not logged");
         }
     }

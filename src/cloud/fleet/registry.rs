@@ -1,4 +1,4 @@
-//! Tracks the state that each node last reported. [pure]
+//! Tracks the state that each gateway last reported. [pure]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::processes::Processes;
 use super::reports::ReportRejection;
-use super::rollout::{self, NodeId, Verdict, VerdictModel};
+use super::rollout::{self, GatewayName, Verdict, VerdictModel};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::shorten;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
@@ -20,9 +20,9 @@ use tidegate_fleet::report::{
 };
 
 /// Maximum number of gateways whose reported state is kept, at about 1 KB each. Rollouts have the same limit.
-pub const NODES_MAX: usize = rollout::NODES_MAX;
+pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
 
-/// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical nodes several
+/// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical gateways several
 /// times over.
 pub const BYTES_MAX: usize = 256 << 20;
 
@@ -40,7 +40,7 @@ const NAME_MAX: usize = 64;
 /// Maximum length of a free-text field in a gateway's status report, in bytes. Longer values are truncated.
 const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
 
-/// Maximum number of lanes stored per node.
+/// Maximum number of lanes stored per gateway.
 const LANES_MAX: usize = 32;
 
 /// Number of runs per lane whose progress is kept.
@@ -50,7 +50,7 @@ const RUNS_KEPT: usize = 4;
 /// online.
 pub const NEXT_S_MAX: u64 = 3600;
 
-/// The state that a node last reported.
+/// The state that a gateway last reported.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReportedState {
     /// Time of the latest report, in Unix milliseconds on this machine's clock.
@@ -60,7 +60,7 @@ pub struct ReportedState {
     pub first_seen_ms: u64,
     /// Random ID of the gateway's outbox, which changes when the outbox is recreated, for example on a new disk.
     pub incarnation: String,
-    /// Tidegate version that the node runs.
+    /// Tidegate version that the gateway runs.
     pub software: String,
     pub committed: RunningConfig,
     /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
@@ -68,7 +68,7 @@ pub struct ReportedState {
     /// Serial number of the last update that the gateway accepted, with the time it was first reported. `None` if
     /// no report has named one.
     pub accepted: Option<(AssignmentNumber, u64)>,
-    /// Whether the node shut down cleanly.
+    /// Whether the gateway shut down cleanly.
     pub stopped: bool,
     /// Time of the gateway's latest heartbeat, in Unix milliseconds on this machine's clock. Zero if there was none.
     pub present_ms: u64,
@@ -76,7 +76,7 @@ pub struct ReportedState {
     pub uptime_s: u64,
     /// Announced time until the next report, in seconds.
     pub next_s: u64,
-    /// The processes that report under this node's name.
+    /// The processes that report under this gateway's name.
     pub processes: Processes,
     pub lanes: Vec<LaneBacklog>,
     pub health: Option<Box<Health>>,
@@ -145,15 +145,15 @@ pub struct LogContext {
     pub index: u64,
 }
 
-/// The last reported state of every known node.
+/// The last reported state of every known gateway.
 #[derive(Debug, Default)]
 pub struct Fleet {
     /// Whether reports are being read as they arrive, so that their time of receipt is known.
     pub is_live: bool,
-    nodes: BTreeMap<NodeId, ReportedState>,
-    /// Nodes that have reported since the last [`Fleet::take_fresh`].
-    fresh: BTreeSet<NodeId>,
-    /// Estimated memory use of all nodes, in bytes.
+    gateways: BTreeMap<GatewayName, ReportedState>,
+    /// Gateways that have reported since the last [`Fleet::take_fresh`].
+    fresh: BTreeSet<GatewayName>,
+    /// Estimated memory use of all gateways, in bytes.
     bytes: usize,
     /// Time of the oldest report that was read, in Unix milliseconds.
     since_ms: Option<u64>,
@@ -164,26 +164,26 @@ impl Fleet {
     /// issued yet, or if the table of gateways is full.
     pub fn apply(&mut self, report: GatewayReport, received_ms: u64, log: LogContext) -> Result<(), ReportRejection> {
         self.since_ms.get_or_insert(received_ms);
-        let node = NodeId::from(report.node.as_str());
+        let gateway = GatewayName::from(report.gateway.as_str());
         if let ReportBody::Decided { number, .. } = report.what
             && number > log.index
         {
             return Err(ReportRejection::Ahead { number, index: log.index });
         }
-        // Anyone who can write reports can invent gateways. A node with an assignment is admitted even if the table is
-        // full, or its rollout would proceed without it. The log has at most `NODES_MAX` such nodes.
-        let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
-        if is_full && log.assigned.is_none() && !self.nodes.contains_key(&node) {
+        // Anyone who can write reports can invent gateways. A gateway with an assignment is admitted even if the table is
+        // full, or its rollout would proceed without it. The log has at most `GATEWAYS_MAX` such gateways.
+        let is_full = self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX;
+        if is_full && log.assigned.is_none() && !self.gateways.contains_key(&gateway) {
             return Err(ReportRejection::Full);
         }
-        let seen = self.nodes.entry(node.clone()).or_insert_with(|| ReportedState::new(&report, received_ms));
+        let seen = self.gateways.entry(gateway.clone()).or_insert_with(|| ReportedState::new(&report, received_ms));
         self.bytes = self.bytes.saturating_sub(seen.counted_bytes);
         if seen.incarnation != sanitize_name(report.incarnation.clone()) {
             // The outbox was replaced, so the results of the previous incarnation no longer apply.
             (seen.decided, seen.lost, seen.rejected, seen.model_results) = (None, None, None, Vec::new());
         }
         // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
-        // node.
+        // gateway.
         seen.last_seen_ms = received_ms;
         (seen.incarnation, seen.software) = (sanitize_name(report.incarnation), sanitize_name(report.software));
         (seen.committed, seen.trial) = (report.committed, report.trial);
@@ -210,7 +210,7 @@ impl Fleet {
                 seen.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
             }
             ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
-                // The first report from a new trial record. The node retries whatever its previous record had decided.
+                // The first report from a new trial record. The gateway retries whatever its previous record had decided.
                 if seq == 1 && outcome != Outcome::Committed && seen.committed.sha256.is_none() && !seen.lost_record {
                     (seen.lost_record, seen.decided) = (true, None);
                 }
@@ -234,42 +234,42 @@ impl Fleet {
             }
         }
         self.bytes += seen.fit_into(BYTES_MAX.saturating_sub(self.bytes));
-        self.fresh.insert(node);
+        self.fresh.insert(gateway);
         Ok(())
     }
 
-    /// Adds the nodes of a snapshot, whose oldest report was from `since_ms`.
-    pub fn restore(&mut self, nodes: Vec<(NodeId, ReportedState)>, since_ms: Option<u64>) {
-        for (node, seen) in nodes {
-            self.forget(&node);
+    /// Adds the gateways of a snapshot, whose oldest report was from `since_ms`.
+    pub fn restore(&mut self, gateways: Vec<(GatewayName, ReportedState)>, since_ms: Option<u64>) {
+        for (gateway, seen) in gateways {
+            self.forget(&gateway);
             self.bytes += seen.counted_bytes;
-            self.fresh.insert(node.clone());
-            self.nodes.insert(node, seen);
+            self.fresh.insert(gateway.clone());
+            self.gateways.insert(gateway, seen);
         }
         self.since_ms = self.since_ms.max(since_ms);
     }
 
     /// Removes and returns the gateways that have not reported for a long time, except those with an assigned
     /// configuration or model.
-    pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
+    pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&GatewayName) -> bool) -> Vec<GatewayName> {
+        let is_full = self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX;
         let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
         let patience_ms = millis(patience);
         let is_silent = |seen: &ReportedState| now_ms.saturating_sub(seen.last_seen_ms) > patience_ms;
-        let gone = self.nodes.iter().filter(|(node, seen)| is_silent(seen) && !is_assigned(node));
-        let gone: Vec<NodeId> = gone.map(|(node, _)| node.clone()).collect();
-        gone.iter().for_each(|node| self.forget(node));
+        let gone = self.gateways.iter().filter(|(gateway, seen)| is_silent(seen) && !is_assigned(gateway));
+        let gone: Vec<GatewayName> = gone.map(|(gateway, _)| gateway.clone()).collect();
+        gone.iter().for_each(|gateway| self.forget(gateway));
         gone
     }
 
-    pub fn get(&self, node: &NodeId) -> Option<&ReportedState> {
-        self.nodes.get(node)
+    pub fn get(&self, gateway: &GatewayName) -> Option<&ReportedState> {
+        self.gateways.get(gateway)
     }
 
-    /// Returns the nodes in name order, starting after `after`.
-    pub fn after(&self, after: Option<&NodeId>) -> impl Iterator<Item = (&NodeId, &ReportedState)> {
+    /// Returns the gateways in name order, starting after `after`.
+    pub fn after(&self, after: Option<&GatewayName>) -> impl Iterator<Item = (&GatewayName, &ReportedState)> {
         let from = after.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
-        self.nodes.range::<NodeId, _>((from, std::ops::Bound::Unbounded))
+        self.gateways.range::<GatewayName, _>((from, std::ops::Bound::Unbounded))
     }
 
     /// Returns the time of the oldest report that was read. Earlier reports are no longer retained.
@@ -278,46 +278,46 @@ impl Fleet {
     }
 
     pub fn len(&self) -> usize {
-        self.nodes.len()
+        self.gateways.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.nodes.is_empty()
+        self.gateways.is_empty()
     }
 
-    /// Returns the nodes that have reported since the last call.
-    pub fn take_fresh(&mut self) -> BTreeSet<NodeId> {
+    /// Returns the gateways that have reported since the last call.
+    pub fn take_fresh(&mut self) -> BTreeSet<GatewayName> {
         std::mem::take(&mut self.fresh)
     }
 
-    /// Marks every node as having just reported, so that a new controller processes all of them.
+    /// Marks every gateway as having just reported, so that a new controller processes all of them.
     pub fn mark_all_fresh(&mut self) {
-        self.fresh = self.nodes.keys().cloned().collect();
+        self.fresh = self.gateways.keys().cloned().collect();
     }
 
-    /// Keeps a node online although one of its machines has stopped.
-    pub fn ignore_stop(&mut self, node: &NodeId) {
-        if let Some(seen) = self.nodes.get_mut(node) {
+    /// Keeps a gateway online although one of its machines has stopped.
+    pub fn ignore_stop(&mut self, gateway: &GatewayName) {
+        if let Some(seen) = self.gateways.get_mut(gateway) {
             seen.stopped = false;
         }
     }
 
-    /// Marks a known node as having just reported.
-    pub fn mark_fresh(&mut self, node: &NodeId) {
-        if self.nodes.contains_key(node) {
-            self.fresh.insert(node.clone());
+    /// Marks a known gateway as having just reported.
+    pub fn mark_fresh(&mut self, gateway: &GatewayName) {
+        if self.gateways.contains_key(gateway) {
+            self.fresh.insert(gateway.clone());
         }
     }
 
-    /// Removes a node that is permanently gone.
-    pub fn forget(&mut self, node: &NodeId) {
-        self.bytes = self.bytes.saturating_sub(self.nodes.remove(node).map_or(0, |seen| seen.counted_bytes));
-        self.fresh.remove(node);
+    /// Removes a gateway that is permanently gone.
+    pub fn forget(&mut self, gateway: &GatewayName) {
+        self.bytes = self.bytes.saturating_sub(self.gateways.remove(gateway).map_or(0, |seen| seen.counted_bytes));
+        self.fresh.remove(gateway);
     }
 }
 
 impl ReportedState {
-    /// Returns whether several running machines use this node's name.
+    /// Returns whether several running machines use this gateway's name.
     pub fn has_duplicate_identity(&self, now_ms: u64) -> bool {
         self.processes.concurrent(now_ms) > 1
     }
@@ -385,7 +385,7 @@ impl ReportedState {
     /// Estimates this record's memory use in bytes. The estimate is also an upper bound for its size in an API
     /// response.
     pub fn bytes(&self) -> usize {
-        /// Fixed overhead per node: the struct, its map entry and its JSON field names.
+        /// Fixed overhead per gateway: the struct, its map entry and its JSON field names.
         const RECORD: usize = 1024;
         /// Overhead per list item: the string header and numeric fields.
         const ITEM: usize = 64;
@@ -406,7 +406,7 @@ impl ReportedState {
         RECORD + health + lanes + models + results + reasons + self.incarnation.len() + self.software.len()
     }
 
-    /// Returns whether the node is online: not stopped, and seen within `present_ms` or twice its announced report
+    /// Returns whether the gateway is online: not stopped, and seen within `present_ms` or twice its announced report
     /// interval.
     pub fn is_present(&self, now_ms: u64, present_ms: u64) -> bool {
         let patience = present_ms.max(self.next_s.saturating_mul(2_000));
@@ -418,9 +418,9 @@ impl ReportedState {
     /// A gateway that runs the new configuration counts as successful, even if its result report was missed.
     ///
     /// Only the trust bundle's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
-    pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> + use<> {
+    pub fn verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> + use<> {
         let report =
-            |number, verdict, reason| rollout::NodeVerdict { node: node.clone(), number, model: None, verdict, reason };
+            |number, verdict, reason| rollout::GatewayVerdict { gateway: gateway.clone(), number, model: None, verdict, reason };
         let of_epoch = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
         let decided = of_epoch.and_then(|decided| {
             let verdict = verdict(decided.outcome)?;
@@ -438,7 +438,7 @@ impl ReportedState {
     /// Returns the success or failure of each model version deployed to the gateway.
     ///
     /// Updates that were signed under a different `epoch` are ignored.
-    pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> {
+    pub fn model_verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> {
         let of_epoch = self.model_results.iter().filter(move |result| result.at.0.epoch == epoch);
         of_epoch.filter_map(move |result| {
             let (verdict, mode) = match result.outcome {
@@ -450,7 +450,7 @@ impl ReportedState {
             };
             let model = Some(VerdictModel { name: result.name.clone(), version: result.version, mode });
             let (number, reason) = (result.at.0.n, result.reason.clone());
-            Some(rollout::NodeVerdict { node: node.clone(), number, model, verdict, reason })
+            Some(rollout::GatewayVerdict { gateway: gateway.clone(), number, model, verdict, reason })
         })
     }
 

@@ -4,7 +4,7 @@ use tidegate_fleet::artifact::KeyId;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReportRejection {
-    /// The message is malformed, too large, or published under another node's message key.
+    /// The message is malformed, too large, or published under another gateway's message key.
     #[error("the message is not a valid gateway report")]
     Unreadable,
     #[error(
@@ -16,13 +16,13 @@ pub enum ReportRejection {
     Forged,
     #[error(
         "the report is signed by key {key}, with which this gateway has not joined; if the gateway's disk was replaced, \
-         run \"tidegate nodes replace NODE\" (otherwise someone may be impersonating the gateway)"
+         run \"tidegate gateways replace GATEWAY\" (otherwise someone may be impersonating the gateway)"
     )]
     KeyConflict { key: KeyId },
     #[error("the gateway or its key was revoked, replaced or removed; check the permissions of its role in the broker")]
     Revoked,
     #[error(
-        "the gateway has not joined, or waits for approval; run \"tidegate join\" on it, or see \"tidegate nodes\""
+        "the gateway has not joined, or waits for approval; run \"tidegate join\" on it, or see \"tidegate gateways\""
     )]
     NotJoined,
     #[error(
@@ -35,7 +35,7 @@ pub enum ReportRejection {
         /// Length of the rollout log, which is also the highest serial number that an update can have.
         index: u64,
     },
-    #[error("the fleet has reached the maximum number of gateways; remove decommissioned ones (tidegate nodes remove)")]
+    #[error("the fleet has reached the maximum number of gateways; remove decommissioned ones (tidegate gateways remove)")]
     Full,
 }
 

@@ -1,4 +1,4 @@
-//! Writes the full, signed desired state to the inbox of every node whose assignment has changed.
+//! Writes the full, signed desired state to the inbox of every gateway whose assignment has changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::documents::EnvelopeLocation;
 use super::inbox_retries::InboxRetryQueue;
-use super::rollout::{self, NodeId};
+use super::rollout::{self, GatewayName};
 use super::state::artifact;
 use super::{Control, SharedState};
 use crate::topics::{self, OutgoingMessage, SendError};
@@ -45,12 +45,12 @@ pub async fn run(control: Control, stop: CancellationToken) {
     let mut sender = Sender::new(control);
     let mut flights = FuturesUnordered::new();
     while !stop.is_cancelled() {
-        while let Some(node) = sender.next() {
-            flights.push(sender.work.clone().send(node));
+        while let Some(gateway) = sender.next() {
+            flights.push(sender.work.clone().send(gateway));
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            Some((node, sent)) = flights.next(), if !flights.is_empty() => sender.handle_result(node, sent),
+            Some((gateway, sent)) = flights.next(), if !flights.is_empty() => sender.handle_result(gateway, sent),
             () = tokio::time::sleep(TICK) => {}
         }
     }
@@ -60,7 +60,7 @@ struct Sender {
     work: InboxWriter,
     /// Gateways whose topic is being written. Only one write per gateway runs at a time, because the gateway acts on
     /// the last message in its topic.
-    in_flight: BTreeSet<NodeId>,
+    in_flight: BTreeSet<GatewayName>,
     retries: InboxRetryQueue,
     last_logged: Option<(String, Instant)>,
 }
@@ -73,7 +73,7 @@ impl Sender {
     }
 
     /// Returns the next gateway to send its configuration assignment to. First attempts take priority over retries.
-    fn next(&mut self) -> Option<NodeId> {
+    fn next(&mut self) -> Option<GatewayName> {
         let mut shared = self.work.control.lock();
         if !shared.is_leader {
             self.retries.clear();
@@ -84,49 +84,49 @@ impl Sender {
         }
         let waiting = &mut shared.state.to_send;
         let fresh = loop {
-            let Some(node) = waiting.iter().find(|node| !self.in_flight.contains(*node)).cloned() else { break None };
-            waiting.remove(&node);
-            if !self.retries.is_scheduled(&node) {
-                break Some(node);
+            let Some(gateway) = waiting.iter().find(|gateway| !self.in_flight.contains(*gateway)).cloned() else { break None };
+            waiting.remove(&gateway);
+            if !self.retries.is_scheduled(&gateway) {
+                break Some(gateway);
             }
         };
         let again = || (self.retries.in_flight() < RETRIES_MAX).then(|| self.retries.due(Instant::now())).flatten();
-        let node = fresh.or_else(again)?;
-        self.in_flight.insert(node.clone());
-        Some(node)
+        let gateway = fresh.or_else(again)?;
+        self.in_flight.insert(gateway.clone());
+        Some(gateway)
     }
 
-    fn handle_result(&mut self, node: NodeId, sent: Result<(), SendError>) {
-        self.in_flight.remove(&node);
+    fn handle_result(&mut self, gateway: GatewayName, sent: Result<(), SendError>) {
+        self.in_flight.remove(&gateway);
         let metrics = self.work.control.0.metrics.clone();
         match sent {
             Ok(()) => {
                 metrics.assigned(true);
-                self.retries.done(&node);
+                self.retries.done(&gateway);
             }
             Err(SendError::Stale) => {
-                self.retries.done(&node);
+                self.retries.done(&gateway);
                 let mut shared = self.work.control.lock();
                 if shared.is_leader {
-                    shared.state.to_send.insert(node);
+                    shared.state.to_send.insert(gateway);
                 }
             }
             Err(why) => {
                 metrics.assigned(false);
-                self.log_failure(&node, &why);
-                self.retries.failed(node, matches!(why, SendError::Topic(_)), Instant::now());
+                self.log_failure(&gateway, &why);
+                self.retries.failed(gateway, matches!(why, SendError::Topic(_)), Instant::now());
             }
         }
         metrics.waiting.set(i64::try_from(self.retries.len()).unwrap_or(i64::MAX));
     }
 
     /// Logs a failed write: immediately for a new reason, and once a minute for a repeated one.
-    fn log_failure(&mut self, node: &NodeId, why: &SendError) {
+    fn log_failure(&mut self, gateway: &GatewayName, why: &SendError) {
         let why = why.to_string();
         if self.last_logged.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
-            let (node, others) = (node.as_str(), self.retries.len());
+            let (gateway, others) = (gateway.as_str(), self.retries.len());
             tracing::warn!(
-                node,
+                gateway,
                 others,
                 reason = why,
                 "cannot publish a gateway's configuration to its Pulsar topic; retrying (other gateways are not \
@@ -147,35 +147,35 @@ struct InboxWriter {
 }
 
 impl InboxWriter {
-    async fn send(self, node: NodeId) -> (NodeId, Result<(), SendError>) {
-        let sent = self.write(&node).await;
-        (node, sent)
+    async fn send(self, gateway: GatewayName) -> (GatewayName, Result<(), SendError>) {
+        let sent = self.write(&gateway).await;
+        (gateway, sent)
     }
 
-    async fn write(&self, node: &NodeId) -> Result<(), SendError> {
+    async fn write(&self, gateway: &GatewayName) -> Result<(), SendError> {
         let kib = |bytes: usize| u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX);
         let stopping = || SendError::Link("the process is shutting down".to_owned());
         // Reserve the maximum message size until the actual size is known.
         let mut reservation =
             self.memory.clone().acquire_many_owned(kib(MESSAGE_BYTES_MAX)).await.map_err(|_| stopping())?;
-        let Some((number, message)) = self.message(node).await.map_err(SendError::Topic)? else { return Ok(()) };
+        let Some((number, message)) = self.message(gateway).await.map_err(SendError::Topic)? else { return Ok(()) };
         drop(reservation.split(kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1) as usize));
-        let topic = self.control.shard(node).inbox_topic(&self.control.0.tenant, node.as_str());
+        let topic = self.control.shard(gateway).inbox_topic(&self.control.0.tenant, gateway.as_str());
         let is_due = || {
             let shared = self.control.lock();
-            let now = shared.state.rollouts.assignment(node).map(|assigned| assigned.number);
+            let now = shared.state.rollouts.assignment(gateway).map(|assigned| assigned.number);
             shared.may_send() && now == Some(number)
         };
         self.control.0.inboxes.send(&topic, &message, is_due).await
     }
 
-    async fn message(&self, node: &NodeId) -> Result<Option<(u64, OutgoingMessage)>, String> {
-        let Some(assigned) = self.control.with(|state| state.rollouts.assignment(node)) else { return Ok(None) };
+    async fn message(&self, gateway: &GatewayName) -> Result<Option<(u64, OutgoingMessage)>, String> {
+        let Some(assigned) = self.control.with(|state| state.rollouts.assignment(gateway)) else { return Ok(None) };
         let mut documents = Vec::new();
         for sha256 in assigned.stack.documents().map(artifact) {
             documents.push(Envelope::clone(&*self.document(sha256).await?));
         }
-        self.control.message(node, &assigned, documents)
+        self.control.message(gateway, &assigned, documents)
     }
 
     /// Returns the signed configuration document with this hash. Concurrent callers share one fetch.
@@ -213,7 +213,7 @@ impl Control {
     /// Returns `None` if `assigned` is outdated.
     fn message(
         &self,
-        node: &NodeId,
+        gateway: &GatewayName,
         assigned: &rollout::Assignment,
         documents: Vec<Envelope>,
     ) -> Result<Option<(u64, OutgoingMessage)>, String> {
@@ -221,7 +221,7 @@ impl Control {
         if let Some(problem) = self.controller_key_problem() {
             return Err(problem);
         }
-        if self.with(|state| state.rollouts.assignment(node)).as_ref() != Some(assigned) {
+        if self.with(|state| state.rollouts.assignment(gateway)).as_ref() != Some(assigned) {
             // The change has already queued another write.
             return Ok(None);
         }
@@ -233,16 +233,16 @@ impl Control {
             let references: Result<Vec<_>, String> = assigned.stack.documents().map(artifact).map(reference).collect();
             (references, state.documents.trust().epoch())
         });
-        let assignment = sign(node, assigned, (epoch, references?), &key);
+        let assignment = sign(gateway, assigned, (epoch, references?), &key);
         let message = InboxMessage { assignment, documents }.encode();
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(format!(
-                "the inbox message for {node} has {} bytes, the limit is {MESSAGE_BYTES_MAX}",
+                "the inbox message for {gateway} has {} bytes, the limit is {MESSAGE_BYTES_MAX}",
                 message.len()
             ));
         }
         let message =
-            OutgoingMessage { key: node.as_str().to_owned(), properties: Vec::new(), payload: message.into() };
+            OutgoingMessage { key: gateway.as_str().to_owned(), properties: Vec::new(), payload: message.into() };
         Ok(Some((assigned.number, message)))
     }
 
@@ -270,17 +270,17 @@ impl Control {
 /// Signs a gateway's desired configuration and models.
 ///
 /// The output is deterministic, so the gateway can recognize a resent message as a duplicate. It depends only on the
-/// log and the trust bundle's epoch. A higher epoch makes the same assignment newer than any that the node has
+/// log and the trust bundle's epoch. A higher epoch makes the same assignment newer than any that the gateway has
 /// accepted.
 fn sign(
-    node: &NodeId,
+    gateway: &GatewayName,
     assigned: &rollout::Assignment,
     (epoch, documents): (u64, Vec<DocumentRef>),
     key: &SecretKey,
 ) -> Envelope {
     let reason = assigned.rollout.as_ref().map(|id| format!("roll-out {id}")).unwrap_or_default();
     let assignment = Assignment {
-        node: node.as_str().to_owned(),
+        gateway: gateway.as_str().to_owned(),
         epoch,
         number: assigned.number,
         issued_at: Timestamp::from_unix_ms(i64::try_from(assigned.at_ms).unwrap_or(0)),
@@ -308,7 +308,7 @@ mod tests {
         let control = Control::start(&Tasks::new(), &config, Default::default(), &Clock::system(), &metrics).unwrap();
         let mut sender = Sender::new(control.clone());
         control.lock().is_leader = true;
-        sender.handle_result(NodeId::from("press-7"), Err(SendError::Link("the broker is away".to_owned())));
+        sender.handle_result(GatewayName::from("press-7"), Err(SendError::Link("the broker is away".to_owned())));
         assert_eq!(control.0.metrics.waiting.get(), 1);
         control.lock().is_leader = false;
         assert_eq!((sender.next(), control.0.metrics.waiting.get()), (None, 0));

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::keys::KeyConflict;
 use super::registry::ReportedState;
-use super::rollout::NodeId;
+use super::rollout::GatewayName;
 use super::state::ControlState;
 use super::{Control, REPORTS, SharedState};
 use crate::topics::Bookmark;
@@ -39,13 +39,13 @@ pub struct Snapshot {
     log_index: u64,
     records: u64,
     since_ms: Option<u64>,
-    nodes: Vec<Node>,
-    answers: Vec<(NodeId, String, AnswerPart)>,
+    gateways: Vec<Gateway>,
+    answers: Vec<(GatewayName, String, AnswerPart)>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Node {
-    name: NodeId,
+struct Gateway {
+    name: GatewayName,
     /// The key that has signed its reports.
     key: PublicKey,
     conflict: Option<KeyConflict>,
@@ -54,10 +54,10 @@ struct Node {
 
 impl Snapshot {
     fn of(state: &ControlState, partition: usize, last_report: Bookmark) -> Self {
-        let is_own = |name: &NodeId| state.members.shard(name).reports_partition() == partition;
-        let node = |(name, reported): (&NodeId, &ReportedState)| {
+        let is_own = |name: &GatewayName| state.members.shard(name).reports_partition() == partition;
+        let gateway = |(name, reported): (&GatewayName, &ReportedState)| {
             let (key, conflict) = (state.members.key(name)?.clone(), state.keys.conflict(name).cloned());
-            Some(Node { name: name.clone(), key, conflict, reported: reported.clone() })
+            Some(Gateway { name: name.clone(), key, conflict, reported: reported.clone() })
         };
         Self {
             last_report,
@@ -65,7 +65,7 @@ impl Snapshot {
             log_index: state.rollouts.index(),
             records: state.records,
             since_ms: state.fleet.since_ms(),
-            nodes: state.fleet.after(None).filter(|(name, _)| is_own(name)).filter_map(node).collect(),
+            gateways: state.fleet.after(None).filter(|(name, _)| is_own(name)).filter_map(gateway).collect(),
             answers: state.answers.all().into_iter().filter(|(name, ..)| is_own(name)).collect(),
         }
     }
@@ -78,19 +78,19 @@ impl Snapshot {
 
     /// Adds the gateways whose keys still count to `state`, and queues their progress for the audit.
     pub fn restore(self, state: &mut ControlState) {
-        let mut nodes = Vec::new();
-        for Node { name, key, conflict, reported } in self.nodes {
+        let mut gateways = Vec::new();
+        for Gateway { name, key, conflict, reported } in self.gateways {
             let is_same = state.excluded_at.get(&name).is_none_or(|record| *record <= self.records)
                 && state.members.key(&name) == Some(&key);
             if is_same && state.keys.check(&state.members, &name, &key, reported.last_seen_ms).is_ok() {
                 conflict.into_iter().for_each(|conflict| state.keys.restore_conflict(name.clone(), conflict));
                 state.progress.extend(reported.progress.iter().map(|lane| (name.to_string(), lane.clone())));
-                nodes.push((name, reported));
+                gateways.push((name, reported));
             }
         }
-        state.fleet.restore(nodes, self.since_ms);
-        for (node, id, part) in self.answers.into_iter().filter(|(node, ..)| state.fleet.get(node).is_some()) {
-            state.answers.add(node, id, part);
+        state.fleet.restore(gateways, self.since_ms);
+        for (gateway, id, part) in self.answers.into_iter().filter(|(gateway, ..)| state.fleet.get(gateway).is_some()) {
+            state.answers.add(gateway, id, part);
         }
     }
 

@@ -13,8 +13,8 @@ use super::membership::record::{Change, Record};
 use super::membership::{Gateway, Members, Refused};
 use super::registry::{Fleet, LogContext};
 use super::reports::ReportRejection;
-use super::rollout::{Audience, Author, Event, EventKind, EventRejection, NodeId, Rollouts, UnixMs};
-use tidegate_fleet::artifact::assignment::NODE_BYTES_MAX;
+use super::rollout::{Audience, Author, Event, EventKind, EventRejection, GatewayName, Rollouts, UnixMs};
+use tidegate_fleet::artifact::assignment::GATEWAY_BYTES_MAX;
 use tidegate_fleet::artifact::{Rejection, TrustStore};
 use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, ReportBody, UnverifiedReport};
 use tidegate_pulsar::names::Shard;
@@ -22,7 +22,7 @@ use tidegate_pulsar::names::Shard;
 /// The control plane's state, as read from the control topics.
 #[derive(Default)]
 pub struct ControlState {
-    /// All rollouts and every node's assignment.
+    /// All rollouts and every gateway's assignment.
     pub rollouts: Rollouts,
     pub history: History,
     pub documents: Documents,
@@ -32,16 +32,16 @@ pub struct ControlState {
     /// Number of records that were read from the keys topic.
     pub records: u64,
     /// For each gateway that was revoked, replaced or removed, the number of the last such record.
-    pub excluded_at: BTreeMap<NodeId, u64>,
+    pub excluded_at: BTreeMap<GatewayName, u64>,
     pub answers: Answers,
     /// Gateways whose device lists may differ from those of the cloud. Used only by the leader.
-    pub lists_to_check: BTreeSet<NodeId>,
+    pub lists_to_check: BTreeSet<GatewayName>,
     /// Set if the keys topic has a record that only a newer Tidegate version can read.
     pub newer_record: Option<String>,
     /// The progress that gateways have reported, with their names, waiting to be passed to the delivery audit.
     pub progress: Vec<(String, LaneProgress)>,
     /// Gateways that have not yet been sent their current configuration assignment. Used only by the leader.
-    pub to_send: BTreeSet<NodeId>,
+    pub to_send: BTreeSet<GatewayName>,
     /// When the leader last aborted a rollout, in Unix milliseconds, or 0 if never. Rollouts that reached no gateway
     /// are ignored.
     pub aborted_ms: UnixMs,
@@ -76,7 +76,7 @@ impl ControlState {
         let result = self.rollouts.apply(&event);
         self.history.apply(&event, &result, &self.rollouts);
         match (&event.by, &event.what, &result) {
-            (_, EventKind::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| self.fleet.forget(node)),
+            (_, EventKind::Departed { gateways }, Ok(_)) => gateways.iter().for_each(|gateway| self.fleet.forget(gateway)),
             (Author::Controller { .. }, EventKind::Aborted { .. }, Ok(reverted)) if !reverted.is_empty() => {
                 self.aborted_ms = event.at_ms;
             }
@@ -87,7 +87,7 @@ impl ControlState {
             self.fleet.mark_all_fresh();
         }
         let index = self.rollouts.index();
-        ApplyResult { index, result: result.map(|nodes| self.to_send.extend(nodes)) }
+        ApplyResult { index, result: result.map(|gateways| self.to_send.extend(gateways)) }
     }
 
     /// Skips an unreadable message of the rollout log but still counts it, so that all processes agree on the event
@@ -112,8 +112,8 @@ impl ControlState {
         match stored {
             DocumentUpdate::NewSignatures(sha256) => {
                 let (rollouts, given) = (&self.rollouts, target(sha256));
-                let has = |node: &&NodeId| {
-                    rollouts.assignment(node).is_some_and(|assigned| assigned.stack.documents().any(|own| own == given))
+                let has = |gateway: &&GatewayName| {
+                    rollouts.assignment(gateway).is_some_and(|assigned| assigned.stack.documents().any(|own| own == given))
                 };
                 self.to_send.extend(rollouts.assigned().filter(has).cloned());
             }
@@ -125,7 +125,7 @@ impl ControlState {
 
     /// Applies a record of the keys topic, and returns the gateways that it has changed. Discards what was reported
     /// under a key that does not have the name.
-    pub fn apply_record(&mut self, record: Record) -> Result<Vec<NodeId>, Refused> {
+    pub fn apply_record(&mut self, record: Record) -> Result<Vec<GatewayName>, Refused> {
         self.records += 1;
         let is_admission = matches!(
             record.change,
@@ -133,32 +133,32 @@ impl ControlState {
         );
         let effects = self.members.apply(record)?;
         // An earlier assignment is in the inbox of the first shard.
-        let has_moved = |node: &&NodeId| {
-            is_admission && self.members.shard(node) != Shard::FIRST && self.rollouts.assignment(node).is_some()
+        let has_moved = |gateway: &&GatewayName| {
+            is_admission && self.members.shard(gateway) != Shard::FIRST && self.rollouts.assignment(gateway).is_some()
         };
         self.to_send.extend(effects.changed.iter().filter(has_moved).cloned());
-        for node in &effects.excluded {
-            self.keys.forget(node);
-            self.fleet.forget(node);
-            self.excluded_at.insert(node.clone(), self.records);
+        for gateway in &effects.excluded {
+            self.keys.forget(gateway);
+            self.fleet.forget(gateway);
+            self.excluded_at.insert(gateway.clone(), self.records);
         }
-        for node in &effects.changed {
+        for gateway in &effects.changed {
             // New groups may bring a rollout.
-            self.fleet.mark_fresh(node);
+            self.fleet.mark_fresh(gateway);
         }
         Ok(effects.changed)
     }
 
     /// Returns whether the gateway has reported, has an assignment, or is listed in the keys topic.
-    pub fn is_known(&self, node: &NodeId) -> bool {
-        self.fleet.get(node).is_some()
-            || self.rollouts.assignment(node).is_some()
-            || self.members.get(node).is_some_and(Gateway::is_listed)
+    pub fn is_known(&self, gateway: &GatewayName) -> bool {
+        self.fleet.get(gateway).is_some()
+            || self.rollouts.assignment(gateway).is_some()
+            || self.members.get(gateway).is_some_and(Gateway::is_listed)
     }
 
     /// Returns the gateways in `audience` that have reported.
-    pub fn audience(&self, audience: &Audience) -> impl Iterator<Item = &NodeId> {
-        self.fleet.after(None).map(|(node, _)| node).filter(|node| audience.includes(self.members.groups(node)))
+    pub fn audience(&self, audience: &Audience) -> impl Iterator<Item = &GatewayName> {
+        self.fleet.after(None).map(|(gateway, _)| gateway).filter(|gateway| audience.includes(self.members.groups(gateway)))
     }
 
     /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.
@@ -175,25 +175,25 @@ impl ControlState {
         let report = claim.as_ref().map_or(payload, |claim| claim.report);
         let mut report: GatewayReport =
             tidegate_common::json::from_slice(report).map_err(|_| ReportRejection::Unreadable)?;
-        if !is_node(&report.node) || key.is_some_and(|key| key != report.node) {
+        if !is_gateway(&report.gateway) || key.is_some_and(|key| key != report.gateway) {
             return Err(ReportRejection::Unreadable);
         }
-        let (claim, node) = (claim.ok_or(ReportRejection::Unsigned)?, NodeId::from(&*report.node));
+        let (claim, gateway) = (claim.ok_or(ReportRejection::Unsigned)?, GatewayName::from(&*report.gateway));
         // Skip the signature check if the key is wrong anyway.
-        if self.members.key(&node) == Some(&claim.key) && !claim.has_valid_signature() {
+        if self.members.key(&gateway) == Some(&claim.key) && !claim.has_valid_signature() {
             return Err(ReportRejection::Forged);
         }
-        self.keys.check(&self.members, &node, &claim.key, received_ms)?;
+        self.keys.check(&self.members, &gateway, &claim.key, received_ms)?;
         if let ReportBody::Answer { id, part } = report.what {
-            self.answers.add(node, id, part);
+            self.answers.add(gateway, id, part);
             return Ok(());
         }
-        let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
+        let assigned = self.rollouts.assignment(&gateway).map(|assigned| assigned.number);
         report.progress.retain(LaneProgress::is_valid);
-        self.progress.extend(report.progress.iter().map(|lane| (report.node.clone(), lane.clone())));
+        self.progress.extend(report.progress.iter().map(|lane| (report.gateway.clone(), lane.clone())));
         self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })?;
-        if self.members.is_shared(&node, received_ms) {
-            self.fleet.ignore_stop(&node);
+        if self.members.is_shared(&gateway, received_ms) {
+            self.fleet.ignore_stop(&gateway);
         }
         Ok(())
     }
@@ -216,9 +216,9 @@ impl ControlState {
     /// were removed.
     pub fn forget_silent(&mut self, now_ms: u64) -> usize {
         let rollouts = &self.rollouts;
-        let is_needed = |node: &NodeId| rollouts.assignment(node).is_some() || rollouts.rollout_of(node).is_some();
+        let is_needed = |gateway: &GatewayName| rollouts.assignment(gateway).is_some() || rollouts.rollout_of(gateway).is_some();
         let gone = self.fleet.forget_silent(now_ms, is_needed);
-        gone.iter().for_each(|node| self.keys.forget(node));
+        gone.iter().for_each(|gateway| self.keys.forget(gateway));
         gone.len()
     }
 
@@ -231,24 +231,24 @@ impl ControlState {
         }
     }
 
-    /// Returns the documents that are assigned to nodes, are rollback targets, or belong to a rollout.
+    /// Returns the documents that are assigned to gateways, are rollback targets, or belong to a rollout.
     pub fn in_use(&self) -> BTreeSet<super::rollout::TargetDigest> {
         let rolled = self.rollouts.ids().filter_map(|id| self.rollouts.created(id)?.target);
-        self.node_documents().chain(rolled).collect()
+        self.gateway_documents().chain(rolled).collect()
     }
 
-    /// Returns the documents that are assigned to nodes or are their rollback targets.
-    pub fn node_documents(&self) -> impl Iterator<Item = super::rollout::TargetDigest> {
-        let assigned = self.rollouts.assigned().filter_map(move |node| self.rollouts.assignment(node));
-        let before = self.rollouts.assigned().flat_map(move |node| self.history.previous(node));
+    /// Returns the documents that are assigned to gateways or are their rollback targets.
+    pub fn gateway_documents(&self) -> impl Iterator<Item = super::rollout::TargetDigest> {
+        let assigned = self.rollouts.assigned().filter_map(move |gateway| self.rollouts.assignment(gateway));
+        let before = self.rollouts.assigned().flat_map(move |gateway| self.history.previous(gateway));
         assigned.flat_map(|assigned| assigned.stack.documents()).chain(before.filter_map(|(_, document)| document))
     }
 }
 
-/// Returns whether `name` is a valid gateway name, by the same rule as `node.id`.
-pub fn is_node(name: &str) -> bool {
+/// Returns whether `name` is a valid gateway name, by the same rule as `gateway.id`.
+pub fn is_gateway(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    !name.is_empty() && name.len() <= NODE_BYTES_MAX && name.chars().all(plain)
+    !name.is_empty() && name.len() <= GATEWAY_BYTES_MAX && name.chars().all(plain)
 }
 
 pub fn artifact(digest: super::rollout::TargetDigest) -> tidegate_fleet::artifact::Sha256Digest {
@@ -275,11 +275,11 @@ fn is_from_newer_version(bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 impl ControlState {
-    /// Registers the key of `seed` under the name `node`.
-    pub(super) fn join_for_test(&mut self, node: &str, seed: u8) {
+    /// Registers the key of `seed` under the name `gateway`.
+    pub(super) fn join_for_test(&mut self, gateway: &str, seed: u8) {
         use super::membership::record::{Join, Permit};
         let join = Join {
-            node: node.into(),
+            gateway: gateway.into(),
             key: tidegate_fleet::artifact::SecretKey::from_seed(&[seed; 32]).unwrap().public().clone(),
             hardware: String::new(),
             tag_secret: tidegate_fleet::join::SharedSecret::new([0; 32]),
@@ -295,7 +295,7 @@ impl ControlState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::rollout::{NodeVerdict as Told, RolloutId, RolloutPlan, Verdict};
+    use crate::fleet::rollout::{GatewayVerdict as Told, RolloutId, RolloutPlan, Verdict};
     use tidegate_fleet::artifact::SecretKey;
     use tidegate_fleet::report::{ReportBody as Said, RunningConfig};
 
@@ -320,12 +320,12 @@ mod tests {
 
     #[test]
     fn wave_does_not_advance_before_all_reports_are_read() {
-        let (id, node) = (RolloutId::from("r"), NodeId::from("press-7"));
+        let (id, gateway) = (RolloutId::from("r"), GatewayName::from("press-7"));
         for verdict in [Verdict::Success, Verdict::Failure] {
             let (mut state, mut plan) = (state(), RolloutPlan::default());
             plan.waves.iter_mut().for_each(|wave| wave.soak_ms = 0);
             let (rollout, reason, audience) = (id.clone(), String::new(), Audience::default());
-            let told = Told { node: node.clone(), number: 3, model: None, verdict, reason: String::new() };
+            let told = Told { gateway: gateway.clone(), number: 3, model: None, verdict, reason: String::new() };
             for what in [
                 EventKind::Created {
                     layer: None,
@@ -337,7 +337,7 @@ mod tests {
                     audience,
                     rollback: false,
                 },
-                EventKind::Enrolled { rollout: id.clone(), nodes: vec![node.clone()] },
+                EventKind::Enrolled { rollout: id.clone(), gateways: vec![gateway.clone()] },
                 EventKind::Started { rollout: id.clone() },
                 EventKind::Reported { reports: vec![told] },
             ] {
@@ -356,9 +356,9 @@ mod tests {
         }
     }
 
-    fn report(node: &str, key: Option<u8>) -> Vec<u8> {
+    fn report(gateway: &str, key: Option<u8>) -> Vec<u8> {
         let report = GatewayReport {
-            node: node.to_owned(),
+            gateway: gateway.to_owned(),
             incarnation: "0".into(),
             process: String::new(),
             at_ms: None,
@@ -373,23 +373,23 @@ mod tests {
     }
 
     /// Returns a state in which each gateway has joined with the key of its last digit.
-    fn joined(nodes: &[&str]) -> ControlState {
+    fn joined(gateways: &[&str]) -> ControlState {
         let mut state = state();
-        for node in nodes {
-            state.join_for_test(node, seed_of(node));
+        for gateway in gateways {
+            state.join_for_test(gateway, seed_of(gateway));
         }
         state
     }
 
-    fn seed_of(node: &str) -> u8 {
-        node.bytes().last().unwrap_or_default() & 0xf
+    fn seed_of(gateway: &str) -> u8 {
+        gateway.bytes().last().unwrap_or_default() & 0xf
     }
 
     #[test]
     fn gateway_report_is_accepted_only_under_its_own_name() {
         let mut state = joined(&["press-7", "press-8", "press-9"]);
-        let mut take = |key: Option<&str>, node: &str| {
-            state.apply_report(key, Some(&report(node, Some(seed_of(node)))), 1).is_ok()
+        let mut take = |key: Option<&str>, gateway: &str| {
+            state.apply_report(key, Some(&report(gateway, Some(seed_of(gateway)))), 1).is_ok()
         };
         assert!(take(Some("press-7"), "press-7") && take(None, "press-8"));
         assert!(!take(Some("press-7"), "press-9") && !take(None, "press 7") && !take(None, "../x") && !take(None, ""));
@@ -411,6 +411,6 @@ mod tests {
         let own = String::from_utf8(report("press-7", Some(7))).unwrap();
         let forged = own.replace("\"0\"", "\"1\"");
         assert_eq!(take(forged.as_bytes()), Err(ReportRejection::Forged));
-        assert_eq!(state.fleet.get(&NodeId::from("press-7")).unwrap().incarnation, "0");
+        assert_eq!(state.fleet.get(&GatewayName::from("press-7")).unwrap().incarnation, "0");
     }
 }

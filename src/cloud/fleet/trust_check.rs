@@ -35,7 +35,7 @@ impl ControlState {
     /// Configurations kept for rollback are checked too.
     pub fn untrusted_documents(&self) -> Vec<String> {
         // Nothing has expired at that time.
-        self.rejection_warnings(self.node_documents(), self.documents.trust(), Timestamp::from_unix_ms(0))
+        self.rejection_warnings(self.gateway_documents(), self.documents.trust(), Timestamp::from_unix_ms(0))
     }
 
     /// Returns a warning for each revoked key that has signed a current device list.
@@ -62,10 +62,10 @@ impl ControlState {
     /// Returns a warning for each configuration in this rollout that gateways would reject. Rollback targets are
     /// checked too.
     pub fn rejected_in_rollout(&self, rollout: &RolloutId, now: Timestamp) -> Vec<String> {
-        let lacking = self.rollouts.assigned().filter_map(|node| {
-            let assigned = self.rollouts.assignment(node)?;
+        let lacking = self.rollouts.assigned().filter_map(|gateway| {
+            let assigned = self.rollouts.assignment(gateway)?;
             let target = assigned.target.filter(|_| assigned.document_rollout.as_ref() == Some(rollout))?;
-            let runs = self.fleet.get(node).and_then(|seen| seen.committed.sha256);
+            let runs = self.fleet.get(gateway).and_then(|seen| seen.committed.sha256);
             (runs != Some(artifact(target))).then(|| assigned.stack.documents())
         });
         self.rejection_warnings(lacking.flatten(), self.documents.trust(), now)
@@ -78,7 +78,7 @@ impl ControlState {
         let before = self.documents.trust();
         let mut signers = before.keys(Role::Artifact).map(|key| key.id());
         let gone = signers.find(|id| before.trusts(Role::Artifact, *id) && !newer.trusts(Role::Artifact, *id))?;
-        let assigned = self.rollouts.assigned().filter_map(|node| self.rollouts.assignment(node));
+        let assigned = self.rollouts.assigned().filter_map(|gateway| self.rollouts.assignment(gateway));
         let models = assigned
             .flat_map(|assigned| assigned.models)
             .filter(|model| !newer.keeps(model.digest))
@@ -116,7 +116,7 @@ impl ControlState {
 mod tests {
     use super::*;
     use crate::fleet::documents::UploadInfo;
-    use crate::fleet::rollout::{Author, Event, EventKind, NodeId};
+    use crate::fleet::rollout::{Author, Event, EventKind, GatewayName};
     use crate::fleet::state::target;
     use crate::topics::EntryId;
     use tidegate_config::edge::Downlink;
@@ -157,7 +157,7 @@ mod tests {
         let document = by.iter().fold(unsigned.clone(), |document, n| document.signed_by(&key(*n)));
         store(&mut state, &document);
         let given = Some(target(artifact::Sha256Digest::of(text.as_bytes())));
-        order(&mut state, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: given.into() });
+        order(&mut state, EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: given.into() });
         (state, unsigned)
     }
 
@@ -172,14 +172,14 @@ mod tests {
         state.to_send.clear();
         store(&mut state, &unsigned.signed_by(&key(2)));
         assert_eq!(state.untrusted_documents(), [""; 0]);
-        assert!(state.to_send.contains(&NodeId::from("press-7")), "its inbox has the old signature");
+        assert!(state.to_send.contains(&GatewayName::from("press-7")), "its inbox has the old signature");
     }
 
     #[test]
     fn trust_check_accepts_cosigned_document_and_flags_expired_one() {
         let (state, _) = assigned("expires = \"2027-01-01T00:00:00Z\"\n", &[1, 2]);
         let newer = TrustStore::of_bundle(&bundle(&[2], &[1]));
-        let at = |text: &str| state.rejection_warnings(state.node_documents(), &newer, Timestamp::parse(text).unwrap());
+        let at = |text: &str| state.rejection_warnings(state.gateway_documents(), &newer, Timestamp::parse(text).unwrap());
         assert_eq!(at("2026-12-31T23:59:59Z"), [""; 0]);
         assert!(at("2027-01-01T00:00:00Z")[0].contains("expired at 2027-01-01"));
     }
@@ -193,7 +193,7 @@ mod tests {
         let model = ModelAssignment { name, version: 7, digest: artifact::Sha256Digest::of(b"7"), mode: Mode::Active };
         order(
             &mut state,
-            EventKind::ModelAssigned { nodes: vec![NodeId::from("press-7")], model, reason: String::new() },
+            EventKind::ModelAssigned { gateways: vec![GatewayName::from("press-7")], model, reason: String::new() },
         );
         assert_eq!(state.model_signer_warning(&with(&[1, 2], &[])), None, "no key goes");
         assert!(state.model_signer_warning(&with(&[2], &[1])).unwrap().contains("(press)"));

@@ -1,4 +1,4 @@
-//! Builds the API's JSON responses for lists of nodes, documents, rollouts and history.
+//! Builds the API's JSON responses for lists of gateways, documents, rollouts and history.
 
 use serde::Serialize;
 
@@ -6,10 +6,10 @@ use super::Control;
 use super::documents::DocumentInfo;
 use super::gate_monitor::measurements;
 use super::history::{Change, HistoryEntry};
-use super::node_filter::NodeFilter;
-use super::node_view::{NodeView, current_rejection};
+use super::gateway_filter::GatewayFilter;
+use super::gateway_view::{GatewayView, current_rejection};
 use super::registry::{ReportedModel, ReportedState};
-use super::rollout::{Audience, NodeId, Progress, RolloutId, RolloutPlan, Stack, TargetDigest as Target, Verdict};
+use super::rollout::{Audience, GatewayName, Progress, RolloutId, RolloutPlan, Stack, TargetDigest as Target, Verdict};
 use super::state::{ControlState, artifact};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::millis;
@@ -17,16 +17,16 @@ use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::report::ModelOutcome;
 
-/// Maximum in-memory size of one page of nodes, in bytes. Its JSON is at most twice as large, and clients accept 10 MB.
+/// Maximum in-memory size of one page of gateways, in bytes. Its JSON is at most twice as large, and clients accept 10 MB.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
-/// Estimated size of a node's view without its reported state, in bytes.
-const NODE_BASE_BYTES: usize = 1024;
+/// Estimated size of a gateway's view without its reported state, in bytes.
+const GATEWAY_BASE_BYTES: usize = 1024;
 
 /// Estimated size of a machine's view, in bytes.
 const MACHINE_BYTES: usize = 256;
 
-/// Maximum number of pending nodes listed by name in a rollout's view.
+/// Maximum number of pending gateways listed by name in a rollout's view.
 const WAITING_SHOWN: usize = 50;
 
 pub(super) fn time(ms: u64) -> String {
@@ -92,7 +92,7 @@ pub struct DocumentView {
     /// `fleet`, `group:NAME` or `gateway`.
     layer: String,
     /// The gateways that a document of the gateway layer is for.
-    nodes: Vec<String>,
+    gateways: Vec<String>,
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     expires: Option<String>,
     bytes: usize,
@@ -109,7 +109,7 @@ impl DocumentView {
             sha256: known.sha256,
             version: known.version,
             layer: known.scope.layer.to_string(),
-            nodes: known.scope.nodes.clone(),
+            gateways: known.scope.gateways.clone(),
             expires: known.expires.map(|expires| expires.to_string()),
             bytes: known.bytes,
             signer: known.signer.to_string(),
@@ -146,9 +146,9 @@ pub struct RolloutView {
 
 /// A gateway that was sent a rollout's update but has not reported success or failure.
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "PendingNode"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "PendingGateway"))]
 struct WaitingView {
-    node: String,
+    gateway: String,
     present: bool,
     /// The reason why the gateway rejected a message from the cloud, if it has done so since the update was sent.
     refused: Option<String>,
@@ -173,7 +173,7 @@ pub struct HistoryEntryView {
     document: Option<NamedDocument>,
     wave: Option<usize>,
     reason: String,
-    nodes: usize,
+    gateways: usize,
     /// The reason why the event had no effect, if it was rejected.
     rejected: Option<String>,
 }
@@ -185,7 +185,7 @@ pub struct HistoryView {
     lines: Vec<HistoryEntryView>,
     /// Whether older entries exist only in the rollout log.
     truncated: bool,
-    /// The node's recent assignments, if the request has a `node` parameter.
+    /// The gateway's recent assignments, if the request has a `gateway` parameter.
     assignments: Vec<ChangeView>,
 }
 
@@ -227,8 +227,8 @@ pub struct StatusView {
     /// Name of the cloud process that most recently became the leader.
     leader: Option<String>,
     epoch: u64,
-    nodes: usize,
-    /// Number of nodes that are online.
+    gateways: usize,
+    /// Number of gateways that are online.
     present: usize,
     documents: usize,
     /// Version of the trust bundle, or null if gateways cannot join.
@@ -251,40 +251,40 @@ impl Control {
         millis(self.0.config.present_for)
     }
 
-    /// Returns a page of the nodes that have reported, have an assignment or are listed in the keys topic,
+    /// Returns a page of the gateways that have reported, have an assignment or are listed in the keys topic,
     /// ordered by name.
-    pub fn nodes(&self, filter: &NodeFilter, after: Option<&str>, limit: usize) -> Page<NodeView> {
+    pub fn gateways(&self, filter: &GatewayFilter, after: Option<&str>, limit: usize) -> Page<GatewayView> {
         self.follow_bundle();
         let (now, present) = (self.now_ms(), self.present_ms());
-        let after = after.map(NodeId::from);
+        let after = after.map(GatewayName::from);
         self.with(|state| {
-            let reported = state.fleet.after(after.as_ref()).map(|(node, _)| node);
+            let reported = state.fleet.after(after.as_ref()).map(|(name, _)| name);
             let assigned = state.rollouts.assigned_after(after.as_ref());
             let listed = state.members.after(after.as_ref()).filter(|(_, gateway)| gateway.is_listed());
-            let silent = merge(assigned, listed.map(|(node, _)| node));
-            let fits = |node: &&NodeId| filter.matches(state, node, now, present);
+            let silent = merge(assigned, listed.map(|(name, _)| name));
+            let fits = |name: &&GatewayName| filter.matches(state, name, now, present);
             let mut found = merge(reported, silent).filter(fits).take(limit + 1).collect::<Vec<_>>();
             let mut bytes = 0;
-            let fits = |node: &&&NodeId| {
-                bytes += NODE_BASE_BYTES + state.fleet.get(node).map_or(0, ReportedState::bytes);
-                bytes += state.members.get(node).map_or(0, |own| own.profile.bytes() + own.clones() * MACHINE_BYTES);
+            let fits = |name: &&&GatewayName| {
+                bytes += GATEWAY_BASE_BYTES + state.fleet.get(name).map_or(0, ReportedState::bytes);
+                bytes += state.members.get(name).map_or(0, |own| own.profile.bytes() + own.clones() * MACHINE_BYTES);
                 bytes <= PAGE_BYTES_MAX
             };
             let whole = found.iter().take(limit).take_while(fits).count().max(1);
             let next = (found.len() > whole).then(|| found.truncate(whole)).and_then(|()| found.last());
-            let next = next.map(|node| node.as_str().to_owned());
+            let next = next.map(|name| name.as_str().to_owned());
             Page {
-                items: found.into_iter().map(|node| NodeView::of(state, node, now, present)).collect(),
+                items: found.into_iter().map(|name| GatewayView::of(state, name, now, present)).collect(),
                 next,
                 version_max: None,
             }
         })
     }
 
-    pub fn node(&self, name: &str) -> Option<NodeView> {
+    pub fn gateway(&self, name: &str) -> Option<GatewayView> {
         self.follow_bundle();
-        let node = NodeId::from(name);
-        self.with(|state| state.is_known(&node).then(|| NodeView::of(state, &node, self.now_ms(), self.present_ms())))
+        let gateway = GatewayName::from(name);
+        self.with(|state| state.is_known(&gateway).then(|| GatewayView::of(state, &gateway, self.now_ms(), self.present_ms())))
     }
 
     /// Returns a page of documents, newest first.
@@ -313,11 +313,11 @@ impl Control {
         let (now, present) = (self.now_ms(), self.present_ms());
         self.with(|state| {
             let created = state.rollouts.created(&id)?;
-            let waiting = |node: &NodeId| {
-                let seen = state.fleet.get(node);
-                let refused = current_rejection(state, node);
+            let waiting = |gateway: &GatewayName| {
+                let seen = state.fleet.get(gateway);
+                let refused = current_rejection(state, gateway);
                 WaitingView {
-                    node: node.as_str().to_owned(),
+                    gateway: gateway.as_str().to_owned(),
                     present: seen.is_some_and(|seen| seen.is_present(now, present)),
                     refused: refused.map(|refused| refused.reason.clone()),
                     model: created.model.and_then(|model| {
@@ -327,11 +327,11 @@ impl Control {
                     }),
                     scored: state
                         .rollouts
-                        .gates_of(node)
+                        .gates_of(gateway)
                         .and_then(|(model, _)| Some(measurements(seen?, model).scored)),
                 }
             };
-            let silent = || state.rollouts.pending_nodes(&id);
+            let silent = || state.rollouts.pending_gateways(&id);
             let shown = shown.min(WAITING_SHOWN);
             let mut problems = Vec::from_iter(state.ahead_problem(silent().take(shown), now));
             if shown > 0 {
@@ -356,9 +356,9 @@ impl Control {
         })
     }
 
-    /// Returns the history of changes, newest first, optionally for one node.
-    pub fn history(&self, node: Option<&str>, limit: usize) -> HistoryView {
-        let node = node.map(NodeId::from);
+    /// Returns the history of changes, newest first, optionally for one gateway.
+    pub fn history(&self, gateway: Option<&str>, limit: usize) -> HistoryView {
+        let gateway = gateway.map(GatewayName::from);
         self.with(|state| {
             let line = |line: &HistoryEntry| HistoryEntryView {
                 number: line.index,
@@ -369,15 +369,15 @@ impl Control {
                 document: line.target.map(|target| NamedDocument::of(state, Some(target))),
                 wave: line.wave,
                 reason: line.reason.clone(),
-                nodes: line.nodes,
+                gateways: line.gateways,
                 rejected: line.rejection.clone(),
             };
             HistoryView {
-                lines: state.history.lines(node.as_ref()).take(limit).map(line).collect(),
+                lines: state.history.lines(gateway.as_ref()).take(limit).map(line).collect(),
                 truncated: state.history.is_truncated(),
-                assignments: node
+                assignments: gateway
                     .iter()
-                    .flat_map(|node| state.history.changes(node))
+                    .flat_map(|gateway| state.history.changes(gateway))
                     .map(|change| ChangeView::of(state, change))
                     .collect(),
             }
@@ -391,8 +391,8 @@ impl Control {
         let shared = self.lock();
         let (epoch, lead) = shared.state.rollouts.leader();
         let is_read = shared.topics.iter().all(|topic| topic.is_read);
-        let nodes = shared.state.fleet.after(None).map(|(node, _)| node);
-        let ahead = if is_read { shared.state.ahead_problem(nodes, now) } else { None };
+        let gateways = shared.state.fleet.after(None).map(|(gateway, _)| gateway);
+        let ahead = if is_read { shared.state.ahead_problem(gateways, now) } else { None };
         let problems = shared.topics.iter().filter_map(|topic| topic.problem.clone());
         let problems = problems.chain(
             [&shared.election_problem, &shared.cleanup_problem, &shared.state.newer_record]
@@ -411,7 +411,7 @@ impl Control {
             is_leader,
             leader,
             epoch,
-            nodes: shared.state.fleet.len(),
+            gateways: shared.state.fleet.len(),
             present: shared.state.fleet.after(None).filter(|(_, seen)| seen.is_present(now, present_ms)).count(),
             documents: shared.state.documents.newest_first().count(),
             bundle: shared.state.documents.trust().bundle_version().map(str::to_owned),
@@ -427,9 +427,9 @@ impl Control {
 
 /// Merges two sorted iterators into one, without duplicates.
 fn merge<'n>(
-    a: impl Iterator<Item = &'n NodeId>,
-    b: impl Iterator<Item = &'n NodeId>,
-) -> impl Iterator<Item = &'n NodeId> {
+    a: impl Iterator<Item = &'n GatewayName>,
+    b: impl Iterator<Item = &'n GatewayName>,
+) -> impl Iterator<Item = &'n GatewayName> {
     let (mut a, mut b) = (a.peekable(), b.peekable());
     std::iter::from_fn(move || match (a.peek(), b.peek()) {
         (Some(x), Some(y)) if x == y => b.next().and(a.next()),

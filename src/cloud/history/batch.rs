@@ -87,7 +87,7 @@ impl Batch {
         if !series::is_about_device(event) {
             return span;
         }
-        let gateway = entry(devices, truncate(event.node(), DEVICE_BYTES_MAX), size);
+        let gateway = entry(devices, truncate(event.gateway(), DEVICE_BYTES_MAX), size);
         let Some(device) = gateway.and_then(|gateway| entry(gateway, name, size)) else { return span };
         device.seen_ms = arrival_ms;
         device.clock_offset_ms = (placed_ms(time_ms, arrival_ms) != time_ms).then_some(time_ms - arrival_ms);

@@ -32,7 +32,7 @@ const DEFAULT_SPAN_MS: (i64, i64) = (60_000, 86_400_000);
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Selection {
-    pub node: Option<String>,
+    pub gateway: Option<String>,
     pub device: String,
     /// Text that the names of the listed devices or series contain.
     pub name: String,
@@ -59,7 +59,7 @@ pub struct DevicePage {
 pub struct DeviceView {
     pub device: String,
     /// Empty for events of other producers.
-    pub node: String,
+    pub gateway: String,
     /// When its last event was stored, in Unix milliseconds.
     pub seen_ms: i64,
     /// The last event's time minus its arrival, if that time cannot be right.
@@ -109,18 +109,18 @@ pub struct EventPage {
 type DeviceRow = (i64, String, String, i64, Option<i64>);
 
 impl History {
-    pub fn devices(&self, Selection { node, name, offset, .. }: &Selection) -> Result<DevicePage, HistoryError> {
-        let of_node = if node.is_some() { "gateway = ?1" } else { "?1 is null" };
+    pub fn devices(&self, Selection { gateway, name, offset, .. }: &Selection) -> Result<DevicePage, HistoryError> {
+        let of_gateway = if gateway.is_some() { "gateway = ?1" } else { "?1 is null" };
         let matching = format!(
-            "from devices where {of_node} and (?2 = '' or instr(lower(name), lower(?2)) or instr(lower(gateway), lower(?2)))"
+            "from devices where {of_gateway} and (?2 = '' or instr(lower(name), lower(?2)) or instr(lower(gateway), lower(?2)))"
         );
         self.with(|database| {
             let total = database
                 .sql
-                .query_row(&format!("select count(*) {matching}"), params![node, name], |row| row.get(0))?;
+                .query_row(&format!("select count(*) {matching}"), params![gateway, name], |row| row.get(0))?;
             let page = format!("select * {matching} order by name, gateway limit ?3 offset ?4");
             let mut items = Vec::new();
-            for row in database.rows::<DeviceRow>(&page, params![node, name, DEVICES, offset])? {
+            for row in database.rows::<DeviceRow>(&page, params![gateway, name, DEVICES, offset])? {
                 let mut device = database.device(row, "", (LISTED_SERIES, 0))?;
                 for series in &mut device.series {
                     let step_ms = LEVELS[0].0;
@@ -176,7 +176,7 @@ impl History {
             return Ok(());
         }
         let step_ms = ((chart.to_ms - chart.from_ms) / POINTS_MAX).max(1);
-        let DeviceView { device, node, series: all, .. } = &mut chart.device;
+        let DeviceView { device, gateway, series: all, .. } = &mut chart.device;
         let (mut found, mut batch) = (vec![BTreeMap::new(); all.len()], Batch::default());
         let mut summarize = |batch: Batch| {
             for ((series, buckets), (.., own)) in
@@ -187,7 +187,7 @@ impl History {
             }
         };
         for part in &parts {
-            events_of(part, (Some(node), device), |event, time, _| {
+            events_of(part, (Some(gateway), device), |event, time, _| {
                 batch.add(event, time, part.file.written_ms);
                 if batch.is_full() {
                     summarize(std::mem::take(&mut batch));
@@ -211,7 +211,7 @@ impl History {
     /// Returns the last events of a device in a range of time, as far as a bounded search finds them.
     pub fn events(
         &self,
-        Selection { node, device, from_ms, to_ms, .. }: &Selection,
+        Selection { gateway, device, from_ms, to_ms, .. }: &Selection,
     ) -> Result<EventPage, HistoryError> {
         let range = from_ms.unwrap_or(i64::MIN)..to_ms.unwrap_or(i64::MAX);
         let (mut items, mut read) = (Vec::new(), 0);
@@ -223,7 +223,7 @@ impl History {
                 break;
             }
             let mut last = VecDeque::new();
-            events_of(&part, (node.as_deref(), device), |_, time, line| {
+            events_of(&part, (gateway.as_deref(), device), |_, time, line| {
                 if range.contains(&time.unix_ms()) && line.len() <= EVENT_BYTES_MAX {
                     last.truncate(EVENTS - 1);
                     last.push_front((time, line.to_vec()));
@@ -247,14 +247,14 @@ pub fn finder(device: &str) -> Finder<'static> {
 
 fn events_of(
     part: &Part,
-    (node, device): (Option<&str>, &str),
+    (gateway, device): (Option<&str>, &str),
     mut take: impl FnMut(&StoredEvent<'_>, Timestamp, &[u8]),
 ) -> std::io::Result<()> {
     let finder = finder(device);
     part.read(|line| {
         if let Some((event, time)) = finder.find(line).and_then(|_| StoredEvent::parse(line))
             && event.device() == device
-            && node.is_none_or(|node| node == event.node())
+            && gateway.is_none_or(|gateway| gateway == event.gateway())
         {
             take(&event, time, line);
         }
@@ -266,7 +266,7 @@ impl Database {
     /// Returns a device with a page of its series, numbers first, but without their points.
     fn device(
         &self,
-        (id, device, node, seen_ms, clock_offset_ms): DeviceRow,
+        (id, device, gateway, seen_ms, clock_offset_ms): DeviceRow,
         name: &str,
         page: (i64, u32),
     ) -> rusqlite::Result<DeviceView> {
@@ -288,13 +288,13 @@ impl Database {
             states: Vec::new(),
         };
         let series = self.rows(&query, params![id, name, page.0, page.1])?.into_iter().map(view).collect();
-        Ok(DeviceView { device, node, seen_ms, clock_offset_ms, total, series })
+        Ok(DeviceView { device, gateway, seen_ms, clock_offset_ms, total, series })
     }
 
     fn chart(&self, selection: &Selection, now_ms: i64) -> rusqlite::Result<Option<Chart>> {
         let named =
             "select * from devices where name = ?1 and (?2 is null or gateway = ?2) order by seen_ms desc limit 1";
-        let Some(row) = self.rows::<DeviceRow>(named, params![selection.device, selection.node])?.pop() else {
+        let Some(row) = self.rows::<DeviceRow>(named, params![selection.device, selection.gateway])?.pop() else {
             return Ok(None);
         };
         let times = "select coalesce(min(first_ms), ?2), coalesce(max(at_ms), ?2) from series where device = ?1";

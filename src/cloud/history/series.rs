@@ -184,7 +184,7 @@ impl Walk<'_, '_> {
     fn scores(&mut self, event: &StoredEvent<'_>) -> bool {
         let own = &event.extensions;
         let is_alarm =
-            own.tgmodel.is_some() && event.source().starts_with("/nodes/") && event.source().contains("/models/");
+            own.tgmodel.is_some() && event.source().starts_with("/gateways/") && event.source().contains("/models/");
         let active = (if is_alarm { ALARM } else { "score." }, &own.tgmodel, &own.tgscore);
         for (start, model, score) in [active, ("shadow-score.", &own.tgshadowmodel, &own.tgshadowscore)] {
             if let Some(Text(score)) = score {

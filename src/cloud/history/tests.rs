@@ -35,7 +35,7 @@ impl BatchObserver for () {
 
 fn event(gateway: &str, device: &str, at_ms: i64, data: Value) -> Value {
     let time = Timestamp::from_unix_ms(at_ms).to_string();
-    json!({"node": gateway, "subject": device, "type": "reading", "time": time, "data": data})
+    json!({"gateway": gateway, "subject": device, "type": "reading", "time": time, "data": data})
 }
 
 impl Rig {
@@ -64,7 +64,7 @@ impl Rig {
     }
 
     fn devices(&self, gateway: &str) -> Value {
-        json!(self.history.devices(&Selection { node: Some(gateway.into()), ..Selection::default() }).unwrap())
+        json!(self.history.devices(&Selection { gateway: Some(gateway.into()), ..Selection::default() }).unwrap())
     }
 }
 
@@ -126,7 +126,7 @@ fn states_and_booleans_have_a_history_and_probes_are_no_devices() {
     let at = |minutes| rig.start - minutes * MINUTE;
     let steps = [(300, "off", false), (200, "on", true), (150, "on", true), (100, "off", false)];
     rig.store(steps.map(|(ago, state, is_open)| event("g", "d", at(ago), json!({"state": state, "open": is_open}))));
-    rig.store([json!({"node": "g", "source": "/probe", "type": "tidegate.probe", "time": "2026-01-01T00:00:00Z"})]);
+    rig.store([json!({"gateway": "g", "source": "/probe", "type": "tidegate.probe", "time": "2026-01-01T00:00:00Z"})]);
     let series = rig.series("d", (10 * HOUR, 0));
     assert_eq!(series[0]["points"][1], json!([at(200), 1.0, 1.0, 1.0, 1]));
     assert_eq!(series[1]["states"], json!([[at(300), "off"], [at(200), "on"], [at(100), "off"]]));

@@ -30,8 +30,8 @@ pub struct ReplayRequest {
     pub from: Option<String>,
     /// End of the range: a timestamp, or an entry (`ledger:entry`, inclusive).
     pub to: Option<String>,
-    /// Selects only events from the gateway with this node ID.
-    pub node: Option<String>,
+    /// Selects only events from the gateway with this name.
+    pub gateway: Option<String>,
     pub device: Option<String>,
     #[serde(rename = "type")]
     pub ty: Option<String>,
@@ -94,7 +94,7 @@ impl ReplayRequest {
         let fields = [
             ("from", &self.from),
             ("to", &self.to),
-            ("node", &self.node),
+            ("gateway", &self.gateway),
             ("device", &self.device),
             ("type", &self.ty),
         ];
@@ -103,7 +103,7 @@ impl ReplayRequest {
         }
         let own = |text: &Option<String>| text.as_deref().map(Into::into);
         let mut filter =
-            Filter { node: own(&self.node), device: own(&self.device), ty: own(&self.ty), ..Filter::default() };
+            Filter { gateway: own(&self.gateway), device: own(&self.device), ty: own(&self.ty), ..Filter::default() };
         for (path, value) in &self.conditions {
             filter.require(path, value).map_err(|e| e.to_string())?;
         }
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn replay_request_parses_source_filter_and_target() {
         let made = plan(
-            r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"7:9","node":"a","where":{"$.x":"1"},"target":"download"}"#,
+            r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"7:9","gateway":"a","where":{"$.x":"1"},"target":"download"}"#,
         )
         .unwrap();
         assert_eq!((made.topic.as_str(), made.lane()), ("persistent://t/telemetry/alarms", "alarms"));

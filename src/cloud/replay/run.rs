@@ -244,7 +244,7 @@ fn encode_and_match(line: &mut Vec<u8>, plan: &ReplayPlan, message: &Payload) ->
     let device = attributes.device(message);
     plan.filter.matches(FilterInput {
         lane: plan.lane(),
-        node: stream.and_then(|stream| stream.split('.').next()),
+        gateway: stream.and_then(|stream| stream.split('.').next()),
         device: device.as_deref(),
         ty: attributes.ty,
         line,

@@ -60,7 +60,7 @@ struct Inner {
     uncommitted: ReportQueue,
     /// Reports for the partitions of other processes. They are kept in case this process takes those over.
     parked: ReportQueue,
-    actions: Vec<(AuditAction, NodePattern, ActionReply)>,
+    actions: Vec<(AuditAction, GatewayPattern, ActionReply)>,
     /// The results of the actions that are part of the next commit.
     applied: Vec<(ActionReply, (u64, u64))>,
     without_stream: u64,
@@ -70,16 +70,16 @@ struct Inner {
 }
 
 impl Inner {
-    /// Returns whether this process stores the partition in which the events of `node` arrive.
-    fn stores_stream(&self, audit: &LaneAudit, node: &str, lane: &str) -> bool {
-        let partition = audit.partition_of(node, lane).unwrap_or_else(|| murmur::java(node.as_bytes()));
+    /// Returns whether this process stores the partition in which the events of `gateway` arrive.
+    fn stores_stream(&self, audit: &LaneAudit, gateway: &str, lane: &str) -> bool {
+        let partition = audit.partition_of(gateway, lane).unwrap_or_else(|| murmur::java(gateway.as_bytes()));
         let claim = self.partitions.and_then(|count| self.claims.get(&partition.checked_rem(count)?));
         claim.is_some_and(|claim| !claim.is_cancelled())
     }
 
     /// Puts `older` reports in front of the waiting ones.
     fn requeue(&mut self, mut older: ReportQueue) {
-        older.take().chain(self.reports.take()).for_each(|(node, progress)| self.reports.push(&node, progress));
+        older.take().chain(self.reports.take()).for_each(|(gateway, progress)| self.reports.push(&gateway, progress));
     }
 }
 
@@ -88,11 +88,11 @@ type ActionReply = oneshot::Sender<(u64, u64)>;
 
 /// A gateway's name, or a prefix of names followed by `*`.
 #[derive(Clone, Debug)]
-pub struct NodePattern(pub String);
+pub struct GatewayPattern(pub String);
 
-impl NodePattern {
-    pub fn matches(&self, node: &str) -> bool {
-        self.0.strip_suffix('*').map_or(self.0 == node, |prefix| node.starts_with(prefix))
+impl GatewayPattern {
+    pub fn matches(&self, gateway: &str) -> bool {
+        self.0.strip_suffix('*').map_or(self.0 == gateway, |prefix| gateway.starts_with(prefix))
     }
 }
 
@@ -105,8 +105,8 @@ struct ReportQueue {
 }
 
 impl ReportQueue {
-    fn push(&mut self, node: &str, mut progress: LaneProgress) {
-        let key = (node.into(), progress.runs.last().map_or("", |run| &run.id).into());
+    fn push(&mut self, gateway: &str, mut progress: LaneProgress) {
+        let key = (gateway.into(), progress.runs.last().map_or("", |run| &run.id).into());
         if let Some((_, earlier)) = self.reports.remove(&key) {
             progress.complete_from(earlier);
         }
@@ -120,7 +120,7 @@ impl ReportQueue {
     fn take(&mut self) -> impl Iterator<Item = (Box<str>, LaneProgress)> + use<> {
         let mut reports: Vec<_> = std::mem::take(&mut self.reports).into_iter().collect();
         reports.sort_by_key(|(_, (arrival, _))| *arrival);
-        reports.into_iter().map(|((node, _), (_, progress))| (node, progress))
+        reports.into_iter().map(|((gateway, _), (_, progress))| (gateway, progress))
     }
 }
 
@@ -297,8 +297,8 @@ impl LaneMonitor {
         self.lock().commit_limit = limit;
     }
 
-    pub fn count_forged(&self, Forgery { node, reason }: Forgery, events: u64) {
-        let (forged, mut key) = (&mut self.lock().forged, (node, reason));
+    pub fn count_forged(&self, Forgery { gateway, reason }: Forgery, events: u64) {
+        let (forged, mut key) = (&mut self.lock().forged, (gateway, reason));
         if forged.len() >= FORGED_NAMES_MAX && !forged.contains_key(&key) {
             key.0.clear();
         }
@@ -310,17 +310,17 @@ impl LaneMonitor {
         self.lock().forged.clone()
     }
 
-    /// Queues a report of the gateway `node` and wakes the lane writer.
-    pub fn report(&self, node: &str, progress: LaneProgress) {
-        self.lock().reports.push(node, progress);
+    /// Queues a report of the gateway `gateway` and wakes the lane writer.
+    pub fn report(&self, gateway: &str, progress: LaneProgress) {
+        self.lock().reports.push(gateway, progress);
         self.reported.notify_one();
     }
 
     /// Queues an operator's action. The receiver fails if the commit does, and dropping it withdraws the action.
-    pub fn request(&self, action: AuditAction, nodes: NodePattern) -> oneshot::Receiver<(u64, u64)> {
+    pub fn request(&self, action: AuditAction, gateways: GatewayPattern) -> oneshot::Receiver<(u64, u64)> {
         let ((reply, result), mut inner) = (oneshot::channel(), self.lock());
         inner.actions.retain(|(.., reply)| !reply.is_closed());
-        inner.actions.push((action, nodes, reply));
+        inner.actions.push((action, gateways, reply));
         self.reported.notify_one();
         result
     }
@@ -333,14 +333,14 @@ impl LaneMonitor {
     /// Returns `true` if that changed it.
     pub fn apply_reports(&self, audit: &mut LaneAudit, is_shared: bool) -> bool {
         let (reports, mut is_changed) = (self.lock().reports.take(), false);
-        for (node, progress) in reports {
+        for (gateway, progress) in reports {
             let mut inner = self.lock();
-            if is_shared && !inner.stores_stream(audit, &node, &progress.lane) {
-                inner.parked.push(&node, progress);
+            if is_shared && !inner.stores_stream(audit, &gateway, &progress.lane) {
+                inner.parked.push(&gateway, progress);
                 continue;
             }
-            is_changed |= audit.report(&node, &progress);
-            inner.uncommitted.push(&node, progress);
+            is_changed |= audit.report(&gateway, &progress);
+            inner.uncommitted.push(&gateway, progress);
         }
         is_changed
     }
@@ -348,8 +348,8 @@ impl LaneMonitor {
     /// Applies the queued actions to `audit`. Returns `true` if there were any.
     pub fn apply_actions(&self, audit: &mut LaneAudit) -> bool {
         let actions = std::mem::take(&mut self.lock().actions);
-        for (action, nodes, reply) in actions.into_iter().filter(|(.., reply)| !reply.is_closed()) {
-            let result = audit.apply(action, |node| nodes.matches(node));
+        for (action, gateways, reply) in actions.into_iter().filter(|(.., reply)| !reply.is_closed()) {
+            let result = audit.apply(action, |gateway| gateways.matches(gateway));
             self.lock().applied.push((reply, result));
         }
         !self.lock().applied.is_empty()
@@ -433,7 +433,7 @@ impl LaneMonitor {
     }
 
     /// Returns the number of missing events of each gateway that has any.
-    pub fn missing_by_node(&self) -> Vec<(String, u64)> {
+    pub fn missing_by_gateway(&self) -> Vec<(String, u64)> {
         let inner = self.lock();
         let streams = inner.streams.iter().take_while(|_| inner.missing > 0).filter(|(_, stream)| stream.missing > 0);
         streams.map(|(name, stream)| (name.split('.').next().unwrap_or_default().to_owned(), stream.missing)).collect()

@@ -20,7 +20,7 @@ const TIME_MS_MAX: u64 = i64::MAX as u64 / 1_000_000;
 #[derive(Clone, Copy, Debug)]
 pub struct EventOrigin<'a> {
     pub lane: &'a str,
-    /// Stream name (`node.run.lane`), if the event came from a Tidegate gateway.
+    /// Stream name (`gateway.run.lane`), if the event came from a Tidegate gateway.
     pub stream: Option<&'a str>,
     /// Sequence number within the stream.
     pub seq: u64,
@@ -199,7 +199,7 @@ impl<'a> Attributes<'a> {
 /// Appends the event as one newline-terminated line, and returns the offset in `out` where its data field starts.
 pub fn write(out: &mut Vec<u8>, origin: EventOrigin<'_>, attributes: &Attributes<'_>, payload: &Payload) -> usize {
     let mut parts = origin.stream.into_iter().flat_map(|s| s.splitn(3, '.'));
-    out.extend_from_slice(b"{\"node\":");
+    out.extend_from_slice(b"{\"gateway\":");
     optional(out, parts.next());
     out.extend_from_slice(b",\"run\":");
     optional(out, parts.next());
@@ -366,7 +366,7 @@ mod tests {
         assert_eq!(
             value(&payload),
             json!({
-                "node": "press-7", "run": "00ff", "lane": "telemetry", "seq": 42, "id": "e\"1", "source": "urn:x",
+                "gateway": "press-7", "run": "00ff", "lane": "telemetry", "seq": 42, "id": "e\"1", "source": "urn:x",
                 "type": "reading", "subject": "dev-1", "time": "2026-01-31T12:00:00Z", "late": true,
                 "datacontenttype": "application/json", "extensions": {"site": "plant-7"}, "data": {"value": 1},
             })
@@ -390,7 +390,7 @@ mod tests {
         assert_eq!(
             value(&payload),
             json!({
-                "node": null, "run": null, "lane": "telemetry", "seq": null, "id": null, "source": null,
+                "gateway": null, "run": null, "lane": "telemetry", "seq": null, "id": null, "source": null,
                 "type": null, "subject": "dev-2", "time": "2023-11-14T22:13:20Z", "late": false,
                 "properties": {"colour": "red"}, "data": [1],
             })

@@ -448,14 +448,14 @@ impl PartitionConsumer {
     }
 
     fn report_forged(&self, EntryId { ledger, entry }: EntryId, forgery: Forgery, messages: Vec<Payload>) {
-        let (Forgery { node, reason }, events) = (&forgery, messages.len() as u64);
-        if self.forged.should_log(&format!("{node} {}", reason.code())) {
+        let (Forgery { gateway, reason }, events) = (&forgery, messages.len() as u64);
+        if self.forged.should_log(&format!("{gateway} {}", reason.code())) {
             let (topic, code, advice) = (&self.topic, reason.code(), reason.advice());
             tracing::error!(
                 topic,
                 ledger,
                 entry,
-                node,
+                gateway,
                 reason = code,
                 events,
                 "dead-lettered events, because {advice}"

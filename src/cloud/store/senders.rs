@@ -14,10 +14,10 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, watch};
 
 use super::ndjson::parse_position;
-use crate::audit::node_of;
+use crate::audit::gateway_of;
 use crate::topics::{self, Cluster, Cut, EntryId, TopicError};
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::{CloudConfig, node_id};
+use tidegate_config::{CloudConfig, gateway_name};
 use tidegate_fleet::join::{BatchContent, SharedSecret, TAG_PROPERTY};
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::Payload;
@@ -75,7 +75,7 @@ pub struct Proof {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forgery {
     /// The gateway that the entry names, or an empty string if it names no valid one.
-    pub node: String,
+    pub gateway: String,
     pub reason: ForgeryReason,
 }
 
@@ -149,13 +149,13 @@ impl Senders {
         })))
     }
 
-    pub fn set(&self, node: &str, sender: Sender) {
-        self.0.table.write().unwrap_or_else(PoisonError::into_inner).insert(node.into(), sender);
+    pub fn set(&self, gateway: &str, sender: Sender) {
+        self.0.table.write().unwrap_or_else(PoisonError::into_inner).insert(gateway.into(), sender);
     }
 
-    /// Treats `node` like a name that has never joined.
-    pub fn remove(&self, node: &str) {
-        self.0.table.write().unwrap_or_else(PoisonError::into_inner).remove(node);
+    /// Treats `gateway` like a name that has never joined.
+    pub fn remove(&self, gateway: &str) {
+        self.0.table.write().unwrap_or_else(PoisonError::into_inner).remove(gateway);
     }
 
     /// Records that the entry `position` of the keys topic has been applied.
@@ -222,20 +222,20 @@ impl Senders {
             let retained_since_ms = self.0.clock.unix_ms_or_zero().saturating_sub(self.0.retention_ms);
             cut.includes(&self.0.cluster, (partition, proof.position), proof.published_ms, retained_since_ms)
         };
-        let forgery = |node: &str, reason| Forgery { node: node_id(node).unwrap_or_default(), reason };
-        let mut nodes = messages.flat_map(nodes_of).peekable();
-        let first = nodes.peek().copied().unwrap_or_default();
+        let forgery = |gateway: &str, reason| Forgery { gateway: gateway_name(gateway).unwrap_or_default(), reason };
+        let mut gateways = messages.flat_map(gateways_of).peekable();
+        let first = gateways.peek().copied().unwrap_or_default();
         let key = table.get(first).and_then(|sender| sender.keys.iter().rev().find(|key| proof.is_by(key)));
         if key.is_some_and(|key| key.until.as_ref().is_some_and(|cut| !is_before(cut))) {
             return Err(forgery(first, ForgeryReason::Revoked));
         }
-        for node in nodes.filter(|node| key.is_none() || *node != first) {
-            match table.get(node) {
-                None if self.0.is_required => return Err(forgery(node, ForgeryReason::NotJoined)),
+        for gateway in gateways.filter(|gateway| key.is_none() || *gateway != first) {
+            match table.get(gateway) {
+                None if self.0.is_required => return Err(forgery(gateway, ForgeryReason::NotJoined)),
                 None => {}
                 Some(sender) if sender.untagged_until.as_ref().is_some_and(is_before) => {}
-                Some(_) if proof.tag.is_some() => return Err(forgery(node, ForgeryReason::WrongTag)),
-                Some(_) => return Err(forgery(node, ForgeryReason::Untagged)),
+                Some(_) if proof.tag.is_some() => return Err(forgery(gateway, ForgeryReason::WrongTag)),
+                Some(_) => return Err(forgery(gateway, ForgeryReason::Untagged)),
             }
         }
         Ok(())
@@ -244,11 +244,11 @@ impl Senders {
 
 /// Returns the gateway under which a message would be stored, or an empty name. Then follow all gateways that another
 /// reader might find in it, if it has several streams or a malformed one.
-fn nodes_of(message: &Payload) -> impl Iterator<Item = &str> {
+fn gateways_of(message: &Payload) -> impl Iterator<Item = &str> {
     let values = |key| message.metadata.properties.iter().filter(move |p| p.key == key).map(|p| p.value.as_str());
     let position = parse_position(values(names::STREAM).next_back(), values(names::SEQ).next_back());
     let named = values(names::STREAM).filter_map(|stream| stream.split('.').find(|part| !part.is_empty()));
-    std::iter::once(position.map_or("", |(stream, _)| node_of(stream))).chain(named)
+    std::iter::once(position.map_or("", |(stream, _)| gateway_of(stream))).chain(named)
 }
 
 #[cfg(test)]

@@ -49,13 +49,13 @@ fn check(
         ..MessageMetadata::default()
     };
     let proof = Proof::of(EntryId { ledger: 1, entry }, &Payload { metadata, data: Bytes::from_static(b"batch") });
-    let message = |nodes: &&[&str]| {
-        let streams = nodes.iter().map(|node| property(names::STREAM, format!("{node}.run.lane")));
+    let message = |gateways: &&[&str]| {
+        let streams = gateways.iter().map(|gateway| property(names::STREAM, format!("{gateway}.run.lane")));
         let properties = streams.chain([property(names::SEQ, "1".to_owned())]).collect();
         Payload { metadata: MessageMetadata { properties, ..MessageMetadata::default() }, data: Bytes::new() }
     };
     let messages: Vec<Payload> = messages.iter().map(message).collect();
-    senders.check(PARTITION, &proof, messages.iter()).err().map(|forgery| (forgery.node, forgery.reason))
+    senders.check(PARTITION, &proof, messages.iter()).err().map(|forgery| (forgery.gateway, forgery.reason))
 }
 
 #[test]
@@ -71,14 +71,14 @@ fn batch_passes_only_with_the_tag_of_every_joined_gateway_that_it_names() {
 
 #[test]
 fn events_of_other_senders_pass_unless_joining_is_required() {
-    for (tagged_by, messages, node) in [
+    for (tagged_by, messages, gateway) in [
         (None, &[&["by-hand"][..]][..], "by-hand"),
         (None, &[&[]], ""),
         (Some(1), &[&["a"], &[]], ""),
         (Some(1), &[&["a"], &[".a"]], ""),
     ] {
         assert_eq!(check(&senders(false, "127.0.0.1:6650"), 20, tagged_by, messages), None);
-        assert_eq!(check(&senders(true, "127.0.0.1:6650"), 20, tagged_by, messages), Some((node.into(), NotJoined)));
+        assert_eq!(check(&senders(true, "127.0.0.1:6650"), 20, tagged_by, messages), Some((gateway.into(), NotJoined)));
     }
 }
 

@@ -24,7 +24,7 @@ pub struct Text<'l>(#[serde(borrow)] pub Cow<'l, str>);
 #[derive(Debug, Deserialize)]
 #[serde(bound(deserialize = "'de: 'l"))]
 pub struct StoredEvent<'l> {
-    node: Option<Text<'l>>,
+    gateway: Option<Text<'l>>,
     lane: Option<Text<'l>>,
     source: Option<Text<'l>>,
     subject: Option<Text<'l>>,
@@ -63,8 +63,8 @@ impl<'l> StoredEvent<'l> {
     }
 
     /// Returns the gateway, which is empty for an event of another producer.
-    pub fn node(&self) -> &str {
-        text(&self.node)
+    pub fn gateway(&self) -> &str {
+        text(&self.gateway)
     }
 
     pub fn lane(&self) -> &str {

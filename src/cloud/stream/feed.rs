@@ -27,7 +27,7 @@ impl Observer for LiveStream {
         };
         self.send(LiveEvent {
             lane: event.lane.clone(),
-            node: event.stream.and_then(|s| s.split('.').next()).map(Into::into),
+            gateway: event.stream.and_then(|s| s.split('.').next()).map(Into::into),
             device: event.attributes.device(event.payload).map(Into::into),
             ty: event.attributes.ty.map(Into::into),
             line,

@@ -21,7 +21,7 @@ const STEPS_MAX: usize = 16;
 #[derive(Clone, Copy, Debug)]
 pub struct FilterInput<'e> {
     pub lane: &'e str,
-    pub node: Option<&'e str>,
+    pub gateway: Option<&'e str>,
     pub device: Option<&'e str>,
     pub ty: Option<&'e str>,
     /// The whole event as JSON.
@@ -30,15 +30,15 @@ pub struct FilterInput<'e> {
 
 impl LiveEvent {
     pub fn filter_input(&self) -> FilterInput<'_> {
-        let Self { lane, node, device, ty, line } = self;
-        FilterInput { lane, node: node.as_deref(), device: device.as_deref(), ty: ty.as_deref(), line }
+        let Self { lane, gateway, device, ty, line } = self;
+        FilterInput { lane, gateway: gateway.as_deref(), device: device.as_deref(), ty: ty.as_deref(), line }
     }
 }
 
 /// The conditions that a subscriber or a replay puts on events. An unset field matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    pub node: Option<Box<str>>,
+    pub gateway: Option<Box<str>>,
     pub device: Option<Box<str>>,
     pub ty: Option<Box<str>>,
     pub lane: Option<Box<str>>,
@@ -58,7 +58,7 @@ impl Filter {
 
     pub fn matches(&self, event: FilterInput<'_>) -> bool {
         let fits = |expected: &Option<Box<str>>, is: Option<&str>| expected.as_deref().is_none_or(|w| is == Some(w));
-        fits(&self.node, event.node)
+        fits(&self.gateway, event.gateway)
             && fits(&self.device, event.device)
             && fits(&self.ty, event.ty)
             && fits(&self.lane, Some(event.lane))
@@ -245,8 +245,8 @@ mod tests {
     use super::*;
 
     fn event(data: &str) -> LiveEvent {
-        let line = format!("{{\"node\":\"press-7\",\"data\":{data}}}").into();
-        LiveEvent { lane: "alarms".into(), node: Some("press-7".into()), device: None, ty: Some("hot".into()), line }
+        let line = format!("{{\"gateway\":\"press-7\",\"data\":{data}}}").into();
+        LiveEvent { lane: "alarms".into(), gateway: Some("press-7".into()), device: None, ty: Some("hot".into()), line }
     }
 
     fn is_wanted(path: &str, value: &str, data: &str) -> bool {
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn stream_filter_requires_all_conditions_to_match() {
         let own = |text: &str| Some(text.into());
-        let mut filter = Filter { node: own("press-7"), ty: own("hot"), lane: own("alarms"), ..Filter::default() };
+        let mut filter = Filter { gateway: own("press-7"), ty: own("hot"), lane: own("alarms"), ..Filter::default() };
         assert!(filter.matches(event("1").filter_input()));
         filter.device = own("dev-1");
         assert!(!filter.matches(event("1").filter_input()), "it has no device");
@@ -283,7 +283,7 @@ mod tests {
             assert!(is_wanted(path, value, data), "{path}");
             assert!(!is_wanted(path, "other", data), "{path}");
         }
-        for path in ["$", "$.a", "$.list", "$.list[2]", "$.a[0]", "$.list.n", "$.missing", "$.node"] {
+        for path in ["$", "$.a", "$.list", "$.list[2]", "$.a[0]", "$.list.n", "$.missing", "$.gateway"] {
             assert!(!is_wanted(path, "", data), "{path}");
         }
         assert!(is_wanted("$", "21", "21"));

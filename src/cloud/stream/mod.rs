@@ -70,7 +70,7 @@ const OTHER_FILES: u64 = 1000;
 #[derive(Clone, Debug)]
 pub struct LiveEvent {
     pub lane: Arc<str>,
-    pub node: Option<Box<str>>,
+    pub gateway: Option<Box<str>>,
     pub device: Option<Box<str>>,
     pub ty: Option<Box<str>>,
     /// The event as JSON, without a trailing newline.

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     fn event(line: &str) -> LiveEvent {
-        LiveEvent { lane: "a".into(), node: None, device: None, ty: None, line: line.to_owned().into() }
+        LiveEvent { lane: "a".into(), gateway: None, device: None, ty: None, line: line.to_owned().into() }
     }
 
     #[test]

@@ -6,13 +6,13 @@ use tokio::net::{TcpListener, TcpStream};
 use super::feed::LINE_BYTES_MAX;
 use super::*;
 
-fn event(node: &str, n: usize) -> LiveEvent {
+fn event(gateway: &str, n: usize) -> LiveEvent {
     let line = Bytes::from(format!("{{\"n\":{n}}}"));
-    LiveEvent { lane: "telemetry".into(), node: Some(node.into()), device: None, ty: Some("reading".into()), line }
+    LiveEvent { lane: "telemetry".into(), gateway: Some(gateway.into()), device: None, ty: Some("reading".into()), line }
 }
 
-fn of(node: &str) -> Filter {
-    Filter { node: Some(node.into()), ..Filter::default() }
+fn of(gateway: &str) -> Filter {
+    Filter { gateway: Some(gateway.into()), ..Filter::default() }
 }
 
 /// Returns the pending messages of `feed`, without keep-alives.
@@ -29,8 +29,8 @@ async fn live_subscriber_gets_matching_events_and_keep_alives() {
     assert!(!live.is_active());
     let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
     assert!(live.is_active() && live.listeners() == 1);
-    for (i, node) in ["a", "b", "a"].into_iter().enumerate() {
-        live.send(event(node, i));
+    for (i, gateway) in ["a", "b", "a"].into_iter().enumerate() {
+        live.send(event(gateway, i));
     }
     assert_eq!(told(&mut feed).await, ["data: {\"n\":0}", "data: {\"n\":2}"]);
     let pump = live.clone().pump(CancellationToken::new());

@@ -46,8 +46,8 @@ export function confirm({ title, text, label, danger, fields = [], send }) {
 }
 
 /** Sends a request to a gateway, and returns its answer as text. */
-export async function askGateway(node, action) {
-  const path = `/v1/nodes/${encodeURIComponent(node)}/requests`;
+export async function askGateway(gateway, action) {
+  const path = `/v1/gateways/${encodeURIComponent(gateway)}/requests`;
   const { id } = await ask(path, { action, expires_in: "1min" });
   for (let turn = 0; turn < 120; turn += 1) {
     await new Promise((done) => setTimeout(done, 500));
@@ -55,7 +55,7 @@ export async function askGateway(node, action) {
     if (error) throw new Error(error);
     if (text !== null) return text;
   }
-  throw new Error(`${node} has not answered within a minute. Is it online?`);
+  throw new Error(`${gateway} has not answered within a minute. Is it online?`);
 }
 
 /** Shows in `target` what `work` returns, or why it failed. Only the newest work counts. */

@@ -11,7 +11,7 @@ function mark(a) {
   return a.state === "pending" ? state("busy", "pending") : state(a.severity === "critical" ? "bad" : "warn", "firing");
 }
 
-const about = (a) => (a.device ? link("devices", a.device, { node: a.gateway }) : a.gateway ? link("nodes", a.gateway) : "–");
+const about = (a) => (a.device ? link("devices", a.device, { gateway: a.gateway }) : a.gateway ? link("gateways", a.gateway) : "–");
 
 function silence({ rule, gateway, device }) {
   const fields = [field("For", { name: "for", value: "2h", required: true }), field("Reason", { name: "reason", maxlength: 200 })];

@@ -21,7 +21,7 @@ let page = null;
 let known = null;
 
 const either = (all, one) => (view, parts, query) => (parts.length ? one : all)(view, parts, query);
-const PAGES = { fleet, devices: either(devices, device), alerts, models, nodes: either(fleet, gateway), rollouts: either(rollouts, rollout), events, audit, history };
+const PAGES = { fleet, devices: either(devices, device), alerts, models, gateways: either(fleet, gateway), rollouts: either(rollouts, rollout), events, audit, history };
 
 /** Shows the problems of this process on every page, grouped by cause. */
 function troubles(s, error) {
@@ -103,7 +103,7 @@ function go() {
   leave(null);
   document.body.classList.remove("signed-out");
   for (const link of $("nav").children) {
-    const own = link.hash === `#/${is}` || (is === "nodes" && link.hash === "#/fleet");
+    const own = link.hash === `#/${is}` || (is === "gateways" && link.hash === "#/fleet");
     own ? link.setAttribute("aria-current", "page") : link.removeAttribute("aria-current");
   }
   document.title = `${parts[0] ?? $("nav").querySelector("[aria-current]").firstChild.data.trim()} – Tidegate`;

@@ -16,10 +16,10 @@ const behind = (answer) => answer.behind_bytes > 1e6 && `History is catching up,
 export function deviceTable({ items }, none, withGateway = true) {
   const value = (s) => h("span", { class: "value" }, h("span", { class: "soft" }, s.name), " ", h("b", {}, last(s)), trend(s));
   const row = (d) => ({
-    key: JSON.stringify([d.device, d.node]),
+    key: JSON.stringify([d.device, d.gateway]),
     cells: [
-      link("devices", d.device, { node: d.node }),
-      ...(withGateway ? [d.node ? link("nodes", d.node) : "–"] : []),
+      link("devices", d.device, { gateway: d.gateway }),
+      ...(withGateway ? [d.gateway ? link("gateways", d.gateway) : "–"] : []),
       h("div", { class: "values" }, d.series.map(value), d.total > d.series.length && h("span", { class: "soft" }, `${number(d.total - d.series.length)} more`), !d.total && "–"),
       ago(d.seen_ms, serverNow),
     ],
@@ -82,12 +82,12 @@ export function device(view, [name], query) {
   view.append(page);
   const choose = (wanted) => {
     [range, listed] = [wanted, 0];
-    history.replaceState(null, "", `#/devices/${encodeURIComponent(name)}?${params({ node: query.get("node"), ...range })}`);
+    history.replaceState(null, "", `#/devices/${encodeURIComponent(name)}?${params({ gateway: query.get("gateway"), ...range })}`);
     again();
   };
   const zoom = (from, to) => to - from >= 1000 && choose({ from: Math.round(from), to: Math.round(to) });
   const turn = (to) => ((offset = Math.max(0, to)), again());
-  const pending = () => showAnswer($("commands"), () => pendingCommands(chart.node, name));
+  const pending = () => showAnswer($("commands"), () => pendingCommands(chart.gateway, name));
   times.forEach((time) => time.addEventListener("change", () => zoom(...["from", "to"].map((id) => new Date($(id).value).getTime()))));
   $("filter").addEventListener("input", () => turn(0));
   onAction(page, {
@@ -96,14 +96,14 @@ export function device(view, [name], query) {
     on: () => turn(offset + chart.page),
     export: () => chart && download(chart, $("filter").value.trim()),
     alert: () => chart && alertHelp(chart),
-    command: () => sendCommand(chart.node, name, pending),
+    command: () => sendCommand(chart.gateway, name, pending),
     pending,
   });
 
   const look = async () => {
     const mine = (serial += 1);
     const when = range.span ? { from: iso(serverNow - range.span) } : range.from && range.to ? { from: iso(range.from), to: iso(range.to) } : {};
-    const of = (more) => `${new URLSearchParams(query.has("node") ? { device: name, node: query.get("node") } : { device: name })}&${params(more)}`;
+    const of = (more) => `${new URLSearchParams(query.has("gateway") ? { device: name, gateway: query.get("gateway") } : { device: name })}&${params(more)}`;
     const answer = await ask(`/v1/series?${of({ name: $("filter").value.trim(), offset, ...when })}`);
     if (mine !== serial || !page.isConnected) return;
     chart = answer;
@@ -129,18 +129,18 @@ export function device(view, [name], query) {
 
 function drawHead(chart, range) {
   const offset = chart.clock_offset_ms;
-  show($("title"), chart.device || "(no name)", " ", h("small", {}, chart.node && ["on ", link("nodes", chart.node), ", "], "last event ", ago(chart.seen_ms, serverNow)));
+  show($("title"), chart.device || "(no name)", " ", h("small", {}, chart.gateway && ["on ", link("gateways", chart.gateway), ", "], "last event ", ago(chart.seen_ms, serverNow)));
   show($("ranges"), Object.entries(RANGES).map(([label, ms]) => button("range", label, { "data-key": label, "aria-pressed": String(ms === range.span) })));
   show($("notes"), notes(chart.problem, behind(chart), quarantined(chart), offset && `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`));
   for (const id of ["from", "to"]) if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(chart[`${id}_ms`]);
-  $("commands-part").hidden = !chart.node;
+  $("commands-part").hidden = !chart.gateway;
 }
 
 function download(chart, filter) {
   const formats = { csv: "CSV, for a spreadsheet", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
   const choice = h("label", {}, "Format ", h("select", { name: "format" }, Object.entries(formats).map(([value, text]) => h("option", { value }, text))));
   const send = async ({ format, series }) => {
-    const asked = params({ format, device: chart.device, node: chart.node, series: format === "ndjson" ? "" : series, from: iso(chart.from_ms), to: iso(chart.to_ms) });
+    const asked = params({ format, device: chart.device, gateway: chart.gateway, series: format === "ndjson" ? "" : series, from: iso(chart.from_ms), to: iso(chart.to_ms) });
     const answer = await fetch(`/v1/export?${asked}`, { headers: token.get() ? { authorization: `Bearer ${token.get()}` } : {} });
     if (!answer.ok) throw new Error((await answer.json()).detail);
     const href = URL.createObjectURL(await answer.blob());
@@ -158,17 +158,17 @@ function alertHelp({ device, series: [first] }) {
   confirm({ title: `Watch ${device}`, text, fields: [h("pre", {}, rule)] });
 }
 
-function sendCommand(node, device, done) {
+function sendCommand(gateway, device, done) {
   const send = async ({ name, data }) => {
-    await ask(`/v1/nodes/${encodeURIComponent(node)}/devices/${encodeURIComponent(device)}/commands`, { name, data: data ? JSON.parse(data) : undefined });
+    await ask(`/v1/gateways/${encodeURIComponent(gateway)}/devices/${encodeURIComponent(device)}/commands`, { name, data: data ? JSON.parse(data) : undefined });
     done();
   };
   const fields = [field("Name", { name: "name", required: true }), field("Data, as JSON (optional)", { name: "data" })];
   confirm({ title: `Send a command to ${device}`, text: "The gateway keeps it until the device responds.", label: "Send", fields, send });
 }
 
-async function pendingCommands(node, device) {
-  const all = (await askGateway(node, { commands: { device } })).split("\n").filter(Boolean).map((line) => JSON.parse(line));
+async function pendingCommands(gateway, device) {
+  const all = (await askGateway(gateway, { commands: { device } })).split("\n").filter(Boolean).map((line) => JSON.parse(line));
   const row = (c) => [c.name, moment(c.created, serverNow), moment(c.expires, serverNow), h("code", {}, c.id)];
   return table(count(all.length, "pending command"), [["Command"], ["Sent"], ["Expires"], ["ID", "wide"]], all.map(row), "No command is pending.");
 }

@@ -52,7 +52,7 @@ export function events(view, _, query) {
       "section",
       { "aria-labelledby": "events-title" },
       h("h2", { id: "events-title" }, "Live events ", h("small", {}, `up to ${ROWS_MAX} since this page was opened, newest first; filters must match exactly`)),
-      h("form", { class: "tools", id: "filter", role: "search" }, field("node", "Gateway"), field("device", "Device"), field("type", "Type"), field("lane", "Lane"), h("button", {}, "Filter"), h("button", { type: "button", id: "pause", "aria-pressed": "false" }, "Pause")),
+      h("form", { class: "tools", id: "filter", role: "search" }, field("gateway", "Gateway"), field("device", "Device"), field("type", "Type"), field("lane", "Lane"), h("button", {}, "Filter"), h("button", { type: "button", id: "pause", "aria-pressed": "false" }, "Pause")),
       h("p", {}, h("span", { id: "listening", role: "status" }), h("span", { id: "pace" })),
       h("ol", { class: "log", id: "log", "aria-label": "Events" }),
     ),
@@ -146,5 +146,5 @@ function line({ key, event: e, skipped }) {
   const data = e.data === undefined ? (e.data_base64 === undefined ? "" : `base64 ${e.data_base64}`) : typeof e.data === "string" ? e.data : JSON.stringify(e.data);
   const text = data.length > DATA_MAX ? `${data.slice(0, DATA_MAX)} …` : data;
   const time = typeof e.time === "string" ? e.time.slice(11, 19) : "";
-  return h("li", { "data-key": `k${key}` }, h("time", { title: e.time ?? "" }, time), h("b", {}, e.subject ?? e.source ?? ""), h("span", {}, `${e.node ?? "no gateway"} / ${e.lane}`), h("span", {}, e.type ?? ""), h("span", {}, text));
+  return h("li", { "data-key": `k${key}` }, h("time", { title: e.time ?? "" }, time), h("b", {}, e.subject ?? e.source ?? ""), h("span", {}, `${e.gateway ?? "no gateway"} / ${e.lane}`), h("span", {}, e.type ?? ""), h("span", {}, text));
 }

@@ -36,7 +36,7 @@ export function configuration(n) {
     n.lacks_trust_bundle && h("div", {}, state("warn", "lacks the newest trust bundle")),
     n.ahead && h("div", {}, state("bad", "has changes that this cloud does not know")),
     n.machines.length > 1 && h("div", {}, state("bad", "cloned"), `: ${n.machines.length} machines use this name`),
-    n.duplicate_identity && n.machines.length < 2 && h("div", {}, state("bad", "duplicate identity"), `: two machines use this name; give one of them another node.hardware_id`),
+    n.duplicate_identity && n.machines.length < 2 && h("div", {}, state("bad", "duplicate identity"), `: two machines use this name; give one of them another gateway.hardware_id`),
     n.key_conflict && h("div", {}, state("bad", "key conflict")),
   ];
 }
@@ -76,7 +76,7 @@ export function fleet(view, _, query) {
         h("label", {}, "State ", h("select", { name: "state" }, states.map(option))),
         button("add", "Add gateway…"),
       ),
-      h("div", { id: "nodes" }),
+      h("div", { id: "gateways" }),
       h("div", { class: "tools" }, h("button", { type: "button", id: "back", disabled: true }, "Previous"), h("button", { type: "button", id: "on", disabled: true }, "Next"), h("span", { id: "place", role: "status" })),
     ),
   );
@@ -108,15 +108,15 @@ export function fleet(view, _, query) {
     const c = s.control;
     const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
     const ready = s.lanes.filter((lane) => lane.ready).length;
-    const away = c.nodes - c.present;
+    const away = c.gateways - c.present;
     // The counts may be out of date while the cloud cannot receive reports.
     const deaf = c.reading ? "still loading" : c.problems.length ? "may be out of date" : "";
-    const fine = deaf || !c.nodes ? "none" : state("ok", "none");
+    const fine = deaf || !c.gateways ? "none" : state("ok", "none");
     show(
       $("numbers"),
-      item("Gateways", c.reading ? "–" : number(c.nodes), deaf || "have reported"),
+      item("Gateways", c.reading ? "–" : number(c.gateways), deaf || "have reported"),
       item("Online", c.reading ? "–" : number(c.present), deaf || "reported recently"),
-      item("Offline", c.reading ? "–" : away ? state("bad", number(away)) : fine, deaf || (away ? "no recent report" : c.nodes ? "all are online" : "no gateways yet")),
+      item("Offline", c.reading ? "–" : away ? state("bad", number(away)) : fine, deaf || (away ? "no recent report" : c.gateways ? "all are online" : "no gateways yet")),
       item("Storage", ready === s.lanes.length ? state("ok", "working") : state("bad", "stopped"), ready === s.lanes.length ? "events are being stored" : "see above"),
       item("Alerts", s.alerts.firing ? h("a", { href: "#/alerts" }, state("bad", number(s.alerts.firing))) : s.alerts instanceof Error ? "–" : state("ok", "none"), s.alerts instanceof Error ? "unknown" : "firing"),
     );
@@ -125,14 +125,14 @@ export function fleet(view, _, query) {
     const asked = new URLSearchParams(filter);
     asked.set("limit", PAGE);
     if (after) asked.set("after", after);
-    const page = await ask(`/v1/nodes?${asked}`);
+    const page = await ask(`/v1/gateways?${asked}`);
     // Discard the response if the page or the filter has changed since the request.
     if (from !== after || filter.toString() !== wanted().toString()) return;
     next = page.next;
     const row = (n) => ({
-      key: n.node,
+      key: n.gateway,
       cells: [
-        link("nodes", n.node),
+        link("gateways", n.gateway),
         [presence(n), n.last_seen_at && !n.present && h("div", { class: "soft" }, ago(n.last_seen_at, serverNow)), problems(n)],
         n.last_seen_at ? number(waiting(n)) : "–",
         configuration(n),
@@ -143,11 +143,11 @@ export function fleet(view, _, query) {
     });
     const columns = [["Gateway"], ["State"], ["Events waiting", "num"], ["Configuration", "wide"], ["Models", "wide"], ["Version"], ["Groups", "wide"]];
     const none = filter.size ? "No gateways match the filter." : "No gateway has reported yet.";
-    show($("nodes"), table("Gateways", columns, page.items.map(row), none));
+    show($("gateways"), table("Gateways", columns, page.items.map(row), none));
     $("back").disabled = !before.length;
     $("on").disabled = !next;
     const first = before.length * PAGE + 1;
-    const of = filter.size ? "" : ` of ${number(Math.max(c.nodes, first + page.items.length - 1))}`;
+    const of = filter.size ? "" : ` of ${number(Math.max(c.gateways, first + page.items.length - 1))}`;
     show($("place"), page.items.length ? `${number(first)}–${number(first + page.items.length - 1)}${of}` : "");
   };
   return { look };

@@ -23,16 +23,16 @@ export function gateway(view, [name]) {
   const order = (label, text, danger, send) => () => confirm({ title: `${label} ${name}`, text, label, danger, send: async () => void (await send()) });
   onAction(page, {
     ...Object.fromEntries(Object.entries(QUESTIONS).map(([action, [, request, render]]) => [action, () => showAnswer($("answer"), () => askGateway(name, request).then(render))])),
-    approve: order("Approve", "It gets credentials, and the configuration of its groups.", false, () => ask(`/v1/nodes/${path}/approve`, {})),
+    approve: order("Approve", "It gets credentials, and the configuration of its groups.", false, () => ask(`/v1/gateways/${path}/approve`, {})),
     restart: order("Restart", "The program starts again. Devices must wait a moment, and no event is lost.", false, () => askGateway(name, "restart")),
-    revoke: order("Revoke", "It is locked out at once, and its key never works again. This cannot be undone.", true, () => ask(`/v1/nodes/${path}/revoke`, {})),
+    revoke: order("Revoke", "It is locked out at once, and its key never works again. This cannot be undone.", true, () => ask(`/v1/gateways/${path}/revoke`, {})),
   });
   const look = async () => {
-    const n = await ask(`/v1/nodes/${path}`).catch((error) => {
+    const n = await ask(`/v1/gateways/${path}`).catch((error) => {
       if (error.status !== 404) throw error;
       return null;
     });
-    const [audit, past, devices] = await Promise.all([ask(`/v1/audit?node=${path}`), ask(`/v1/history?node=${path}&limit=10`), ask(`/v1/devices?node=${path}`).catch((error) => error)]);
+    const [audit, past, devices] = await Promise.all([ask(`/v1/audit?gateway=${path}`), ask(`/v1/history?gateway=${path}&limit=10`), ask(`/v1/devices?gateway=${path}`).catch((error) => error)]);
     if (!page.isConnected) return;
     const streams = audit.streams.map((s) => [s.lane, number(s.delivered), s.missing ? state("bad", number(s.missing)) : state("ok", "none"), number(s.duplicates_removed), moment(s.last_at, serverNow), number(s.waiting)]);
     const more = devices.total > devices.page && h("a", { href: `#/devices?name=${path}` }, `All ${number(devices.total)} devices`);
@@ -78,7 +78,7 @@ function about(n) {
   return h(
     "section",
     {},
-    h("div", { class: "tools" }, h("h2", {}, n.node), actions(n)),
+    h("div", { class: "tools" }, h("h2", {}, n.gateway), actions(n)),
     n.health && figures(n),
     facts(
       ["State", [presence(n), n.last_seen_at ? [", last seen ", ago(n.last_seen_at, serverNow)] : "", n.heartbeat_interval_s ? `; reports at least every ${duration(n.heartbeat_interval_s)}` : ""]],
@@ -87,11 +87,11 @@ function about(n) {
       ["Software", n.software ? `version ${n.software}` : "unknown"],
       ["Groups", n.groups.join(", ") || "none"],
       Object.keys(n.labels).length > 0 && ["Labels", Object.entries(n.labels).map(([name, value]) => `${name}=${value}`).join(", ")],
-      (n.machines.length > 1 || n.machines[0]?.new_name) && ["Machines", n.machines.map((m, at) => h("div", {}, h("span", { class: "id" }, m.hardware), m.new_name ? ` becomes ${m.new_name}` : at ? ` is a clone. Run: tidegate nodes approve ${n.node} --machine ${m.hardware} --as NEW` : ""))],
+      (n.machines.length > 1 || n.machines[0]?.new_name) && ["Machines", n.machines.map((m, at) => h("div", {}, h("span", { class: "id" }, m.hardware), m.new_name ? ` becomes ${m.new_name}` : at ? ` is a clone. Run: tidegate gateways approve ${n.gateway} --machine ${m.hardware} --as NEW` : ""))],
       ["Configuration", configuration(n)],
       n.rollout && ["Rollout", h("a", { href: `#/rollouts/${encodeURIComponent(n.rollout)}` }, n.rollout)],
       n.key && ["Key", h("span", { class: "id" }, n.key)],
-      n.key_conflict && ["Key conflict", [state("bad", "reports signed with a different key"), `: ${n.key_conflict.key}, ${count(n.key_conflict.reports, "report")}. If the gateway's disk was replaced, run: tidegate nodes replace ${n.node}`]],
+      n.key_conflict && ["Key conflict", [state("bad", "reports signed with a different key"), `: ${n.key_conflict.key}, ${count(n.key_conflict.reports, "report")}. If the gateway's disk was replaced, run: tidegate gateways replace ${n.gateway}`]],
     ),
   );
 }

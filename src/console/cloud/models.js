@@ -16,11 +16,11 @@ export function models(view, [name]) {
     show($("models"), table("Models", [["Model"], ["Newest version"], ...columns], rows, "No models yet. Publish one with “tidegate model publish”."));
   };
   const one = async () => {
-    const [{ versions }, nodes] = await Promise.all([ask(`/v1/models/${encodeURIComponent(name)}`), ask("/v1/nodes?limit=1000")]);
-    const running = (version) => nodes.items.filter((n) => n.models?.present.some((m) => m.name === name && m.version === version));
-    const gateways = (found) => (found.length ? [found.slice(0, 5).map((n, at) => [at ? ", " : "", link("nodes", n.node)]), found.length > 5 && ` and ${number(found.length - 5)} more`] : "–");
+    const [{ versions }, gateways] = await Promise.all([ask(`/v1/models/${encodeURIComponent(name)}`), ask("/v1/gateways?limit=1000")]);
+    const running = (version) => gateways.items.filter((n) => n.models?.present.some((m) => m.name === name && m.version === version));
+    const gateways = (found) => (found.length ? [found.slice(0, 5).map((n, at) => [at ? ", " : "", link("gateways", n.gateway)]), found.length > 5 && ` and ${number(found.length - 5)} more`] : "–");
     const rows = versions.map((m) => [`version ${m.version}`, gateways(running(m.version)), ...facts(m)]);
-    show($("models"), table("Versions", [["Version"], ["Runs on", "wide"], ...columns], rows, "It is being published."), nodes.next && h("p", { class: "soft" }, "Only the first 1,000 gateways are counted."));
+    show($("models"), table("Versions", [["Version"], ["Runs on", "wide"], ...columns], rows, "It is being published."), gateways.next && h("p", { class: "soft" }, "Only the first 1,000 gateways are counted."));
   };
   return { look: name ? one : all };
 }

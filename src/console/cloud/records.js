@@ -10,13 +10,13 @@ export function audit(view) {
     h(
       "section",
       { "aria-labelledby": "streams-title" },
-      h("div", { class: "tools" }, h("h2", { id: "streams-title" }, "Received events ", h("small", {}, "streams with missing events first")), h("label", { class: "grow" }, "Gateway (exact name) ", h("input", { id: "of-node", type: "search", autocomplete: "off", spellcheck: "false" }))),
+      h("div", { class: "tools" }, h("h2", { id: "streams-title" }, "Received events ", h("small", {}, "streams with missing events first")), h("label", { class: "grow" }, "Gateway (exact name) ", h("input", { id: "of-gateway", type: "search", autocomplete: "off", spellcheck: "false" }))),
       h("div", { id: "streams" }),
     ),
   );
   const look = async () => {
-    const name = $("of-node").value.trim();
-    const { sink, totals: t, streams, streams_left_out: more } = await ask(`/v1/audit?limit=200${name && `&node=${encodeURIComponent(name)}`}`);
+    const name = $("of-gateway").value.trim();
+    const { sink, totals: t, streams, streams_left_out: more } = await ask(`/v1/audit?limit=200${name && `&gateway=${encodeURIComponent(name)}`}`);
     const item = (word, value, small) => h("div", {}, h("dt", {}, word), h("dd", {}, value, h("small", {}, small)));
     show(
       $("totals"),
@@ -32,9 +32,9 @@ export function audit(view) {
     const ranges = (s) => gaps(s).slice(0, 4).map(([a, b]) => (a === b ? `${a}` : `${a}–${b}`)).join(", ") + (gaps(s).length > 4 ? " …" : "");
     const lost = (s) => Object.entries(s.lost).map(([reason, events]) => `${number(events)} ${reason}`).join(", ") || "none";
     const row = (s) => ({
-      key: `${s.node}.${s.lane}`,
+      key: `${s.gateway}.${s.lane}`,
       cells: [
-        h("a", { href: `#/nodes/${encodeURIComponent(s.node)}` }, s.node),
+        h("a", { href: `#/gateways/${encodeURIComponent(s.gateway)}` }, s.gateway),
         s.lane,
         number(s.delivered),
         s.missing ? state("bad", number(s.missing)) : state("ok", "none"),
@@ -47,7 +47,7 @@ export function audit(view) {
     const columns = [["Gateway"], ["Lane"], ["Stored", "num"], ["Missing"], ["Missing ranges", "wide"], ["Lost"], ["Duplicates", "num"], ["Last event"]];
     show($("streams"), table("Streams", columns, streams.map(row), name ? "No events from a gateway with this name." : "No events yet."), more ? h("p", { class: "soft" }, `${count(more, "more stream")} not shown.`) : null);
   };
-  $("of-node").addEventListener("input", () => dispatchEvent(new Event("again")));
+  $("of-gateway").addEventListener("input", () => dispatchEvent(new Event("again")));
   return { look };
 }
 
@@ -70,7 +70,7 @@ export function changes(lines) {
       l.by,
       [l.what, l.wave === null ? "" : ` ${l.wave + 1}`, l.rejected && h("div", { class: "soft" }, `rejected: ${l.rejected}`)],
       l.rollout ? h("a", { href: `#/rollouts/${encodeURIComponent(l.rollout)}` }, l.rollout) : "–",
-      l.nodes ? count(l.nodes, "gateway") : "–",
+      l.gateways ? count(l.gateways, "gateway") : "–",
       l.reason || "–",
     ],
   });

@@ -117,9 +117,9 @@ function order(path, id, action, r) {
 }
 
 function rest(r) {
-  const to = (name) => h("a", { href: `#/nodes/${encodeURIComponent(name)}` }, name);
+  const to = (name) => h("a", { href: `#/gateways/${encodeURIComponent(name)}` }, name);
   const failures = r.failures.map(([name, why]) => [to(name), why || "no reason given"]);
-  const waits = r.waiting.map((w) => [to(w.node), w.present ? state("ok", "online") : state("bad", "offline"), w.refused ?? w.model ?? "no response yet"]);
+  const waits = r.waiting.map((w) => [to(w.gateway), w.present ? state("ok", "online") : state("bad", "offline"), w.refused ?? w.model ?? "no response yet"]);
   const more = r.waiting_for - r.waiting.length;
   const audience = r.audience.all ? "all gateways, including those added later" : r.audience.groups?.length ? `groups ${r.audience.groups.join(", ")}, including gateways that join later` : "the listed gateways";
   return [

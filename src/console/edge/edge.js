@@ -258,8 +258,8 @@ async function look() {
   try {
     const [s, past, d] = await Promise.all([ask("/v1/status"), ask("/v1/status/history"), ask(`/v1/devices?name=${encodeURIComponent(part)}`)]);
     history = past;
-    document.title = `${s.node} – Tidegate`;
-    show($("name"), s.node, h("small", {}, "Tidegate gateway"));
+    document.title = `${s.gateway} – Tidegate`;
+    show($("name"), s.gateway, h("small", {}, "Tidegate gateway"));
     const found = troubles(s);
     tell(found.length ? found : [["ok", "No known problems"]]);
     numbers(s);

@@ -193,11 +193,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let (rejected, rejected_commands) = mpsc::channel(link::COMMANDS_MAX);
         // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
         let (commands_tx, commands_rx) = mpsc::channel(link::COMMANDS_MAX);
-        let ((requests, requests_rx), node) = (mpsc::channel(1), input.local.config().node.id.clone());
+        let ((requests, requests_rx), gateway) = (mpsc::channel(1), input.local.config().gateway.id.clone());
         let offers = membership.clone();
         let receiver = CommandReceiver {
             commands: commands.clone(),
-            node,
+            gateway,
             clock: clock.clone(),
             trust: trust.subscribe(),
             rejected,

@@ -103,9 +103,9 @@ impl Models {
         (inference, publisher, upgrades): (Inference, Arc<dyn Publisher>, upgrade::Upgrades),
         metrics: &Metrics,
     ) -> Result<Self, StoreError> {
-        let (store, found) = ModelStore::open(&config.node.data_dir, config.models.max_bytes)?;
+        let (store, found) = ModelStore::open(&config.gateway.data_dir, config.models.max_bytes)?;
         found.iter().for_each(|found| tracing::error!("{found}"));
-        let record = config.node.data_dir.join(DIR).join(RECORD);
+        let record = config.gateway.data_dir.join(DIR).join(RECORD);
         let desired = start::load_assignments(&record, &store);
         inference.set_verifier(Arc::new(start::StoreVerifier(store.verified_versions())));
         start::retain(&store, &config.model, publisher.as_ref());
@@ -139,7 +139,7 @@ impl Models {
             tasks: tasks.clone(),
         };
         let stopping = tasks.stopping().clone();
-        match control_socket::open(&config.node.data_dir) {
+        match control_socket::open(&config.gateway.data_dir) {
             Ok(listener) => {
                 let (request_channel, stopping) = (requests.clone(), stopping.clone());
                 tasks.spawn_contained("model control socket", async move {

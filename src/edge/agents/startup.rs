@@ -84,7 +84,7 @@ impl StartupPlan {
             return Ok(Self::without_store(source, policy, origin));
         }
         // A gateway with a full disk must still start, or it could never deliver the events that fill the disk.
-        let store = match ConfigStore::open(&own.config().node.data_dir) {
+        let store = match ConfigStore::open(&own.config().gateway.data_dir) {
             Ok(store) => store,
             Err(e @ StoreError::InUse(_)) => return Err(AppError::Unavailable(e.to_string())),
             Err(error) => {
@@ -204,8 +204,8 @@ mod tests {
     fn committed_configuration_starts_despite_corrupt_devices_file() {
         let dir = tempfile::tempdir().unwrap();
         let [own, devices] = ["edge.toml", "devices.toml"].map(|name| dir.path().join(name));
-        let node = format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path());
-        std::fs::write(&own, format!("{node}[downlink]\nallowed_files = [{devices:?}]\n")).unwrap();
+        let gateway = format!("[gateway]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path());
+        std::fs::write(&own, format!("{gateway}[downlink]\nallowed_files = [{devices:?}]\n")).unwrap();
         std::fs::write(&devices, "[[devi").unwrap();
         let document = format!("[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n");
         let (number, digest) = (AssignmentNumber::from(3), Sha256Digest::of(document.as_bytes()).bytes());

@@ -152,7 +152,7 @@ pub struct Commands(Arc<Inner>);
 struct Inner {
     queue: PersistentState<CommandQueue>,
     clock: Clock,
-    node: String,
+    gateway: String,
     expiry: Duration,
     wait_max: Duration,
     payload_bytes_max: u64,
@@ -166,7 +166,7 @@ struct Inner {
 }
 
 impl Commands {
-    /// Opens or creates the command journal in `config.node.data_dir`. Blocks on disk I/O.
+    /// Opens or creates the command journal in `config.gateway.data_dir`. Blocks on disk I/O.
     pub fn open(
         config: &EdgeConfig,
         clock: &Clock,
@@ -181,7 +181,7 @@ impl Commands {
             payload_bytes_max: commands.max_command,
         };
         let settings = persisted::settings(config.outbox.durability == Durability::Disk, commands.max_bytes);
-        let dir = config.node.data_dir.join(DIR);
+        let dir = config.gateway.data_dir.join(DIR);
         let mut core = CommandQueue::new(limits);
         let mut newer = None;
         let journal = Journal::open(&dir, settings, journal, |bytes| match CommandRecord::decode(bytes) {
@@ -200,7 +200,7 @@ impl Commands {
         Ok(Self(Arc::new(Inner {
             queue: PersistentState::new(core, journal, timeline),
             clock: clock.clone(),
-            node: config.node.id.clone(),
+            gateway: config.gateway.id.clone(),
             expiry: commands.expiry,
             wait_max: commands.max_wait,
             payload_bytes_max: commands.max_command,
@@ -517,7 +517,7 @@ impl Inner {
     /// Stores the result event of a command in the outbox.
     async fn report(&self, subject: &CommandRef, outcome: &Outcome) -> Result<(), EventStoreError> {
         let now = Timestamp::from_unix_ms(self.clock.unix_ms());
-        self.event_store.store(event(&self.node, subject, outcome, now)).await
+        self.event_store.store(event(&self.gateway, subject, outcome, now)).await
     }
 }
 

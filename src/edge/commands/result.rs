@@ -51,7 +51,7 @@ pub fn parse(payload: &[u8]) -> Result<Outcome, String> {
 }
 
 /// Builds the result event of a command. The event ID is deterministic, so a repeated result can be deduplicated.
-pub fn event(node: &str, subject: &CommandRef, outcome: &Outcome, time: Timestamp) -> Event {
+pub fn event(gateway: &str, subject: &CommandRef, outcome: &Outcome, time: Timestamp) -> Event {
     let status = outcome.status.text();
     let mut data = format!("{{\"status\":\"{status}\"").into_bytes();
     if !outcome.detail.is_empty() {
@@ -64,7 +64,7 @@ pub fn event(node: &str, subject: &CommandRef, outcome: &Outcome, time: Timestam
     Event {
         id: format!("{}:{status}", subject.id),
         id_is_ours: false,
-        source: format!("/nodes/{node}/devices/{device}/commands"),
+        source: format!("/gateways/{gateway}/devices/{device}/commands"),
         ty: EVENT_TYPE.to_owned(),
         subject: Some(subject.device.to_string()),
         time,

@@ -58,8 +58,8 @@ impl Site {
     fn new(change: impl FnOnce(&mut EdgeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
-        config.node.data_dir = dir.path().into();
-        config.node.id = "press-7".into();
+        config.gateway.data_dir = dir.path().into();
+        config.gateway.id = "press-7".into();
         change(&mut config);
         let mut site = Self { dir, config, sink: Arc::default(), commands: None };
         site.open();
@@ -391,7 +391,7 @@ async fn commands_for_many_devices_are_published_concurrently() {
 async fn command_expired_during_downtime_closes_once_clock_is_set() {
     const STOPPED_MS: i64 = 1_800_000_000_000;
     let (dir, mut config) = (tempfile::tempdir().unwrap(), EdgeConfig::default());
-    config.node.data_dir = dir.path().into();
+    config.gateway.data_dir = dir.path().into();
     let open = |clock: &Clock| {
         let metrics = Metrics::default();
         let meter = JournalMetricsFamily::new(&metrics).of("commands");

@@ -1,4 +1,4 @@
-//! Writes the audit log of denied access, `node.data_dir/audit/refusals.ndjson`: who was denied what, and why.
+//! Writes the audit log of denied access, `gateway.data_dir/audit/refusals.ndjson`: who was denied what, and why.
 //!
 //! The log is bounded in size and rate, never blocks its callers, and never contains secrets.
 

@@ -144,7 +144,7 @@ impl Authenticator {
     pub fn start(tasks: &Tasks, config: &EdgeConfig, clock: Clock, metrics: &Metrics) -> Result<Self, IdentityError> {
         let counters = IdentityMetrics::new(metrics);
         let mut files = reload::watched(&config.identity);
-        let file_guard = DevicesFileGuard::open(&config.node.data_dir);
+        let file_guard = DevicesFileGuard::open(&config.gateway.data_dir);
         let read = reload::read(&config.identity, &file_guard).ok();
         let is_bad = read.is_none();
         let state = read.unwrap_or_else(|| AuthSnapshot {
@@ -152,10 +152,10 @@ impl Authenticator {
             ..AuthSnapshot::default()
         });
         counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
-        let dir = config.node.data_dir.join("audit");
+        let dir = config.gateway.data_dir.join("audit");
         let lost = counters.audit_lost.clone();
         let audit = AuditLog::start(tasks, dir, config.identity.audit_bytes, clock.clone(), lost);
-        let local_token = LocalToken::load(&config.node.data_dir);
+        let local_token = LocalToken::load(&config.gateway.data_dir);
         let authenticator = Self::new(config, clock, counters, state, file_guard, local_token, audit)?;
         if is_bad {
             tracing::error!(

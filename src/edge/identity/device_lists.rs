@@ -14,14 +14,14 @@ use super::devices_file::{self, Device};
 use super::devices_file_guard::LoadedDevices;
 use tidegate_common::sys::{files, quarantine};
 
-/// The file in `node.data_dir`. It holds a JSON object with one [`StoredList`] per owner.
+/// The file in `gateway.data_dir`. It holds a JSON object with one [`StoredList`] per owner.
 const FILE: &str = "device-lists";
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Debug, Default)]
 pub struct DeviceLists {
     path: Option<PathBuf>,
-    /// By owner. `group:NAME` sorts before `node:NAME`.
+    /// By owner. `group:NAME` sorts before `gateway:NAME`.
     lists: Mutex<BTreeMap<String, StoredList>>,
 }
 
@@ -171,9 +171,9 @@ mod tests {
 
     #[test]
     fn leaving_a_group_ends_its_credentials_and_keeps_its_blocks() {
-        let (lists, owners) = (DeviceLists::default(), ["group:a".to_owned(), "node:n".to_owned()]);
+        let (lists, owners) = (DeviceLists::default(), ["group:a".to_owned(), "gateway:n".to_owned()]);
         lists.update(&owners, list("group:a", 1, &[("pump", false), ("blocked", true)])).unwrap();
-        lists.update(&owners, list("node:n", 1, &[("own", false), ("blocked", false)])).unwrap();
+        lists.update(&owners, list("gateway:n", 1, &[("own", false), ("blocked", false)])).unwrap();
         assert_eq!(admitted(&lists), ["local", "own", "pump"]);
         lists.update(&owners[1..], None).unwrap();
         assert_eq!(admitted(&lists), ["local", "own"]);

@@ -57,7 +57,7 @@ pub fn write(event: &mut Event, active: Option<Score<'_>>, shadow: Option<Score<
 ///
 /// Its ID and source depend only on the scored event and the model name, so a repeated event does not cause a second
 /// alarm.
-pub fn alarm(node: &str, ty: &str, event: &Event, score: Score<'_>, above: f64) -> Event {
+pub fn alarm(gateway: &str, ty: &str, event: &Event, score: Score<'_>, above: f64) -> Event {
     let mut hash = blake3::Hasher::new();
     Content::of(event).feed(|part| {
         hash.update(part);
@@ -70,7 +70,7 @@ pub fn alarm(node: &str, ty: &str, event: &Event, score: Score<'_>, above: f64) 
     let mut alarm = Event {
         id,
         id_is_ours: false,
-        source: format!("/nodes/{node}/models/{}", score.model),
+        source: format!("/gateways/{gateway}/models/{}", score.model),
         ty: ty.to_owned(),
         subject: event.subject.clone(),
         time: event.time,
@@ -139,7 +139,7 @@ mod tests {
         let first = of(&sample("1"), 3);
         assert_eq!(first.check(), Ok(()));
         assert_eq!((first.ty.as_str(), first.key()), ("x.alarm", "dev-1"));
-        assert_eq!(first.source, "/nodes/press-7/models/a");
+        assert_eq!(first.source, "/gateways/press-7/models/a");
         assert_eq!(of(&sample("1"), 4).id, first.id);
         assert_ne!(of(&sample("2"), 3).id, first.id);
         // "ab" + "c" must not collide with "a" + "bc".

@@ -84,7 +84,7 @@ struct InferenceInner {
     changed: Notify,
     scorers: RwLock<Arc<Vec<Arc<Scorer>>>>,
     models: PathBuf,
-    node: String,
+    gateway: String,
     event_bytes_max: u64,
     engine_factory: EngineFactory,
     verifier: VerifierSlot,
@@ -92,7 +92,7 @@ struct InferenceInner {
 }
 
 impl Inference {
-    /// Creates an instance without models; [`Inference::configure`] adds them. The node ID, model directory and event
+    /// Creates an instance without models; [`Inference::configure`] adds them. The gateway name, model directory and event
     /// size limit are read from `config` only once.
     pub fn new(config: &EdgeConfig, metrics: &Metrics) -> Self {
         Self::with(engine::BUILT_IN, config, metrics)
@@ -103,8 +103,8 @@ impl Inference {
             has_models: AtomicBool::new(false),
             changed: Notify::new(),
             scorers: RwLock::default(),
-            models: config.node.data_dir.join(DIR),
-            node: config.node.id.clone(),
+            models: config.gateway.data_dir.join(DIR),
+            gateway: config.gateway.id.clone(),
             event_bytes_max: config.outbox.max_event,
             engine_factory,
             verifier: VerifierSlot::default(),
@@ -239,7 +239,7 @@ impl Inference {
     /// Submits events for scoring. The `latency_max` deadline starts now.
     pub fn submit(&self, events: Vec<Event>) -> PendingEvents {
         let scorers = if self.0.has_models.load(Ordering::Acquire) { self.scorers() } else { Arc::default() };
-        PendingEvents::submit(events, &scorers, &self.0.node, self.0.event_bytes_max)
+        PendingEvents::submit(events, &scorers, &self.0.gateway, self.0.event_bytes_max)
     }
 
     fn scorers(&self) -> Arc<Vec<Arc<Scorer>>> {

@@ -18,7 +18,7 @@ use tidegate_common::event::Event;
 pub struct PendingEvents {
     events: Vec<Event>,
     parts: Vec<ScorerBatch>,
-    node: String,
+    gateway: String,
     event_bytes_max: u64,
 }
 
@@ -103,7 +103,7 @@ impl VersionRequest {
 }
 
 impl PendingEvents {
-    pub(super) fn submit(events: Vec<Event>, scorers: &[Arc<Scorer>], node: &str, event_bytes_max: u64) -> Self {
+    pub(super) fn submit(events: Vec<Event>, scorers: &[Arc<Scorer>], gateway: &str, event_bytes_max: u64) -> Self {
         let started = Instant::now();
         let mut parts: Vec<ScorerBatch> = Vec::new();
         for (index, event) in events.iter().enumerate() {
@@ -122,19 +122,19 @@ impl PendingEvents {
         for part in &mut parts {
             part.request_scores(&events);
         }
-        Self { events, parts, node: node.to_owned(), event_bytes_max }
+        Self { events, parts, gateway: gateway.to_owned(), event_bytes_max }
     }
 
     /// Waits for the scores, at most until `latency_max`, and returns the annotated events and any alarms.
     pub async fn finish(self) -> ScoredEvents {
-        let Self { mut events, parts, node, event_bytes_max } = self;
+        let Self { mut events, parts, gateway, event_bytes_max } = self;
         let results = join_all(parts.into_iter().map(ScorerBatch::wait)).await;
         let mut alarms = Vec::new();
         for (part, active, shadow) in results {
             for index in part.indexes {
                 let Some(event) = events.get_mut(index) else { continue };
                 let scores = (VersionOutcome::of(active.as_ref(), index), VersionOutcome::of(shadow.as_ref(), index));
-                alarms.extend(apply_scores(&part.scorer, event, scores, (&node, event_bytes_max)));
+                alarms.extend(apply_scores(&part.scorer, event, scores, (&gateway, event_bytes_max)));
             }
         }
         ScoredEvents { events, alarms }
@@ -176,7 +176,7 @@ fn apply_scores(
     scorer: &Arc<Scorer>,
     event: &mut Event,
     (active, shadow): ActiveAndShadow,
-    (node, bytes_max): (&str, u64),
+    (gateway, bytes_max): (&str, u64),
 ) -> Option<Alarm> {
     let (config, metrics) = (&scorer.config, &scorer.metrics);
     annotate::strip(event);
@@ -209,5 +209,5 @@ fn apply_scores(
     }
     let (score, above) = (active.filter(|score| is_above(*score))?, config.alarm_above?);
     metrics.both.alarms.inc();
-    Some(Alarm { event: annotate::alarm(node, &config.alarm_type, event, score, above), scorer: scorer.clone() })
+    Some(Alarm { event: annotate::alarm(gateway, &config.alarm_type, event, score, above), scorer: scorer.clone() })
 }

@@ -98,7 +98,7 @@ mod tests {
             lanes: vec![lane("alarms", &["*.alarm", "fire"]), lane("rest", &[])],
             ..EdgeConfig::default()
         };
-        config.node.data_dir = dir.path().into();
+        config.gateway.data_dir = dir.path().into();
         let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).unwrap();
         let shared = Router::new(&config.lanes, &outbox).unwrap();
         let router = shared.table();

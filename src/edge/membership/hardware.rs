@@ -8,12 +8,12 @@ use std::sync::LazyLock;
 
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::hex::to_hex;
-use tidegate_config::edge::Node;
+use tidegate_config::edge::Gateway;
 
-/// Returns `node.hardware_id`, or else the detected ID, which is empty if the machine has none.
-pub fn id(node: &Node) -> String {
+/// Returns `gateway.hardware_id`, or else the detected ID, which is empty if the machine has none.
+pub fn id(gateway: &Gateway) -> String {
     static DETECTED: LazyLock<String> = LazyLock::new(|| detect(Path::new("/")));
-    node.hardware_id.clone().unwrap_or_else(|| DETECTED.clone())
+    gateway.hardware_id.clone().unwrap_or_else(|| DETECTED.clone())
 }
 
 fn detect(root: &Path) -> String {

@@ -11,7 +11,7 @@ use super::store::{self, Store, new_key};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::LocalConfig;
-use tidegate_config::edge::Node;
+use tidegate_config::edge::Gateway;
 use tidegate_config::joined::LocalNames;
 use tidegate_fleet::join::JoinToken;
 use tidegate_storage::outbox;
@@ -32,14 +32,14 @@ pub struct JoinOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinResult {
     Joined {
-        node: String,
+        gateway: String,
     },
     /// The gateway had joined with the same token before.
     Unchanged {
-        node: String,
+        gateway: String,
     },
     Pending {
-        node: String,
+        gateway: String,
     },
     /// The request got no answer, so the cloud may have registered the key. The gateway keeps it, and asks again.
     Unanswered {
@@ -62,15 +62,15 @@ impl From<String> for JoinError {
 }
 
 /// Saves `token` for the gateway's next start or reload.
-pub fn store_token(node: &Node, token: &JoinToken) -> Result<(), String> {
-    Store::lock(&node.data_dir, LOCK_PATIENCE)?.save_join_token(token)
+pub fn store_token(gateway: &Gateway, token: &JoinToken) -> Result<(), String> {
+    Store::lock(&gateway.data_dir, LOCK_PATIENCE)?.save_join_token(token)
 }
 
 /// Joins with `token`, under the name in it if it has one. The gateway may be running, and must then be reloaded. Blocks
 /// its thread on disk I/O.
 pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) -> Result<JoinResult, JoinError> {
     let (config, traffic) = (local.config(), ByteCounter::default());
-    let (dir, hardware) = (&config.node.data_dir, hardware::id(&config.node));
+    let (dir, hardware) = (&config.gateway.data_dir, hardware::id(&config.gateway));
     let store = Arc::new(Store::lock(dir, LOCK_PATIENCE)?);
     let mut contact = Contact {
         store: &store,
@@ -107,7 +107,7 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
     let mut state = State::apply(before.clone(), token, applicant);
     contact.has_sent = false;
     let result = run(&mut contact, &mut state).await;
-    let node = state.identity.node.clone();
+    let gateway_name = state.identity.gateway.clone();
     let error = match result {
         Ok(Outcome::Refused(detail)) => JoinError::Refused(detail),
         Err(error) if !contact.has_sent && error.is_untrusted => JoinError::Refused(error.text),
@@ -115,9 +115,9 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
         Err(error) => return Ok(JoinResult::Unanswered { problem: error.text }),
         Ok(_) => {
             store.publish(&state)?;
-            store::remove_used_tokens(&config.node, &state);
+            store::remove_used_tokens(&config.gateway, &state);
             let is_joined = state.standing == Standing::Joined;
-            return Ok(if is_joined { JoinResult::Joined { node } } else { JoinResult::Pending { node } });
+            return Ok(if is_joined { JoinResult::Joined { gateway: gateway_name } } else { JoinResult::Pending { gateway: gateway_name } });
         }
     };
     before.map_or_else(|| store.remove_state(), |before| store.save(&before))?;
@@ -138,19 +138,19 @@ async fn run(contact: &mut Contact<'_>, state: &mut State) -> Result<Outcome, Co
 }
 
 fn already_joined(state: &State, token: &JoinToken) -> Result<JoinResult, JoinError> {
-    let node = state.identity.node.clone();
+    let gateway = state.identity.gateway.clone();
     if state.has_seen(token) {
-        return Ok(JoinResult::Unchanged { node });
+        return Ok(JoinResult::Unchanged { gateway });
     }
     let address = state.addresses().into_iter().next().unwrap_or_default();
     Err(JoinError::Refused(format!(
-        "this gateway has already joined {address} as {node}; to join again with a new key, revoke it there first or \
+        "this gateway has already joined {address} as {gateway}; to join again with a new key, revoke it there first or \
          add --force"
     )))
 }
 
 /// Chooses the name. `used` is tried if neither the token nor the configuration has one.
 pub(super) fn choose_name(token: &JoinToken, names: &LocalNames, used: Option<String>) -> NameChoice {
-    let fixed = token.node.clone().or_else(|| names.configured.clone()).map(NameChoice::Fixed);
+    let fixed = token.gateway.clone().or_else(|| names.configured.clone()).map(NameChoice::Fixed);
     fixed.or(used.map(NameChoice::Preferred)).unwrap_or(NameChoice::Generated)
 }

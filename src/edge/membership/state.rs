@@ -11,7 +11,7 @@ use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::truncate;
 use tidegate_config::edge::{RETRY_MIN_MAX, Uplink};
 use tidegate_config::joined::{Joined, LocalNames};
-use tidegate_config::{node_id, to_node_id};
+use tidegate_config::{gateway_name, to_gateway_name};
 use tidegate_fleet::artifact::chain::ChainVerdict;
 use tidegate_fleet::artifact::{
     BundleChain, CaCertificate, PublicKey, Rejection, SecretKey, Sha256Digest, TrustBundle,
@@ -62,7 +62,7 @@ pub struct State {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    pub node: String,
+    pub gateway: String,
     /// The gateway key in PEM format.
     pub key: String,
     grant: Option<Grant>,
@@ -215,7 +215,7 @@ impl State {
 
     /// Returns whether the gateway has delivered on its own, still has that name, and has never joined.
     pub fn was_on_its_own(&self) -> bool {
-        self.application.as_ref().is_some_and(|own| own.delivered_as.as_ref() == Some(&self.identity.node))
+        self.application.as_ref().is_some_and(|own| own.delivered_as.as_ref() == Some(&self.identity.gateway))
     }
 
     /// Returns whether the gateway delivers as it did before it got a token. That ends with a request, because the
@@ -283,7 +283,7 @@ impl State {
             let mut fallbacks = without_repeats(earlier.filter(|address| !bundle.addresses.contains(address)));
             fallbacks.truncate(FALLBACKS_MAX);
             let fleet = Fleet { bundle, fallbacks };
-            Joined { node: self.identity.node.clone(), ..fleet.settings() }.check().map_err(BundleError::Unusable)?;
+            Joined { gateway: self.identity.gateway.clone(), ..fleet.settings() }.check().map_err(BundleError::Unusable)?;
             self.fleet = Some(fleet);
         }
         rejection.map_or(Ok(()), |why| Err(why.into()))
@@ -327,19 +327,19 @@ impl State {
             None => self.token().map(|token| token.secret),
         };
         let key = SecretKey::from_pem(identity.key.as_bytes()).map_err(|e| e.to_string())?;
-        let (node, receipt) = (identity.node.clone(), identity.grant.as_ref().map(|grant| grant.receipt.clone()));
+        let (gateway, receipt) = (identity.gateway.clone(), identity.grant.as_ref().map(|grant| grant.receipt.clone()));
         let hardware = hardware.to_owned();
         let cas = self.fleet.iter().flat_map(|fleet| &fleet.bundle.cas).map(CaCertificate::fingerprint).collect();
         let tag_generation = self.lanes_generation.clone();
         let public = key.public().clone();
-        Ok(JoinRequest { challenge, key: public, node, hardware, secret, receipt, cas, tag_generation }.signed_by(&key))
+        Ok(JoinRequest { challenge, key: public, gateway, hardware, secret, receipt, cas, tag_generation }.signed_by(&key))
     }
 
     /// Handles the reply to [`Self::request`]. Returns `None` if another request must follow at once.
     pub fn handle(&mut self, reply: JoinReply, new_key: String) -> Option<Outcome> {
         match reply {
-            JoinReply::Granted(Credentials { node, .. }) | JoinReply::Renamed { node, .. }
-                if node_id(&node).is_err() =>
+            JoinReply::Granted(Credentials { gateway, .. }) | JoinReply::Renamed { gateway, .. }
+                if gateway_name(&gateway).is_err() =>
             {
                 Some(Outcome::Refused("the cloud sent an invalid name; check the server".to_owned()))
             }
@@ -350,9 +350,9 @@ impl State {
                 }
                 Some(Outcome::Pending(Duration::from_secs(retry_in_s)))
             }
-            JoinReply::Renamed { node, secret, retires_key } => {
+            JoinReply::Renamed { gateway, secret, retires_key } => {
                 let key = if retires_key { successor_key(&self.asker().key, &secret) } else { new_key };
-                self.successor = Some((Identity { node, key, grant: None }, secret));
+                self.successor = Some((Identity { gateway, key, grant: None }, secret));
                 None
             }
             JoinReply::Refused { reason, detail } => self.refused(reason, truncate(&detail, DETAIL_BYTES_MAX)),
@@ -360,7 +360,7 @@ impl State {
     }
 
     fn granted(&mut self, credentials: Credentials) -> Outcome {
-        let Credentials { node, token, tag_secret, tag_generation, receipt, renew_in_s, is_clone, shard, retry_min_ms } =
+        let Credentials { gateway, token, tag_secret, tag_generation, receipt, renew_in_s, is_clone, shard, retry_min_ms } =
             credentials;
         // The cloud may not know the tags of a key that it has refused, or of a name that came without a rename. The
         // outbox gives such events the new name.
@@ -369,7 +369,7 @@ impl State {
         } else if self.successor.is_some() {
             self.former = self.tag_secrets();
         }
-        self.former.remove(&node);
+        self.former.remove(&gateway);
         if tag_generation != self.tag_generation() {
             self.former.clear();
         }
@@ -387,7 +387,7 @@ impl State {
             shard,
             retry_min_ms,
         });
-        (self.identity, self.standing, self.application) = (Identity { node, key, grant }, Standing::Joined, None);
+        (self.identity, self.standing, self.application) = (Identity { gateway, key, grant }, Standing::Joined, None);
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
 
@@ -438,7 +438,7 @@ impl State {
 
     /// Deletes the secrets of former names for which `has_events` is false.
     pub fn forget_former(&mut self, has_events: impl Fn(&str) -> bool) {
-        self.former.retain(|node, _| has_events(node));
+        self.former.retain(|gateway, _| has_events(gateway));
     }
 
     /// Returns the generation of the saved tag secrets, or an empty string if there are none.
@@ -447,23 +447,23 @@ impl State {
     }
 
     fn tag_secrets(&self) -> BTreeMap<String, SharedSecret> {
-        let current = self.identity.grant.iter().map(|grant| (self.identity.node.clone(), grant.tag_secret.clone()));
+        let current = self.identity.grant.iter().map(|grant| (self.identity.gateway.clone(), grant.tag_secret.clone()));
         self.former.clone().into_iter().chain(current).collect()
     }
 
     /// Returns what the configuration takes from this state.
     pub fn settings(&self) -> Joined {
-        let (node, key) = (self.identity.node.clone(), self.identity.key.clone());
+        let (gateway, key) = (self.identity.gateway.clone(), self.identity.key.clone());
         if self.delivers_untagged() {
-            return Joined { node, key, is_admitted: true, ..Joined::default() };
+            return Joined { gateway, key, is_admitted: true, ..Joined::default() };
         }
         Joined {
-            node,
+            gateway,
             key,
             is_admitted: self.standing == Standing::Joined,
             shard: self.identity.grant.as_ref().map_or(0, |grant| grant.shard),
             retry_min_ms: self.identity.grant.as_ref().map_or(0, |grant| grant.retry_min_ms),
-            tag_secrets: self.tag_secrets().into_iter().map(|(node, secret)| (node, secret.reveal())).collect(),
+            tag_secrets: self.tag_secrets().into_iter().map(|(gateway, secret)| (gateway, secret.reveal())).collect(),
             tag_generation: self.tag_generation().to_owned(),
             has_token: self.identity.grant.as_ref().is_none_or(|grant| grant.has_token),
             ..self.fleet.as_ref().map(Fleet::settings).unwrap_or_default()
@@ -472,12 +472,12 @@ impl State {
 
     /// Returns the status. `failure` says why the last attempt failed, if it did.
     pub fn status(&self, hardware: &str, failure: Option<String>) -> MembershipStatus {
-        let node = &self.identity.node;
+        let gateway = &self.identity.gateway;
         let (state, problem) = match &self.standing {
             Standing::Joining => ("joining", failure),
             Standing::Joined => ("joined", failure),
             Standing::Pending => {
-                ("pending", failure.or(Some(format!("{node} waits for approval; run: tidegate nodes approve {node}"))))
+                ("pending", failure.or(Some(format!("{gateway} waits for approval; run: tidegate gateways approve {gateway}"))))
             }
             Standing::Refused { reason: JoinRefusal::Revoked, detail } => ("revoked", Some(detail.clone())),
             Standing::Refused { detail, .. } => ("refused", Some(detail.clone())),
@@ -495,13 +495,13 @@ impl Application {
     }
 
     fn identity(&self, key: String) -> Identity {
-        let node = match &self.name {
-            NameChoice::Fixed(node) | NameChoice::Preferred(node) => node.clone(),
+        let gateway = match &self.name {
+            NameChoice::Fixed(gateway) | NameChoice::Preferred(gateway) => gateway.clone(),
             NameChoice::Generated => {
-                to_node_id(&format!("{}-{:.8}", truncate(&self.host, HOST_BYTES_MAX), key_id(&key)))
+                to_gateway_name(&format!("{}-{:.8}", truncate(&self.host, HOST_BYTES_MAX), key_id(&key)))
             }
         };
-        Identity { node, key, grant: None }
+        Identity { gateway, key, grant: None }
     }
 }
 

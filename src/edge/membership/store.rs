@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::state::State;
 use tidegate_common::sys::{files, quarantine, random};
-use tidegate_config::edge::Node;
+use tidegate_config::edge::Gateway;
 use tidegate_config::joined::{self, CA_FILE, FILES, Joined, TOKEN_FILE};
 use tidegate_fleet::artifact::{CaCertificate, SecretKey};
 use tidegate_fleet::join::{JoinToken, TokenKind};
@@ -137,7 +137,7 @@ pub fn load(dir: &Path, has_token: bool) -> Result<Option<State>, String> {
 }
 
 /// Returns the join token in each file that has one, or why it is unusable.
-pub fn join_tokens(node: &Node) -> Vec<(PathBuf, Result<JoinToken, String>)> {
+pub fn join_tokens(gateway: &Gateway) -> Vec<(PathBuf, Result<JoinToken, String>)> {
     let read = |path: PathBuf| {
         let token = match files::read_text_prefix(&path, FILE_BYTES_MAX) {
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return None,
@@ -147,12 +147,12 @@ pub fn join_tokens(node: &Node) -> Vec<(PathBuf, Result<JoinToken, String>)> {
         };
         Some((path, token))
     };
-    [node.data_dir.join(JOIN_TOKEN_FILE)].into_iter().chain(node.join_token_file.clone()).filter_map(read).collect()
+    [gateway.data_dir.join(JOIN_TOKEN_FILE)].into_iter().chain(gateway.join_token_file.clone()).filter_map(read).collect()
 }
 
 /// Deletes the token files that `state`, which must be on disk, no longer needs.
-pub fn remove_used_tokens(node: &Node, state: &State) {
-    for (path, token) in join_tokens(node) {
+pub fn remove_used_tokens(gateway: &Gateway, state: &State) {
+    for (path, token) in join_tokens(gateway) {
         if state.has_joined()
             && token.is_ok_and(|token| state.has_seen(&token))
             && let Err(error) = fs::remove_file(&path)

@@ -22,7 +22,7 @@ use tidegate_common::observe::status::{LinkState, Links, MembershipStatus};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::LocalConfig;
-use tidegate_config::edge::Node;
+use tidegate_config::edge::Gateway;
 use tidegate_fleet::artifact::chain::CHAIN_BUNDLES_MAX;
 use tidegate_fleet::artifact::{BundleChain, Envelope, Rejection};
 use tidegate_storage::outbox::{self, Outbox};
@@ -113,23 +113,23 @@ pub fn prepare(local: &LocalConfig) -> bool {
 }
 
 /// Returns the status according to the files, or `None` for a gateway that has not started to join. Blocks on disk I/O.
-pub fn status(node: &Node) -> Result<Option<MembershipStatus>, String> {
-    Ok(store::load(&node.data_dir, false)?.map(|state| state.status(&hardware::id(node), None)))
+pub fn status(gateway: &Gateway) -> Result<Option<MembershipStatus>, String> {
+    Ok(store::load(&gateway.data_dir, false)?.map(|state| state.status(&hardware::id(gateway), None)))
 }
 
 /// Locks and loads the state, after it has taken up a new token file. Returns `None` if there is neither.
 fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
-    let node = &local.config().node;
-    let tokens: Vec<_> = store::join_tokens(node).into_iter().map(|(_, token)| token).collect();
-    if tokens.is_empty() && store::load(&node.data_dir, false)?.is_none() {
+    let gateway = &local.config().gateway;
+    let tokens: Vec<_> = store::join_tokens(gateway).into_iter().map(|(_, token)| token).collect();
+    if tokens.is_empty() && store::load(&gateway.data_dir, false)?.is_none() {
         return Ok(None);
     }
-    let (store, hardware) = (Store::lock(&node.data_dir, LOCK_PATIENCE)?, hardware::id(node));
-    let before = store::load(&node.data_dir, tokens.iter().any(Result::is_ok))?;
+    let (store, hardware) = (Store::lock(&gateway.data_dir, LOCK_PATIENCE)?, hardware::id(gateway));
+    let before = store::load(&gateway.data_dir, tokens.iter().any(Result::is_ok))?;
     let token = tokens.iter().flatten().find(|token| before.as_ref().is_none_or(|state| state.needs(token)));
     let mut state = match (token, before.clone()) {
         (Some(token), before) => {
-            let (names, delivered_as) = (local.names(), outbox::delivered_as(&node.data_dir));
+            let (names, delivered_as) = (local.names(), outbox::delivered_as(&gateway.data_dir));
             let name = choose_name(token, &names, delivered_as.clone());
             let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, new_key: new_key() };
             State::apply(before, token, applicant)
@@ -142,16 +142,16 @@ fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
         Err(error) if before.as_ref() == Some(&state) => tracing::warn!(error, "cannot repair the membership file"),
         saved => saved?,
     }
-    publish(&store, node, &state);
+    publish(&store, gateway, &state);
     Ok(Some((Arc::new(store), state)))
 }
 
 /// Brings the other files in line with `state`, which is on disk.
-fn publish(store: &Store, node: &Node, state: &State) {
+fn publish(store: &Store, gateway: &Gateway, state: &State) {
     if let Err(error) = store.publish(state) {
         tracing::warn!(error, "cannot write a file from joining");
     }
-    store::remove_used_tokens(node, state);
+    store::remove_used_tokens(gateway, state);
 }
 
 struct Task {
@@ -221,7 +221,7 @@ impl Task {
                 Err(error) => tracing::warn!(%error, "rejected a trust bundle; keeping the previous one"),
             }
             store.save(&state)?;
-            publish(&store, &local.config().node, &state);
+            publish(&store, &local.config().gateway, &state);
             Ok(())
         };
         if let Err(error) = blocking(accept).await {
@@ -243,12 +243,12 @@ impl Task {
         // A new token or `tidegate join` may have changed the name, which must not wait for the network.
         self.changed.notify_one();
         let (config, had_joined) = (self.local.config(), state.has_joined());
-        let hardware = hardware::id(&config.node);
+        let hardware = hardware::id(&config.gateway);
         if self.links.membership().is_none() {
             self.links.set_membership(Some(state.status(&hardware, None)));
         }
         let readers = self.outbox.readers();
-        state.forget_former(|node| readers.iter().any(|lane| lane.has_events_of(node)));
+        state.forget_former(|name| readers.iter().any(|lane| lane.has_events_of(name)));
         state.lanes_generation = lanes_generation;
         let gateway = Some((&*self.changed, &self.links));
         let mut contact = Contact {
@@ -264,11 +264,11 @@ impl Task {
             Err(reason) if !self.schedule.overrides_data_limit(Instant::now()) => Err(reason.into()),
             _ => contact.run(&mut state).await,
         };
-        let (node, saved) = (config.node.clone(), state.clone());
+        let (name, saved) = (config.gateway.clone(), state.clone());
         let has_token = blocking(move || {
             store.save(&saved)?;
-            publish(&store, &node, &saved);
-            Ok(store::join_tokens(&node).iter().any(|(_, token)| token.as_ref().is_ok_and(|token| saved.needs(token))))
+            publish(&store, &name, &saved);
+            Ok(store::join_tokens(&name).iter().any(|(_, token)| token.as_ref().is_ok_and(|token| saved.needs(token))))
         });
         let has_token = has_token.await.unwrap_or(false);
         self.changed.notify_one();
@@ -284,15 +284,15 @@ impl Task {
     fn answered(&mut self, state: &State, outcome: &Outcome, had_joined: bool) {
         self.schedule.answered(outcome, Instant::now(), random::bits());
         let refusal = if let Outcome::Refused(detail) = outcome { Some(detail.clone()) } else { None };
-        let status = state.status(&hardware::id(&self.local.config().node), refusal);
+        let status = state.status(&hardware::id(&self.local.config().gateway), refusal);
         if matches!(outcome, Outcome::Granted(_)) {
-            let (node, before) = (&state.identity.node, self.links.membership().unwrap_or_default());
+            let (gateway, before) = (&state.identity.gateway, self.links.membership().unwrap_or_default());
             match had_joined {
-                true => tracing::info!(node, "renewed the credentials"),
-                false => tracing::info!(node, key = status.key, "joined the fleet"),
+                true => tracing::info!(gateway, "renewed the credentials"),
+                false => tracing::info!(gateway, key = status.key, "joined the fleet"),
             }
             if status.is_clone && !before.is_clone {
-                tracing::warn!(node, "this machine is a clone; give it a name of its own with tidegate nodes approve");
+                tracing::warn!(gateway, "this machine is a clone; give it a name of its own with tidegate gateways approve");
             }
             self.log_throttle.reset();
             net::announce_change();
@@ -308,7 +308,7 @@ impl Task {
             self.links.snapshot().values().any(|link| matches!(link.state, LinkState::Down | LinkState::Connecting));
         let retry = RetrySchedule::between(config.uplink.retry_min, config.uplink.retry_max);
         self.schedule.failed(retry, (is_waiting, is_down), error.retry_after, Instant::now());
-        let (hardware, problem) = (hardware::id(&config.node), Some(error.text));
+        let (hardware, problem) = (hardware::id(&config.gateway), Some(error.text));
         let is_admitted = config.joined.as_ref().is_some_and(|joined| joined.is_admitted && joined.is_managed());
         let unread = MembershipStatus { state: if is_admitted { "joined" } else { "joining" }, ..Default::default() };
         let known = self.links.membership().unwrap_or(unread);

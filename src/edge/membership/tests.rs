@@ -29,7 +29,7 @@ fn token(number: u8) -> JoinToken {
         ca: Fingerprint::of(b"ca"),
         root: Fingerprint::of_key(root(1).public()),
         secret: SharedSecret::new([number; 32]),
-        node: None,
+        gateway: None,
     }
 }
 
@@ -64,11 +64,11 @@ fn apply(before: Option<State>, token: &JoinToken, name: NameChoice) -> State {
     State::apply(before, token, applicant)
 }
 
-fn granted(node: &str, secret: u8) -> JoinReply {
-    let (node, tag_secret, receipt) = (node.to_owned(), SharedSecret::new([secret; 32]), "receipt".to_owned());
+fn granted(gateway: &str, secret: u8) -> JoinReply {
+    let (gateway, tag_secret, receipt) = (gateway.to_owned(), SharedSecret::new([secret; 32]), "receipt".to_owned());
     let (shard, retry_min_ms) = (7, u64::MAX);
     JoinReply::Granted(Credentials {
-        node,
+        gateway,
         token: None,
         tag_secret,
         tag_generation: "first".to_owned(),
@@ -96,7 +96,7 @@ fn request(state: &State) -> JoinRequest {
 }
 
 fn local(dir: &std::path::Path, hardware: &str) -> LocalConfig {
-    let variables = [("TIDEGATE_NODE_DATA_DIR", dir.to_str().unwrap()), ("TIDEGATE_NODE_HARDWARE_ID", hardware)];
+    let variables = [("TIDEGATE_GATEWAY_DATA_DIR", dir.to_str().unwrap()), ("TIDEGATE_GATEWAY_HARDWARE_ID", hardware)];
     LocalConfig::load(None, Env::of(variables).on_host("pi")).unwrap()
 }
 
@@ -120,7 +120,7 @@ fn gateway_keeps_asking_the_addresses_of_the_spare_root() {
 #[test]
 fn new_generation_of_tag_secrets_ends_those_of_former_names() {
     let mut state = joined();
-    let renamed = JoinReply::Renamed { node: "b".to_owned(), secret: SharedSecret::new([5; 32]), retires_key: true };
+    let renamed = JoinReply::Renamed { gateway: "b".to_owned(), secret: SharedSecret::new([5; 32]), retires_key: true };
     state.handle(renamed, new_key());
     state.handle(granted("b", 2), new_key());
     let before = state.settings();
@@ -137,14 +137,14 @@ fn taken_name_is_replaced_only_if_nobody_chose_it() {
     let mut preferred = apply(None, &token(1), NameChoice::Preferred("pi".to_owned()));
     let key = request(&preferred).key;
     assert_eq!(preferred.handle(refused(JoinRefusal::NameTaken), new_key()), None);
-    assert_eq!((request(&preferred).node, request(&preferred).key), (format!("pi-{:.8}", key.id().to_string()), key));
+    assert_eq!((request(&preferred).gateway, request(&preferred).key), (format!("pi-{:.8}", key.id().to_string()), key));
 }
 
 #[test]
 fn renamed_gateway_keeps_its_identity_until_the_new_one_is_granted() {
     let (mut state, secret) = (joined(), SharedSecret::new([5; 32]));
     let (old, rename) =
-        (request(&state), JoinReply::Renamed { node: "b".to_owned(), secret: secret.clone(), retires_key: false });
+        (request(&state), JoinReply::Renamed { gateway: "b".to_owned(), secret: secret.clone(), retires_key: false });
     assert_eq!((&old.secret, old.receipt.as_deref()), (&None, Some("receipt")));
     state.handle(rename.clone(), new_key());
     state.handle(refused(JoinRefusal::Token), new_key());
@@ -153,24 +153,24 @@ fn renamed_gateway_keeps_its_identity_until_the_new_one_is_granted() {
     assert!(state.settings().is_admitted);
     assert_eq!(state.handle(rename, new_key()), None);
     let new = request(&state);
-    assert!(new.key != old.key && new.secret == Some(secret) && state.settings().node == "a");
+    assert!(new.key != old.key && new.secret == Some(secret) && state.settings().gateway == "a");
     state.handle(granted("b", 2), new_key());
     assert_eq!((request(&state).key, state.settings().tag_secrets.len()), (new.key, 2));
     state.forget_former(|_| false);
     assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["b"]);
 }
 
-fn rename(state: &mut State, node: &str) {
+fn rename(state: &mut State, gateway: &str) {
     let secret = SharedSecret::new([5; 32]);
-    state.handle(JoinReply::Renamed { node: node.to_owned(), secret, retires_key: true }, new_key());
-    state.handle(granted(node, 2), new_key());
+    state.handle(JoinReply::Renamed { gateway: gateway.to_owned(), secret, retires_key: true }, new_key());
+    state.handle(granted(gateway, 2), new_key());
 }
 
 /// Returns the names that ask in one contact with a cloud that knows no key.
 fn askers(state: &mut State) -> Vec<String> {
-    let mut names = vec![request(state).node];
+    let mut names = vec![request(state).gateway];
     while state.handle(refused(JoinRefusal::UnknownKey), new_key()).is_none() {
-        names.push(request(state).node);
+        names.push(request(state).gateway);
     }
     names
 }
@@ -223,8 +223,8 @@ async fn token_without_a_ca_is_never_sent_over_the_network() {
 #[test]
 fn backup_finds_the_same_new_key_only_if_no_other_machine_keeps_the_old_one() {
     let key = |mut state: State, secret, retires_key| {
-        let (node, secret) = ("b".to_owned(), SharedSecret::new([secret; 32]));
-        state.handle(JoinReply::Renamed { node, secret, retires_key }, new_key());
+        let (gateway, secret) = ("b".to_owned(), SharedSecret::new([secret; 32]));
+        state.handle(JoinReply::Renamed { gateway, secret, retires_key }, new_key());
         request(&state).key
     };
     let backup = joined();
@@ -289,9 +289,9 @@ fn image_taken_after_a_first_start_gets_its_own_key_and_name() {
         local(dir.path(), hardware).config().joined.clone().unwrap()
     };
     assert!(!prepare(&local(dir.path(), "a")) && fs::read_dir(dir.path()).unwrap().count() == 0);
-    store_token(&local(dir.path(), "a").config().node, &token(1)).unwrap();
+    store_token(&local(dir.path(), "a").config().gateway, &token(1)).unwrap();
     let (first, again, other) = (start("a"), start("a"), start("b"));
-    assert!(first == again && first.node != other.node && first.key != other.key && !other.is_admitted);
+    assert!(first == again && first.gateway != other.gateway && first.key != other.key && !other.is_admitted);
 }
 
 #[test]

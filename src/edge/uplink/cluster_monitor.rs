@@ -36,7 +36,7 @@ pub struct ClusterMonitor {
     pub retry: RetrySchedule,
     /// Pulsar topic on which a test producer is opened to check whether a cluster is reachable.
     pub topic: String,
-    pub node: String,
+    pub gateway: String,
     pub outbox: Outbox,
     pub links: Links,
     pub metrics: UplinkMetrics,
@@ -108,11 +108,11 @@ impl ClusterMonitor {
     /// Tests whether `cluster` is reachable by opening a producer on it. Its name is not the lane's, which a copy of
     /// this gateway may hold.
     async fn probe(&self, cluster: &Cluster) -> bool {
-        let (connector, topic, node) = (&self.connector, &*self.topic, &*self.node);
-        let name = format!("{node}.probe");
+        let (connector, topic, gateway) = (&self.connector, &*self.topic, &*self.gateway);
+        let name = format!("{gateway}.probe");
         for url in &cluster.urls {
             let (allowed, to) =
-                (self.allowed.borrow().allows(url), Destination { connector, url, topic, node, is_bulk: false });
+                (self.allowed.borrow().allows(url), Destination { connector, url, topic, gateway, is_bulk: false });
             if allowed && to.last_id(&name, &mut Route::default()).await.is_ok() {
                 return true;
             }

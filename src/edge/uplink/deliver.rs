@@ -103,7 +103,7 @@ impl BrokerConnection {
 struct RunLabel {
     /// The run's first event. Its ID is not unique, because a run can be split between two names.
     first: Option<Seq>,
-    node: String,
+    gateway: String,
     stream: String,
     /// Where the run starts. Removed once an event has carried it.
     start: Option<String>,
@@ -424,17 +424,17 @@ impl<'a> DeliverySession<'a> {
         let runs = self.ids.runs();
         let run = runs.at(seq).unwrap_or(runs.current());
         if self.run.first != Some(run.first) {
-            if run.node != self.run.node && !self.entries.is_empty() {
+            if run.gateway != self.run.gateway && !self.entries.is_empty() {
                 return false;
             }
-            let stream = Stream { node: run.node.clone(), run: run.id.to_string(), lane: self.lane.name.clone() };
+            let stream = Stream { gateway: run.gateway.clone(), run: run.id.to_string(), lane: self.lane.name.clone() };
             let after = run.after.map(|id| id.to_string());
             let start = RunStart { first: run.first, after: after.as_deref() };
             self.run = RunLabel {
                 first: Some(run.first),
                 start: Some(start.to_string()),
                 stream: stream.to_string(),
-                node: stream.node,
+                gateway: stream.gateway,
             };
         }
         true
@@ -475,9 +475,9 @@ impl<'a> DeliverySession<'a> {
         let publish_time_ms = lane.clock.unix_ms_or_zero();
         let sender = Sender { producer_id: PRODUCER_ID, name: &self.producer, publish_time_ms };
         let (before, range) = (out.len(), (self.ids.id(batch.lowest), self.ids.id(batch.highest), batch.events));
-        let node = &self.ids.runs().current().node;
-        let secret = lane.tag_secrets.get(&self.run.node);
-        self.core.written(wire::batch(out, &sender, node, range, &self.entries, lane.compression, secret));
+        let gateway = &self.ids.runs().current().gateway;
+        let secret = lane.tag_secrets.get(&self.run.gateway);
+        self.core.written(wire::batch(out, &sender, gateway, range, &self.entries, lane.compression, secret));
         let (now, bytes) = (Instant::now(), (out.len() - before) as u64);
         self.compression_ratio = bytes as f64 / self.entries.len().max(1) as f64;
         self.entries.clear();

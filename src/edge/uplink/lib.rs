@@ -240,7 +240,7 @@ impl Uplink {
             connector: Connector { traffic: self.counter(LinkUser::Background), ..lane.connector },
             retry: lane.retry,
             topic: lane.topic,
-            node: config.node.id.clone(),
+            gateway: config.gateway.id.clone(),
             outbox: outbox.clone(),
             links: self.links.clone(),
             metrics: self.metrics.clone(),
@@ -324,7 +324,7 @@ impl Uplink {
 
 fn tag_secrets(config: &EdgeConfig) -> BTreeMap<String, SharedSecret> {
     let secrets = config.joined.iter().flat_map(|joined| joined.tag_secrets.clone());
-    secrets.filter_map(|(node, secret)| Some((node, secret.try_into().ok()?))).collect()
+    secrets.filter_map(|(gateway, secret)| Some((gateway, secret.try_into().ok()?))).collect()
 }
 
 /// Returns a copy of the uplink settings with the limits reset, used to decide whether a configuration change requires

@@ -19,13 +19,13 @@ pub struct Producer {
     pub last_id: Option<u64>,
 }
 
-/// A lane's topic in the cluster at `url`, as the gateway `node` reaches it.
+/// A lane's topic in the cluster at `url`, as the gateway `gateway` reaches it.
 #[derive(Clone, Copy)]
 pub struct Destination<'a> {
     pub connector: &'a Connector,
     pub url: &'a str,
     pub topic: &'a str,
-    pub node: &'a str,
+    pub gateway: &'a str,
     /// Whether the producer needs a connection of its own. The lookups are shared in any case.
     pub is_bulk: bool,
 }
@@ -52,7 +52,7 @@ impl Destination<'_> {
         let mut pool = Pool::new(&cluster);
         let topic = match pool.partitions(self.topic).await? {
             0 => self.topic.to_owned(),
-            count => names::partition(self.topic, route.partition(self.node, count)),
+            count => names::partition(self.topic, route.partition(self.gateway, count)),
         };
         if self.is_bulk {
             let dedicated = Cluster { connector: self.connector.dedicated(), ..cluster.clone() };

@@ -69,9 +69,9 @@ impl Route {
 
     /// Returns the stream's partition among `count`, which must not be 0. The first call chooses it by the gateway's
     /// name, so later partitions serve only new streams.
-    pub fn partition(&mut self, node: &str, count: u32) -> u32 {
+    pub fn partition(&mut self, gateway: &str, count: u32) -> u32 {
         let saved = self.partition.filter(|partition| *partition < count);
-        *self.partition.insert(saved.unwrap_or_else(|| murmur::java(node.as_bytes()) % count))
+        *self.partition.insert(saved.unwrap_or_else(|| murmur::java(gateway.as_bytes()) % count))
     }
 
     /// Switches to a new producer name, because a copy of this outbox uses the current one.
@@ -116,7 +116,7 @@ impl SequenceIds {
     /// failed over and came back would have its events dropped as duplicates.
     pub fn name(&self, incarnation: &str, lane: &str, cluster: &str) -> String {
         let epoch = if self.epoch > 0 { format!("+{}", self.epoch) } else { String::new() };
-        format!("{}.{incarnation}.{lane}@{cluster}{epoch}", self.runs.current().node)
+        format!("{}.{incarnation}.{lane}@{cluster}{epoch}", self.runs.current().gateway)
     }
 
     pub fn runs(&self) -> &Runs {

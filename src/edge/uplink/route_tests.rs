@@ -33,12 +33,12 @@ fn pulsar_sequence_ids_increase_and_fit_signed_64_bit_integers() {
 #[test]
 fn stream_keeps_its_partition_when_partitions_are_added() {
     let mut moved = 0;
-    for node in (0..50).map(|n| format!("press-{n}")) {
+    for gateway in (0..50).map(|n| format!("press-{n}")) {
         let mut route = Route::default();
-        let chosen = route.partition(&node, 2);
-        assert_eq!(route.partition(&node, 8), chosen);
-        moved += usize::from(Route::default().partition(&node, 8) != chosen);
-        assert_eq!(route.partition(&node, 1), 0, "the topic was created anew");
+        let chosen = route.partition(&gateway, 2);
+        assert_eq!(route.partition(&gateway, 8), chosen);
+        moved += usize::from(Route::default().partition(&gateway, 8) != chosen);
+        assert_eq!(route.partition(&gateway, 1), 0, "the topic was created anew");
     }
     assert!(moved > 25, "only {moved} of 50 new streams use the new partitions");
 }

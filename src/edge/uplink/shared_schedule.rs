@@ -20,7 +20,7 @@ use tidegate_common::sys::clock::{Clock, LocalTime};
 use tidegate_common::sys::{files, quarantine};
 use tidegate_config::{EdgeConfig, edge};
 
-/// Name of the file in `node.data_dir` that stores the data usage of the current day and month.
+/// Name of the file in `gateway.data_dir` that stores the data usage of the current day and month.
 const FILE: &str = "link-usage.json";
 /// Enough for thousands of lanes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -118,7 +118,7 @@ impl SharedSchedule {
     pub fn configure(&self, config: &EdgeConfig) {
         let (mut state, uplink) = (self.state(), &config.uplink);
         if state.file.is_none() {
-            state.load_usage(&config.node.data_dir);
+            state.load_usage(&config.gateway.data_dir);
             // Without limits, the next count would refill the reserve at every start.
             state.link.limits = DataLimits::from(uplink);
         }
@@ -404,7 +404,7 @@ mod tests {
     fn monthly_data_limit_reached_across_restart_pauses_all_but_top_priority_lane() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
-        config.node.data_dir = dir.path().to_owned();
+        config.gateway.data_dir = dir.path().to_owned();
         config.uplink.max_per_month = Some(1_000_000);
         config.lanes.insert(0, edge::Lane { name: "alarms".into(), priority: 1, ..edge::Lane::default() });
         let (clock, _) = Clock::set_to(1_800_000_000_000);
@@ -441,7 +441,7 @@ mod tests {
     fn removed_lane_drains_without_its_former_data_limit() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
-        config.node.data_dir = dir.path().to_owned();
+        config.gateway.data_dir = dir.path().to_owned();
         let old = edge::Lane { name: "old".into(), priority: 1, max_per_day: Some(100), ..edge::Lane::default() };
         config.lanes.insert(0, old);
         let turns = SharedSchedule::new(Clock::set_to(1_800_000_000_000).0);

@@ -39,7 +39,7 @@ pub struct OutgoingEvent<'a> {
     pub seq: u64,
     /// Whether the event was delayed in the outbox, for example by an outage, instead of being sent live.
     pub late: bool,
-    /// The run in which `seq` is unique, in the form `node.run.lane`.
+    /// The run in which `seq` is unique, in the form `gateway.run.lane`.
     pub stream: &'a str,
     /// The value of [`names::RUN_START`], for the first event of a run on each connection.
     pub run_start: Option<&'a str>,

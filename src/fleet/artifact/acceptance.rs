@@ -51,8 +51,8 @@ impl LastAccepted {
 /// The gateway's name, trusted keys and other state needed to verify a configuration message from the cloud.
 #[derive(Clone, Copy, Debug)]
 pub struct VerifyContext<'s> {
-    /// The `node.id` of this gateway.
-    pub node: &'s str,
+    /// The `gateway.id` of this gateway.
+    pub gateway: &'s str,
     pub trust: &'s TrustStore,
     pub accepted: LastAccepted,
     /// The current time, or `None` while the clock is not trusted, which disables expiry checks.
@@ -80,7 +80,7 @@ impl DesiredState {
     pub fn merge(&self) -> Result<String, String> {
         let parse = |document: &Document| LayerDocument::parse("document", &document.text).map_err(|e| e.to_string());
         let parsed = self.documents.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-        layers::merge(&parsed.iter().collect::<Vec<_>>(), &self.assignment.node, &self.assignment.labels)
+        layers::merge(&parsed.iter().collect::<Vec<_>>(), &self.assignment.gateway, &self.assignment.labels)
     }
 }
 
@@ -109,11 +109,11 @@ impl fmt::Debug for Document {
 /// the same message is accepted again.
 pub fn verify_inbox_message(bytes: &[u8], context: &VerifyContext<'_>) -> Result<DesiredState, Rejection> {
     let InboxMessage { assignment, documents } = InboxMessage::decode(bytes)?;
-    let VerifyContext { node, trust, accepted, now } = *context;
+    let VerifyContext { gateway, trust, accepted, now } = *context;
     let verified = trust.verify(assignment, PayloadKind::Assignment)?;
     let assignment = Assignment::of(&verified)?;
     let digest = Sha256Digest::of(verified.payload());
-    assignment.check_applies_to(node, now)?;
+    assignment.check_applies_to(gateway, now)?;
     check_epoch(assignment.assignment_number(), trust.epoch())?;
     check_newer(assignment.assignment_number(), digest, accepted)?;
     let (mut envelopes, mut layers) = (documents.into_iter(), Vec::new());

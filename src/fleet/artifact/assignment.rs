@@ -1,4 +1,4 @@
-//! Assignments: signed statements of which document and which models a node runs. [pure]
+//! Assignments: signed statements of which document and which models a gateway runs. [pure]
 
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +16,8 @@ use tidegate_config::overlay::VERSION_MAX;
 /// This is enough for the names, the layers, the labels and [`model::MODELS_MAX`] model entries of 200 bytes each.
 pub const ASSIGNMENT_BYTES_MAX: usize = 32 * 1024;
 
-/// Maximum length of a node name (`node.id`), in bytes.
-pub const NODE_BYTES_MAX: usize = 64;
+/// Maximum length of a gateway name (`gateway.id`), in bytes.
+pub const GATEWAY_BYTES_MAX: usize = 64;
 
 /// Maximum length of the free-text fields `reason` and `by`, in bytes.
 pub const TEXT_BYTES_MAX: usize = 512;
@@ -38,12 +38,12 @@ pub struct DocumentRef {
     pub version: u64,
 }
 
-/// An instruction that tells one node which configuration and models to run. Unknown fields are rejected, because
+/// An instruction that tells one gateway which configuration and models to run. Unknown fields are rejected, because
 /// ignoring them could skip a restriction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
-    pub node: String,
+    pub gateway: String,
     /// The generation of the counter `number`. An operator increments it to restart the counter, for example after a
     /// signing key is stolen.
     ///
@@ -84,25 +84,25 @@ impl Assignment {
         verified.parse(PayloadKind::Assignment, ASSIGNMENT_BYTES_MAX, Self::validate)
     }
 
-    /// Returns the sequence number that a node uses to tell whether this assignment is newer than the last one.
+    /// Returns the sequence number that a gateway uses to tell whether this assignment is newer than the last one.
     pub fn assignment_number(&self) -> AssignmentNumber {
         AssignmentNumber::new(self.epoch, self.number)
     }
 
-    /// Checks that the assignment is for `node` and has not expired. Pass `None` for `now` while the clock is not
+    /// Checks that the assignment is for `gateway` and has not expired. Pass `None` for `now` while the clock is not
     /// trusted.
-    pub fn check_applies_to(&self, node: &str, now: Option<Timestamp>) -> Result<(), Rejection> {
-        if self.node != node {
-            let (for_node, this_node) = (self.node.clone(), node.to_owned());
-            return Err(Rejection::ForeignNode { what: PayloadKind::Assignment, for_node, this_node });
+    pub fn check_applies_to(&self, gateway: &str, now: Option<Timestamp>) -> Result<(), Rejection> {
+        if self.gateway != gateway {
+            let (for_gateway, this_gateway) = (self.gateway.clone(), gateway.to_owned());
+            return Err(Rejection::ForeignGateway { what: PayloadKind::Assignment, for_gateway, this_gateway });
         }
         Rejection::check_expiry(PayloadKind::Assignment, self.expires_at, now)
     }
 
     fn validate(&self) -> Result<(), String> {
         let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        if self.node.is_empty() || self.node.len() > NODE_BYTES_MAX || !self.node.chars().all(plain) {
-            return Err("its node name is invalid".to_owned());
+        if self.gateway.is_empty() || self.gateway.len() > GATEWAY_BYTES_MAX || !self.gateway.chars().all(plain) {
+            return Err("its gateway name is invalid".to_owned());
         }
         if !(1..=NUMBER_MAX).contains(&self.number) {
             return Err(format!("its number is {}, expected 1 to {NUMBER_MAX}", self.number));

@@ -26,7 +26,7 @@ pub const COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX.div_ceil(3) * 4 + 8 * 102
 #[serde(deny_unknown_fields)]
 pub struct Command {
     /// The gateway that the device connects to.
-    pub node: String,
+    pub gateway: String,
     pub device: String,
     /// Unique per device. A command with a known ID is treated as a duplicate.
     pub id: String,
@@ -54,12 +54,12 @@ impl Command {
         verified.parse(PayloadKind::Command, COMMAND_BYTES_MAX, Self::validate)
     }
 
-    /// Checks that the command is for `node`, and returns the time left until it expires. Returns the full lifetime if
+    /// Checks that the command is for `gateway`, and returns the time left until it expires. Returns the full lifetime if
     /// `now` is `None` (clock not trusted).
-    pub fn remaining_lifetime(&self, node: &str, now: Option<Timestamp>) -> Result<Duration, Rejection> {
-        if self.node != node {
-            let (for_node, this_node) = (self.node.clone(), node.to_owned());
-            return Err(Rejection::ForeignNode { what: PayloadKind::Command, for_node, this_node });
+    pub fn remaining_lifetime(&self, gateway: &str, now: Option<Timestamp>) -> Result<Duration, Rejection> {
+        if self.gateway != gateway {
+            let (for_gateway, this_gateway) = (self.gateway.clone(), gateway.to_owned());
+            return Err(Rejection::ForeignGateway { what: PayloadKind::Command, for_gateway, this_gateway });
         }
         Rejection::check_expiry(PayloadKind::Command, Some(self.expires_at), now)?;
         // A slow clock must not extend the command's lifetime.

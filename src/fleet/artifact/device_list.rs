@@ -14,14 +14,14 @@ pub const DEVICE_LIST_BYTES_MAX: usize = 300 * 1024;
 #[serde(try_from = "String", into = "String")]
 pub enum ListOwner {
     Group(String),
-    Node(String),
+    Gateway(String),
 }
 
 impl std::fmt::Display for ListOwner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Group(group) => write!(f, "group:{group}"),
-            Self::Node(node) => write!(f, "node:{node}"),
+            Self::Gateway(gateway) => write!(f, "gateway:{gateway}"),
         }
     }
 }
@@ -31,9 +31,9 @@ impl TryFrom<String> for ListOwner {
 
     fn try_from(text: String) -> Result<Self, String> {
         match text.split_once(':') {
-            Some(("group", name)) => tidegate_config::node_id(name).map(Self::Group),
-            Some(("node", name)) => tidegate_config::node_id(name).map(Self::Node),
-            _ => Err("a device list belongs to group:NAME or node:NAME".to_owned()),
+            Some(("group", name)) => tidegate_config::gateway_name(name).map(Self::Group),
+            Some(("gateway", name)) => tidegate_config::gateway_name(name).map(Self::Gateway),
+            _ => Err("a device list belongs to group:NAME or gateway:NAME".to_owned()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The message in a node's inbox topic, which carries its full desired state. [pure]
+//! The message in a gateway's inbox topic, which carries its full desired state. [pure]
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -11,7 +11,7 @@ use super::rejection::Rejection;
 /// gateway can hold several in memory.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A message from the cloud with the full desired state of one node. Each message supersedes all earlier ones.
+/// A message from the cloud with the full desired state of one gateway. Each message supersedes all earlier ones.
 ///
 /// Each envelope is signed separately and the message itself is not, so omitting an envelope must never weaken a check.
 #[derive(Clone, Debug, PartialEq, Eq)]

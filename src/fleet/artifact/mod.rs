@@ -3,7 +3,7 @@
 //! ```text
 //! operators' machine                     cloud                              gateway
 //! document (TOML) ─ artifact key ─┬─► InboxMessage ─► verify_inbox_message ─► DesiredState or Rejection
-//! assignment (JSON) ───────────────── controller key    trust, node, accepted, now
+//! assignment (JSON) ───────────────── controller key    trust, gateway, accepted, now
 //! trust bundle (JSON) ─ root key ───► BundleChain ──► TrustBundle::follow ──► TrustStore
 //! ```
 //!

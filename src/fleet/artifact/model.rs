@@ -1,4 +1,4 @@
-//! The model entries of an assignment: which version of a model a node runs, and in which mode. [pure]
+//! The model entries of an assignment: which version of a model a gateway runs, and in which mode. [pure]
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::digest::Sha256Digest;
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Maximum number of models per node. Each uses disk space and adds an entry to every report.
+/// Maximum number of models per gateway. Each uses disk space and adds an entry to every report.
 pub const MODELS_MAX: usize = 16;
 
 /// The highest version of a model, release or document that may force later ones above it. A thief who signs a higher
@@ -67,12 +67,12 @@ impl From<ModelName> for String {
     }
 }
 
-/// How a node runs an assigned model version.
+/// How a gateway runs an assigned model version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ModelMode"))]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// The node uses this version of the model.
+    /// The gateway uses this version of the model.
     Active,
     /// The model version scores events alongside the active one for comparison, but raises no alarms.
     Shadow,
@@ -91,7 +91,7 @@ impl Mode {
     }
 }
 
-/// A model version assigned to a node. Unknown fields are rejected, because ignoring them could skip a restriction
+/// A model version assigned to a gateway. Unknown fields are rejected, because ignoring them could skip a restriction
 /// added by a newer release.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]

@@ -41,10 +41,10 @@ pub enum Rejection {
     )]
     BadSignature { what: PayloadKind, key: KeyId },
     #[error(
-        "the {what} is for node {for_node:?}, but this node is {this_node:?}; check for two gateways with the same \
+        "the {what} is for gateway {for_gateway:?}, but this gateway is {this_gateway:?}; check for two gateways with the same \
          name"
     )]
-    ForeignNode { what: PayloadKind, for_node: String, this_node: String },
+    ForeignGateway { what: PayloadKind, for_gateway: String, this_gateway: String },
     #[error("configuration assignment {number} was already accepted; no action is needed")]
     Replayed { number: AssignmentNumber },
     #[error("assignment {number} is older than the accepted assignment {accepted}; after a restore, {NEW_EPOCH}")]
@@ -114,7 +114,7 @@ impl Rejection {
             Self::WrongRole { .. } => "wrong-role",
             Self::RevokedKey { .. } => "revoked-key",
             Self::BadSignature { .. } => "bad-signature",
-            Self::ForeignNode { .. } => "foreign-node",
+            Self::ForeignGateway { .. } => "foreign-gateway",
             Self::Replayed { .. } => "replayed",
             Self::Older { .. } => "older",
             Self::NumberReused { .. } => "number-reused",

@@ -31,7 +31,7 @@ const MODBUS_DEVICE_BYTES_MAX: usize = 512;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GatewayRequest {
-    pub node: String,
+    pub gateway: String,
     /// Names the answer.
     pub id: String,
     pub action: Action,
@@ -132,14 +132,14 @@ impl GatewayRequest {
         Envelope::new(PayloadKind::Request, serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Parses a request from a payload signed by a controller key, and checks that it is for `node`.
-    pub fn of(verified: &VerifiedPayload, node: &str) -> Result<Self, Rejection> {
+    /// Parses a request from a payload signed by a controller key, and checks that it is for `gateway`.
+    pub fn of(verified: &VerifiedPayload, gateway: &str) -> Result<Self, Rejection> {
         let what = PayloadKind::Request;
         let check = |request: &Self| check_id(&request.id).and_then(|()| request.action.check());
         let request = verified.parse(what, DOCUMENT_BYTES_MAX, check)?;
-        match request.node == node {
+        match request.gateway == gateway {
             true => Ok(request),
-            false => Err(Rejection::ForeignNode { what, for_node: request.node, this_node: node.to_owned() }),
+            false => Err(Rejection::ForeignGateway { what, for_gateway: request.gateway, this_gateway: gateway.to_owned() }),
         }
     }
 }

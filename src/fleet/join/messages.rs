@@ -36,7 +36,7 @@ pub struct JoinRequest {
     /// The gateway's key, which also signs its reports.
     pub key: PublicKey,
     /// The name that the gateway has or asks for.
-    pub node: String,
+    pub gateway: String,
     /// ID of the machine, which differs between clones of a disk: at most 64 letters, digits, `-` and `_`. Empty if the
     /// machine has none.
     pub hardware: String,
@@ -67,7 +67,7 @@ pub enum JoinReply {
     },
     /// An operator gave this machine another name. It must create a new key, and join with it and `secret`.
     Renamed {
-        node: String,
+        gateway: String,
         #[cfg_attr(feature = "testing", schemars(with = "String"))]
         secret: SharedSecret,
         /// Whether the old key is retired. The new key then follows from it and `secret`, so that a restored backup
@@ -105,7 +105,7 @@ pub enum JoinRefusal {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayCredentials"))]
 pub struct Credentials {
     /// The name under which the key is registered.
-    pub node: String,
+    pub gateway: String,
     /// The token for the broker, unless the broker uses none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
@@ -151,8 +151,8 @@ impl JoinRequest {
         if request.hardware.len() > HARDWARE_BYTES_MAX || !request.hardware.bytes().all(is_plain) {
             return Err(format!("the hardware ID must have at most {HARDWARE_BYTES_MAX} letters, digits, - and _"));
         }
-        match tidegate_config::node_id(&request.node) {
-            Ok(node) if node == request.node => Ok(request),
+        match tidegate_config::gateway_name(&request.gateway) {
+            Ok(gateway) if gateway == request.gateway => Ok(request),
             _ => Err("the gateway's name must have 1 to 64 letters, digits, - and _, and no -partition-".to_owned()),
         }
     }
@@ -161,6 +161,6 @@ impl JoinRequest {
 /// Omits the secrets.
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Credentials({})", self.node)
+        write!(f, "Credentials({})", self.gateway)
     }
 }

@@ -12,14 +12,14 @@ fn bundle(root: u8, ca: &[u8]) -> TrustBundle {
     TrustBundle { cas, root_keys, ..TrustBundle::example() }
 }
 
-fn token(address: &str, node: Option<&str>) -> JoinToken {
+fn token(address: &str, gateway: Option<&str>) -> JoinToken {
     JoinToken {
         kind: TokenKind::Gateway,
         address: address.into(),
         ca: Fingerprint::of(b"first CA"),
         root: Fingerprint::of_key(key(1).public()),
         secret: SharedSecret::new([7; 32]),
-        node: node.map(Into::into),
+        gateway: gateway.map(Into::into),
     }
 }
 
@@ -58,7 +58,7 @@ fn join_request_must_be_signed_by_the_key_that_it_names() {
     let request = JoinRequest {
         challenge: "c".into(),
         key: key(1).public().clone(),
-        node: "press-7".into(),
+        gateway: "press-7".into(),
         hardware: "00ff".into(),
         secret: Some(SharedSecret::new([7; 32])),
         receipt: None,
@@ -68,7 +68,7 @@ fn join_request_must_be_signed_by_the_key_that_it_names() {
     let verify = |request: &JoinRequest, signer| JoinRequest::verify(request.signed_by(&key(signer)).as_bytes());
     assert_eq!(verify(&request, 1), Ok(request.clone()));
     assert!(verify(&request, 2).unwrap_err().contains("not signed"));
-    assert!(verify(&JoinRequest { node: "a.b".into(), ..request.clone() }, 1).unwrap_err().contains("name"));
+    assert!(verify(&JoinRequest { gateway: "a.b".into(), ..request.clone() }, 1).unwrap_err().contains("name"));
     assert!(verify(&JoinRequest { hardware: "\n".into(), ..request.clone() }, 1).unwrap_err().contains("hardware"));
     let other_type = Envelope::with_payload_type("other", serde_json::to_vec(&request).unwrap()).signed_by(&key(1));
     assert!(JoinRequest::verify(other_type.encode().as_bytes()).is_err());

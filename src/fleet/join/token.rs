@@ -29,7 +29,7 @@ pub struct JoinToken {
     pub root: Fingerprint,
     pub secret: SharedSecret,
     /// The only name under which the token can be used, as for the replacement of a gateway.
-    pub node: Option<String>,
+    pub gateway: Option<String>,
 }
 
 /// The errors never quote the token.
@@ -69,7 +69,7 @@ impl JoinToken {
 
     fn decode(text: &str, kind: TokenKind) -> Option<Self> {
         let (data, place) = text.split_once('@')?;
-        let (address, node) = place.split_once('/').map_or((place, None), |(address, node)| (address, Some(node)));
+        let (address, gateway) = place.split_once('/').map_or((place, None), |(address, gateway)| (address, Some(gateway)));
         split_address(address)?;
         let data = URL_SAFE_NO_PAD.decode(data).ok()?;
         let (ca, data) = data.split_first_chunk()?;
@@ -80,13 +80,13 @@ impl JoinToken {
             ca: Fingerprint(*ca),
             root: Fingerprint(*root),
             secret: SharedSecret(*data.first_chunk::<SECRET_BYTES>()?),
-            node: node.map(tidegate_config::node_id).transpose().ok()?,
+            gateway: gateway.map(tidegate_config::gateway_name).transpose().ok()?,
         })
     }
 
     /// Returns the token as text, including its secret.
     pub fn reveal(&self) -> String {
-        let place = self.node.as_ref().map_or_else(|| self.address.clone(), |node| format!("{}/{node}", self.address));
+        let place = self.gateway.as_ref().map_or_else(|| self.address.clone(), |gateway| format!("{}/{gateway}", self.address));
         let mut data = [&self.ca.0[..], &self.root.0, &self.secret.0].concat();
         data.extend(crc32fast::hash(&[&data, place.as_bytes()].concat()).to_be_bytes());
         format!("{}{}@{place}", self.kind.prefix(), URL_SAFE_NO_PAD.encode(data))

@@ -68,11 +68,11 @@ pub type Gateway<'a> = (Shard, &'a str);
 /// The actions of each role on one resource.
 pub type Roles = BTreeMap<String, Vec<String>>;
 
-fn required_permissions(tenant: &str, lanes: &[String], (shard, node): Gateway<'_>) -> Vec<Permission> {
+fn required_permissions(tenant: &str, lanes: &[String], (shard, gateway): Gateway<'_>) -> Vec<Permission> {
     let own = |topic: String| Permission { action: "consume", is_shared: false, ..Permission::produce(&topic) };
     let mut all: Vec<_> = lanes.iter().map(|lane| Permission::produce(&names::lane_topic(tenant, lane))).collect();
     all.push(Permission::produce(&shard.reports_topic(tenant)));
-    all.extend([shard.inbox_topic(tenant, node), shard.commands_topic(tenant, node)].map(own));
+    all.extend([shard.inbox_topic(tenant, gateway), shard.commands_topic(tenant, gateway)].map(own));
     all.push(Permission::models(tenant));
     all
 }
@@ -85,7 +85,7 @@ pub fn grant(
     dry_run: bool,
 ) -> Result<Vec<RolePermissions>, ProvisionError> {
     for_each_cluster(config, gateway, |admin, permissions| {
-        let has_wildcard = names::node_of_role(role).is_some() && has_wildcard(admin, &permissions)?;
+        let has_wildcard = names::gateway_of_role(role).is_some() && has_wildcard(admin, &permissions)?;
         let (mut unchanged, needed): (Vec<_>, _) = permissions.into_iter().partition(|p| p.is_shared && has_wildcard);
         let mut missing = Vec::new();
         for permission in needed {
@@ -187,10 +187,10 @@ pub fn revoke(config: &CloudConfig, gateway: Gateway<'_>, role: &str) -> Result<
     })
 }
 
-/// Returns whether `role` may read, but not write, the inbox of `node` or the models, as after [`grant`].
-pub fn is_gateway_role(config: &CloudConfig, node: &str, role: &str) -> Result<bool, ProvisionError> {
+/// Returns whether `role` may read, but not write, the inbox of `gateway` or the models, as after [`grant`].
+pub fn is_gateway_role(config: &CloudConfig, gateway: &str, role: &str) -> Result<bool, ProvisionError> {
     let mut is_gateway = false;
-    for_each_cluster(config, (Shard::FIRST, node), |admin, permissions| {
+    for_each_cluster(config, (Shard::FIRST, gateway), |admin, permissions| {
         for permission in permissions.iter().filter(|permission| permission.action == "consume") {
             is_gateway |= actions(admin, permission, role)? == ["consume"];
         }
@@ -225,13 +225,13 @@ pub fn last_shard(config: &CloudConfig) -> Result<Shard, ProvisionError> {
     Ok(found.into_iter().min().unwrap_or_default())
 }
 
-/// Returns the later shard that has an inbox for `node`, or else the first. One reachable cluster is enough.
-pub fn find_shard(config: &CloudConfig, node: &str) -> Result<Shard, ProvisionError> {
+/// Returns the later shard that has an inbox for `gateway`, or else the first. One reachable cluster is enough.
+pub fn find_shard(config: &CloudConfig, gateway: &str) -> Result<Shard, ProvisionError> {
     let (mut found, tenant) = (None, &config.pulsar.tenant);
-    let searched = for_each_cluster(config, (Shard::FIRST, node), |admin, _| {
+    let searched = for_each_cluster(config, (Shard::FIRST, gateway), |admin, _| {
         for shard in observe_last_shard(admin, tenant)?.and_earlier().skip(1) {
             let topics: Option<Vec<String>> = admin.get(&format!("persistent/{tenant}/{}", shard.namespace()))?;
-            if topics.unwrap_or_default().contains(&shard.inbox_topic(tenant, node)) {
+            if topics.unwrap_or_default().contains(&shard.inbox_topic(tenant, gateway)) {
                 found = Some(shard);
                 break;
             }

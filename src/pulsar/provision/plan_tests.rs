@@ -367,7 +367,7 @@ fn provisioning_rejects_pulsar_scalable_topics_only_under_names_tidegate_uses() 
     let desired = DesiredSetup::from_config(&config(1, 2)).unwrap();
     let mut seen = provisioned(1);
     let [lane, reports, other] =
-        ["telemetry/telemetry", "reports/nodes", "telemetry/other"].map(|topic| format!("tidegate/{topic}"));
+        ["telemetry/telemetry", "reports/gateways", "telemetry/other"].map(|topic| format!("tidegate/{topic}"));
     seen[0].scalable = vec![lane.clone(), reports.clone(), other];
     seen[0].topics.get_mut("telemetry").unwrap().is_terminated = true;
     let expected = [lane, reports].map(|topic| Conflict::Scalable { topic, at: "c0".to_owned() });

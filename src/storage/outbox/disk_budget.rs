@@ -140,7 +140,7 @@ impl DiskBudget {
         if let Err(free) = taken {
             // Devices get this text, so it names the key instead of the path.
             let reason = format!(
-                "the file system of node.data_dir has {free} bytes left, and {keep} must stay free; free up disk \
+                "the file system of gateway.data_dir has {free} bytes left, and {keep} must stay free; free up disk \
                  space, or wait until the uplink has delivered more events"
             );
             return Err(OutOfSpace {

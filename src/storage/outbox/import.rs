@@ -50,7 +50,7 @@ pub struct Import {
 impl Import {
     /// Opens or creates the outbox of `config` exclusively. Eviction is disabled during the import.
     pub fn start(config: &EdgeConfig) -> Result<Self, OpenError> {
-        let data = &config.node.data_dir;
+        let data = &config.gateway.data_dir;
         let dir = data.join(DIR);
         if let Some(path) = UNSUPPORTED_FILES.map(|file| dir.join(file)).iter().find(|path| path.exists()) {
             return Err(OpenError(format!(
@@ -167,7 +167,7 @@ mod tests {
             let mut import = Import::start(&config).unwrap();
             assert_eq!(["x", "y", "z"].map(|event| import.is_new(&of(event))), [false, false, true]);
             import.close().await;
-            let _ = fs::remove_dir_all(config.node.data_dir.join(DIR).join("a"));
+            let _ = fs::remove_dir_all(config.gateway.data_dir.join(DIR).join("a"));
         }
     }
 
@@ -175,7 +175,7 @@ mod tests {
     async fn outbox_import_refuses_to_start_if_import_history_has_unknown_format() {
         let (_dir, config) = config(&["a"]);
         Import::start(&config).unwrap().close().await;
-        fs::write(config.node.data_dir.join(DIR).join("imported"), [0; HASH_BYTES]).unwrap();
+        fs::write(config.gateway.data_dir.join(DIR).join("imported"), [0; HASH_BYTES]).unwrap();
         let error = Import::start(&config).err().unwrap().to_string();
         assert!(error.ends_with("then delete the file"), "{error}");
     }

@@ -74,7 +74,7 @@ pub fn delivered_as(data_dir: &Path) -> Option<String> {
     let dir = data_dir.join(DIR);
     let connected =
         lane_names(&dir).into_iter().map(|name| dir.join(name)).filter(|lane| RoutesFile::in_lane(lane).exists());
-    connected.filter_map(|lane| read_runs(&lane).pop()).map(|run| run.node).next()
+    connected.filter_map(|lane| read_runs(&lane).pop()).map(|run| run.gateway).next()
 }
 
 /// Locks `data_dir` against other processes. Returns `None` if no process is using it but this user cannot write to it,

@@ -55,7 +55,7 @@ pub struct Settings {
     /// Random value written into every block of the lane, so that a file scan can tell its blocks from other data.
     pub tag: u64,
     /// The gateway's name.
-    pub node: String,
+    pub gateway: String,
     /// For a gateway that joins, the names whose batches it can tag. The cloud would dead-letter the waiting events of
     /// any other name, so they take this gateway's name.
     pub tagged_names: Option<Vec<String>>,

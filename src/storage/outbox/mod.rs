@@ -258,7 +258,7 @@ type Lanes = Arc<RwLock<Vec<Arc<OutboxLane>>>>;
 struct OutboxContext {
     dir: PathBuf,
     identity: Identity,
-    node: String,
+    gateway: String,
     tagged_names: Option<Vec<String>>,
     durable: bool,
     record_bytes_max: u64,
@@ -276,9 +276,9 @@ struct OutboxContext {
 }
 
 impl Outbox {
-    /// Opens or creates the outbox under `config.node.data_dir`.
+    /// Opens or creates the outbox under `config.gateway.data_dir`.
     pub fn open(config: &EdgeConfig, clock: &Clock, metrics: &Metrics) -> Result<Self, OpenError> {
-        let data = &config.node.data_dir;
+        let data = &config.gateway.data_dir;
         let dir = data.join(DIR);
         let durable = config.outbox.durability == Durability::Disk;
         let made = files::create_data_dir(data).and_then(|()| files::create_dir_durable(&dir));
@@ -293,7 +293,7 @@ impl Outbox {
         let lanes = Lanes::default();
         let context = OutboxContext {
             identity,
-            node: config.node.id.clone(),
+            gateway: config.gateway.id.clone(),
             tagged_names: config.joined.as_ref().map(|joined| joined.tag_secrets.keys().cloned().collect()),
             durable,
             record_bytes_max: config.outbox.max_event.min(block::RECORD_BYTES_MAX as u64),
@@ -468,7 +468,7 @@ impl OutboxContext {
         let settings = Settings {
             dir: self.dir.join(name),
             tag: self.identity.tag(name),
-            node: self.node.clone(),
+            gateway: self.gateway.clone(),
             tagged_names: self.tagged_names.clone(),
             unnamed_run: RunId(u64::from_str_radix(&self.identity.incarnation, 16).unwrap_or_default()),
             codec: Arc::new(self.codec.clone()),
@@ -568,7 +568,7 @@ fn thread_error(error: &std::io::Error) -> OpenError {
 }
 
 fn dir_error(what: &str, dir: &Path, error: &std::io::Error) -> OpenError {
-    let remedy = "set node.data_dir to a directory on a writable disk that this user can write to";
+    let remedy = "set gateway.data_dir to a directory on a writable disk that this user can write to";
     OpenError(format!("cannot {what} {}: {error}; {remedy}", dir.display()))
 }
 
@@ -576,7 +576,7 @@ fn dir_error(what: &str, dir: &Path, error: &std::io::Error) -> OpenError {
 fn lock(data: &Path) -> Result<DirLock, OpenError> {
     DirLock::claim(data).map_err(|e| dir_error("lock", data, &e))?.ok_or_else(|| {
         OpenError(format!(
-            "{} is in use by another running process; stop that process, or use a different node.data_dir",
+            "{} is in use by another running process; stop that process, or use a different gateway.data_dir",
             data.display()
         ))
     })

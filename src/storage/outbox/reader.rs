@@ -58,11 +58,11 @@ impl OutboxReader {
         self.lane.runs.clone()
     }
 
-    /// Returns whether an event on disk may have the gateway name `node`. Confirmed ones count, since a rewind resends
+    /// Returns whether an event on disk may have the gateway name `gateway`. Confirmed ones count, since a rewind resends
     /// them.
-    pub fn has_events_of(&self, node: &str) -> bool {
+    pub fn has_events_of(&self, gateway: &str) -> bool {
         let state = self.lane.state();
-        self.lane.runs.has_name_from(node, state.segments.front().map_or(state.last + 1, |oldest| oldest.first))
+        self.lane.runs.has_name_from(gateway, state.segments.front().map_or(state.last + 1, |oldest| oldest.first))
     }
 
     /// Returns the next unconfirmed events at or after `from`, in order: at least one, and up to about `max_bytes`.

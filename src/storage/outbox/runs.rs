@@ -31,7 +31,7 @@ impl fmt::Display for RunId {
 pub struct Run {
     pub id: RunId,
     /// The gateway's name during the run. The events keep it, so that copies with other names deliver the same events.
-    pub node: String,
+    pub gateway: String,
     /// Sequence number of the run's first event.
     pub first: Seq,
     /// The run that holds the event before `first`, if the gateway had the same name then.
@@ -45,19 +45,19 @@ pub struct Run {
 pub struct Runs(Vec<Run>);
 
 impl Runs {
-    /// Starts the run `id` of the gateway `node` after the event `last`.
+    /// Starts the run `id` of the gateway `gateway` after the event `last`.
     ///
     /// `segments` has the first sequence number and the run of each segment, oldest first. They overrule `saved`,
     /// which is stale if a backup was laid over a newer directory.
-    pub fn start(saved: Vec<Run>, segments: &[(Seq, RunId)], last: Seq, id: RunId, node: &str) -> Self {
+    pub fn start(saved: Vec<Run>, segments: &[(Seq, RunId)], last: Seq, id: RunId, gateway: &str) -> Self {
         let saved_from = saved.first().map_or(Seq::MAX, |oldest| oldest.first);
         let (older, newer) = segments.split_at(segments.partition_point(|(first, _)| *first < saved_from));
         let mut runs = Self(Vec::new());
-        let older_node = saved.first().map_or(node, |oldest| &oldest.node).to_owned();
-        older.iter().for_each(|&(first, id)| runs.insert(first, id, &older_node));
+        let older_gateway = saved.first().map_or(gateway, |oldest| &oldest.gateway).to_owned();
+        older.iter().for_each(|&(first, id)| runs.insert(first, id, &older_gateway));
         runs.0.extend(saved);
-        newer.iter().for_each(|&(first, id)| runs.insert(first, id, node));
-        runs.insert(last + 1, id, node);
+        newer.iter().for_each(|&(first, id)| runs.insert(first, id, gateway));
+        runs.insert(last + 1, id, gateway);
         // An old run with a segment must still name its predecessor, or the audit would not expect the evicted events
         // before it.
         let stored: HashSet<RunId> = segments.iter().map(|(_, id)| *id).collect();
@@ -69,24 +69,24 @@ impl Runs {
     /// Returns the disk space that the runs before the newest ones take when they are saved, in bytes.
     pub(super) fn old_bytes(&self) -> u64 {
         let old = self.0.iter().rev().skip(RECENT_MAX);
-        old.map(|run| (SAVED_BYTES_MAX + run.node.len()) as u64).sum()
+        old.map(|run| (SAVED_BYTES_MAX + run.gateway.len()) as u64).sum()
     }
 
     /// Records that the event `first` belongs to the run `id`. If the list disagrees, its runs from `first` on are
     /// dropped.
-    fn insert(&mut self, first: Seq, id: RunId, node: &str) {
+    fn insert(&mut self, first: Seq, id: RunId, gateway: &str) {
         if self.at(first).is_none_or(|run| run.id != id) {
             self.0.retain(|run| run.first < first);
-            let after = self.0.last().filter(|before| before.node == node).map(|before| before.id);
-            self.0.push(Run { id, node: node.to_owned(), first, after, closed: false });
+            let after = self.0.last().filter(|before| before.gateway == gateway).map(|before| before.id);
+            self.0.push(Run { id, gateway: gateway.to_owned(), first, after, closed: false });
         }
     }
 
     /// Gives the current name to the events from `from` on, unless their name is in `kept`. A run that also has earlier
     /// events is split, so that neither name has a gap.
     pub fn adopt(&mut self, from: Seq, kept: &[String]) {
-        let node = self.current().node.clone();
-        let is_adopted = |run: &Run| run.node != node && !kept.contains(&run.node);
+        let gateway = self.current().gateway.clone();
+        let is_adopted = |run: &Run| run.gateway != gateway && !kept.contains(&run.gateway);
         let start = self.0.partition_point(|run| run.first < from);
         if let Some(rest) = self.at(from).filter(|run| run.first < from && is_adopted(run)).cloned() {
             self.0.insert(start, Run { first: from, ..rest });
@@ -94,17 +94,17 @@ impl Runs {
         let Some(first) = (start..self.0.len()).find(|index| is_adopted(&self.0[*index])) else { return };
         for index in first..self.0.len() {
             if is_adopted(&self.0[index]) {
-                self.0[index].node.clone_from(&node);
+                self.0[index].gateway.clone_from(&gateway);
             }
-            let before = self.0[..index].last().filter(|before| before.node == self.0[index].node);
+            let before = self.0[..index].last().filter(|before| before.gateway == self.0[index].gateway);
             self.0[index].after = before.map(|before| before.id);
         }
     }
 
-    /// Returns whether a run with the name `node` holds the event `from` or a later one.
-    pub fn has_name_from(&self, node: &str, from: Seq) -> bool {
+    /// Returns whether a run with the name `gateway` holds the event `from` or a later one.
+    pub fn has_name_from(&self, gateway: &str, from: Seq) -> bool {
         let start = self.0.partition_point(|run| run.first <= from).saturating_sub(1);
-        self.0[start..].iter().any(|run| run.node == node)
+        self.0[start..].iter().any(|run| run.gateway == gateway)
     }
 
     /// Returns the run of the event `seq`, or `None` if the event is older than all known runs.
@@ -120,7 +120,7 @@ impl Runs {
     /// sequence number. `last` is that of the lane.
     pub fn recent(&self, last: Seq) -> Vec<(&Run, Seq)> {
         let (mut end, mut recent) = (last, Vec::new());
-        for run in self.0.iter().rev().take(RECENT_MAX).take_while(|run| run.node == self.current().node) {
+        for run in self.0.iter().rev().take(RECENT_MAX).take_while(|run| run.gateway == self.current().gateway) {
             recent.extend((run.first <= end).then_some((run, end)));
             end = run.first - 1;
         }
@@ -173,9 +173,9 @@ mod tests {
     }
 
     #[test]
-    fn waiting_events_keep_old_node_name_after_gateway_rename() {
+    fn waiting_events_keep_old_gateway_name_after_gateway_rename() {
         let runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
-        assert_eq!([60, 61].map(|seq| &*runs.at(seq).unwrap().node), ["a", "b"]);
+        assert_eq!([60, 61].map(|seq| &*runs.at(seq).unwrap().gateway), ["a", "b"]);
         assert_eq!((runs.current().after, runs.recent(61).len()), (None, 1));
         assert_eq!([60, 61].map(|from| runs.has_name_from("a", from)), [true, false]);
     }
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(runs, unchanged);
         runs.adopt(21, &[]);
         assert_eq!(outline(&runs), [(1, 1, None), (1, 21, None), (2, 51, Some(1)), (3, 61, Some(2))]);
-        assert_eq!([20, 21].map(|seq| runs.at(seq).unwrap().node.as_str()), ["a", "b"]);
+        assert_eq!([20, 21].map(|seq| runs.at(seq).unwrap().gateway.as_str()), ["a", "b"]);
         let mut again = Runs::start(runs.to_save(false), &segments, 60, RunId(3), "b");
         again.adopt(30, &[]);
         assert_eq!(again, runs);
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn saved_run_fits_its_share_of_the_disk_budget() {
         let id = RunId(u64::MAX);
-        let largest = Run { id, node: String::new(), first: Seq::MAX, after: Some(id), closed: false };
+        let largest = Run { id, gateway: String::new(), first: Seq::MAX, after: Some(id), closed: false };
         assert!(serde_json::to_vec(&largest).unwrap().len() < SAVED_BYTES_MAX);
     }
 }

@@ -23,7 +23,7 @@ use tidegate_config::edge::{Durability, Lane};
 pub fn config(lanes: &[&str]) -> (TempDir, EdgeConfig) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = EdgeConfig::default();
-    config.node.data_dir = dir.path().to_owned();
+    config.gateway.data_dir = dir.path().to_owned();
     config.outbox.durability = Durability::Os;
     config.lanes = lanes.iter().map(|name| Lane { name: (*name).to_owned(), ..Lane::default() }).collect();
     (dir, config)
@@ -44,7 +44,7 @@ impl HungLane {
     pub fn new(name: &str) -> Self {
         let (dir, config) = config(&[name]);
         let settings = Settings {
-            node: String::new(),
+            gateway: String::new(),
             tagged_names: None,
             unnamed_run: super::RunId::default(),
             dir: dir.path().join(name),

@@ -86,7 +86,7 @@ struct Inner {
 }
 
 impl StateStore {
-    /// Opens or creates the store under `config.node.data_dir`. Performs blocking I/O.
+    /// Opens or creates the store under `config.gateway.data_dir`. Performs blocking I/O.
     pub fn open(
         config: &EdgeConfig,
         clock: &Clock,
@@ -96,9 +96,9 @@ impl StateStore {
         let state = &config.state;
         let limits = Limits { keys_max: state.max_keys, value_bytes_max: state.max_value, bytes_max: state.max_bytes };
         let settings = persisted::settings(config.outbox.durability == Durability::Disk, state.max_bytes);
-        let dir = config.node.data_dir.join(DIR);
+        let dir = config.gateway.data_dir.join(DIR);
         let (mut core, mut time, mut newer) =
-            (StateTable::new(limits).with_anonymous(&config.node.id), TimelineState::default(), None);
+            (StateTable::new(limits).with_anonymous(&config.gateway.id), TimelineState::default(), None);
         let journal = Journal::open(&dir, settings, journal, |bytes| match StateRecord::decode(bytes) {
             Ok(StateRecord::Time(reading)) => time.add_sample(reading),
             Ok(record) => core.restore(record),

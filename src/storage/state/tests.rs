@@ -270,7 +270,7 @@ fn key_value_store_rejects_oversized_bulk_delete_and_keeps_every_key() {
 
 fn open(dir: &std::path::Path, max_bytes: u64) -> StateStore {
     let mut config = EdgeConfig::default();
-    config.node.data_dir = dir.into();
+    config.gateway.data_dir = dir.into();
     config.state.max_bytes = max_bytes;
     let metrics = Metrics::default();
     StateStore::open(&config, &Clock::system(), &metrics, JournalMetricsFamily::new(&metrics).of("state")).unwrap()
@@ -334,7 +334,7 @@ async fn frequently_updated_state_key_uses_bounded_disk_space() {
 async fn expired_state_key_stays_expired_after_start_with_unset_clock() {
     const WRITTEN_MS: i64 = 1_800_000_000_000;
     let (dir, mut config) = (tempfile::tempdir().unwrap(), EdgeConfig::default());
-    config.node.data_dir = dir.path().into();
+    config.gateway.data_dir = dir.path().into();
     for (wall_ms, is_there) in [(WRITTEN_MS, true), (WRITTEN_MS + 7_200_000, false), (0, false)] {
         let metrics = Metrics::default();
         let journal = JournalMetricsFamily::new(&metrics).of("state");

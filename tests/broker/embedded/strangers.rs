@@ -63,7 +63,7 @@ fn operators_and_gateways_work_while_strangers_fill_the_gateways_port() {
     let token = server.join_token(&[]);
     let _silent = silent_connections(server.port, 2100);
     let _gateway = Gateway::builder().name("press-7").join(&token).start();
-    server.wait_until("/v1/nodes/press-7", |node| node["present"] == true);
+    server.wait_until("/v1/gateways/press-7", |gateway| gateway["present"] == true);
 }
 
 /// With Pulsar, gateways join at the API's port.

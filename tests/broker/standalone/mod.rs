@@ -131,7 +131,7 @@ fn cli_commands_work_against_running_standalone_without_any_options() {
     assert_eq!(read_events(&workspace.path("tidegate-data/events")).unwrap().len(), 1);
 
     workspace.succeed("audit");
-    workspace.wait("the gateway's report", |workspace| workspace.succeed("nodes").contains(" local "));
+    workspace.wait("the gateway's report", |workspace| workspace.succeed("gateways").contains(" local "));
     assert!(workspace.succeed("outbox status").contains("running"));
     let id = workspace.succeed("command send sensor-1 reboot");
     assert!(workspace.succeed("command list sensor-1").contains(id.lines().next().unwrap()));
@@ -162,11 +162,11 @@ fn standalone_accepts_pushes_models_and_commands_without_any_setup() {
     // A login for another cloud must not take over the commands in this directory.
     fs::create_dir(workspace.path("tidegate")).unwrap();
     fs::write(workspace.path("tidegate/login.json"), "not a login").unwrap();
-    workspace.env.push(("TIDEGATE_NODE_ID", "press-7".into()));
+    workspace.env.push(("TIDEGATE_GATEWAY_ID", "press-7".into()));
     fs::write(workspace.path("push.toml"), "[log]\nlevel = \"error\"\n").unwrap();
     workspace.start("standalone");
-    workspace.wait("the gateway's report", |workspace| workspace.succeed("nodes").contains(" local "));
-    workspace.succeed("config push push.toml --node press-7 --wait --timeout 60s");
+    workspace.wait("the gateway's report", |workspace| workspace.succeed("gateways").contains(" local "));
+    workspace.succeed("config push push.toml --gateway press-7 --wait --timeout 60s");
 
     workspace.stop("-INT");
     let files =
@@ -177,11 +177,11 @@ fn standalone_accepts_pushes_models_and_commands_without_any_setup() {
     workspace.env.extend(LISTEN.into_iter().zip(workspace.ports.map(|port| format!("127.0.0.1:{port}"))));
     workspace.start("standalone");
     assert_eq!(files(&workspace), before);
-    workspace.wait("the fleet's state", |workspace| workspace.run("nodes").1.contains("version 1"));
+    workspace.wait("the fleet's state", |workspace| workspace.run("gateways").1.contains("version 1"));
     let status = format!("http://127.0.0.1:{}/v1/status", workspace.ports[0]);
     workspace.wait("the renewal", |_| get(&status)["membership"]["state"] == "joined");
     workspace.succeed("model publish anomaly push.toml");
-    workspace.succeed("command send sensor-1 reboot --node press-7");
+    workspace.succeed("command send sensor-1 reboot --gateway press-7");
     workspace.wait("the command", |workspace| workspace.succeed("command list sensor-1").contains("reboot"));
 }
 
@@ -251,9 +251,9 @@ fn standalone_stores_every_acknowledged_event_once_after_kill() {
 fn standalone_applies_both_config_files_and_environment_overrides() {
     let mut workspace = Workspace::new();
     let [http, _, broker, console] = workspace.ports;
-    workspace.env = vec![("TIDEGATE_NODE_ID", "press-7".into()), ("TIDEGATE_PULSAR_TENANT", "plant".into())];
+    workspace.env = vec![("TIDEGATE_GATEWAY_ID", "press-7".into()), ("TIDEGATE_PULSAR_TENANT", "plant".into())];
     let edge = format!(
-        "[node]\nid = \"other\"\ndata_dir = \"gateway\"\n[http]\nlisten = \"127.0.0.1:{http}\"\n\
+        "[gateway]\nid = \"other\"\ndata_dir = \"gateway\"\n[http]\nlisten = \"127.0.0.1:{http}\"\n\
          [mqtt]\nlisten = \"off\"\n[[lane]]\nname = \"readings\"\n"
     );
     let cloud = format!(
@@ -272,7 +272,7 @@ fn standalone_applies_both_config_files_and_environment_overrides() {
     assert!(workspace.read("out").contains("\nData:  gateway, archive, queue\n"), "{}", workspace.read("out"));
     assert_eq!(workspace.post(21)["lane"], "readings");
     workspace.wait_audited(1);
-    assert_eq!(get(&format!("http://127.0.0.1:{console}/v1/audit"))["streams"][0]["node"], "press-7");
+    assert_eq!(get(&format!("http://127.0.0.1:{console}/v1/audit"))["streams"][0]["gateway"], "press-7");
     assert_eq!(read_events(&workspace.path("archive/readings")).unwrap().len(), 1);
 }
 
@@ -301,7 +301,7 @@ fn standalone_data_directory_is_movable_and_either_config_file_works() {
     workspace.wait_audited(1);
     workspace.stop("-INT");
     fs::rename(workspace.path("tidegate-data"), workspace.path("moved")).unwrap();
-    workspace.env.push(("TIDEGATE_NODE_DATA_DIR", workspace.path("moved").display().to_string()));
+    workspace.env.push(("TIDEGATE_GATEWAY_DATA_DIR", workspace.path("moved").display().to_string()));
     workspace.start("standalone");
     workspace.env.pop();
     workspace.post(2);

@@ -33,7 +33,7 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
     let config = format!("--config {}", cloud.config());
     let start_gateway = |name: &str, token: &str| {
         let edge = format!(
-            "[node]\nid = \"{name}\"\ndata_dir = \"{dir}/{name}/data\"\n\
+            "[gateway]\nid = \"{name}\"\ndata_dir = \"{dir}/{name}/data\"\n\
              [uplink]\npulsar = [\"pulsar+ssl://localhost:{tls}\"]\nca_file = \"{dir}/tls/ca.pem\"\ntoken = \"{token}\"\n"
         );
         let mut edge = Tidegate::start(Path::new(BINARY), "edge", &temporary.path().join(name), &edge);
@@ -49,7 +49,7 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
     cloud.wait_for("to store the event", PATIENCE, is_stored);
     let downlink = get(&format!("{}/v1/status", edge.url()))["downlink"].take();
     assert!(downlink["open"] == false && downlink["link"]["state"] == "off", "it takes instructions: {downlink}");
-    assert_eq!(cloud.get("/v1/nodes/press-7"), None);
+    assert_eq!(cloud.get("/v1/gateways/press-7"), None);
 
     // One token has a role without permissions, and the other is signed with another secret.
     let ungranted = tidegate(&format!("access token press-8 {config}"));

@@ -12,7 +12,7 @@ use super::{BINARY, require, wait_until};
 use crate::support::gateway::Gateway;
 use crate::support::process::run;
 
-const DUPLICATE: &str = "two machines use this name (they lack distinct hardware IDs; set node.hardware_id)";
+const DUPLICATE: &str = "two machines use this name (they lack distinct hardware IDs; set gateway.hardware_id)";
 
 /// Starts a site whose gateway has delivered 50 events.
 fn site_with_50_events() -> AuditedSite {
@@ -30,7 +30,7 @@ fn copy_stopped_gateway(site: &mut AuditedSite) -> PathBuf {
     copy
 }
 
-/// Waits until the gateway's row in `tidegate nodes` ends with `state`. Makes the gateways report every few seconds.
+/// Waits until the gateway's row in `tidegate gateways` ends with `state`. Makes the gateways report every few seconds.
 #[track_caller]
 fn wait_state(site: &AuditedSite, state: &str) {
     let mut reconnected = Instant::now();
@@ -39,7 +39,7 @@ fn wait_state(site: &AuditedSite, state: &str) {
             site.reconnect_all();
             reconnected = Instant::now();
         }
-        let row = site.node_row("press")?;
+        let row = site.gateway_row("press")?;
         require(row.trim_end().ends_with(state), || row)
     });
 }
@@ -53,7 +53,7 @@ fn restored_gateway_delivers_every_new_event() {
     site.gateways[0].restore(&backup);
     site.post(0, 250);
     site.wait_complete();
-    assert!(!site.node_row("press").unwrap().contains("duplicate identity"));
+    assert!(!site.gateway_row("press").unwrap().contains("duplicate identity"));
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn duplicate_identity_shows_only_while_both_clones_run() {
         wait_until(|| require(site.gateways.iter().all(is_up), || "a control link is down".to_owned()))
     };
     let wait_single = |site: &AuditedSite| {
-        wait_until(|| site.node_row("press").and_then(|row| require(!row.contains(DUPLICATE), || row)))
+        wait_until(|| site.gateway_row("press").and_then(|row| require(!row.contains(DUPLICATE), || row)))
     };
     wait_connected(&site);
     site.gateways.iter_mut().for_each(|gateway| gateway.stop());
@@ -127,7 +127,7 @@ fn duplicate_identity_shows_only_while_both_clones_run() {
     wait_connected(&site);
     site.gateways[0].stop();
     wait_single(&site);
-    assert!(site.node_row("press").unwrap().trim_end().ends_with(" ok"));
+    assert!(site.gateway_row("press").unwrap().trim_end().ends_with(" ok"));
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn cloned_gateway_delivers_while_original_stays_connected() {
     site.post(1, 20);
     site.post(0, 20);
     site.wait_complete();
-    wait_until(|| site.node_row("press").and_then(|row| require(row.contains(DUPLICATE), || row)));
+    wait_until(|| site.gateway_row("press").and_then(|row| require(row.contains(DUPLICATE), || row)));
 }
 
 #[test]
@@ -153,8 +153,8 @@ fn renamed_clone_delivers_waiting_events_under_original_name() {
     site.open_link(0);
     site.post(0, 10);
     site.wait_complete();
-    for node in ["press", "lathe"] {
-        wait_until(|| site.node_row(node).and_then(|row| require(row.trim_end().ends_with(" ok"), || row)));
+    for gateway in ["press", "lathe"] {
+        wait_until(|| site.gateway_row(gateway).and_then(|row| require(row.trim_end().ends_with(" ok"), || row)));
     }
 }
 
@@ -218,19 +218,19 @@ fn running_cloud_receives_gateway_status_reports_after_broker_is_restored() {
     let mut site = site_with_50_events();
     let backup = site.copy_broker();
     // Each start of the broker begins new ledgers, so the cloud's position gets far ahead of the backup.
-    for node in ["a", "b", "c"] {
+    for name in ["a", "b", "c"] {
         site.broker.stop();
         site.broker.restart();
-        let gateway = site.add_machine(node, None);
-        wait_until(|| site.node_row(node));
+        let gateway = site.add_machine(name, None);
+        wait_until(|| site.gateway_row(name));
         site.gateways[gateway].stop();
     }
     site.restore_server(Some(&backup), None);
     site.add_machine("lathe", None);
     wait_until(|| {
-        let nodes = site.clouds[0].get("/v1/nodes").unwrap_or_default();
-        let items = nodes["items"].as_array().into_iter().flatten();
-        let names: Vec<&Value> = items.map(|item| &item["node"]).collect();
+        let gateways = site.clouds[0].get("/v1/gateways").unwrap_or_default();
+        let items = gateways["items"].as_array().into_iter().flatten();
+        let names: Vec<&Value> = items.map(|item| &item["gateway"]).collect();
         require(names == ["lathe", "press"], || format!("the fleet is {names:?}"))
     });
     site.post(0, 10);

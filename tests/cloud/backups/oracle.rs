@@ -12,7 +12,7 @@ pub type Events = BTreeSet<usize>;
 /// The name under which a gateway accepted an event.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Identity {
-    pub node: String,
+    pub gateway: String,
     pub run: String,
     pub seq: u64,
 }
@@ -97,7 +97,7 @@ pub fn judge(acknowledged: &[Identity], expected: &Expectation, snapshot: &Snaps
 
 /// Returns the audit's entry for the event's run. Only runs with missing events or an unknown end have one.
 fn listed_run<'a>(audit: &'a Value, event: &Identity) -> Option<&'a Value> {
-    let stream = audit["streams"].as_array()?.iter().find(|stream| stream["node"] == *event.node)?;
+    let stream = audit["streams"].as_array()?.iter().find(|stream| stream["gateway"] == *event.gateway)?;
     stream["runs"].as_array()?.iter().find(|run| run["run"] == *event.run)
 }
 
@@ -110,10 +110,10 @@ fn is_named_missing(run: &Value, seq: u64) -> bool {
 fn backup_test_checker_fails_when_an_event_is_absent_without_explanation() {
     use serde_json::json;
 
-    let acknowledged = [1, 2].map(|seq| Identity { node: "a".into(), run: "r".into(), seq });
+    let acknowledged = [1, 2].map(|seq| Identity { gateway: "a".into(), run: "r".into(), seq });
     let passes = |expected: &Expectation, missing: u64, runs: Value| {
         let totals = json!({"missing": missing, "reported_lost": 0, "unchecked": 0});
-        let audit = json!({"totals": totals, "streams": [{"node": "a", "runs": runs}]});
+        let audit = json!({"totals": totals, "streams": [{"gateway": "a", "runs": runs}]});
         judge(&acknowledged, expected, &Snapshot { stored: [0].into(), audit }).is_ok()
     };
     let named = || json!([{"run": "r", "last": 2, "end_known": true, "missing_ranges": [[2, 2]]}]);

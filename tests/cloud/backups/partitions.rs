@@ -17,9 +17,9 @@ const TOPIC: &str = "persistent://tidegate/telemetry/telemetry";
 
 /// Starts another gateway, with devices that send until they are stopped.
 fn add_loaded_gateway(site: &mut AuditedSite) -> HttpDevices {
-    let node = format!("press-{}", site.gateways.len());
-    let gateway = site.add_machine(&node, None);
-    let (url, prefix) = (site.gateways[gateway].process.url(), format!("{node}-device"));
+    let name = format!("press-{}", site.gateways.len());
+    let gateway = site.add_machine(&name, None);
+    let (url, prefix) = (site.gateways[gateway].process.url(), format!("{name}-device"));
     HttpDevices::start(Plan {
         url,
         devices: 3,

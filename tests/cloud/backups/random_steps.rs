@@ -99,7 +99,7 @@ struct Machine {
 
 struct GatewayCopy {
     dir: PathBuf,
-    node: String,
+    gateway: String,
     disk: Disk,
     waiting: Events,
 }
@@ -195,8 +195,8 @@ impl World {
             }
             Step::CloneGateway { copy, is_renamed } => {
                 let copy = &self.gateway_copies[copy];
-                let node = if is_renamed { format!("press-{}", self.machines.len()) } else { copy.node.clone() };
-                self.site.add_machine(&node, Some(&copy.dir));
+                let name = if is_renamed { format!("press-{}", self.machines.len()) } else { copy.gateway.clone() };
+                self.site.add_machine(&name, Some(&copy.dir));
                 self.machines.push(Machine { disk: copy.disk.clone(), is_cut: false });
             }
             Step::CopyServer => self.copy_server(),
@@ -233,10 +233,10 @@ impl World {
         if is_stopped {
             self.site.gateways[gateway].start_again();
         }
-        let (node, waiting) = (self.site.gateways[gateway].name.clone(), waiting_in(&dir));
+        let (name, waiting) = (self.site.gateways[gateway].name.clone(), waiting_in(&dir));
         let mut disk = self.machines[gateway].disk.clone();
         disk.safe.extend(&waiting);
-        self.gateway_copies.push(GatewayCopy { dir, node, disk, waiting });
+        self.gateway_copies.push(GatewayCopy { dir, gateway: name, disk, waiting });
     }
 
     fn copy_server(&mut self) {
@@ -283,7 +283,7 @@ impl World {
         let mut expected = Expectation { stored: self.in_sink.clone(), ..Expectation::default() };
         for (machine, gateway) in self.machines.iter().zip(&self.site.gateways) {
             // A gateway's key speaks only for its own name.
-            let own = machine.disk.accepted.iter().filter(|event| acknowledged[**event].node == gateway.name);
+            let own = machine.disk.accepted.iter().filter(|event| acknowledged[**event].gateway == gateway.name);
             expected.reported.extend(own);
         }
         self.gateway_copies.iter().for_each(|copy| expected.waiting.extend(&copy.waiting));

@@ -18,8 +18,8 @@ fn wait_exact(site: &mut AuditedSite, restarts: u64) {
     site.gateways[0].wait_drained(super::PATIENCE);
     site.reconnect_all();
     wait_until(|| {
-        let node = site.get(0, "/v1/nodes/press");
-        require(node["health"]["restarts"] == restarts && node["lanes"][0]["events"] == 0, || node.to_string())
+        let gateway = site.get(0, "/v1/gateways/press");
+        require(gateway["health"]["restarts"] == restarts && gateway["lanes"][0]["events"] == 0, || gateway.to_string())
     });
     // The audit applies the queued reports before it commits this event.
     site.post(0, 1);

@@ -61,13 +61,13 @@ impl AuditedSite {
     }
 
     /// Starts another machine, with an empty disk or a copy of `image`. Returns its index.
-    pub fn add_machine(&mut self, node: &str, image: Option<&Path>) -> usize {
+    pub fn add_machine(&mut self, name: &str, image: Option<&Path>) -> usize {
         let dir = self.dir().join(format!("gateway-{}", self.gateways.len()));
         let data = dir.join("data");
-        let own = match image.map(membership).filter(|own| own["settings"]["node"] == node) {
+        let own = match image.map(membership).filter(|own| own["settings"]["gateway"] == name) {
             Some(own) => own,
             None => {
-                let file = self.file("joining.toml", format!("[node]\nid = {node:?}\ndata_dir = {data:?}\n"));
+                let file = self.file("joining.toml", format!("[gateway]\nid = {name:?}\ndata_dir = {data:?}\n"));
                 join(&file, &self.admission().token(&[]));
                 membership(&data)
             }
@@ -78,7 +78,7 @@ impl AuditedSite {
         }
         let link = Proxy::start(free_port(), self.broker.proxy().port());
         let gateway =
-            Gateway::builder_in(&dir).name(node).uplink(&format!("pulsar://127.0.0.1:{}", link.port()), "tidegate");
+            Gateway::builder_in(&dir).name(name).uplink(&format!("pulsar://127.0.0.1:{}", link.port()), "tidegate");
         self.gateways.push(gateway.sections("retry_max = \"200ms\"\nbusy_timeout = \"1s\"\n").start());
         self.links.push(link);
         self.gateways.len() - 1
@@ -98,7 +98,7 @@ impl AuditedSite {
         let numbers: Vec<u64> = (first..first + count).map(post).collect();
         let run = text(&gateway.lane()["run"]);
         self.acknowledged.extend(numbers.into_iter().map(|seq| Identity {
-            node: gateway.name.clone(),
+            gateway: gateway.name.clone(),
             run: run.clone(),
             seq,
         }));
@@ -169,8 +169,8 @@ impl AuditedSite {
     pub fn snapshot(&self) -> Result<Snapshot, String> {
         let audit = self.clouds[0].get("/v1/audit").ok_or("the audit is not available")?;
         let event = |line: &Value| {
-            let (node, run, seq) = (text(&line["node"]), text(&line["run"]), line["seq"].as_u64().unwrap());
-            (payload(line), Identity { node, run, seq })
+            let (gateway, run, seq) = (text(&line["gateway"]), text(&line["run"]), line["seq"].as_u64().unwrap());
+            (payload(line), Identity { gateway, run, seq })
         };
         let stored: Vec<_> = lines(&self.sink_dir())?.iter().map(event).collect();
         oracle::check_stored(&self.acknowledged, &stored)?;
@@ -189,9 +189,9 @@ impl AuditedSite {
         });
     }
 
-    /// Returns the row of `node` in the output of `tidegate nodes`.
-    pub fn node_row(&self, node: &str) -> Result<String, String> {
-        let (code, out, err) = run(Path::new(BINARY), &["nodes", node, "--config", self.clouds[0].config()]);
+    /// Returns the row of `gateway` in the output of `tidegate gateways`.
+    pub fn gateway_row(&self, gateway: &str) -> Result<String, String> {
+        let (code, out, err) = run(Path::new(BINARY), &["gateways", gateway, "--config", self.clouds[0].config()]);
         out.lines().nth(1).filter(|_| code == 0).map(str::to_owned).ok_or(err)
     }
 }
@@ -228,10 +228,10 @@ fn membership(data_dir: &Path) -> Value {
 /// Gives the copy in `data_dir` the membership `own`. As after a rename, it keeps the tag secrets of its former names.
 fn keep_name(mut own: Value, data_dir: &Path) {
     let copy = membership(data_dir);
-    for (node, secret) in copy["settings"]["tag_secrets"].as_object().unwrap() {
-        if own["settings"]["node"] != *node {
-            own["settings"]["tag_secrets"][node] = secret.clone();
-            own["state"]["former"][node] = secret.clone();
+    for (gateway, secret) in copy["settings"]["tag_secrets"].as_object().unwrap() {
+        if own["settings"]["gateway"] != *gateway {
+            own["settings"]["tag_secrets"][gateway] = secret.clone();
+            own["state"]["former"][gateway] = secret.clone();
         }
     }
     for name in joined::FILES {

@@ -78,9 +78,9 @@ fn restore_with(sink: &str, stored: impl Fn() -> Result<Vec<usize>, String>) {
             require(totals["delivered"] == all && totals["acknowledged"] == all, || format!("{all} posted: {audit}"))?;
             let stored = stored()?;
             require(stored.iter().copied().eq(0..all), || format!("{stored:?} are stored"))?;
-            let nodes = standalone.get("/v1/nodes")?;
-            let node = &nodes["items"][0];
-            require(node["present"] == true && node["duplicate_identity"] == false, || nodes.to_string())
+            let gateways = standalone.get("/v1/gateways")?;
+            let gateway = &gateways["items"][0];
+            require(gateway["present"] == true && gateway["duplicate_identity"] == false, || gateways.to_string())
         });
         standalone.stop();
     };

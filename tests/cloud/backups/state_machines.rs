@@ -35,7 +35,7 @@ type Payload = usize;
 
 #[derive(Clone, Default)]
 struct Disk {
-    node: String,
+    gateway: String,
     runs: Vec<Run>,
     events: BTreeMap<Seq, (RunId, Payload)>,
     last: Seq,
@@ -105,7 +105,7 @@ impl World {
         let (random, broker) = (Random::seeded(seed), Broker { partitions: 2, ..Broker::default() });
         let (gateways, sink, copies, acknowledged, ever_in_a_topic, steps) = Default::default();
         let mut world = Self { random, bug, gateways, broker, sink, copies, acknowledged, ever_in_a_topic, steps };
-        let blank = Disk { node: "press".to_owned(), ..Disk::default() };
+        let blank = Disk { gateway: "press".to_owned(), ..Disk::default() };
         world.copies = (vec![blank.clone()], vec![world.broker.clone()], vec![Sink::default()]);
         let gateway = world.start(blank);
         world.gateways.push(gateway);
@@ -125,7 +125,7 @@ impl World {
 
     fn start(&mut self, mut disk: Disk) -> Gateway {
         let segments: Vec<_> = disk.events.iter().map(|(seq, (run, _))| (*seq, *run)).collect();
-        let runs = Runs::start(disk.runs, &segments, disk.last, self.run_id(), &disk.node);
+        let runs = Runs::start(disk.runs, &segments, disk.last, self.run_id(), &disk.gateway);
         disk.runs = runs.to_save(false);
         let (ids, core) = (SequenceIds::new(Arc::new(runs), disk.last), Resume::new(disk.confirmed, LIMITS));
         Gateway { disk, ids, core, session: None }
@@ -168,7 +168,7 @@ impl World {
         match kind {
             32..34 => self.gateways[at] = self.start(disk),
             34..36 if self.gateways.len() < GATEWAYS_MAX => {
-                disk.node += if kind == 34 { "" } else { "-b" };
+                disk.gateway += if kind == 34 { "" } else { "-b" };
                 let clone = self.start(disk);
                 self.gateways.push(clone);
                 return "clone";
@@ -201,7 +201,7 @@ impl World {
             let run = ids.runs().current().id;
             disk.last += 1;
             disk.events.insert(disk.last, (run, self.acknowledged.len()));
-            self.acknowledged.push((disk.node.clone(), run, disk.last));
+            self.acknowledged.push((disk.gateway.clone(), run, disk.last));
         }
     }
 
@@ -212,7 +212,7 @@ impl World {
         let (name, next) = (ids.name("outbox", "lane", "cluster"), disk.confirmed + 1);
         let route = disk.routes.select(&name, next);
         while session.is_none() {
-            let producer = (route.partition(&disk.node, self.broker.partitions), route.producer(&name));
+            let producer = (route.partition(&disk.gateway, self.broker.partitions), route.producer(&name));
             let verify = |id: &u64| if self.bug == Some(Bug::NoTrace) { Ok(ids.seq(*id)) } else { ids.verify(*id) };
             let last = self.broker.last_ids.get(&producer).map(verify).transpose();
             let Some(last) = last.ok().filter(|_| !held.contains(&producer)) else {
@@ -284,7 +284,7 @@ impl World {
         };
         let runs = ids.runs().recent(disk.last).into_iter().map(of_run).collect();
         let progress = LaneProgress { lane: "lane".to_owned(), confirmed: disk.confirmed, runs, losses: Vec::new() };
-        self.broker.reports.push((disk.node.clone(), progress));
+        self.broker.reports.push((disk.gateway.clone(), progress));
     }
 
     /// Stores the messages that the sink has not read, reads all reports again, and restarts from the checkpoint.
@@ -293,7 +293,7 @@ impl World {
         for Message { partition, run, has_start, seq, payload, .. } in
             self.broker.messages.iter().filter(|m| read.insert(m.serial))
         {
-            let (name, after) = (format!("{}.{}.lane", run.node, run.id), run.after.map(|id| id.to_string()));
+            let (name, after) = (format!("{}.{}.lane", run.gateway, run.id), run.after.map(|id| id.to_string()));
             if *has_start {
                 audit.start(&name, RunStart { first: run.first, after: after.as_deref() });
             }
@@ -302,12 +302,12 @@ impl World {
                 _ => ensure!(stored.insert(*payload), "the sink stored event {seq} twice"),
             }
         }
-        for (node, progress) in &self.broker.reports {
+        for (gateway, progress) in &self.broker.reports {
             for run in &progress.runs {
                 reported.entry(run.id.clone()).and_modify(|last| *last = run.last.max(*last)).or_insert(run.last);
             }
             if self.bug != Some(Bug::NoProgressReports) {
-                audit.report(node, progress);
+                audit.report(gateway, progress);
             }
         }
         let mut checkpoint = Vec::new();
@@ -329,8 +329,8 @@ impl World {
             || took(&["restore broker", "clone"])
             || took(&["restore broker", "drain"])
             || took(&["restore sink", "retention"]);
-        for (payload, (node, run, seq)) in self.acknowledged.iter().enumerate() {
-            let (id, stream) = (run.to_string(), streams.get(&*format!("{node}.lane")));
+        for (payload, (name, run, seq)) in self.acknowledged.iter().enumerate() {
+            let (id, stream) = (run.to_string(), streams.get(&*format!("{name}.lane")));
             let listed = stream.and_then(|stream| stream.runs.iter().find(|listed| *listed.run == id));
             let is_named = listed.is_some_and(|run| run.missing_ranges.iter().any(|gap| (gap.0..=gap.1).contains(seq)));
             if self.sink.stored.contains(&payload) {
@@ -348,7 +348,7 @@ impl World {
                 !run.end_known && !(run.first..=run.last).contains(seq)
             });
             // The audit cannot know what became of a disk if no gateway of that name reports again.
-            let is_abandoned = self.gateways.iter().all(|gateway| gateway.disk.node != *node);
+            let is_abandoned = self.gateways.iter().all(|gateway| gateway.disk.gateway != *name);
             let is_waiting = is_abandoned && stream.is_some_and(|stream| stream.waiting > 0);
             ensure!(
                 is_named || is_waiting || !was_reported && is_unknown,

@@ -60,11 +60,11 @@ fn the_gateway_is_shown(site: &Site, browser: &Browser) {
 
 fn the_fleet_is_shown(site: &Site, browser: &Browser) {
     browser.open(&site.clouds[0].url());
-    let row = browser.wait("#nodes tbody", |text| text.contains("press-7") && text.contains("online"));
+    let row = browser.wait("#gateways tbody", |text| text.contains("press-7") && text.contains("online"));
     assert!(row.contains("plant-7"), "{row}");
     // A search without matches shows a notice and is kept in the URL.
     browser.run("const name = document.querySelector('[name=name]'); name.value = 'x'; name.dispatchEvent(new Event('input', {bubbles: true}))");
-    browser.wait("#nodes", |text| text.contains("No gateways match the filter."));
+    browser.wait("#gateways", |text| text.contains("No gateways match the filter."));
     assert!(browser.run("return location.hash").as_str().unwrap().ends_with("?name=x"));
 
     browser.open(&format!("{}/#/audit", site.clouds[0].url()));
@@ -136,7 +136,7 @@ fn no_other_page_gives_orders(site: &Site, browser: &Browser) {
     }
     browser.open(&cloud.replace("127.0.0.1", REBOUND));
     assert_eq!(
-        browser.run("return fetch('/v1/nodes').then((answer) => answer.status)"),
+        browser.run("return fetch('/v1/gateways').then((answer) => answer.status)"),
         403,
         "nor does it see anything"
     );

@@ -15,7 +15,7 @@ const MINUTE_MS: i64 = 60_000;
 /// Each page, and a text that it shows once it has its data.
 const PAGES: [(&str, &str); 10] = [
     ("fleet", "press-7"),
-    ("nodes/press-7", "Link usage"),
+    ("gateways/press-7", "Link usage"),
     ("devices", "oven-9"),
     ("devices/pump", "\"pressure\":3.5"),
     ("alerts", "pump on press-7: pressure is 3.5, above 3"),
@@ -136,8 +136,8 @@ impl Visit {
 
     fn operate_the_gateway(&self) {
         let browser = &self.browser;
-        self.open("nodes/press-7", "Link usage");
-        for (action, text) in [("doctor", "Finding"), ("log", "INFO"), ("settings", "node.data_dir")] {
+        self.open("gateways/press-7", "Link usage");
+        for (action, text) in [("doctor", "Finding"), ("log", "INFO"), ("settings", "gateway.data_dir")] {
             browser.click(&format!("[data-act={action}]"));
             browser.wait("#answer", |answer| answer.contains(text));
         }
@@ -156,7 +156,7 @@ impl Visit {
         let token = self.server.join_token(&["--require-approval"]);
         let mut second = Gateway::builder().name("press-8").with_join_token(&token).spawn();
         browser.click("#order-cancel");
-        self.open("nodes/press-8", "Approve");
+        self.open("gateways/press-8", "Approve");
         browser.click("[data-act=approve]");
         browser.click("#order-give");
         second.wait_joined();

@@ -34,7 +34,7 @@ async fn one_cloud_process_serves_thousands_of_live_subscribers() {
     let begun = Instant::now();
     while listeners.len() < count {
         let next = listeners.len()..count.min(listeners.len() + CONNECTING_MAX);
-        listeners.extend(join_all(next.map(|n| Listener::connect(address, "/v1/stream?node=oven", n))).await);
+        listeners.extend(join_all(next.map(|n| Listener::connect(address, "/v1/stream?gateway=oven", n))).await);
     }
     let each = cloud.own_bytes().saturating_sub(alone) / count as u64;
     println!("{count} listeners in {:.1} s, {each} bytes of memory each", begun.elapsed().as_secs_f64());

@@ -30,15 +30,15 @@ fn lines(text: &str) -> Vec<Value> {
 
 /// Sorts events, because a replay reads one partition after another.
 fn sorted(mut events: Vec<Value>) -> Vec<Value> {
-    events.sort_by_key(|event| (event["node"].to_string(), event["seq"].as_u64()));
+    events.sort_by_key(|event| (event["gateway"].to_string(), event["seq"].as_u64()));
     events
 }
 
 /// Sends events and returns a time after all of them.
 async fn send(gateway: &mut LaneProducer, seqs: std::ops::Range<u64>) -> String {
     for seq in seqs {
-        for node in ["press-7", "oven"] {
-            gateway.send(&stream_of(node), seq).await;
+        for name in ["press-7", "oven"] {
+            gateway.send(&stream_of(name), seq).await;
         }
     }
     gateway.flush().await;
@@ -64,20 +64,20 @@ async fn replay_returns_exactly_the_events_stored_in_its_time_range() {
     assert_eq!(sorted(lines(&text)), sorted(between));
 
     assert_eq!(
-        replay(&cloud, &["count", "--node", "oven", "--where", "$.n=250"]).1.split(',').next(),
+        replay(&cloud, &["count", "--gateway", "oven", "--where", "$.n=250"]).1.split(',').next(),
         Some("1 of 1198 events")
     );
 
     // Copies in another topic are unchanged and name their origin.
     broker.create_namespace("again/replays");
     broker.create_partitioned_topic("again/replays/copies", 3);
-    let (code, text) = replay(&cloud, &["copy", "--node", "oven", "--to", &from, "--into", "again/replays/copies"]);
+    let (code, text) = replay(&cloud, &["copy", "--gateway", "oven", "--to", &from, "--into", "again/replays/copies"]);
     assert!(code == 0 && text.starts_with("copied 199 of 398 events"), "{text}");
     let copies = lines(&replay(&cloud, &["read", "--topic", "again/replays/copies"]).1);
     let seqs: Vec<_> = sorted(copies.clone()).iter().map(|copy| copy["seq"].as_u64().unwrap()).collect();
     assert_eq!(seqs, (1..200).collect::<Vec<_>>());
     assert!(
-        copies.iter().all(|copy| copy["node"] == "oven" && copy["properties"]["tg_replay"].is_string()),
+        copies.iter().all(|copy| copy["gateway"] == "oven" && copy["properties"]["tg_replay"].is_string()),
         "{copies:?}"
     );
     let (code, text) = replay(&cloud, &["copy", "--into", "persistent://again/telemetry/telemetry"]);
@@ -169,7 +169,7 @@ async fn replay_into_a_topic_copies_every_event_despite_topic_unloads() {
     assert_eq!((&ended["state"], &ended["events"]), (&"done".into(), &998.into()), "{ended}");
     let copies = lines(&replay(&cloud, &["read", "--topic", "moves/replays/copies"]).1);
     // Events that were in flight may be duplicated.
-    let mut events: Vec<_> = copies.iter().map(|copy| (copy["node"].to_string(), copy["seq"].as_u64())).collect();
+    let mut events: Vec<_> = copies.iter().map(|copy| (copy["gateway"].to_string(), copy["seq"].as_u64())).collect();
     events.sort();
     events.dedup();
     assert_eq!(events.len(), 998);

@@ -22,14 +22,14 @@ pub async fn site(broker: &Broker, tenant: &str, dir: &std::path::Path, more: &s
     (cloud, LaneProducer::connect(broker, tenant, "telemetry").await)
 }
 
-pub fn stream_of(node: &str) -> String {
-    format!("{node}.00ff00ff00ff00ff.telemetry")
+pub fn stream_of(gateway: &str) -> String {
+    format!("{gateway}.00ff00ff00ff00ff.telemetry")
 }
 
 pub async fn send(gateway: &mut LaneProducer, seqs: std::ops::Range<u64>) {
     for seq in seqs {
-        for node in ["press-7", "oven"] {
-            gateway.send(&stream_of(node), seq).await;
+        for name in ["press-7", "oven"] {
+            gateway.send(&stream_of(name), seq).await;
         }
     }
     gateway.flush().await;
@@ -45,14 +45,14 @@ async fn live_subscriber_gets_filtered_events_and_resumes_at_its_position() {
     let url = |query: &str| format!("ws://{address}/v1/stream?{query}");
     let connect =
         async |request| tokio_tungstenite::client_async(request, TcpStream::connect(address).await.unwrap()).await;
-    let (mut client, _) = connect(url("node=oven&lane=telemetry&$.n=3").into_client_request().unwrap()).await.unwrap();
+    let (mut client, _) = connect(url("gateway=oven&lane=telemetry&$.n=3").into_client_request().unwrap()).await.unwrap();
     let mut next =
         async || serde_json::from_str::<Value>(client.next().await.unwrap().unwrap().to_text().unwrap()).unwrap();
     assert_eq!(next().await["event"], "listening");
-    let mut all = Listener::connect(address, "/v1/stream?node=oven", 0).await;
+    let mut all = Listener::connect(address, "/v1/stream?gateway=oven", 0).await;
     send(&mut gateway, 1..6).await;
     let event = next().await;
-    assert_eq!((&event["data"]["node"], &event["data"]["seq"]), (&"oven".into(), &3.into()), "{event}");
+    assert_eq!((&event["data"]["gateway"], &event["data"]["seq"]), (&"oven".into(), &3.into()), "{event}");
 
     // Partitions come in any order; what matters is that all come, each once.
     let mut seqs = Vec::new();
@@ -63,7 +63,7 @@ async fn live_subscriber_gets_filtered_events_and_resumes_at_its_position() {
     }
     drop(all);
     send(&mut gateway, 6..9).await;
-    let path = format!("/v1/stream?node=oven&after={}", last["id"].as_str().unwrap());
+    let path = format!("/v1/stream?gateway=oven&after={}", last["id"].as_str().unwrap());
     let mut again = Listener::connect(address, &path, 0).await;
     for _ in 0..5 {
         seqs.push(again.event().await["data"]["seq"].as_u64().unwrap());

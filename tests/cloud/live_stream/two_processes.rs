@@ -17,7 +17,7 @@ async fn standby_cloud_streams_live_events_and_takes_over_storing() {
     let service = format!("service = \"{}\"", broker.service_url());
     let mut other = Cloud::start_at(&service, "pair", &["telemetry"], &second, &files_in(&cloud.events));
     other.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == true);
-    let mut listener = Listener::connect(other.address(), "/v1/stream?node=oven", 0).await;
+    let mut listener = Listener::connect(other.address(), "/v1/stream?gateway=oven", 0).await;
     // The standby only starts reading once it has a subscriber, and skips earlier events.
     let mut sent = 0;
     for seq in 1.. {
@@ -73,10 +73,10 @@ async fn standby_process_shows_all_devices_and_takes_the_history_over() {
     let mut other = Cloud::start_at(&service, "standby-values", &["telemetry"], &second, &files_in(&cloud.events));
     other.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == true);
     send(&mut gateway, 1..2).await;
-    other.wait_for("/v1/devices", |page| page["items"][0]["node"] == "oven");
+    other.wait_for("/v1/devices", |page| page["items"][0]["gateway"] == "oven");
     other.wait_for("/v1/alerts", |alerts| alerts["firing"] == 0);
     cloud.kill9();
     send(&mut gateway, 2..3).await;
     other.wait_for("/v1/status", |status| status["lanes"][0]["standby"] == false);
-    other.wait_for("/v1/devices", |page| page["items"][0]["node"] == "oven");
+    other.wait_for("/v1/devices", |page| page["items"][0]["gateway"] == "oven");
 }

@@ -19,17 +19,17 @@ fn devices_are_added_and_blocked_from_the_center() {
     assert!(stored.contains("pump") && !stored.contains(&token));
 
     site.gateways[1].stop();
-    site.wait_node("gw-1", |node| node["present"] == false);
-    site.fails("devices disable pump --node gw-1 --wait", 0, "offline");
+    site.wait_gateway("gw-1", |gateway| gateway["present"] == false);
+    site.fails("devices disable pump --gateway gw-1 --wait", 0, "offline");
     site.gateways[1].start_again();
-    site.wait_node("gw-1", |node| node["health"]["device_lists"]["node:gw-1"]["version"] == 1);
+    site.wait_gateway("gw-1", |gateway| gateway["health"]["device_lists"]["gateway:gw-1"]["version"] == 1);
     site.add(Gateway::builder(), "--group plant", "");
-    site.wait_node("gw-2", |node| node["health"]["device_lists"]["group:plant"]["version"] == 1);
+    site.wait_gateway("gw-2", |gateway| gateway["health"]["device_lists"]["group:plant"]["version"] == 1);
     assert_eq!(statuses(&site), [202, 401, 202]);
-    let listed = site.ok("devices list --node gw-1");
+    let listed = site.ok("devices list --gateway gw-1");
     assert!(listed.contains("enabled") && listed.contains("disabled"), "{listed}");
 
-    site.fails("devices enable pump --group plant", 0, "the list of node:gw-1 still disables it");
+    site.fails("devices enable pump --group plant", 0, "the list of gateway:gw-1 still disables it");
     site.ok("devices remove pump --group plant --wait");
     site.server.stop();
     site.gateways[0].kill_and_restart();
@@ -41,25 +41,25 @@ fn only_a_list_with_a_trusted_signature_is_stored_or_signed_again() {
     let site = Site::start(1, "");
     let stranger = site.server.path("stranger.key").display().to_string();
     crate::support::process::run(crate::support::BINARY.as_ref(), &["keys", "signing", &stranger]);
-    site.fails(&format!("devices add pump --node gw-0 --sign {stranger}"), 64, "unknown-key");
-    site.ok("devices add pump --node gw-0");
-    site.fails(&format!("devices add other --node gw-0 --sign {stranger}"), 64, "--trust");
-    site.fails("devices add pump --node nobody", 64, "there is no gateway nobody");
+    site.fails(&format!("devices add pump --gateway gw-0 --sign {stranger}"), 64, "unknown-key");
+    site.ok("devices add pump --gateway gw-0");
+    site.fails(&format!("devices add other --gateway gw-0 --sign {stranger}"), 64, "--trust");
+    site.fails("devices add pump --gateway nobody", 64, "there is no gateway nobody");
 }
 
 #[test]
 fn commands_are_sent_listed_and_cancelled_through_the_cloud() {
     let mut site = Site::start(1, "");
-    site.fails("command send pump stop --node nobody", 64, "there is no gateway nobody");
-    site.fails("command send pump stop --node gw-0 --id first --wait 1s", 75, "command cancel pump first --node gw-0");
-    assert!(site.ok("command list pump --node gw-0").starts_with("first "));
-    site.ok("command cancel pump first --node gw-0");
-    site.fails("command cancel pump other --node gw-0", 64, "has no command");
-    assert_eq!(site.ok("command list pump --node gw-0"), "");
+    site.fails("command send pump stop --gateway nobody", 64, "there is no gateway nobody");
+    site.fails("command send pump stop --gateway gw-0 --id first --wait 1s", 75, "command cancel pump first --gateway gw-0");
+    assert!(site.ok("command list pump --gateway gw-0").starts_with("first "));
+    site.ok("command cancel pump first --gateway gw-0");
+    site.fails("command cancel pump other --gateway gw-0", 64, "has no command");
+    assert_eq!(site.ok("command list pump --gateway gw-0"), "");
 
     let url = format!("{}/v1/devices/pump/commands/second/result", site.gateways[0].url());
     let result = std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| site.ok("command send pump stop --node gw-0 --id second --wait 60s"));
+        let waiting = scope.spawn(|| site.ok("command send pump stop --gateway gw-0 --id second --wait 60s"));
         while !waiting.is_finished() && ureq::post(&url).send("{\"detail\":7}").is_err() {
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
@@ -74,14 +74,14 @@ fn commands_are_sent_listed_and_cancelled_through_the_cloud() {
 fn commands_that_a_replaced_gateway_never_got_reach_its_replacement_or_end_with_a_result() {
     let mut site = Site::start(1, "");
     site.gateways[0].stop();
-    site.ok("command send pump stop --node gw-0 --id late --expires 1s");
-    site.ok("command send pump stop --node gw-0 --id kept");
-    let token = site.ok("nodes replace gw-0");
+    site.ok("command send pump stop --gateway gw-0 --id late --expires 1s");
+    site.ok("command send pump stop --gateway gw-0 --id kept");
+    let token = site.ok("gateways replace gw-0");
     std::thread::sleep(std::time::Duration::from_secs(1));
     let mut new = Gateway::builder().hardware("spare").join(&token).start();
     new.wait_joined();
     new.wait_for("to report the expired command", PATIENCE, |own| own.log().contains("\\\"late\\\""));
-    assert!(site.ok("command list pump --node gw-0").starts_with("kept "));
+    assert!(site.ok("command list pump --gateway gw-0").starts_with("kept "));
     site.server.wait_delivered(1);
     let stored = site.ok("replay read");
     assert!(stored.contains("late:expired"), "{stored}");

@@ -20,7 +20,7 @@ fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) 
         releases += 1;
         let version = format!("9.0.{releases}");
         site.publish(&version, [script(&version, "").into_bytes(), noise(releases, 2 << 20)].concat(), "");
-        site.ok(&format!("upgrade {version} --node gw-0 {options}"));
+        site.ok(&format!("upgrade {version} --gateway gw-0 {options}"));
     };
     let acknowledged = std::thread::scope(|scope| {
         let load = scope.spawn(|| {
@@ -32,7 +32,7 @@ fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) 
         });
         let _stop = StopOnDrop(&is_done);
         for _ in 0..setting("TIDEGATE_TEST_UPGRADE_KILLS", 10) {
-            if site.server.get("/v1/nodes/gw-0").unwrap()["rollout"].is_null() {
+            if site.server.get("/v1/gateways/gw-0").unwrap()["rollout"].is_null() {
                 upgrade(&site, "");
             }
             // Short waits are more likely, because download and switch take a small part of the time.
@@ -41,7 +41,7 @@ fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) 
             stages.push(stage(&site.gateways[0]));
             site.gateways[0].start_again();
         }
-        site.wait_node("gw-0", |node| node["rollout"].is_null());
+        site.wait_gateway("gw-0", |gateway| gateway["rollout"].is_null());
         upgrade(&site, "--wait");
         drop(_stop);
         load.join().unwrap()

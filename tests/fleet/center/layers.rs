@@ -10,18 +10,18 @@ const BY_LABEL: &str = "[log]\nlevel = \"${level}\"\n[document.variables]\nlevel
 
 impl Site {
     /// Returns the value and the source of `key`, as `config show` prints them.
-    fn setting(&self, node: &str, key: &str) -> String {
-        let all = self.ok(&format!("config show --node {node} --defaults --json"));
+    fn setting(&self, gateway: &str, key: &str) -> String {
+        let all = self.ok(&format!("config show --gateway {gateway} --defaults --json"));
         let row = all.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).find(|row| row["key"] == key);
         let row = row.unwrap_or_else(|| panic!("no {key} in\n{all}"));
         format!("{} from {}", row["value"].as_str().unwrap(), row["source"].as_str().unwrap())
     }
 
-    /// Waits until `node` has committed exactly these layers.
-    fn wait_layers(&mut self, node: &str, wanted: &[&str]) {
-        self.wait_node(node, |node| {
-            let layers = node["committed"]["layers"].as_array().into_iter().flatten();
-            let is_settled = node["assignment"]["sha256"] == node["committed"]["sha256"] && node["rollout"].is_null();
+    /// Waits until `gateway` has committed exactly these layers.
+    fn wait_layers(&mut self, gateway: &str, wanted: &[&str]) {
+        self.wait_gateway(gateway, |gateway| {
+            let layers = gateway["committed"]["layers"].as_array().into_iter().flatten();
+            let is_settled = gateway["assignment"]["sha256"] == gateway["committed"]["sha256"] && gateway["rollout"].is_null();
             is_settled && layers.map(|layer| layer["layer"].as_str().unwrap()).eq(wanted.iter().copied())
         });
     }
@@ -37,7 +37,7 @@ fn a_site_keeps_its_own_bridge_when_the_fleet_layer_changes() {
         "[[bridge]]\nname = \"site\"\nurl = {:?}\ntopics = [\"#\"]\nuser_name = \"u\"\npassword = \"hunter2-secret\"\n",
         broker.url()
     );
-    site.ok(&site.push_line(&format!("[log]\nlevel = \"info\"\n{bridge}"), "--node gw-0"));
+    site.ok(&site.push_line(&format!("[log]\nlevel = \"info\"\n{bridge}"), "--gateway gw-0"));
     site.ok(&site.push_line("[http]\nmax_batch = 200\n", "--all"));
     site.wait_layers("gw-0", &["fleet", "group:plant", "gateway"]);
 
@@ -47,7 +47,7 @@ fn a_site_keeps_its_own_bridge_when_the_fleet_layer_changes() {
     assert_eq!(site.setting("gw-1", "log.level"), "\"warn\" from group:plant layer, version 2");
     assert!(site.setting("gw-0", "http.listen").ends_with("from local file"));
     assert!(site.setting("gw-0", "uplink.pulsar").ends_with("from joining"));
-    let online = site.ok("config show --node gw-0");
+    let online = site.ok("config show --gateway gw-0");
 
     site.fails("config rollback --all --to none", 64, "needs the layer fleet");
     site.ok(&format!("config rollback --all --wait {WAVES}"));
@@ -55,8 +55,8 @@ fn a_site_keeps_its_own_bridge_when_the_fleet_layer_changes() {
     assert_eq!(site.setting("gw-0", "http.max_batch"), "100 from fleet layer, version 1");
 
     site.gateways[0].stop();
-    site.wait_node("gw-0", |node| node["present"] == false);
-    for shown in [online, site.ok("config show --node gw-0")] {
+    site.wait_gateway("gw-0", |gateway| gateway["present"] == false);
+    for shown in [online, site.ok("config show --gateway gw-0")] {
         assert!(shown.contains(&broker.url()) && !shown.contains("hunter2"), "{shown}");
     }
 }
@@ -64,25 +64,25 @@ fn a_site_keeps_its_own_bridge_when_the_fleet_layer_changes() {
 #[test]
 fn a_gateway_follows_its_groups_and_labels() {
     let mut site = Site::start(2, "");
-    site.ok("nodes set gw-0 --label level=warn");
+    site.ok("gateways set gw-0 --label level=warn");
     site.fails(&site.push_line(BY_LABEL, "--all"), 64, "gw-1: the fleet layer, version 1, needs the label level");
-    site.ok("nodes set gw-1 --label level=trace");
+    site.ok("gateways set gw-1 --label level=trace");
     site.fails(&site.push_line(BY_LABEL, "--all"), 64, "does not allow the label level = \"trace\"");
-    assert!(site.server.get("/v1/nodes/gw-0").unwrap()["assignment"].is_null());
+    assert!(site.server.get("/v1/gateways/gw-0").unwrap()["assignment"].is_null());
 
-    site.ok("nodes set gw-1 --label level=info");
+    site.ok("gateways set gw-1 --label level=info");
     site.ok(&site.push_line(BY_LABEL, "--all"));
     site.ok(&site.push_line("[http]\nmax_batch = 7\n", "--group plant"));
     assert_eq!(site.setting("gw-0", "log.level"), "\"warn\" from fleet layer, version 1");
 
-    site.ok("nodes set gw-0 --no-groups --label level=info");
+    site.ok("gateways set gw-0 --no-groups --label level=info");
     site.wait_layers("gw-0", &["fleet"]);
     assert_eq!(site.setting("gw-0", "log.level"), "\"info\" from fleet layer, version 1");
-    site.ok("nodes set gw-0 --group plant");
+    site.ok("gateways set gw-0 --group plant");
     site.wait_layers("gw-0", &["fleet", "group:plant"]);
 
-    site.fails("nodes set gw-0 --label level=trace", 0, "keeps its configuration");
-    site.wait_node("gw-0", |node| node["problems"][0]["code"] == "layer-blocked");
+    site.fails("gateways set gw-0 --label level=trace", 0, "keeps its configuration");
+    site.wait_gateway("gw-0", |gateway| gateway["problems"][0]["code"] == "layer-blocked");
 
     site.add(Gateway::builder(), "--group plant --label level=warn", "");
     site.wait_layers("gw-2", &["fleet", "group:plant"]);
@@ -94,11 +94,11 @@ fn apply_makes_the_fleet_match_a_directory_once() {
     let mut site = Site::start(2, "");
     let dir = site.file("git/fleet.toml", "[http]\nmax_batch = 100\n").replace("/fleet.toml", "");
     let group = site.file("git/groups/plant.toml", "[log]\nlevel = \"warn\"\n");
-    site.file("git/nodes/gw-1.toml", "[http]\nmax_batch = 0\n");
+    site.file("git/gateways/gw-1.toml", "[http]\nmax_batch = 0\n");
     let apply = format!("config apply {dir} {WAVES}");
     site.fails(&apply, 64, "gw-1.toml:2");
 
-    site.file("git/nodes/gw-1.toml", "[http]\nmax_batch = 5\n");
+    site.file("git/gateways/gw-1.toml", "[http]\nmax_batch = 5\n");
     let plan = site.ok(&format!("{apply} --dry-run"));
     assert!(plan.contains("gateway layer: new for gw-1\n  + http.max_batch = 5\n3 layers would change"), "{plan}");
     assert_eq!(site.server.get("/v1/documents").unwrap()["version_max"], 0);
@@ -119,12 +119,12 @@ fn apply_makes_the_fleet_match_a_directory_once() {
 fn a_document_whose_bridge_or_lane_does_not_work_is_reverted_without_a_trace() {
     let mut site = Site::start(1, "trial_timeout = \"5s\"");
     let bridge = "[[bridge]]\nname = \"site\"\nurl = \"mqtt://127.0.0.1:1\"\ntopics = [\"#\"]\n";
-    site.fails(&site.push_line(bridge, "--node gw-0"), 1, "bridge site: ");
-    site.fails(&site.push_line("[[lane]]\nname = \"telemtry\"\n", "--node gw-0"), 1, "lane telemtry");
+    site.fails(&site.push_line(bridge, "--gateway gw-0"), 1, "bridge site: ");
+    site.fails(&site.push_line("[[lane]]\nname = \"telemtry\"\n", "--gateway gw-0"), 1, "lane telemtry");
     site.gateways[0].wait_status("to be healthy", |status| {
         status["lanes"].as_array().unwrap().len() == 1 && status["problems"] == serde_json::json!([])
     });
-    let said = site.fails(&site.push_line("[log]\nlevl = \"info\"\n", "--node gw-0"), 64, "level");
+    let said = site.fails(&site.push_line("[log]\nlevl = \"info\"\n", "--gateway gw-0"), 64, "level");
     assert!(!said.contains("local setting"), "{said}");
 }
 

@@ -41,7 +41,7 @@ impl Site {
         let token = self.server.join_token(&profile.split_whitespace().collect::<Vec<_>>());
         let builder = builder.name(&format!("gw-{}", self.gateways.len())).join(&token);
         let gateway = builder.sections(&format!("[downlink]\n{downlink}\n")).start();
-        self.wait_node(&gateway.name, |node| node["present"] == true && node["health"].is_object());
+        self.wait_gateway(&gateway.name, |name| name["present"] == true && name["health"].is_object());
         self.gateways.push(gateway);
     }
 
@@ -78,8 +78,8 @@ impl Site {
         format!("config push {} {to} --wait {WAVES}", self.file("document.toml", document))
     }
 
-    fn wait_node(&mut self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        self.server.wait_until(&format!("/v1/nodes/{name}"), wanted)
+    fn wait_gateway(&mut self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+        self.server.wait_until(&format!("/v1/gateways/{name}"), wanted)
     }
 }
 

@@ -7,22 +7,22 @@ use crate::support::modbus::ModbusDevice;
 #[ignore = "needs pymodbus"]
 fn pushed_modbus_device_is_committed_only_after_a_read() {
     let (site, device) = (Site::start(1, "trial_timeout = \"20s\""), ModbusDevice::start("pymodbus", "tcp", &[]));
-    let read = format!("modbus read {} 300 --node gw-0", device.url);
+    let read = format!("modbus read {} 300 --gateway gw-0", device.url);
     site.fails(&read, 1, "no [[modbus]] has the name or url");
     let push = |address: u16| {
         site.push_line(
             &device.table("meter", &format!("values = [{{ name = \"t\", address = {address} }}]")),
-            "--node gw-0",
+            "--gateway gw-0",
         )
     };
     site.fails(&push(999), 1, "modbus meter: t: exception 2");
     assert!(site.gateways[0].status()["modbus"].is_null());
     site.ok(&push(7));
     assert!(site.ok(&read).contains("21.7"));
-    assert!(site.ok("modbus read meter 3 --table input --json --node gw-0").contains("[1003,1004]"));
+    assert!(site.ok("modbus read meter 3 --table input --json --gateway gw-0").contains("[1003,1004]"));
 
     let serial = "[[modbus]]\nname = \"modem\"\nurl = \"rtu:///dev/ttyUSB2\"\nvalues = []";
-    site.fails(&site.push_line(serial, "--node gw-0"), 1, "allowed_files");
+    site.fails(&site.push_line(serial, "--gateway gw-0"), 1, "allowed_files");
 }
 
 #[test]
@@ -30,22 +30,22 @@ fn pushed_modbus_device_is_committed_only_after_a_read() {
 fn modbus_device_refuses_commands_and_has_its_unit_in_charts() {
     let (mut site, device) = (Site::start(1, "trial_timeout = \"10s\""), ModbusDevice::with_quirk("tcp", "none"));
     let send = |site: &Site, name: &str, id: &str| site.gateways[0].cli(&["command", "send", name, "stop", "--id", id]);
-    let waiting = |site: &Site| site.ok("command list meter --node gw-0");
+    let waiting = |site: &Site| site.ok("command list meter --gateway gw-0");
     assert_eq!(send(&site, "meter", "early").0, 0);
 
     // A document that is reverted costs no command.
     let unreachable =
         "[[modbus]]\nname = \"meter\"\nurl = \"tcp://127.0.0.1:1\"\nvalues = [{ name = \"p\", address = 7 }]";
-    site.fails(&site.push_line(unreachable, "--node gw-0"), 1, "cannot connect");
+    site.fails(&site.push_line(unreachable, "--gateway gw-0"), 1, "cannot connect");
     assert!(waiting(&site).contains("early"));
 
     let table = device.table("meter", "values = [{ name = \"p\", address = 7, unit = \"W\" }]");
-    site.ok(&site.push_line(&table, "--node gw-0"));
+    site.ok(&site.push_line(&table, "--gateway gw-0"));
     let chart = site.server.wait_until("/v1/series?device=meter&name=p", |chart| chart["series"][0].is_object());
     assert_eq!(chart["series"][0]["unit"], "W", "{chart}");
     assert_eq!(waiting(&site), "");
-    site.fails("command send meter stop --node gw-0 --wait 60s", 1, "never writes to a machine");
-    site.fails("command send meter stop --node gw-0 --id early --wait 60s", 1, "never writes to a machine");
+    site.fails("command send meter stop --gateway gw-0 --wait 60s", 1, "never writes to a machine");
+    site.fails("command send meter stop --gateway gw-0 --id early --wait 60s", 1, "never writes to a machine");
     assert_eq!(send(&site, "meter-writer", "other").0, 0);
 }
 
@@ -59,7 +59,7 @@ fn removed_modbus_unit_leaves_the_chart() {
         (r#"{ name = "q", address = 3 }"#, "3", "q", None),
     ];
     for (values, text, name, unit) in steps {
-        site.ok(&site.push_line(&device.table("meter", &format!("values = [{values}]")), "--node gw-0"));
+        site.ok(&site.push_line(&device.table("meter", &format!("values = [{values}]")), "--gateway gw-0"));
         let path = format!("/v1/series?device=meter&name={name}");
         let chart = site.server.wait_until(&path, |chart| chart["series"][0]["text"] == text);
         assert_eq!(chart["series"][0]["unit"].as_str(), unit, "{chart}");

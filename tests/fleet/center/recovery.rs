@@ -24,7 +24,7 @@ fn recovery_replaces_every_secret_of_the_server_and_keeps_its_gateways() {
     assert!(secrets(&site).iter().all(|secret| !stolen.contains(secret)));
     site.server.restart();
     for token in operator_tokens {
-        let request = site.server.agent().get(format!("{}/v1/nodes", site.server.url()));
+        let request = site.server.agent().get(format!("{}/v1/gateways", site.server.url()));
         assert_eq!(request.header("authorization", format!("Bearer {token}")).call().unwrap().status(), 401);
     }
     let late = Gateway::builder().name("late").start();
@@ -32,6 +32,6 @@ fn recovery_replaces_every_secret_of_the_server_and_keeps_its_gateways() {
     assert!(code != 0 && err.contains("was revoked"), "{out}{err}");
 
     site.gateways[0].start_again();
-    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--node gw-0"));
+    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--gateway gw-0"));
     site.add(Gateway::builder(), "", "");
 }

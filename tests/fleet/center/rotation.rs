@@ -24,7 +24,7 @@ impl Site {
 
     pub(super) fn wait_has_bundle(&mut self, name: &str) {
         let newest = BundleChain::decode(&self.bundle_text()).unwrap().newest().unwrap().0;
-        self.wait_node(name, |node| node["health"]["bundle"] == newest.full_version());
+        self.wait_gateway(name, |gateway| gateway["health"]["bundle"] == newest.full_version());
     }
 
     fn bundle_text(&self) -> String {
@@ -63,19 +63,19 @@ fn replacement_gateway_gets_devices_documents_and_models_after_the_artifact_key_
     assert_eq!(site.bundle_text(), before);
     site.ok(&format!("keys rotate artifact --yes --skip {}", id_in(&list, "model planted")));
     assert_ne!(site.artifact_key_id(), old_id);
-    site.fails(&format!("devices add other --node gw-0 --sign {old_key}"), 64, "revoked-key");
-    site.fails("model assign planted --version 1 --node gw-0", 64, "revoked key");
+    site.fails(&format!("devices add other --gateway gw-0 --sign {old_key}"), 64, "revoked-key");
+    site.fails("model assign planted --version 1 --gateway gw-0", 64, "revoked key");
     site.wait_has_bundle("gw-0");
     assert_eq!(post(&site.gateways[0].url(), "pump", Some(&token), "{}"), Some(202));
 
     site.gateways[0].stop();
     site.server.stop();
     site.server.restart();
-    site.gateways[0] = Gateway::builder().hardware("spare").join(&site.ok("nodes replace gw-0")).start();
-    site.wait_node("gw-0", |node| {
-        node["committed"]["sha256"].is_string()
-            && node["models"]["present"][0]["version"] == 1
-            && !node["health"]["device_lists"]["group:plant"].is_null()
+    site.gateways[0] = Gateway::builder().hardware("spare").join(&site.ok("gateways replace gw-0")).start();
+    site.wait_gateway("gw-0", |gateway| {
+        gateway["committed"]["sha256"].is_string()
+            && gateway["models"]["present"][0]["version"] == 1
+            && !gateway["health"]["device_lists"]["group:plant"].is_null()
     });
     let url = site.gateways[0].url();
     assert_eq!([Some(&*token), None].map(|token| post(&url, "pump", token, "{}")), [Some(202), Some(401)]);
@@ -90,7 +90,7 @@ fn status_names_the_command_that_signs_what_a_revoked_key_left() {
     let colleague = site.key_file(31);
     let public = crate::support::keys::key(31).public().clone();
     site.ok(&format!("keys bundle --artifact-key {public}"));
-    site.ok(&format!("devices add pump --node gw-0 --sign {colleague}"));
+    site.ok(&format!("devices add pump --gateway gw-0 --sign {colleague}"));
     site.ok(&format!("{} --sign {colleague}", site.push_line("[log]\nlevel = \"info\"\n", "--all")));
     site.fails("keys rotate artifact --yes", 64, "there are several artifact keys");
 
@@ -98,7 +98,7 @@ fn status_names_the_command_that_signs_what_a_revoked_key_left() {
     site.ok(&format!("{remedy} --revoke-only --yes"));
     site.server.wait_until("/v1/status", |status| {
         let problems = status["control"]["problems"].to_string();
-        problems.contains("device list of node:gw-0") && problems.matches(&remedy).count() == 2
+        problems.contains("device list of gateway:gw-0") && problems.matches(&remedy).count() == 2
     });
     site.ok(&format!("{remedy} --yes"));
     assert_eq!(site.problems(), json!([]));
@@ -107,7 +107,7 @@ fn status_names_the_command_that_signs_what_a_revoked_key_left() {
 #[test]
 fn interrupted_rotation_goes_on_with_the_same_key() {
     let mut site = Site::start(1, "");
-    site.ok("devices add pump --node gw-0");
+    site.ok("devices add pump --gateway gw-0");
     site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--all"));
     // The cloud refuses the document while it cannot read its policy.
     let policy = site.file("policy.rego", include_str!("../../../config/policy.rego"));
@@ -127,7 +127,7 @@ fn interrupted_rotation_goes_on_with_the_same_key() {
     site.server.restart();
     site.ok("keys rotate artifact --yes");
     assert_eq!(fs::read(site.server.path("offline-keys/artifact.key")).unwrap(), pending);
-    site.ok("devices add valve --node gw-0 --wait");
+    site.ok("devices add valve --gateway gw-0 --wait");
     assert_eq!(site.problems(), json!([]));
 }
 
@@ -135,7 +135,7 @@ fn interrupted_rotation_goes_on_with_the_same_key() {
 fn gateway_that_was_away_keeps_its_release_when_the_release_key_is_rotated() {
     let mut site = Site::start(1, "upgrade_trial = \"1s\"");
     site.publish("9.0.1", script("9.0.1", ""), "");
-    site.ok("upgrade 9.0.1 --node gw-0 --wait");
+    site.ok("upgrade 9.0.1 --gateway gw-0 --wait");
     site.gateways[0].stop();
     let list = site.fails("keys rotate release", 64, "program of 9.0.1");
     let old_id = list.split("This revokes the key ").nth(1).unwrap()[..16].to_owned();
@@ -145,10 +145,10 @@ fn gateway_that_was_away_keeps_its_release_when_the_release_key_is_rotated() {
     site.gateways[0].start_again();
     site.wait_has_bundle("gw-0");
     site.gateways[0].kill_and_restart();
-    assert!(site.ok("logs --node gw-0").contains("started"));
+    assert!(site.ok("logs --gateway gw-0").contains("started"));
     assert!(!site.gateways[0].log().contains("is revoked") && !site.gateways[0].log().contains("no longer trusted"));
     site.add(Gateway::builder(), "", "upgrade_trial = \"1s\"");
-    site.ok("upgrade 9.0.1 --node gw-1 --wait");
+    site.ok("upgrade 9.0.1 --gateway gw-1 --wait");
     site.wait_version("gw-0", "9.0.1");
     // The same passphrase opens the new key.
     site.publish("9.0.2", script("9.0.2", ""), "");

@@ -39,7 +39,7 @@ impl Site {
     }
 
     fn state_of(&self, name: &str) -> String {
-        self.ok("nodes").lines().find(|line| line.starts_with(name)).unwrap().to_owned()
+        self.ok("gateways").lines().find(|line| line.starts_with(name)).unwrap().to_owned()
     }
 }
 
@@ -53,20 +53,20 @@ fn new_controller_key_reaches_an_idle_gateway_and_the_list_shows_who_lacks_it() 
     let new = SecretKey::from_pem(&fs::read(&controller).unwrap()).unwrap();
     let new = new.public().id().to_string();
     site.gateways[0].wait_status("the new key", |status| status["downlink"]["keys"]["controller_keys"][0] == new);
-    site.wait_node("gw-0", |node| node["lacks_trust_bundle"] == false);
+    site.wait_gateway("gw-0", |gateway| gateway["lacks_trust_bundle"] == false);
     assert!(site.state_of("gw-0").ends_with("  ok"));
     let state = site.state_of("gw-1");
     assert!(state.contains("lacks the newest trust bundle"), "{state}");
-    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--node gw-0"));
+    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--gateway gw-0"));
 
     site.gateways[1].signal("CONT");
-    site.wait_node("gw-1", |node| node["lacks_trust_bundle"] == false);
-    assert!(site.ok("logs --node gw-1").contains("applied the trusted signing keys"));
+    site.wait_gateway("gw-1", |gateway| gateway["lacks_trust_bundle"] == false);
+    assert!(site.ok("logs --gateway gw-1").contains("applied the trusted signing keys"));
 
     site.server.stop();
     fs::write(&controller, old).unwrap();
     site.server.restart();
-    site.fails("logs --node gw-0", 75, "restart it with the new key");
+    site.fails("logs --gateway gw-0", 75, "restart it with the new key");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn gateway_that_was_away_follows_the_chain_to_a_new_root() {
     site.gateways[0].wait_for("to renew", PATIENCE, |process| has_renewed(process.log()));
     site.gateways.push(Gateway::builder().name("gw-1").join(&old_token).start());
     site.wait_trusts(1, "root_keys", NEW_ROOT);
-    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--node gw-0"));
+    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--gateway gw-0"));
 }
 
 /// Posts events until the audit of `server` has one.
@@ -117,7 +117,7 @@ fn gateway_leaves_a_stolen_server_when_it_next_asks_the_old_address() {
     drop(old_address);
     site.server.restart();
     wait_for_event(&site.gateways[0], &site.server);
-    assert!(site.ok("logs --node gw-0").contains("renewed the credentials"));
+    assert!(site.ok("logs --gateway gw-0").contains("renewed the credentials"));
 }
 
 #[test]
@@ -133,14 +133,14 @@ fn spare_root_wins_a_gateway_back_from_the_thief_of_server_and_everyday_root() {
     site.ok(&format!("keys rotate root --yes --new-key {root} --key {}", site.spare()));
     site.ok(&format!("keys recover --yes --key {root}"));
     let signed = thief.succeed(&["keys", "bundle", "--yes", "--address", &format!("localhost:{}", thief.port)]);
-    thief.wait_until("/v1/nodes/gw-0", |node| {
-        node["health"]["bundle"].as_str().is_some_and(|version| signed.contains(&format!("bundle {version}. ")))
+    thief.wait_until("/v1/gateways/gw-0", |gateway| {
+        gateway["health"]["bundle"].as_str().is_some_and(|version| signed.contains(&format!("bundle {version}. ")))
     });
 
     drop(old_address);
     site.server.restart();
     site.wait_trusts(0, "root_keys", NEW_ROOT);
-    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--node gw-0"));
+    site.ok(&site.push_line("[log]\nlevel = \"info\"\n", "--gateway gw-0"));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn program_of_a_revoked_release_key_never_starts() {
     let starts = site.server.path("starts");
     let count = || fs::read_to_string(&starts).unwrap().lines().count();
     site.publish("9.0.1", script("9.0.1", &format!("echo >> {}", starts.display())), "");
-    site.ok("upgrade 9.0.1 --node gw-0 --wait");
+    site.ok("upgrade 9.0.1 --gateway gw-0 --wait");
 
     site.gateways[0].stop();
     let before = count();
@@ -162,10 +162,10 @@ fn program_of_a_revoked_release_key_never_starts() {
     assert_eq!(count(), before + 1);
 
     site.ok("keys rotate release --revoke-only --yes");
-    site.wait_node("gw-0", |node| {
-        node["software"] == INSTALLED
-            && node["lacks_trust_bundle"] == false
-            && node["problems"][0]["code"] == "upgrade-fallback"
+    site.wait_gateway("gw-0", |gateway| {
+        gateway["software"] == INSTALLED
+            && gateway["lacks_trust_bundle"] == false
+            && gateway["problems"][0]["code"] == "upgrade-fallback"
     });
     site.gateways[0].kill_and_restart();
     assert_eq!(count(), before + 1, "the key is revoked");
@@ -184,7 +184,7 @@ fn program_of_a_revoked_release_key_never_starts() {
     site.wait_trusts(0, "release_keys", NEW_RELEASE);
     // The version of the revoked program keeps no lower one out.
     site.publish("8.0.0", script("8.0.0", ""), &format!("--sign {}", site.key_file(NEW_RELEASE)));
-    site.ok("upgrade 8.0.0 --node gw-0 --wait");
+    site.ok("upgrade 8.0.0 --gateway gw-0 --wait");
     site.wait_version("gw-0", "8.0.0");
     assert_eq!(count(), before + 1, "the gateway has not fetched it again");
 }

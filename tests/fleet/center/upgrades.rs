@@ -27,7 +27,7 @@ impl Site {
     }
 
     pub(super) fn wait_version(&mut self, name: &str, version: &str) {
-        self.wait_node(name, |node| node["software"] == version && node["present"] == true);
+        self.wait_gateway(name, |gateway| gateway["software"] == version && gateway["present"] == true);
     }
 
     /// Rolls `version` out to the group, and checks that it fails with `reason` on one gateway, and reaches no other.
@@ -70,23 +70,23 @@ fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
 
     let base = format!("--base {}={}", tidegate_fleet::release::processor(), site.file("base", first));
     site.publish("9.0.2", script("9.0.2", "") + &padding, &base);
-    site.ok("upgrade 9.0.2 --node gw-0 --wait");
+    site.ok("upgrade 9.0.2 --gateway gw-0 --wait");
     site.gateways[0].kill_and_restart();
-    site.wait_node("gw-0", |node| node["health"]["restarts"] == 3 && node["software"] == "9.0.2");
+    site.wait_gateway("gw-0", |gateway| gateway["health"]["restarts"] == 3 && gateway["software"] == "9.0.2");
     assert!(site.ok("release list").contains("0.00 MB"), "the patch is tiny");
 
-    site.fails("upgrade 9.0.1 --node gw-0", 64, "--rollback");
+    site.fails("upgrade 9.0.1 --gateway gw-0", 64, "--rollback");
     // A cloud can assign any release that was ever signed.
     let url = format!("{}/v1/models/tidegate/assign", site.server.url());
     let request = site.server.agent().post(url).header("authorization", site.server.bearer());
-    assert_eq!(request.send_json(serde_json::json!({"version": 1, "nodes": ["gw-0"]})).unwrap().status(), 200);
-    site.wait_node("gw-0", |node| {
-        node["models"]["reported"][0]["reason"].as_str().is_some_and(|why| why.starts_with("older"))
+    assert_eq!(request.send_json(serde_json::json!({"version": 1, "gateways": ["gw-0"]})).unwrap().status(), 200);
+    site.wait_gateway("gw-0", |gateway| {
+        gateway["models"]["reported"][0]["reason"].as_str().is_some_and(|why| why.starts_with("older"))
     });
 
     let artifact = site.server.path("offline-keys/artifact.key").display().to_string();
-    site.fails(&format!("upgrade 9.0.1 --node gw-0 --rollback --sign {artifact}"), 64, "release_keys");
-    site.ok("upgrade 9.0.1 --node gw-0 --rollback --wait");
+    site.fails(&format!("upgrade 9.0.1 --gateway gw-0 --rollback --sign {artifact}"), 64, "release_keys");
+    site.ok("upgrade 9.0.1 --gateway gw-0 --rollback --wait");
     site.wait_version("gw-0", "9.0.1");
     site.ok(&format!("upgrade {INSTALLED} --all --rollback --wait"));
     site.wait_version("gw-0", INSTALLED);
@@ -101,13 +101,13 @@ fn aborted_rollback_does_not_bring_the_newer_release_back() {
     site.ok("upgrade 9.0.1 --all --wait --waves 100% --soak 0s");
     site.gateways[1].kill9();
     site.ok(&format!("upgrade {INSTALLED} --all --rollback --waves 100%"));
-    let reported = |node: &serde_json::Value, outcome| {
-        node["models"]["reported"][0]["version"] == 2 && node["models"]["reported"][0]["outcome"] == outcome
+    let reported = |gateway: &serde_json::Value, outcome| {
+        gateway["models"]["reported"][0]["version"] == 2 && gateway["models"]["reported"][0]["outcome"] == outcome
     };
-    site.wait_node("gw-0", |node| reported(node, "active"));
-    let rollout = site.server.get("/v1/nodes/gw-0").unwrap()["rollout"].take();
+    site.wait_gateway("gw-0", |gateway| reported(gateway, "active"));
+    let rollout = site.server.get("/v1/gateways/gw-0").unwrap()["rollout"].take();
     site.ok(&format!("rollout abort {}", rollout.as_str().unwrap()));
-    site.wait_node("gw-0", |node| reported(node, "off") && node["software"] == INSTALLED);
+    site.wait_gateway("gw-0", |gateway| reported(gateway, "off") && gateway["software"] == INSTALLED);
 }
 
 #[test]
@@ -155,31 +155,31 @@ fn an_upgrade_during_an_outage_is_tried_again() {
     let (once, pid) = (site.server.path("once").display().to_string(), site.server.pid().unwrap());
     site.publish("9.0.1", script("9.0.1", &format!("mkdir {once} && kill -STOP {pid}")), "");
     // The server may stop before it answers.
-    let line = ["upgrade", "9.0.1", "--node", "gw-0", "--config", site.server.config()];
+    let line = ["upgrade", "9.0.1", "--gateway", "gw-0", "--config", site.server.config()];
     let _command = crate::support::process::Running(std::process::Command::new(BINARY).args(line).spawn().unwrap());
     site.gateways[0].wait_for("to give up for now", PATIENCE, |own| own.log().contains("tried again once it can"));
     site.server.signal("CONT");
-    site.wait_node("gw-0", |node| node["software"] == "9.0.1" && node["models"]["reported"][0]["outcome"] == "active");
+    site.wait_gateway("gw-0", |gateway| gateway["software"] == "9.0.1" && gateway["models"]["reported"][0]["outcome"] == "active");
 }
 
 #[test]
 fn an_aborted_trial_ends_and_a_damaged_release_gives_way_to_the_installed_program() {
     let mut site = Site::start(1, "upgrade_trial = \"1h\"");
     site.publish("9.0.1", script("9.0.1", ""), "");
-    site.ok("upgrade 9.0.1 --node gw-0 --id first");
+    site.ok("upgrade 9.0.1 --gateway gw-0 --id first");
     site.wait_version("gw-0", "9.0.1");
-    assert!(site.ok("nodes").contains("upgrade on trial"));
+    assert!(site.ok("gateways").contains("upgrade on trial"));
     site.ok("rollout abort first");
     site.wait_version("gw-0", INSTALLED);
 
     site.gateways[0].edit_config("1h", "1s");
-    site.ok("upgrade 9.0.1 --node gw-0 --wait");
+    site.ok("upgrade 9.0.1 --gateway gw-0 --wait");
     site.gateways[0].stop();
     let files = fs::read_dir(site.gateways[0].data_dir().join("programs")).unwrap().flatten();
     files.filter(|file| file.file_name() != "state").for_each(|file| fs::write(file.path(), "#!/bin/sh\n").unwrap());
     site.gateways[0].start_again();
-    site.wait_node("gw-0", |node| node["software"] == INSTALLED && node["problems"][0]["code"] == "upgrade-fallback");
-    site.ok("upgrade 9.0.1 --node gw-0 --wait");
+    site.wait_gateway("gw-0", |gateway| gateway["software"] == INSTALLED && gateway["problems"][0]["code"] == "upgrade-fallback");
+    site.ok("upgrade 9.0.1 --gateway gw-0 --wait");
     site.wait_version("gw-0", "9.0.1");
 }
 
@@ -193,11 +193,11 @@ fn a_gateway_that_joined_without_upgrades_or_runs_in_a_container_refuses() {
         run(Path::new(BINARY), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
     assert_eq!(code, 0, "{said}");
     site.wait_version("gw-0", INSTALLED);
-    site.fails("upgrade 9.0.1 --node gw-0 --wait", 1, "downlink.upgrades = true");
+    site.fails("upgrade 9.0.1 --gateway gw-0 --wait", 1, "downlink.upgrades = true");
 
     site.gateways[0].stop();
     let mut command = std::process::Command::new(BINARY);
     command.args(["edge", "--config", site.gateways[0].config()]).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
     let _pod = crate::support::process::Running(command.spawn().unwrap());
-    site.fails("upgrade 9.0.1 --node gw-0 --wait", 1, "runs in a container");
+    site.fails("upgrade 9.0.1 --gateway gw-0 --wait", 1, "runs in a container");
 }

@@ -36,14 +36,14 @@ fn gateway_that_reports_the_last_list_version_affects_only_itself() {
     lists["group:plant"]["version"] = json!(VERSION_MAX - 1);
     fs::write(&file, lists.to_string()).unwrap();
     site.gateways[1].start_again();
-    site.wait_node("gw-1", |node| node["health"]["device_lists"].to_string().contains(&(VERSION_MAX - 1).to_string()));
+    site.wait_gateway("gw-1", |gateway| gateway["health"]["device_lists"].to_string().contains(&(VERSION_MAX - 1).to_string()));
 
     site.fails("devices disable pump --group plant", 0, "does not reach gw-1,");
     site.fails("devices enable pump --group plant --wait", 75, NEW_EPOCH);
     assert_eq!(site.status_of_pump(0, &token), 202);
     site.fails("devices remove pump --group plant --wait", 75, NEW_EPOCH);
     assert_eq!(site.status_of_pump(0, &token), 403);
-    let honest = site.wait_node("gw-0", |node| node["ahead"] == false);
+    let honest = site.wait_gateway("gw-0", |gateway| gateway["ahead"] == false);
     assert_eq!(honest["health"]["device_lists"]["group:plant"]["version"], 4);
 
     // The same number could be from a thief.
@@ -61,15 +61,15 @@ fn restored_server_undoes_nothing_until_a_new_epoch() {
     site.server.stop();
     copy(&data, &backup);
     site.server.restart();
-    site.ok(&site.push_line(REQUIRED, "--node gw-0"));
+    site.ok(&site.push_line(REQUIRED, "--gateway gw-0"));
     site.ok("devices remove pump --group plant --wait");
 
     site.server.stop();
     fs::remove_dir_all(&data).unwrap();
     copy(&backup, &data);
     site.server.restart();
-    site.wait_node("gw-0", |node| node["ahead"] == true && node["unknown_device_lists"][0] == "group:plant");
-    assert!(site.ok("nodes").contains(NEW_EPOCH));
+    site.wait_gateway("gw-0", |gateway| gateway["ahead"] == true && gateway["unknown_device_lists"][0] == "group:plant");
+    assert!(site.ok("gateways").contains(NEW_EPOCH));
     // The first change has the version of the gateway's list, and the second a higher one.
     for device in ["valve", "fan"] {
         site.fails(&format!("devices add {device} --group plant --wait"), 75, NEW_EPOCH);
@@ -78,25 +78,25 @@ fn restored_server_undoes_nothing_until_a_new_epoch() {
 
     site.start_epoch();
     // Another epoch would not help, and the gateway is not "ok".
-    site.wait_node("gw-0", |node| node["needs_epoch"] == false);
-    let listed = site.ok("nodes");
+    site.wait_gateway("gw-0", |gateway| gateway["needs_epoch"] == false);
+    let listed = site.ok("gateways");
     assert!(listed.contains("push a document or change a device") && !listed.contains(NEW_EPOCH), "{listed}");
-    site.ok(&site.push_line(&format!("{REQUIRED}[http]\nmax_batch = 7\n"), "--node gw-0"));
+    site.ok(&site.push_line(&format!("{REQUIRED}[http]\nmax_batch = 7\n"), "--gateway gw-0"));
     site.fails("devices remove pump --group plant --wait", 0, "repeat the changes that were lost");
-    site.wait_node("gw-0", |node| node["ahead"] == false && node["lacks_device_lists"] == false);
+    site.wait_gateway("gw-0", |gateway| gateway["ahead"] == false && gateway["lacks_device_lists"] == false);
     assert_eq!(site.status_of_pump(0, &token), 403);
 }
 
 #[test]
 fn recovery_replaces_a_thiefs_document_or_says_that_it_still_runs() {
     let mut site = Site::start(2, "");
-    site.ok(&site.push_line("[http]\nmax_batch = 7\n", "--node gw-0"));
-    let own = site.wait_node("gw-0", |node| node["committed"]["sha256"].is_string())["committed"]["sha256"].clone();
+    site.ok(&site.push_line("[http]\nmax_batch = 7\n", "--gateway gw-0"));
+    let own = site.wait_gateway("gw-0", |name| name["committed"]["sha256"].is_string())["committed"]["sha256"].clone();
     let (data, backup) = (site.server.path("data"), site.server.path("backup"));
     site.server.stop();
     copy(&data, &backup);
     site.server.restart();
-    site.ok(&site.push_line("[http]\nmax_batch = 8\n", "--node gw-0 --node gw-1"));
+    site.ok(&site.push_line("[http]\nmax_batch = 8\n", "--gateway gw-0 --gateway gw-1"));
 
     site.server.stop();
     fs::remove_dir_all(&data).unwrap();
@@ -105,10 +105,10 @@ fn recovery_replaces_a_thiefs_document_or_says_that_it_still_runs() {
     site.server.restart();
     site.gateways.iter().for_each(|gateway| gateway.signal("HUP"));
     // The restored reports name this document too, but in the old epoch.
-    site.wait_node("gw-0", |node| node["accepted"]["epoch"].as_u64() > Some(0) && node["committed"]["sha256"] == own);
-    site.wait_node("gw-1", |node| node["ahead"] == true && node["needs_epoch"] == false);
-    site.ok("config rollback --node gw-1 --to local --wait");
-    site.wait_node("gw-1", |node| node["ahead"] == false && node["committed"]["sha256"].is_null());
+    site.wait_gateway("gw-0", |name| name["accepted"]["epoch"].as_u64() > Some(0) && name["committed"]["sha256"] == own);
+    site.wait_gateway("gw-1", |name| name["ahead"] == true && name["needs_epoch"] == false);
+    site.ok("config rollback --gateway gw-1 --to local --wait");
+    site.wait_gateway("gw-1", |name| name["ahead"] == false && name["committed"]["sha256"].is_null());
 }
 
 #[test]

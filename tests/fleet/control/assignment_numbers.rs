@@ -22,7 +22,7 @@ const STOP: Duration = Duration::from_secs(60);
 fn push(site: &Site, text: &str, more: &[&str]) -> (i32, String, String) {
     let sign = site.path("anna.key").display().to_string();
     let file = site.file("press.toml", text).display().to_string();
-    site.cli(0, &[&["config", "push", &file, "--sign", &sign, "--node", "press-7"], more].concat())
+    site.cli(0, &[&["config", "push", &file, "--sign", &sign, "--gateway", "press-7"], more].concat())
 }
 
 /// Waits until the cloud reports a problem that contains `words`, and returns it.
@@ -41,8 +41,8 @@ fn start_epoch(site: &Site) {
 }
 
 fn runs(site: &Site, version: u64) -> Value {
-    site.wait(0, "/v1/nodes/press-7", |node| {
-        node["committed"]["version"] == json!(version) && node["assignment"]["outstanding"] == false
+    site.wait(0, "/v1/gateways/press-7", |gateway| {
+        gateway["committed"]["version"] == json!(version) && gateway["assignment"]["outstanding"] == false
     })
 }
 
@@ -51,7 +51,7 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     let mut site = start_site("numbers-log", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");
-    site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
+    site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);
     for batch in [5, 6] {
         let (code, out, err) = push(&site, &format!("[http]\nmax_batch = {batch}\n"), &["--wait"]);
         assert_eq!(code, 0, "{out}{err}");
@@ -72,14 +72,14 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     let text = problem(&site, NEW_EPOCH);
     assert!(text.contains("gateway press-7 reports an assignment"), "{text}");
     site.clouds[0].wait_for("the warning", STOP, |cloud| cloud.log().contains(NEW_EPOCH));
-    let (_, out, _) = site.cli(0, &["nodes"]);
+    let (_, out, _) = site.cli(0, &["gateways"]);
     assert!(out.contains(NEW_EPOCH), "{out}");
-    let node = site.get(0, "/v1/nodes/press-7");
-    assert_eq!((&node["ahead"], &node["committed"]["version"]), (&json!(true), &json!(2)), "{node:#}");
+    let gateway = site.get(0, "/v1/gateways/press-7");
+    assert_eq!((&gateway["ahead"], &gateway["committed"]["version"]), (&json!(true), &json!(2)), "{gateway:#}");
 
     start_epoch(&site);
-    let node = runs(&site, 3);
-    assert_eq!(node["ahead"], false, "{node:#}");
+    let gateway = runs(&site, 3);
+    assert_eq!(gateway["ahead"], false, "{gateway:#}");
     assert_eq!(site.get(0, "/v1/status")["control"]["problems"], json!([]));
 }
 
@@ -88,13 +88,13 @@ async fn bundle_with_higher_epoch_restores_config_pushes_after_controller_key_th
     let mut site = start_site("numbers-stolen", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");
-    site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
+    site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);
     let (code, out, err) = push(&site, "[http]\nmax_batch = 5\n", &["--wait"]);
     assert_eq!(code, 0, "{out}{err}");
 
     // The thief assigns the local configuration with the highest possible number.
     let stolen = Assignment {
-        node: "press-7".to_owned(),
+        gateway: "press-7".to_owned(),
         epoch: 0,
         number: NUMBER_MAX,
         issued_at: in_seconds(0),
@@ -115,9 +115,9 @@ async fn bundle_with_higher_epoch_restores_config_pushes_after_controller_key_th
     start_epoch(&site);
     let (code, out, err) = push(&site, "[http]\nmax_batch = 6\n", &["--wait"]);
     assert_eq!(code, 0, "{out}{err}");
-    let node = runs(&site, 2);
-    let epoch = &node["accepted"]["epoch"];
-    assert!(epoch.as_u64() > Some(0) && node["ahead"] == false, "{node:#}");
+    let gateway = runs(&site, 2);
+    let epoch = &gateway["accepted"]["epoch"];
+    assert!(epoch.as_u64() > Some(0) && gateway["ahead"] == false, "{gateway:#}");
     let status = site.get(0, "/v1/status")["control"].clone();
     assert_eq!((&status["bundle_epoch"], &status["problems"]), (epoch, &json!([])), "{status:#}");
 }

@@ -1,4 +1,4 @@
-//! Tests the output and exit codes of `tidegate config push|history|rollback`, `rollout` and `nodes`.
+//! Tests the output and exit codes of `tidegate config push|history|rollback`, `rollout` and `gateways`.
 
 use super::fake_gateways::{BAD, FakeGateways};
 use super::site::{document, start_site};
@@ -22,7 +22,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     let site = start_site("commands", 1, "");
     let fleet = FakeGateways::start(&site);
     fleet.install(["press-1", "press-2", "press-3"].map(str::to_owned), "plant-7");
-    site.wait(0, "/v1/nodes?state=present", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 3));
+    site.wait(0, "/v1/gateways?state=present", |gateways| gateways["items"].as_array().is_some_and(|n| n.len() == 3));
     site.wait_ready(0);
     let key = site.path("anna.key").display().to_string();
     let path = |name: &str, text: &str| site.file(name, text).display().to_string();
@@ -43,24 +43,24 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
         |file: &str, more: &[&str]| site.cli(0, &[&["config", "push", file, "--sign", &key, "--wait"], more].concat());
     let done = push(&good, &["--group", "plant-7", "--waves", "50%,100%", "--soak", "200ms", "--reason", "first"]);
     told(&done, 0, &["stored as version 1", "wave 1 of 2", "completed: 3 of 3 gateways"]);
-    let done = push(&path("next.toml", "[http]\nmax_batch = 6\n"), &["--node", "press-2", "--node", "press-3"]);
+    let done = push(&path("next.toml", "[http]\nmax_batch = 6\n"), &["--gateway", "press-2", "--gateway", "press-3"]);
     told(&done, 0, &["stored as version 2", "completed: 2 of 2"]);
     assert_eq!((fleet.running(Some(1)), fleet.running(Some(2))), (1, 2));
 
-    let done = push(&path("bad.toml", &document(3, BAD)), &["--node", "press-2"]);
+    let done = push(&path("bad.toml", &document(3, BAD)), &["--gateway", "press-2"]);
     told(&done, 1, &["aborted", "1 failed", "failed: press-2: not-connected"]);
-    site.wait(0, "/v1/nodes/press-2", |node| node["assignment"]["outstanding"] == false);
-    let nodes = site.cli(0, &["nodes", "--group", "plant-7"]);
-    told(&nodes, 0, &["press-1", "group:plant-7 1 + gateway 2", "ok"]);
-    assert_eq!(nodes.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", nodes.1);
-    told(&site.cli(0, &["nodes", "press-9"]), 64, &["press-9", "never reported"]);
+    site.wait(0, "/v1/gateways/press-2", |gateway| gateway["assignment"]["outstanding"] == false);
+    let gateways = site.cli(0, &["gateways", "--group", "plant-7"]);
+    told(&gateways, 0, &["press-1", "group:plant-7 1 + gateway 2", "ok"]);
+    assert_eq!(gateways.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", gateways.1);
+    told(&site.cli(0, &["gateways", "press-9"]), 64, &["press-9", "never reported"]);
 
     let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["first", "created version 1", "aborted", "(unverified)", "controller"]);
-    let done = site.cli(0, &["config", "history", "--node", "press-2"]);
+    let done = site.cli(0, &["config", "history", "--gateway", "press-2"]);
     told(&done, 0, &["failure", "not-connected", "version 3", "success"]);
 
-    let done = site.cli(0, &["config", "rollback", "--node", "press-3", "--wait"]);
+    let done = site.cli(0, &["config", "rollback", "--gateway", "press-3", "--wait"]);
     told(&done, 0, &["press-3: removing the gateway layer", "completed: 1 of 1"]);
     assert_eq!((fleet.running(Some(1)), fleet.running(Some(2))), (2, 1));
     let done = site.cli(0, &["config", "rollback", "--all", "--to", "local", "--wait"]);
@@ -72,7 +72,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     let held = site.cli(0, &[push.as_slice(), &["--require-approval", "--id", "slow"]].concat());
     told(&held, 0, &["slow", "running"]);
     told(
-        &site.cli(0, &["config", "rollback", "--node", "press-1"]),
+        &site.cli(0, &["config", "rollback", "--gateway", "press-1"]),
         64,
         &["in the unfinished rollout slow", "rollout abort slow"],
     );
@@ -85,7 +85,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(&site.cli(0, &["rollout", "show", "slower"]), 64, &["no rollout"]);
     let nobody = crate::support::process::run(
         std::path::Path::new(env!("CARGO_BIN_EXE_tidegate")),
-        &["nodes", "--cloud", "http://127.0.0.1:1"],
+        &["gateways", "--cloud", "http://127.0.0.1:1"],
     );
     told(&nobody, 75, &["cannot reach the cloud"]);
 }
@@ -95,9 +95,9 @@ async fn device_command_is_signed_and_written_to_gateway_topic() {
     let site = start_site("devices", 1, "");
     site.wait_ready(0);
     let send =
-        |more: &[&str]| site.cli(0, &[&["command", "send", "sensor-3", "reboot", "--node", "press-7"], more].concat());
+        |more: &[&str]| site.cli(0, &[&["command", "send", "sensor-3", "reboot", "--gateway", "press-7"], more].concat());
     told(&send(&[]), 64, &["there is no gateway press-7"]);
-    told(&site.cli(0, &["nodes", "set", "press-7", "--group", "new"]), 0, &[]);
+    told(&site.cli(0, &["gateways", "set", "press-7", "--group", "new"]), 0, &[]);
     told(&send(&["--id", "c1", "--data", "{\"in\":1.0}", "--expires", "1h"]), 0, &["c1"]);
     told(&send(&["--id", "c 1"]), 64, &["422"]);
     told(&send(&["--expires", "10000d"]), 64, &["at most 365d"]);
@@ -117,7 +117,7 @@ async fn device_command_is_signed_and_written_to_gateway_topic() {
     let verified = TrustStore::of_controller(key(CONTROLLER).public()).verify(envelope, PayloadKind::Command).unwrap();
     let command = Command::of(&verified).unwrap();
     assert_eq!(
-        (&*command.node, &*command.device, &*command.id, &*command.name),
+        (&*command.gateway, &*command.device, &*command.id, &*command.name),
         ("press-7", "sensor-3", "c1", "reboot")
     );
     assert_eq!(
@@ -139,7 +139,7 @@ async fn operator_log_names_operator_identified_by_token() {
     site.wait_ready(0);
     let key = site.path("anna.key").display().to_string();
     let file = site.file("press.toml", "[http]\nmax_batch = 5\n").display().to_string();
-    let push = ["config", "push", &file, "--sign", &key, "--node", "press-1", "--id", "one"];
+    let push = ["config", "push", &file, "--sign", &key, "--gateway", "press-1", "--id", "one"];
     told(&site.cli(0, &push), 64, &["needs a token", "--token-file"]);
     let token = token.display().to_string();
     let with_token = [&push[..], &["--token-file", &token]].concat();

@@ -60,8 +60,8 @@ pub struct FakeGateways {
 }
 
 /// Returns a gateway's signing key, before or after a disk replacement.
-pub fn key_of(node: &str, is_replaced: bool) -> SecretKey {
-    SecretKey::from_seed(&Sha256Digest::of(format!("{node} {is_replaced}").as_bytes()).bytes()).unwrap()
+pub fn key_of(gateway: &str, is_replaced: bool) -> SecretKey {
+    SecretKey::from_seed(&Sha256Digest::of(format!("{gateway} {is_replaced}").as_bytes()).bytes()).unwrap()
 }
 
 impl FakeGateways {
@@ -77,9 +77,9 @@ impl FakeGateways {
         let of = replaced.clone();
         tasks.spawn_contained("reporter", async move {
             while let Some(report) = sends.recv().await {
-                let is_replaced = of.lock().unwrap().contains(&report.node);
-                let payload = report.message(Some(&key_of(&report.node, is_replaced)));
-                let message = OutgoingMessage { key: report.node, properties: Vec::new(), payload: payload.into() };
+                let is_replaced = of.lock().unwrap().contains(&report.gateway);
+                let payload = report.message(Some(&key_of(&report.gateway, is_replaced)));
+                let message = OutgoingMessage { key: report.gateway, properties: Vec::new(), payload: payload.into() };
                 // Like a real gateway, retry until there is a receipt.
                 while writer.write(message.clone()).await.is_err() {
                     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -182,7 +182,7 @@ fn take(gateway: &mut FakeGateway, name: &str, trust: &TrustStore, reports: &mps
     let Some(bytes) = gateway.waiting.take() else { return };
     let nobody = TrustStore::default();
     let trust = if gateway.distrusts { &nobody } else { trust };
-    let situation = VerifyContext { node: name, trust, accepted: gateway.accepted, now: None };
+    let situation = VerifyContext { gateway: name, trust, accepted: gateway.accepted, now: None };
     let offer = match verify_inbox_message(&bytes, &situation) {
         Ok(offer) => offer,
         Err(refusal) => {
@@ -221,7 +221,7 @@ fn take(gateway: &mut FakeGateway, name: &str, trust: &TrustStore, reports: &mps
 
 pub fn report(name: &str, gateway: &FakeGateway, what: ReportBody) -> GatewayReport {
     GatewayReport {
-        node: name.to_owned(),
+        gateway: name.to_owned(),
         incarnation: "00ff".into(),
         process: String::new(),
         at_ms: None,

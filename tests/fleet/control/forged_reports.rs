@@ -17,9 +17,9 @@ use tidegate_pulsar::names;
 
 const TENANT: &str = "forged";
 
-pub fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
+pub fn decided(gateway: &str, number: u64, outcome: Outcome) -> GatewayReport {
     GatewayReport {
-        node: node.to_owned(),
+        gateway: gateway.to_owned(),
         incarnation: "00ff".into(),
         process: String::new(),
         at_ms: None,
@@ -38,7 +38,7 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-7".to_owned()], "plant-7");
-    let heard = site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
+    let heard = site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);
     assert_eq!(heard["key"], json!(key_of("press-7", false).public().id().to_string()));
     let config = config_for(&site.broker, TENANT);
     let (tasks, cluster) = (Tasks::new(), Cluster::of(&config.pulsar).unwrap());
@@ -53,9 +53,9 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     // With the gateway offline, only the forger sends reports.
     fleet.online(&["press-7"], false);
     let bad = site.store(0, &document(1, BAD));
-    site.push(0, "one", Some(&bad), &json!({ "nodes": ["press-7"] }), &plan(&[100], 0));
-    let node = site.wait(0, "/v1/nodes/press-7", |node| node["assignment"]["outstanding"] == true);
-    let number = node["assignment"]["number"].as_u64().unwrap();
+    site.push(0, "one", Some(&bad), &json!({ "gateways": ["press-7"] }), &plan(&[100], 0));
+    let gateway = site.wait(0, "/v1/gateways/press-7", |gateway| gateway["assignment"]["outstanding"] == true);
+    let number = gateway["assignment"]["number"].as_u64().unwrap();
     for (number, outcome) in
         [(u64::MAX, Outcome::Superseded), (number, Outcome::Committed), (number, Outcome::Reverted)]
     {
@@ -82,11 +82,11 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
         (&json!("running"), &json!(0), &json!(0)),
         "{rollout:#}"
     );
-    let node = site.get(0, "/v1/nodes/press-7");
-    assert_eq!((&node["decided"], &node["software"]), (&json!(null), &json!("test")), "{node:#}");
-    assert_eq!(node["key_conflict"]["reports"], 3, "{node:#}");
-    let (code, out, err) = site.cli(0, &["nodes", "press-7"]);
-    assert!(code == 0 && out.contains("tidegate nodes replace press-7"), "{out}{err}");
+    let gateway = site.get(0, "/v1/gateways/press-7");
+    assert_eq!((&gateway["decided"], &gateway["software"]), (&json!(null), &json!("test")), "{gateway:#}");
+    assert_eq!(gateway["key_conflict"]["reports"], 3, "{gateway:#}");
+    let (code, out, err) = site.cli(0, &["gateways", "press-7"]);
+    assert!(code == 0 && out.contains("tidegate gateways replace press-7"), "{out}{err}");
 
     // A validly signed number that was never assigned: the gateway belonged to another cloud or is compromised.
     send(decided("press-7", u64::MAX, Outcome::Superseded).message(Some(&key_of("press-7", false)))).await;
@@ -96,17 +96,17 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     assert_eq!(dropped("ahead"), 1.0);
 
     // After a disk replacement the old key stays registered, also across cloud restarts.
-    site.wait(0, "/v1/nodes/press-7", |node| node["assignment"]["outstanding"] == false);
+    site.wait(0, "/v1/gateways/press-7", |gateway| gateway["assignment"]["outstanding"] == false);
     fleet.replace_disk("press-7");
     site.clouds[0].kill9();
     site.clouds[0].restart();
     site.wait_ready(0);
-    let node = site.wait(0, "/v1/nodes/press-7", |node| node["key_conflict"]["reports"].as_u64() > Some(0));
-    assert_eq!(node["key"], heard["key"], "{node:#}");
+    let gateway = site.wait(0, "/v1/gateways/press-7", |gateway| gateway["key_conflict"]["reports"].as_u64() > Some(0));
+    assert_eq!(gateway["key"], heard["key"], "{gateway:#}");
     site.replace_key(0, "press-7");
     let new = json!(key_of("press-7", true).public().id().to_string());
-    site.wait(0, "/v1/nodes/press-7", |node| {
-        node["key"] == new && node["present"] == true && node["key_conflict"].is_null()
+    site.wait(0, "/v1/gateways/press-7", |gateway| {
+        gateway["key"] == new && gateway["present"] == true && gateway["key_conflict"].is_null()
     });
     tasks.stop(Duration::from_secs(5)).await;
 }
@@ -125,10 +125,10 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
     let (keys, work) =
         Writer::new(cluster.clone(), names::keys_topic(tenant), Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("keys", work);
-    for node in (0..TALKERS).map(|n| format!("talker-{n}")) {
+    for gateway in (0..TALKERS).map(|n| format!("talker-{n}")) {
         let join = Join {
-            node: node.as_str().into(),
-            key: key_of(&node, false).public().clone(),
+            gateway: gateway.as_str().into(),
+            key: key_of(&gateway, false).public().clone(),
             hardware: String::new(),
             tag_secret: SharedSecret::new([0; 32]),
             permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None },
@@ -137,7 +137,7 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
             shard: names::Shard::FIRST,
         };
         let payload = Record::new(1, "", Change::Joined(join)).encode().into();
-        keys.write(OutgoingMessage { key: node, properties: Vec::new(), payload }).await.unwrap();
+        keys.write(OutgoingMessage { key: gateway, properties: Vec::new(), payload }).await.unwrap();
     }
     site.admission().catch_up();
     let (writer, work) =
@@ -147,19 +147,19 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
     let lanes: Vec<LaneBacklog> =
         (0..40).map(|n| LaneBacklog { name: name(n), events: u64::MAX, bytes: u64::MAX }).collect();
     for n in 0..TALKERS {
-        let node = format!("talker-{n}");
+        let gateway = format!("talker-{n}");
         let what =
             ReportBody::Present { uptime_s: 1, next_s: 60, lanes: lanes.clone(), models: Vec::new(), health: None };
-        let report = GatewayReport { what, ..decided(&node, 0, Outcome::Committed) };
-        let payload = report.message(Some(&key_of(&node, false))).into();
-        writer.write(OutgoingMessage { key: node, properties: Vec::new(), payload }).await.unwrap();
+        let report = GatewayReport { what, ..decided(&gateway, 0, Outcome::Committed) };
+        let payload = report.message(Some(&key_of(&gateway, false))).into();
+        writer.write(OutgoingMessage { key: gateway, properties: Vec::new(), payload }).await.unwrap();
     }
-    site.wait(0, "/v1/status", |status| status["control"]["nodes"] == json!(TALKERS));
-    let page = site.get(0, "/v1/nodes?limit=1000");
+    site.wait(0, "/v1/status", |status| status["control"]["gateways"] == json!(TALKERS));
+    let page = site.get(0, "/v1/gateways?limit=1000");
     let shown = page["items"].as_array().unwrap().len();
     assert!(shown < TALKERS && page["next"].is_string(), "{shown}");
     assert!(page.to_string().len() < 9 << 20, "{}", page.to_string().len());
-    let (code, out, err) = site.cli(0, &["nodes", "--json"]);
+    let (code, out, err) = site.cli(0, &["gateways", "--json"]);
     assert_eq!((code, out.lines().count()), (0, TALKERS), "{err}");
     tasks.stop(Duration::from_secs(5)).await;
 }

@@ -40,31 +40,31 @@ async fn send_all(inboxes: &FanoutWriter, messages: Vec<(String, OutgoingMessage
 async fn terminated_inbox_topic_does_not_block_cloud_messages_to_other_gateways() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "many");
-    let nodes = usize::try_from(setting("TIDEGATE_TEST_INBOXES", 300)).unwrap();
+    let gateways = usize::try_from(setting("TIDEGATE_TEST_INBOXES", 300)).unwrap();
     let tasks = Tasks::new();
     let inboxes = FanoutWriter::new(&tasks, cluster.clone(), Clock::system());
     let messages = |round: usize| {
         let message =
-            move |n| (names::Shard::FIRST.inbox_topic("many", &format!("node-{n}")), message(&format!("{round}-{n}")));
-        (0..nodes).map(message).collect::<Vec<_>>()
+            move |n| (names::Shard::FIRST.inbox_topic("many", &format!("gateway-{n}")), message(&format!("{round}-{n}")));
+        (0..gateways).map(message).collect::<Vec<_>>()
     };
     for round in 0..3 {
         let begun = Instant::now();
         let sent = send_all(&inboxes, messages(round)).await;
         assert!(sent.iter().all(Result::is_ok), "{:?}", sent.iter().find(|s| s.is_err()));
-        println!("{nodes} inboxes, round {round}: {:?}", begun.elapsed());
+        println!("{gateways} inboxes, round {round}: {:?}", begun.elapsed());
     }
-    broker.admin("POST", "persistent/many/control/inbox-node-0/terminate", "");
+    broker.admin("POST", "persistent/many/control/inbox-gateway-0/terminate", "");
     let begun = Instant::now();
     let sent = send_all(&inboxes, messages(3)).await;
     println!("one of them is terminated: {:?}", begun.elapsed());
     assert!(matches!(&sent[0], Err(SendError::Topic(why)) if why.contains("erminated")), "{:?}", sent[0]);
     assert!(sent[1..].iter().all(Result::is_ok), "{:?}", sent[1..].iter().find(|s| s.is_err()));
 
-    let not_due = inboxes.send(&names::Shard::FIRST.inbox_topic("many", "node-1"), &message("late"), || false).await;
+    let not_due = inboxes.send(&names::Shard::FIRST.inbox_topic("many", "gateway-1"), &message("late"), || false).await;
     assert_eq!(not_due, Err(SendError::Stale));
-    for n in [1, nodes / 2, nodes - 1] {
-        let heard = reader(&tasks, &cluster, &names::Shard::FIRST.inbox_topic("many", &format!("node-{n}")));
+    for n in [1, gateways / 2, gateways - 1] {
+        let heard = reader(&tasks, &cluster, &names::Shard::FIRST.inbox_topic("many", &format!("gateway-{n}")));
         let expected: Vec<String> = (0..4).map(|round| format!("{round}-{n}")).collect();
         assert_eq!(texts(&take(&heard, 4)), expected);
     }
@@ -139,7 +139,7 @@ async fn unresponsive_inbox_does_not_block_other_inboxes() {
     tasks.spawn_contained("mute", async move {
         let _ = told.send(mute.send(MUTE, &message("x"), ALWAYS).await);
     });
-    let others = (0..2_000).map(|n| (names::Shard::FIRST.inbox_topic("false", &format!("node-{n}")), message("x")));
+    let others = (0..2_000).map(|n| (names::Shard::FIRST.inbox_topic("false", &format!("gateway-{n}")), message("x")));
     let begun = Instant::now();
     let sent = send_all(&inboxes, others.collect()).await;
     println!("2000 others: {:?}", begun.elapsed());

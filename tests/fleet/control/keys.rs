@@ -22,9 +22,9 @@ async fn document_with_revoked_key_can_be_signed_again_and_restored() {
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-1".to_owned()], "plant-7");
-    site.wait(0, "/v1/nodes/press-1", |node| node["present"] == true);
+    site.wait(0, "/v1/gateways/press-1", |gateway| gateway["present"] == true);
     let (one, two) = (document(1, "max_batch = 5"), document(2, "max_batch = 6"));
-    let to = json!({ "nodes": ["press-1"] });
+    let to = json!({ "gateways": ["press-1"] });
     let first = site.store(0, &one);
     site.push(0, "one", Some(&first), &to, &plan(&[100], 0));
     site.wait(0, "/v1/rollouts/one", |rollout| rollout["stage"] == "completed");
@@ -44,9 +44,9 @@ async fn document_with_revoked_key_can_be_signed_again_and_restored() {
     eventually("the second", PATIENCE, || fleet.running(Some(2)), |n| *n == 1).await;
     let (code, out, err) = site.cli(0, &["rollout", "abort", "two"]);
     assert!(code == 0 && out.contains("gateways reject document version 1 "), "{out}{err}");
-    let refused = |node: &serde_json::Value| node["refused"]["reason"].as_str().map(str::to_owned);
-    let node = site.wait(0, "/v1/nodes/press-1", |node| refused(node).is_some());
-    assert!(refused(&node).unwrap().starts_with("revoked-key"), "{node:#}");
+    let refused = |gateway: &serde_json::Value| gateway["refused"]["reason"].as_str().map(str::to_owned);
+    let gateway = site.wait(0, "/v1/gateways/press-1", |gateway| refused(gateway).is_some());
+    assert!(refused(&gateway).unwrap().starts_with("revoked-key"), "{gateway:#}");
 
     let store = || site.request(0, "POST", "/v1/documents", &signed_document(&one, BEN)).0;
     assert_eq!((store(), store()), (201, 200));

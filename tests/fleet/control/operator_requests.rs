@@ -32,7 +32,7 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
     refused(&signed_document(&good, ARTIFACT).replacen("\"payload\":\"", "\"payload\":\"AAAA", 1), "bad-signature");
     refused(&signed_document("[http]\nmax_batch = 5\n", ARTIFACT), "no [document] version");
     refused(&signed_document(&document(8, "max_batch = \"five\"\nmax_bach = 5"), ARTIFACT), "max_bach");
-    refused(&signed_document("[node]\nid = \"x\"\n[document]\nversion = 9\n", ARTIFACT), "is a local setting");
+    refused(&signed_document("[gateway]\nid = \"x\"\n[document]\nversion = 9\n", ARTIFACT), "is a local setting");
     refused(&signed_document("[document]\nversion = 9\nexpires = \"2020-01-01T00:00:00Z\"\n", ARTIFACT), "expired");
     refused(
         &signed_document("[uplink]\npulsar = [\"pulsar://evil.example\"]\n[document]\nversion = 9\n", ARTIFACT),
@@ -52,8 +52,8 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
     assert_eq!(envelope["payloadType"], "application/vnd.tidegate.config.v1+toml");
 
     // The current policy applies, even to a draft that an earlier one allowed.
-    let order = |id: &str, node: &str| {
-        let order = json!({ "id": id, "document": sha256(&good), "nodes": [node], "plan": plan(&[100], 0) });
+    let order = |id: &str, gateway: &str| {
+        let order = json!({ "id": id, "document": sha256(&good), "gateways": [gateway], "plan": plan(&[100], 0) });
         site.request(0, "POST", "/v1/rollouts", &order.to_string())
     };
     assert_eq!(order("draft", "press-7").0, 201);
@@ -72,7 +72,7 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
     let text = document(1, "max_batch = 5");
     let digest = site.store(0, &text);
     let order = |change: serde_json::Value| {
-        let mut order = json!({ "id": "r1", "document": digest, "nodes": ["press-7"], "plan": plan(&[100], 0) });
+        let mut order = json!({ "id": "r1", "document": digest, "gateways": ["press-7"], "plan": plan(&[100], 0) });
         for (name, value) in change.as_object().unwrap() {
             order[name] = value.clone();
         }
@@ -83,8 +83,8 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
         assert_eq!(is, status, "{answer:#}");
         assert!(answer["detail"].as_str().unwrap().contains(words), "{answer:#}");
     };
-    refused(json!({ "nodes": [] }), 422, "selects no gateway");
-    refused(json!({ "nodes": ["press 7"] }), 422, "invalid gateway name");
+    refused(json!({ "gateways": [] }), 422, "selects no gateway");
+    refused(json!({ "gateways": ["press 7"] }), 422, "invalid gateway name");
     refused(json!({ "id": "a b" }), 422, "invalid rollout ID");
     refused(json!({ "document": sha256("x") }), 404, "there is no document");
     refused(json!({ "document": "x" }), 400, "invalid request body");
@@ -103,7 +103,7 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
     assert_eq!((act("abort", ""), act("pause", "")), (200, 409));
     assert_eq!(site.request(0, "POST", "/v1/rollouts/r2/start", "{}").0, 404);
     assert_eq!(site.request(0, "PUT", "/v1/rollouts", "{}").0, 405);
-    assert_eq!(site.request(0, "POST", "/v1/nodes", "{}").0, 405);
+    assert_eq!(site.request(0, "POST", "/v1/gateways", "{}").0, 405);
     // Rejected requests are logged too, with author and reason.
     let is_refused = |order: &Value| {
         (&order["by"], &order["order"], &order["status"])
@@ -138,8 +138,8 @@ const GIVEN_UP: usize = 5;
 async fn operator_request_completes_and_is_logged_after_client_disconnects() {
     let site = start_site("orders-gone", 1, "");
     site.wait_ready(0);
-    assert_eq!(site.request(0, "POST", "/v1/nodes/press-7/set", r#"{"groups":["new"]}"#).0, 200);
-    let (path, body) = ("/v1/nodes/press-7/devices/sensor-3/commands", r#"{"name":"reboot"}"#);
+    assert_eq!(site.request(0, "POST", "/v1/gateways/press-7/set", r#"{"groups":["new"]}"#).0, 200);
+    let (path, body) = ("/v1/gateways/press-7/devices/sensor-3/commands", r#"{"name":"reboot"}"#);
     let url = site.clouds[0].url();
     let address = url.strip_prefix("http://").unwrap();
     for _ in 0..GIVEN_UP {

@@ -7,7 +7,7 @@ async fn config_push_commits_good_document_and_reverts_bad_one_on_gateway_proces
     let mut site = start_site("real", 1, "");
     site.wait_ready(0);
     site.add_gateway("press-7", "20s", "");
-    let heard = site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
+    let heard = site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);
     assert_eq!(heard["groups"][0], "plant-7", "{heard:#}");
     let sign = site.path("anna.key").display().to_string();
     let push = |name: &str, text: &str| {
@@ -24,6 +24,6 @@ async fn config_push_commits_good_document_and_reverts_bad_one_on_gateway_proces
     assert_eq!(code, 0, "{out}{err}");
     let (code, out, err) = push("bad.toml", "[uplink]\npulsar = [\"pulsar://127.0.0.1:1\"]\n");
     assert!(code == 1 && err.contains("failed: press-7"), "{out}{err}");
-    let node = site.wait(0, "/v1/nodes/press-7", |node| node["assignment"]["outstanding"] == false);
-    assert_eq!(node["committed"]["version"], 1, "{node:#}");
+    let gateway = site.wait(0, "/v1/gateways/press-7", |gateway| gateway["assignment"]["outstanding"] == false);
+    assert_eq!(gateway["committed"]["version"], 1, "{gateway:#}");
 }

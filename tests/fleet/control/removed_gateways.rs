@@ -15,16 +15,16 @@ use tidegate_fleet::report::{Outcome, ReportBody};
 use tidegate_pulsar::names;
 
 /// Sends one heartbeat, signed with the key from before or after a disk replacement.
-async fn report(site: &Site, node: &str, is_replaced: bool) {
+async fn report(site: &Site, gateway: &str, is_replaced: bool) {
     let (tasks, cluster) = (Tasks::new(), site.cluster());
     let topic = names::Shard::FIRST.reports_topic(&site.tenant);
     let (writer, work) = Writer::new(cluster, topic, Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("reports", work);
-    let mut report = decided(node, 0, Outcome::Committed);
+    let mut report = decided(gateway, 0, Outcome::Committed);
     report.what =
         ReportBody::Present { uptime_s: 1, next_s: 3600, lanes: Vec::new(), models: Vec::new(), health: None };
-    let payload = report.message(Some(&key_of(node, is_replaced))).into();
-    writer.write(OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload }).await.unwrap();
+    let payload = report.message(Some(&key_of(gateway, is_replaced))).into();
+    writer.write(OutgoingMessage { key: gateway.to_owned(), properties: Vec::new(), payload }).await.unwrap();
     tasks.stop(Duration::from_secs(5)).await;
 }
 
@@ -36,8 +36,8 @@ fn id(is_replaced: bool) -> Value {
 fn restart(site: &mut Site) -> Value {
     site.clouds[0].kill9();
     site.clouds[0].restart();
-    site.wait(0, "/v1/nodes", |nodes| nodes["items"].is_array());
-    site.get(0, "/v1/nodes/press-7")
+    site.wait(0, "/v1/gateways", |gateways| gateways["items"].is_array());
+    site.get(0, "/v1/gateways/press-7")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,36 +45,36 @@ async fn replaced_key_stays_out_after_a_cloud_restart() {
     let mut site = start_site("key-reset", 1, "");
     site.register(&["press-7"]);
     report(&site, "press-7", false).await;
-    site.wait(0, "/v1/nodes/press-7", |node| node["key"] == id(false) && node["present"] == true);
+    site.wait(0, "/v1/gateways/press-7", |gateway| gateway["key"] == id(false) && gateway["present"] == true);
     site.replace_key(0, "press-7");
 
-    let node = restart(&mut site);
-    assert!(node["key"] == id(true) && node["last_seen_at"].is_null() && node["key_conflict"].is_null(), "{node:#}");
+    let gateway = restart(&mut site);
+    assert!(gateway["key"] == id(true) && gateway["last_seen_at"].is_null() && gateway["key_conflict"].is_null(), "{gateway:#}");
     report(&site, "press-7", true).await;
-    site.wait(0, "/v1/nodes/press-7", |node| node["present"] == true);
-    let node = restart(&mut site);
-    assert!(node["key"] == id(true) && node["present"] == true && node["key_conflict"].is_null(), "{node:#}");
+    site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);
+    let gateway = restart(&mut site);
+    assert!(gateway["key"] == id(true) && gateway["present"] == true && gateway["key_conflict"].is_null(), "{gateway:#}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_that_was_removed_or_never_joined_is_not_listed() {
     let mut site = start_site("removal", 1, "");
     site.register(&["press-7", "press-8", "press-9"]);
-    for node in ["press-7", "press-8"] {
-        report(&site, node, false).await;
+    for gateway in ["press-7", "press-8"] {
+        report(&site, gateway, false).await;
     }
-    site.wait(0, "/v1/nodes/press-8", |node| node["present"] == true);
+    site.wait(0, "/v1/gateways/press-8", |gateway| gateway["present"] == true);
     let stored = site.store(0, &document(1, "max_batch = 7"));
     site.push(0, "all", Some(&stored), &json!({ "all": true }), &plan(&[100], 0));
-    assert_eq!(site.request(0, "DELETE", "/v1/nodes/press-7", "").0, 200);
+    assert_eq!(site.request(0, "DELETE", "/v1/gateways/press-7", "").0, 200);
 
     restart(&mut site);
     // Once the leader has enrolled a later gateway, it has handled all earlier reports.
-    for (node, is_replaced) in [("press-7", false), ("press-7", true), ("stranger", false), ("press-9", false)] {
-        report(&site, node, is_replaced).await;
+    for (gateway, is_replaced) in [("press-7", false), ("press-7", true), ("stranger", false), ("press-9", false)] {
+        report(&site, gateway, is_replaced).await;
     }
-    site.wait(0, "/v1/nodes/press-9", |node| node["assignment"].is_object());
-    for node in ["press-7", "stranger"] {
-        assert_eq!(site.request(0, "GET", &format!("/v1/nodes/{node}"), "").0, 404, "{node}");
+    site.wait(0, "/v1/gateways/press-9", |gateway| gateway["assignment"].is_object());
+    for gateway in ["press-7", "stranger"] {
+        assert_eq!(site.request(0, "GET", &format!("/v1/gateways/{gateway}"), "").0, 404, "{gateway}");
     }
 }

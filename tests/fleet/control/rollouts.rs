@@ -20,8 +20,8 @@ async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
     let site = start_site("waves", 1, "present_for = \"5s\"\nabsent_after = \"5s\"");
     let fleet = FakeGateways::start(&site);
     fleet.install(names(10), "plant-7");
-    site.wait(0, "/v1/nodes?group=plant-7&state=present", |nodes| {
-        nodes["items"].as_array().is_some_and(|n| n.len() == 10)
+    site.wait(0, "/v1/gateways?group=plant-7&state=present", |gateways| {
+        gateways["items"].as_array().is_some_and(|n| n.len() == 10)
     });
     fleet.online(&["press-3"], false);
 
@@ -50,13 +50,13 @@ async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
     assert_eq!(tried(2), 3, "the first wave of 11");
     assert_eq!(fleet.running(Some(1)), 11);
     // The three gateways were rolled back under a higher number, and report it.
-    site.wait(0, "/v1/nodes?limit=1000", |nodes| {
-        nodes["items"].as_array().unwrap().iter().all(|n| n["assignment"]["outstanding"] == false)
+    site.wait(0, "/v1/gateways?limit=1000", |gateways| {
+        gateways["items"].as_array().unwrap().iter().all(|n| n["assignment"]["outstanding"] == false)
     });
-    let node = site.get(0, "/v1/nodes");
-    let node = node["items"].as_array().unwrap().iter().find(|n| n["assignment"]["rollout"] == "two").unwrap().clone();
-    assert_eq!(node["assignment"]["version"], 1, "{node:#}");
-    let history = site.get(0, &format!("/v1/history?node={}", node["node"].as_str().unwrap()));
+    let gateway = site.get(0, "/v1/gateways");
+    let gateway = gateway["items"].as_array().unwrap().iter().find(|n| n["assignment"]["rollout"] == "two").unwrap().clone();
+    assert_eq!(gateway["assignment"]["version"], 1, "{gateway:#}");
+    let history = site.get(0, &format!("/v1/history?gateway={}", gateway["gateway"].as_str().unwrap()));
     let outcomes: Vec<_> = history["assignments"].as_array().unwrap().iter().map(|a| a["outcome"].clone()).collect();
     assert_eq!(outcomes, [json!("success"), json!("failure"), json!("success")], "{history:#}");
     assert!(fleet.all().values().all(|g| g.refused.iter().all(|code| code == "replayed")));
@@ -69,7 +69,7 @@ async fn rollout_completes_although_leader_is_killed_in_every_wave() {
     fleet.install(names(10), "plant-7");
     for n in 0..2 {
         site.wait_ready(n);
-        site.wait(n, "/v1/nodes?state=present", |nodes| nodes["items"].as_array().is_some_and(|n| n.len() == 10));
+        site.wait(n, "/v1/gateways?state=present", |gateways| gateways["items"].as_array().is_some_and(|n| n.len() == 10));
     }
     let first = site.store(0, &document(1, "max_batch = 5"));
     let waves = [10, 30, 60, 100];

@@ -35,18 +35,18 @@ impl Site {
     }
 
     /// Lets gateways join with the keys of [`key_of`], and waits until every cloud process knows them.
-    pub fn register(&self, nodes: &[&str]) {
+    pub fn register(&self, gateways: &[&str]) {
         let admission = self.admission();
         let token = admission.token(&[]);
-        nodes.iter().for_each(|node| admission.register(node, &key_of(node, false), &token));
+        gateways.iter().for_each(|gateway| admission.register(gateway, &key_of(gateway, false), &token));
         self.clouds.iter().for_each(|cloud| Admission::of(cloud).catch_up());
     }
 
     /// Gives the name to the key that the gateway has after a disk replacement, through cloud process `n`.
-    pub fn replace_key(&self, n: usize, node: &str) {
-        let (code, token, err) = self.cli(n, &["nodes", "replace", node]);
+    pub fn replace_key(&self, n: usize, gateway: &str) {
+        let (code, token, err) = self.cli(n, &["gateways", "replace", gateway]);
         assert_eq!(code, 0, "{err}");
-        Admission::of(&self.clouds[n]).register(node, &key_of(node, true), &token);
+        Admission::of(&self.clouds[n]).register(gateway, &key_of(gateway, true), &token);
     }
 
     /// Creates and starts a rollout.

@@ -32,7 +32,7 @@ async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_hist
     let cluster = site.cluster();
     let (tasks, topic) = (Tasks::new(), names::rollouts_topic("startup"));
     let reports: Vec<_> =
-        (0..5).map(|n| json!({ "node": format!("press-{n}"), "number": 4, "verdict": "success" })).collect();
+        (0..5).map(|n| json!({ "gateway": format!("press-{n}"), "number": 4, "verdict": "success" })).collect();
     let author = json!({ "controller": { "epoch": 1, "name": "x" } });
     let event = json!({ "at_ms": 1, "by": author, "what": { "reported": { "reports": reports } } }).to_string();
     let begun = Instant::now();
@@ -60,8 +60,8 @@ async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_hist
     tasks.stop(std::time::Duration::from_secs(5)).await;
 }
 
-/// Sends `count` heartbeats of `node`. The last one says that it has accepted `count` events.
-async fn send_reports(site: &Site, node: &str, is_replaced: bool, count: u64) {
+/// Sends `count` heartbeats of `gateway`. The last one says that it has accepted `count` events.
+async fn send_reports(site: &Site, gateway: &str, is_replaced: bool, count: u64) {
     let (tasks, topic) = (Tasks::new(), names::Shard::FIRST.reports_topic(&site.tenant));
     let (writer, work) = Writer::new(site.cluster(), topic, Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("writer", work);
@@ -69,9 +69,9 @@ async fn send_reports(site: &Site, node: &str, is_replaced: bool, count: u64) {
         let what = ReportBody::Present { uptime_s: last, next_s: 600, lanes: vec![], models: vec![], health: None };
         let runs = vec![RunProgress { id: "ab".into(), first: 1, last, after: None, closed: false }];
         let progress = vec![LaneProgress { lane: "telemetry".into(), confirmed: 0, runs, losses: vec![] }];
-        let report = GatewayReport { progress, ..report(node, &FakeGateway::default(), what) };
-        let payload = report.message(Some(&key_of(node, is_replaced))).into();
-        writer.write(OutgoingMessage { key: node.into(), properties: Vec::new(), payload }).await.unwrap();
+        let report = GatewayReport { progress, ..report(gateway, &FakeGateway::default(), what) };
+        let payload = report.message(Some(&key_of(gateway, is_replaced))).into();
+        writer.write(OutgoingMessage { key: gateway.into(), properties: Vec::new(), payload }).await.unwrap();
     }
     tasks.stop(PATIENCE).await;
 }
@@ -80,8 +80,8 @@ async fn send_reports(site: &Site, node: &str, is_replaced: bool, count: u64) {
 async fn start_from_a_snapshot_shows_what_a_running_process_does() {
     let mut site = start_site("snapshot", 2, "");
     site.register(&["quiet", "replaced", "unset", "busy", "new"]);
-    for node in ["quiet", "replaced"] {
-        send_reports(&site, node, false, 3).await;
+    for gateway in ["quiet", "replaced"] {
+        send_reports(&site, gateway, false, 3).await;
     }
     // Only a process that saw this report arrive knows its time, because it claims to be from 1970.
     site.wait_ready(0);
@@ -94,7 +94,7 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
     send_reports(&site, "busy", false, 1000).await;
     let file = site.path("cloud-0/models/reports-1.0.json.zst");
     eventually("a snapshot", PATIENCE, || file.exists(), |exists| *exists).await;
-    let unset = site.get(0, "/v1/nodes/unset");
+    let unset = site.get(0, "/v1/gateways/unset");
     assert!(unset["last_seen_at"].is_string(), "{unset}");
 
     site.clouds[0].kill9();
@@ -107,11 +107,11 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
         site.clouds[0].kill9();
         site.clouds[0].restart();
         site.wait_ready(0);
-        for (node, uptime_s) in [("quiet", 3), ("busy", 1000), ("replaced", 1), ("new", 5)] {
-            assert_eq!(site.get(0, &format!("/v1/nodes/{node}"))["uptime_s"], uptime_s, "{node}");
+        for (gateway, uptime_s) in [("quiet", 3), ("busy", 1000), ("replaced", 1), ("new", 5)] {
+            assert_eq!(site.get(0, &format!("/v1/gateways/{gateway}"))["uptime_s"], uptime_s, "{gateway}");
         }
-        site.wait(0, "/v1/audit?node=quiet", |audit| audit["totals"]["waiting"] == 3);
-        site.get(0, "/v1/nodes/unset")["last_seen_at"] == unset["last_seen_at"]
+        site.wait(0, "/v1/audit?gateway=quiet", |audit| audit["totals"]["waiting"] == 3);
+        site.get(0, "/v1/gateways/unset")["last_seen_at"] == unset["last_seen_at"]
     };
     assert!(restart(&mut site));
     site.clouds[0].kill9();
@@ -125,13 +125,13 @@ async fn expiry_of_all_reports_keeps_the_state() {
     let site = start_site("expired", 1, "");
     site.register(&["old", "new"]);
     send_reports(&site, "old", false, 3).await;
-    site.wait(0, "/v1/nodes/old", |node| node["uptime_s"] == 3);
-    site.broker.truncate("expired/reports/nodes");
-    site.broker.unload("expired/reports/nodes");
+    site.wait(0, "/v1/gateways/old", |gateway| gateway["uptime_s"] == 3);
+    site.broker.truncate("expired/reports/gateways");
+    site.broker.unload("expired/reports/gateways");
     send_reports(&site, "new", false, 1).await;
-    site.wait(0, "/v1/nodes/new", |node| node["uptime_s"] == 1);
+    site.wait(0, "/v1/gateways/new", |gateway| gateway["uptime_s"] == 1);
     assert!(site.clouds[0].log().contains("no longer has the last message"));
-    assert_eq!(site.get(0, "/v1/nodes/old")["uptime_s"], 3);
+    assert_eq!(site.get(0, "/v1/gateways/old")["uptime_s"], 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,15 +139,15 @@ async fn expiry_of_all_reports_keeps_the_state() {
 async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
     let mut site = Site::with_cloud(Broker::pulsar(), "trimmed", CloudOptions::default());
     site.leader();
-    let nodes = Vec::from_iter((0..200).map(|n| format!("{n:064}")));
+    let gateways = Vec::from_iter((0..200).map(|n| format!("{n:064}")));
     let first = site.store(0, &document(1, "max_batch = 11"));
-    site.push(0, "running", Some(&first), &json!({ "nodes": nodes }), &plan(&[1, 100], 0));
+    site.push(0, "running", Some(&first), &json!({ "gateways": gateways }), &plan(&[1, 100], 0));
     site.clouds[0].kill9();
     site.broker.unload("trimmed/rollouts/config");
     site.clouds[0].restart();
     site.leader();
     // Nothing but the snapshot will know the first events. These only fill the next ledger.
-    let others = json!({ "nodes": Vec::from_iter((200..400).map(|n| format!("{n:064}"))) });
+    let others = json!({ "gateways": Vec::from_iter((200..400).map(|n| format!("{n:064}"))) });
     for id in (0..40).map(|n| format!("aborted-{n}")) {
         site.push(0, &id, Some(&first), &others, &plan(&[100], 0));
         let (status, answer) = site.request(0, "POST", &format!("/v1/rollouts/{id}/abort"), "{}");
@@ -159,7 +159,7 @@ async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
     assert_eq!(site.request(0, "POST", "/v1/rollouts/running/pause", "{}").0, 200);
     let view = |site: &Site| {
         let status = site.wait_ready(0);
-        json!([status["control"]["log_id"], site.get(0, "/v1/rollouts"), site.get(0, "/v1/nodes?limit=500")])
+        json!([status["control"]["log_id"], site.get(0, "/v1/rollouts"), site.get(0, "/v1/gateways?limit=500")])
     };
     let length = |site: &Site| site.get(0, "/v1/status")["control"]["log"].as_u64().unwrap();
     let lengths_around_pause = || (length(&site), std::thread::sleep(CONTROLLER_PAUSE), length(&site));

@@ -21,8 +21,8 @@ impl Site {
     }
 
     fn heard(&self, n: usize) {
-        self.wait(0, "/v1/nodes?state=present", |nodes| {
-            nodes["items"].as_array().is_some_and(|nodes| nodes.len() == n)
+        self.wait(0, "/v1/gateways?state=present", |gateways| {
+            gateways["items"].as_array().is_some_and(|gateways| gateways.len() == n)
         });
     }
 }
@@ -51,15 +51,15 @@ async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
         assert!(answer["detail"].as_str().unwrap().contains("the rollout has no gateways"), "{answer:#}");
     }
     assert_eq!(created(&site), 0, "nothing of them is in the log");
-    let (code, text) = site.push_of(2, "max_batch = 6", &["--node", "press-1"]);
+    let (code, text) = site.push_of(2, "max_batch = 6", &["--gateway", "press-1"]);
     assert_eq!(code, 0, "{text}");
     // Rollouts to unknown gateways use up all rollout slots.
     for n in 0..8 {
-        assert_eq!(order(&format!("far-{n}"), json!({ "nodes": [format!("far-{n}")] })).0, 201);
+        assert_eq!(order(&format!("far-{n}"), json!({ "gateways": [format!("far-{n}")] })).0, 201);
     }
-    let (status, answer) = order("one-more", json!({ "nodes": ["press-1"] }));
+    let (status, answer) = order("one-more", json!({ "gateways": ["press-1"] }));
     assert!(status == 409 && answer["detail"].as_str().unwrap().contains("limit of 8 running rollouts"), "{answer:#}");
-    let (code, out, err) = site.cli(0, &["config", "rollback", "--node", "press-1", "--wait"]);
+    let (code, out, err) = site.cli(0, &["config", "rollback", "--gateway", "press-1", "--wait"]);
     assert_eq!(code, 0, "{out}{err}");
     assert_eq!(fleet.all()["press-1"].committed.version, None, "its own file");
     assert_eq!(created(&site), 10);
@@ -75,17 +75,17 @@ async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
     fleet.distrusts("deaf");
     fleet.online(&["away", "busy"], false);
 
-    let (code, text) = site.push_of(1, "max_batch = 5", &["--node", "deaf"]);
+    let (code, text) = site.push_of(1, "max_batch = 5", &["--gateway", "deaf"]);
     assert!(code == 1 && text.contains("failed: deaf: refused: unknown-key"), "{code} {text}");
 
-    let (code, text) = site.push_of(2, "max_batch = 6", &["--node", "busy", "--id", "held", "--timeout", "1s"]);
+    let (code, text) = site.push_of(2, "max_batch = 6", &["--gateway", "busy", "--id", "held", "--timeout", "1s"]);
     assert!(code == 75 && text.contains("tidegate rollout abort held"), "{code} {text}");
-    let (code, text) = site.push_of(3, "max_batch = 7", &["--node", "good", "--node", "busy"]);
+    let (code, text) = site.push_of(3, "max_batch = 7", &["--gateway", "good", "--gateway", "busy"]);
     assert!(code == 64 && text.contains("busy in held") && text.contains("--skip-busy"), "{code} {text}");
-    let (code, text) = site.push_of(3, "max_batch = 7", &["--node", "good", "--node", "busy", "--skip-busy"]);
+    let (code, text) = site.push_of(3, "max_batch = 7", &["--gateway", "good", "--gateway", "busy", "--skip-busy"]);
     assert!(code == 0 && text.contains("skipped gateways"), "what it was told to pass over: {code} {text}");
 
-    let (code, text) = site.push_of(4, "max_batch = 8", &["--node", "good", "--node", "away"]);
+    let (code, text) = site.push_of(4, "max_batch = 8", &["--gateway", "good", "--gateway", "away"]);
     assert!(code == 2 && text.contains("1 offline") && text.contains("not updated: away"), "{code} {text}");
     assert_eq!(fleet.all()["good"].committed.version, Some(4));
 
@@ -121,14 +121,14 @@ async fn config_rollback_reverts_online_gateways_without_waiting_for_offline_one
     assert_eq!(fleet.all()["gate-b"].decided.len(), 1, "it was never given version 2");
 
     // Two gateways that roll back to different documents; the first rollout's gateway is offline.
-    let (code, text) = site.push_of(3, "max_batch = 7", &["--node", "gate-a"]);
+    let (code, text) = site.push_of(3, "max_batch = 7", &["--gateway", "gate-a"]);
     assert_eq!(code, 0, "{text}");
-    let (code, text) = site.push_of(4, "max_batch = 8", &["--node", "gate-a", "--node", "gate-b"]);
+    let (code, text) = site.push_of(4, "max_batch = 8", &["--gateway", "gate-a", "--gateway", "gate-b"]);
     assert_eq!(code, 0, "{text}");
     for (away, there, version) in [("gate-a", "gate-b", 1), ("gate-b", "gate-a", 3)] {
         fleet.online(&[away], false);
-        let nodes = ["--node", away, "--node", there, "--wait", "--timeout", "3s"];
-        let (code, out, err) = site.cli(0, &[&["config", "rollback"], &nodes[..]].concat());
+        let gateways = ["--gateway", away, "--gateway", there, "--wait", "--timeout", "3s"];
+        let (code, out, err) = site.cli(0, &[&["config", "rollback"], &gateways[..]].concat());
         assert!(code == 75 && err.contains("the rollout continues"), "{code} {out}{err}");
         let committed = || fleet.all()[there].committed.version;
         eventually("the online gateway rolls back", PATIENCE, committed, |now| *now == Some(version)).await;
@@ -141,7 +141,7 @@ async fn config_rollback_reverts_online_gateways_without_waiting_for_offline_one
         )
         .await;
         if away == "gate-a" {
-            let (code, text) = site.push_of(5, "max_batch = 9", &["--node", "gate-a", "--node", "gate-b"]);
+            let (code, text) = site.push_of(5, "max_batch = 9", &["--gateway", "gate-a", "--gateway", "gate-b"]);
             assert_eq!(code, 0, "{text}");
         }
     }
@@ -158,8 +158,8 @@ async fn late_gateways_do_not_get_document_of_aborted_rollout() {
         let (code, text) = site.push_of(version, text, &["--group", "gg", "--waves", "100%", "--soak", "0s"]);
         assert_eq!(code, ended, "{text}");
     }
-    let node = site.wait(0, "/v1/nodes/gate-a", |node| node["assignment"]["outstanding"] == false);
-    assert_eq!(node["assignment"]["version"], 2, "{node:#}");
+    let gateway = site.wait(0, "/v1/gateways/gate-a", |gateway| gateway["assignment"]["outstanding"] == false);
+    assert_eq!(gateway["assignment"]["version"], 2, "{gateway:#}");
     let (code, out, err) = site.cli(0, &["config", "rollback", "--group", "gg", "--wait"]);
     assert_eq!(code, 0, "{out}{err}");
     fleet.install(["gate-b".to_owned()], "gg");
@@ -174,21 +174,21 @@ async fn rollout_abort_restores_document_the_gateway_last_ran_successfully() {
     site.wait_ready(0);
     fleet.install(["press-1".to_owned()], "plant-7");
     site.heard(1);
-    let (code, text) = site.push_of(1, "max_batch = 5", &["--node", "press-1"]);
+    let (code, text) = site.push_of(1, "max_batch = 5", &["--gateway", "press-1"]);
     assert_eq!(code, 0, "{text}");
     // It completes although the document fails there.
-    let bad = site.store(0, &(document(2, BAD) + "nodes = [\"press-1\"]\n"));
+    let bad = site.store(0, &(document(2, BAD) + "gateways = [\"press-1\"]\n"));
     let mut lenient = plan(&[100], 0);
     lenient["on_failure"] = json!("pause");
-    site.push(0, "bad", Some(&bad), &json!({ "nodes": ["press-1"] }), &lenient);
+    site.push(0, "bad", Some(&bad), &json!({ "gateways": ["press-1"] }), &lenient);
     site.wait(0, "/v1/rollouts/bad", |r| r["paused"].is_string());
     assert_eq!(site.request(0, "POST", "/v1/rollouts/bad/pass", "{}").0, 200);
     assert_eq!(site.request(0, "POST", "/v1/rollouts/bad/resume", "{}").0, 200);
     site.wait(0, "/v1/rollouts/bad", |r| r["stage"] == "completed");
-    let (code, text) = site.push_of(3, BAD, &["--node", "press-1"]);
+    let (code, text) = site.push_of(3, BAD, &["--gateway", "press-1"]);
     assert!(code == 1 && text.contains("not-connected"), "{code} {text}");
-    let node = site.wait(0, "/v1/nodes/press-1", |node| node["assignment"]["outstanding"] == false);
-    assert_eq!(node["assignment"]["version"], 1, "{node:#}");
+    let gateway = site.wait(0, "/v1/gateways/press-1", |gateway| gateway["assignment"]["outstanding"] == false);
+    assert_eq!(gateway["assignment"]["version"], 1, "{gateway:#}");
     let decided: Vec<_> = fleet.all()["press-1"].decided.iter().map(|(_, version, _)| *version).collect();
     assert_eq!(decided, [Some(1), Some(2), Some(3), Some(1)]);
 }

@@ -57,7 +57,7 @@ pub struct Campaign {
 /// A gateway and its push history.
 pub struct Worker {
     campaign: Arc<Campaign>,
-    node: Gateway,
+    gateway: Gateway,
     number: u64,
     /// The message that was committed last, and its number.
     last: (u64, String),
@@ -128,13 +128,13 @@ impl Campaign {
             .sections(&self.endpoints.allowed_files())
             .uplink(&self.endpoints.broker.service_url(), &self.tenant);
         let turn = self.starting.acquire().await.unwrap();
-        let node = tokio::task::spawn_blocking(move || builder.start()).await.unwrap();
-        let devices = Devices::start(&node, seed);
+        let gateway = tokio::task::spawn_blocking(move || builder.start()).await.unwrap();
+        let devices = Devices::start(&gateway, seed);
         let last = (0, String::new());
-        let mut worker = Worker { campaign: self.clone(), node, number: 0, last, random: Random::seeded(seed) };
+        let mut worker = Worker { campaign: self.clone(), gateway, number: 0, last, random: Random::seeded(seed) };
         for which in ["first", "second"] {
             if let Err(reason) = worker.push_good(which).await {
-                panic!("{name} does not take its {which} configuration: {reason}\n{}", worker.node.assert_running());
+                panic!("{name} does not take its {which} configuration: {reason}\n{}", worker.gateway.assert_running());
             }
         }
         drop(turn);
@@ -219,20 +219,20 @@ impl Worker {
     /// Pushes `entry`, kills the gateway and returns whether the kill happened. With `at_last`, kills at the end if the
     /// trial finishes first.
     async fn round(&mut self, entry: &Entry, kill: Kill, at_last: bool) -> bool {
-        let what = format!("{} {kill:?} on {}", entry.name, self.node.name);
+        let what = format!("{} {kill:?} on {}", entry.name, self.gateway.name);
         let (numbers, messages) = self.messages(entry);
-        let heard = self.campaign.fake_cloud.reports(&self.node.name).len();
+        let heard = self.campaign.fake_cloud.reports(&self.gateway.name).len();
         let begun = Instant::now();
-        let mut steps = Steps::of(&self.node);
+        let mut steps = Steps::of(&self.gateway);
         for message in messages {
-            self.campaign.fake_cloud.send(&self.node.name, message).await;
+            self.campaign.fake_cloud.send(&self.gateway.name, message).await;
         }
         let number = *numbers.last().unwrap();
         let verdict = |reports: &[GatewayReport]| verdict(entry.becomes, number, &reports[heard..]);
         let (mut killed, mut result) = (false, None);
         let at_last = at_last || matches!(kill, Kill::AtTheEnd);
         while result.is_none() || (!killed && at_last) {
-            result = verdict(&self.campaign.fake_cloud.reports(&self.node.name));
+            result = verdict(&self.campaign.fake_cloud.reports(&self.gateway.name));
             let is_due = match kill {
                 Kill::AtStep(n) => steps.look() >= n,
                 Kill::After(time) => begun.elapsed() >= time,
@@ -256,7 +256,7 @@ impl Worker {
             println!("{what}: {reason}");
         }
         if matches!(entry.becomes, Becomes::Nothing) {
-            result = verdict(&self.campaign.fake_cloud.reports(&self.node.name)).or(Some(Ok(())));
+            result = verdict(&self.campaign.fake_cloud.reports(&self.gateway.name)).or(Some(Ok(())));
         }
         let outcome =
             Outcome { killed, result, took, back: begun.elapsed(), steps: steps.count, reachable: reachable.is_ok() };
@@ -272,15 +272,15 @@ impl Worker {
         figures.kills += u64::from(killed);
         figures.steps_max = figures.steps_max.max(steps);
         if !expected {
-            let reports = self.campaign.fake_cloud.reports(&self.node.name);
+            let reports = self.campaign.fake_cloud.reports(&self.gateway.name);
             let said: Vec<&ReportBody> =
                 reports[heard..].iter().map(|r| &r.what).filter(|w| !matches!(w, ReportBody::Present { .. })).collect();
-            let log = self.node.process.log_tail();
+            let log = self.gateway.process.log_tail();
             println!("{what}: {result:?} after {took:?}; wanted {:?}; reported {said:?}\n{log}\n", entry.becomes);
             figures.unreported.push(format!("{what}: {result:?}"));
         }
         if !reachable {
-            println!("{what}: stranded\n{}", self.node.process.log_tail());
+            println!("{what}: stranded\n{}", self.gateway.process.log_tail());
             figures.stranded.push(what.clone());
         }
         println!(
@@ -302,8 +302,8 @@ impl Worker {
         let (campaign, number) = (self.campaign.clone(), self.number + 1);
         let maker = Maker {
             keys: &campaign.fake_cloud.keys,
-            node: &self.node.name,
-            mqtt: self.node.mqtt,
+            gateway: &self.gateway.name,
+            mqtt: self.gateway.mqtt,
             number,
             last: &self.last.1,
             last_number: self.last.0,
@@ -322,18 +322,18 @@ impl Worker {
         self.number += 1;
         let number = self.number;
         let document = format!("# after {why}\n[uplink]\nbatch_events = {}\n", 500 + number % 100);
-        let message = self.campaign.fake_cloud.message(&self.node.name, number, Some(&document)).encode();
-        self.campaign.fake_cloud.send(&self.node.name, message.clone()).await;
+        let message = self.campaign.fake_cloud.message(&self.gateway.name, number, Some(&document)).encode();
+        self.campaign.fake_cloud.send(&self.gateway.name, message.clone()).await;
         self.last = (number, message);
         let begun = Instant::now();
         while begun.elapsed() < PATIENCE {
-            if let Some(decided) = self.campaign.fake_cloud.decided(&self.node.name, number) {
-                let record = self.node.trial_record();
+            if let Some(decided) = self.campaign.fake_cloud.decided(&self.gateway.name, number) {
+                let record = self.gateway.trial_record();
                 let is_committed = record.committed.number == number.into() && record.candidate.is_none();
                 let is_good = decided.reason.is_empty() && is_committed;
                 return if is_good { Ok(()) } else { Err(format!("{decided:?}, {record:?}")) };
             }
-            if let Some(code) = self.node.process.exited() {
+            if let Some(code) = self.gateway.process.exited() {
                 return Err(format!("the gateway ended with code {code}"));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -343,8 +343,8 @@ impl Worker {
 
     async fn restart(&mut self) {
         tokio::task::block_in_place(|| {
-            self.node.process.kill9();
-            self.node.process.restart();
+            self.gateway.process.kill9();
+            self.gateway.process.restart();
         });
     }
 
@@ -352,7 +352,7 @@ impl Worker {
     async fn drained(&mut self) {
         let begun = Instant::now();
         loop {
-            let status = self.node.process.get("/v1/status").unwrap_or_default();
+            let status = self.gateway.process.get("/v1/status").unwrap_or_default();
             let waits = |lane: &serde_json::Value| lane["backlog_events"].as_u64().unwrap_or(1);
             let left: Option<u64> = status["lanes"].as_array().map(|lanes| lanes.iter().map(waits).sum());
             if left == Some(0) {
@@ -361,9 +361,9 @@ impl Worker {
             if begun.elapsed() > PATIENCE {
                 println!(
                     "{} keeps {left:?} events: {}\n{}",
-                    self.node.name,
+                    self.gateway.name,
                     status["lanes"],
-                    self.node.process.log_tail()
+                    self.gateway.process.log_tail()
                 );
                 return;
             }

@@ -26,8 +26,8 @@ pub struct Steps {
 }
 
 impl Steps {
-    pub fn of(node: &Gateway) -> Self {
-        let mut steps = Self { dir: node.downlink_dir(), seen: BTreeMap::new(), count: 0 };
+    pub fn of(gateway: &Gateway) -> Self {
+        let mut steps = Self { dir: gateway.downlink_dir(), seen: BTreeMap::new(), count: 0 };
         steps.look();
         steps.count = 0;
         steps
@@ -46,7 +46,7 @@ impl Steps {
     }
 }
 
-/// Devices of one node, by HTTP and by MQTT.
+/// Devices of one gateway, by HTTP and by MQTT.
 pub struct Devices {
     poster: Poster,
     mqtt: MqttDevices,
@@ -70,9 +70,9 @@ pub struct Counts {
 }
 
 impl Devices {
-    pub fn start(node: &Gateway, seed: u64) -> Self {
+    pub fn start(gateway: &Gateway, seed: u64) -> Self {
         let plan = mqtt_devices::Plan {
-            address: node.mqtt,
+            address: gateway.mqtt,
             devices: 1,
             window: 4,
             forgetful: usize::MAX,
@@ -80,7 +80,7 @@ impl Devices {
             seed,
             refusable: true,
         };
-        Self { poster: Poster::start(&node.name, &node.process.url()), mqtt: MqttDevices::start(plan, |_| false) }
+        Self { poster: Poster::start(&gateway.name, &gateway.process.url()), mqtt: MqttDevices::start(plan, |_| false) }
     }
 
     pub async fn stop(self) -> AcknowledgedEvents {
@@ -105,11 +105,11 @@ impl AcknowledgedEvents {
         })
     }
 
-    /// Compares the acknowledged events with those of `node` in Pulsar. Duplicates of unanswered QoS 1 messages are
+    /// Compares the acknowledged events with those of `gateway` in Pulsar. Duplicates of unanswered QoS 1 messages are
     /// allowed, because the device resent them. `swallows` means that MQTT messages were configured to stay local.
-    pub fn judge(&self, node: &str, seen: &[WitnessedMessage], swallows: bool) -> Counts {
-        let of_node = format!("{node}.");
-        let mine: Vec<&WitnessedMessage> = seen.iter().filter(|seen| seen.stream.starts_with(&of_node)).collect();
+    pub fn judge(&self, gateway: &str, seen: &[WitnessedMessage], swallows: bool) -> Counts {
+        let of_gateway = format!("{gateway}.");
+        let mine: Vec<&WitnessedMessage> = seen.iter().filter(|seen| seen.stream.starts_with(&of_gateway)).collect();
         let mut counts = Counts { acknowledged: self.len(), ..Counts::default() };
         let (mut by_id, mut by_crc, mut by_place) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for seen in &mine {
@@ -123,7 +123,7 @@ impl AcknowledgedEvents {
                 None => counts.lost += 1,
                 Some([one]) => counts.altered += u64::from(one != crc),
                 Some(more) => {
-                    println!("{node}: {id} arrived {} times", more.len());
+                    println!("{gateway}: {id} arrived {} times", more.len());
                     counts.duplicates += more.len() as u64 - 1;
                 }
             }
@@ -133,12 +133,12 @@ impl AcknowledgedEvents {
             counts.lost += u64::from(times == 0);
             if qos == 2 && times > 1 {
                 let positions: Vec<&&WitnessedMessage> = mine.iter().filter(|seen| seen.crc == crc).collect();
-                println!("{node}: a message of QoS 2 arrived {times} times: {positions:?}");
+                println!("{gateway}: a message of QoS 2 arrived {times} times: {positions:?}");
                 counts.duplicates += times - 1;
             }
         }
         for (place, times) in by_place.iter().filter(|(_, times)| **times > 1) {
-            println!("{node}: {place:?} arrived {times} times");
+            println!("{gateway}: {place:?} arrived {times} times");
         }
         counts.duplicates += by_place.values().map(|times| times - 1).sum::<u64>();
         let mut streams: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
@@ -159,22 +159,22 @@ struct Poster {
 }
 
 impl Poster {
-    fn start(node: &str, url: &str) -> Self {
+    fn start(gateway: &str, url: &str) -> Self {
         let (stop, accepted) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(BTreeMap::new())));
         let (stopped, known) = (stop.clone(), accepted.clone());
-        let (url, node) = (format!("{url}/v1/events"), node.to_owned());
+        let (url, gateway) = (format!("{url}/v1/events"), gateway.to_owned());
         let thread = std::thread::Builder::new().name("poster".to_owned()).spawn(move || {
             let agent: ureq::Agent =
                 ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(10))).build().into();
             for n in 1_u64.. {
-                let (id, data) = (format!("{node}-{n}"), format!("{{\"n\":{n},\"node\":\"{node}\"}}"));
+                let (id, data) = (format!("{gateway}-{n}"), format!("{{\"n\":{n},\"gateway\":\"{gateway}\"}}"));
                 let post = || {
                     agent
                         .post(&url)
                         .header("content-type", "application/json")
                         .header("ce-specversion", "1.0")
                         .header("ce-id", &id)
-                        .header("ce-source", format!("/devices/{node}"))
+                        .header("ce-source", format!("/devices/{gateway}"))
                         .header("ce-type", "reading")
                         .send(data.as_str())
                 };

@@ -41,7 +41,7 @@ pub struct Entry {
 /// Builds inbox messages for one gateway.
 pub struct Maker<'m> {
     pub keys: &'m Keys,
-    pub node: &'m str,
+    pub gateway: &'m str,
     /// The gateway's MQTT listener.
     pub mqtt: std::net::SocketAddr,
     pub number: u64,
@@ -67,7 +67,7 @@ impl Maker<'_> {
     }
 
     fn assigned(&self, text: &str) -> Assignment {
-        assignment(self.node, self.number, Some(text))
+        assignment(self.gateway, self.number, Some(text))
     }
 
     fn sign(&self, assignment: &Assignment) -> Envelope {
@@ -432,8 +432,8 @@ fn doors() -> Vec<Entry> {
 fn own() -> Vec<Entry> {
     vec![
         document("another-tenant", |_| "[uplink]\ntenant = \"elsewhere\"\n".into(), REFUSED_KEY),
-        document("another-node", |_| "[node]\nid = \"elsewhere\"\n".into(), REFUSED_KEY),
-        document("another-data-directory", |_| "[node]\ndata_dir = \"/tmp/elsewhere\"\n".into(), REFUSED_KEY),
+        document("another-gateway", |_| "[gateway]\nid = \"elsewhere\"\n".into(), REFUSED_KEY),
+        document("another-data-directory", |_| "[gateway]\ndata_dir = \"/tmp/elsewhere\"\n".into(), REFUSED_KEY),
         document(
             "own-keys-revoked",
             |_| format!("[downlink]\nrevoked = [\"{}\"]\n", key(3).public().id()),
@@ -551,7 +551,7 @@ fn bundle_by_a_stranger(m: &Maker<'_>) -> String {
 /// Assignments for another gateway, or with a stale number or time.
 fn numbers() -> Vec<Entry> {
     vec![
-        message("for-another-node", |m| m.assigning(|a| a.node = "another".into()), Becomes::Refused("foreign-node")),
+        message("for-another-gateway", |m| m.assigning(|a| a.gateway = "another".into()), Becomes::Refused("foreign-gateway")),
         message("taken-before", |m| m.last.to_owned(), Becomes::Nothing),
         message("older", |m| m.assigning(|a| a.number = m.last_number - 1), Becomes::Refused("older")),
         message(
@@ -580,7 +580,7 @@ fn numbers() -> Vec<Entry> {
             |m| m.assigning(|a| a.documents[0].version += 1),
             Becomes::Refused("version-mismatch"),
         ),
-        message("back-to-the-own-file", |m| with(m.sign(&assignment(m.node, m.number, None)), None), COMMITTED),
+        message("back-to-the-own-file", |m| with(m.sign(&assignment(m.gateway, m.number, None)), None), COMMITTED),
     ]
 }
 

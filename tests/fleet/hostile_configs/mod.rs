@@ -46,9 +46,9 @@ async fn no_hostile_configuration_strands_a_gateway_or_loses_an_event() {
     let gateways = usize::try_from(setting("TIDEGATE_TEST_HOSTILE_GATEWAYS", 12)).unwrap().max(2);
     let begun = Instant::now();
     let endpoints = Endpoints::start(TENANT).await;
-    let nodes: Vec<String> = (0..gateways).map(name_of).collect();
-    let nodes: Vec<&str> = nodes.iter().map(String::as_str).collect();
-    let fake_cloud = FakeCloud::start(&endpoints.broker, TENANT, &nodes).await;
+    let names: Vec<String> = (0..gateways).map(name_of).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let fake_cloud = FakeCloud::start(&endpoints.broker, TENANT, &names).await;
     println!("brokers are up after {:?}", begun.elapsed());
     let campaign = Arc::new(Campaign {
         endpoints,

@@ -45,7 +45,7 @@ fn board_that_invents_its_mac_address_at_each_boot_is_no_clone() {
     write_board(dir);
     fs::create_dir(dir.join("data")).unwrap();
     fs::write(dir.join("data/join-token"), server.join_token(&[]).trim()).unwrap();
-    let local = format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.join("data"));
+    let local = format!("[gateway]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.join("data"));
     let (config, http) = Tidegate::write_config("edge", dir, &local);
 
     for (boot, address) in ["5e:91:0c:44:7a:13", "a2:07:d9:30:6b:e4", "36:c8:12:fa:05:9d"].iter().enumerate() {
@@ -53,9 +53,9 @@ fn board_that_invents_its_mac_address_at_each_boot_is_no_clone() {
         let _ = fs::remove_file(dir.join("data/broker.token"));
         let mut gateway = Tidegate::start_with_file(&dir.join("boot"), "edge", config.clone(), http);
         // Without its token, the gateway reports only after the cloud has seen its hardware ID.
-        let has_reported = |node: &Value| node["present"] == true && node["health"]["restarts"] == boot;
-        let node = server.wait_until("/v1/nodes/press-7", has_reported);
-        assert!(node["machines"][1].is_null(), "{node:#}");
+        let has_reported = |name: &Value| name["present"] == true && name["health"]["restarts"] == boot;
+        let name = server.wait_until("/v1/gateways/press-7", has_reported);
+        assert!(name["machines"][1].is_null(), "{name:#}");
         assert_eq!(gateway.terminate(PATIENCE), Some(0));
     }
 }
@@ -71,8 +71,8 @@ fn gateway_reports_a_data_directory_that_lives_in_memory() {
         fs::create_dir(disk.path().join("data")).unwrap();
         symlink(disk.path().join("data"), builder.dir().join("data")).unwrap();
         let _gateway = start(builder.with_join_token(&server.join_token(&[])));
-        let node = server.wait_until(&format!("/v1/nodes/{name}"), |node| node["health"].is_object());
-        assert!(problems(&node).contains(&"data-in-memory"), "{node:#}");
+        let gateway = server.wait_until(&format!("/v1/gateways/{name}"), |gateway| gateway["health"].is_object());
+        assert!(problems(&gateway).contains(&"data-in-memory"), "{gateway:#}");
     }
 }
 
@@ -82,18 +82,18 @@ fn machine_that_joins_again_without_its_key_is_not_ok() {
     let token = server.join_token(&[]);
     let boot = |name| start(Gateway::builder().hardware("board-1").name(name).with_join_token(&token));
     let mut first = boot("first");
-    server.wait_until("/v1/nodes/first", |node| node["present"] == true);
+    server.wait_until("/v1/gateways/first", |gateway| gateway["present"] == true);
     first.stop();
-    server.wait_until("/v1/nodes/first", |node| node["stopped"] == true);
+    server.wait_until("/v1/gateways/first", |gateway| gateway["stopped"] == true);
 
     let second = boot("second");
     post(&second, 2);
     server.wait_delivered(2);
-    let node = server.wait_until("/v1/nodes/second", |node| node["present"] == true);
-    assert!(problems(&node).contains(&"joined-again"), "{node:#}");
-    let listed = server.succeed(&["nodes"]);
+    let gateway = server.wait_until("/v1/gateways/second", |gateway| gateway["present"] == true);
+    assert!(problems(&gateway).contains(&"joined-again"), "{gateway:#}");
+    let listed = server.succeed(&["gateways"]);
     assert!(listed.contains("This machine has joined before, as first"), "{listed}");
 
-    server.succeed(&["nodes", "remove", "first"]);
-    server.wait_until("/v1/nodes/second", |node| !problems(node).contains(&"joined-again"));
+    server.succeed(&["gateways", "remove", "first"]);
+    server.wait_until("/v1/gateways/second", |gateway| !problems(gateway).contains(&"joined-again"));
 }

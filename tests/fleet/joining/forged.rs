@@ -59,9 +59,9 @@ impl Loot {
     }
 }
 
-/// Returns the forged events that the audit lists, as `node reason events`.
+/// Returns the forged events that the audit lists, as `gateway reason events`.
 pub fn forged(audit: &Value) -> Vec<String> {
-    let line = |f: &Value| format!("{} {} {}", f["node"].as_str().unwrap(), f["reason"].as_str().unwrap(), f["events"]);
+    let line = |f: &Value| format!("{} {} {}", f["gateway"].as_str().unwrap(), f["reason"].as_str().unwrap(), f["events"]);
     audit["forged"].as_array().into_iter().flatten().map(line).collect()
 }
 
@@ -75,11 +75,11 @@ pub async fn check_forged_events(server: &mut Server, tenant: &str) {
     let [victim, mut thief, mut revoked] =
         ["victim", "thief", "revoked"].map(|name| Gateway::builder().name(name).join(&token).start());
     [&victim, &revoked].into_iter().for_each(|gateway| post(gateway, 1));
-    let audit = server.wait_until("/v1/audit?node=victim", |audit| delivered(audit) == 1);
-    server.wait_until("/v1/audit?node=revoked", |audit| delivered(audit) == 1);
+    let audit = server.wait_until("/v1/audit?gateway=victim", |audit| delivered(audit) == 1);
+    server.wait_until("/v1/audit?gateway=revoked", |audit| delivered(audit) == 1);
     let stream = format!("victim.{}.telemetry", audit["streams"][0]["runs"][0]["run"].as_str().unwrap());
     [&mut thief, &mut revoked].into_iter().for_each(|gateway| gateway.stop());
-    server.succeed(&["nodes", "revoke", "revoked"]);
+    server.succeed(&["gateways", "revoke", "revoked"]);
 
     let loot = Loot::of(&thief);
     loot.send(&stream, None).await;
@@ -91,15 +91,15 @@ pub async fn check_forged_events(server: &mut Server, tenant: &str) {
     server.wait_until("/v1/audit", |audit| forged(audit) == expected);
 
     post(&victim, FORGED);
-    let audit = server.wait_until("/v1/audit?node=victim", |audit| delivered(audit) == 1 + FORGED);
+    let audit = server.wait_until("/v1/audit?gateway=victim", |audit| delivered(audit) == 1 + FORGED);
     assert_eq!(audit["totals"]["duplicates_removed"], 0, "{audit}");
     let said = server.succeed(&["audit", "victim"]);
     assert!(said.contains("100 event(s) of lane telemetry in the name of victim were dead-lettered"), "{said}");
 
     // A replay checks the tags again, and still accepts what was sent before a revocation.
     let count = |what: &[&str]| server.succeed(&[&["replay", "count"], what].concat());
-    assert!(count(&["--lane", "telemetry", "--node", "victim"]).starts_with("101 of"));
-    assert!(count(&["--lane", "telemetry", "--node", "revoked"]).starts_with("1 of"));
+    assert!(count(&["--lane", "telemetry", "--gateway", "victim"]).starts_with("101 of"));
+    assert!(count(&["--lane", "telemetry", "--gateway", "revoked"]).starts_with("1 of"));
     let dead = format!("{tenant}/telemetry/telemetry-dead");
     let copied = || count(&["--topic", &dead]).split(' ').next().unwrap().parse().unwrap();
     wait_for_count("dead letters", 4 * FORGED - 1, copied);

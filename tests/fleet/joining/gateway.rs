@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Returns the names under which the audit has events.
 fn audited_names(audit: &Value) -> Vec<&str> {
-    audit["streams"].as_array().unwrap().iter().map(|stream| stream["node"].as_str().unwrap()).collect()
+    audit["streams"].as_array().unwrap().iter().map(|stream| stream["gateway"].as_str().unwrap()).collect()
 }
 
 fn broker_token(gateway: &Gateway) -> String {
@@ -45,7 +45,7 @@ fn gateway_with_a_token_in_its_image_buffers_then_joins_and_shows_no_secret() {
     let mut gateway = Gateway::builder().with_join_token(&token).sections("[log]\nlevel = \"debug\"").start();
     post(&gateway, 3);
     gateway.wait_status("to say why it waits", |status| status["membership"]["problem"].is_string());
-    let name = gateway.status()["node"].as_str().unwrap().to_owned();
+    let name = gateway.status()["gateway"].as_str().unwrap().to_owned();
     let (_, doctor, _) = gateway.cli(&["doctor"]);
     assert!(doctor.contains("joining") && !doctor.contains("broker.token"), "{doctor}");
     gateway.kill_and_restart();
@@ -108,13 +108,13 @@ fn spare_with_a_newer_assignment_runs_the_document_of_the_gateway_that_it_replac
     let token = server.join_token(&[]);
     let [_broken, mut spare] = [("press-7", 5), ("spare", 6)].map(|(name, max_batch)| {
         let (gateway, file) = (Gateway::builder().name(name).join(&token).start(), server.path("document.toml"));
-        server.wait_until(&format!("/v1/nodes/{name}"), |node| node["present"] == true);
+        server.wait_until(&format!("/v1/gateways/{name}"), |gateway_name| gateway_name["present"] == true);
         fs::write(&file, format!("http.max_batch = {max_batch}")).unwrap();
-        server.succeed(&["config", "push", file.to_str().unwrap(), "--node", name, "--soak", "0s", "--wait"]);
+        server.succeed(&["config", "push", file.to_str().unwrap(), "--gateway", name, "--soak", "0s", "--wait"]);
         gateway
     });
-    server.succeed(&["nodes", "replace", "press-7", "--with", "spare"]);
-    spare.wait_status("to run it", |status| status["node"] == "press-7" && status["limits"]["batch_events_max"] == 5);
+    server.succeed(&["gateways", "replace", "press-7", "--with", "spare"]);
+    spare.wait_status("to run it", |status| status["gateway"] == "press-7" && status["limits"]["batch_events_max"] == 5);
 }
 
 /// Waiting for the device's next event would take over a minute, and `--timeout` would end the push.
@@ -122,11 +122,11 @@ fn spare_with_a_newer_assignment_runs_the_document_of_the_gateway_that_it_replac
 fn trial_of_a_new_log_level_does_not_wait_for_devices() {
     let mut server = Server::init();
     let gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
-    server.wait_until("/v1/nodes/press-7", |node| node["present"] == true);
+    server.wait_until("/v1/gateways/press-7", |name| name["present"] == true);
     post(&gateway, 1);
     let file = server.path("document.toml");
     fs::write(&file, "log.level = \"debug\"").unwrap();
-    server.succeed(&["config", "push", file.to_str().unwrap(), "--node", "press-7", "--wait", "--timeout", "45s"]);
+    server.succeed(&["config", "push", file.to_str().unwrap(), "--gateway", "press-7", "--wait", "--timeout", "45s"]);
 }
 
 #[test]
@@ -243,6 +243,6 @@ fn gateway_on_its_own_delivers_beside_a_useless_token_and_joins_without_a_loss()
     gateway.wait_joined();
     assert_eq!(server.wait_delivered(posted)["forged"], serde_json::json!([]));
     // A replay checks the tags again, and the first events have none.
-    let replayed = server.succeed(&["replay", "count", "--lane", "telemetry", "--node", "press-7"]);
+    let replayed = server.succeed(&["replay", "count", "--lane", "telemetry", "--gateway", "press-7"]);
     assert!(replayed.starts_with(&format!("{posted} of")), "{replayed}");
 }

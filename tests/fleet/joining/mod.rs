@@ -4,7 +4,7 @@ mod boards;
 mod forged;
 mod gateway;
 mod kill_nine;
-mod nodes;
+mod gateways;
 mod pulsar;
 mod recovery;
 mod server;

@@ -52,18 +52,18 @@ async fn joined_gateways_deliver_renew_and_cannot_forge_on_pulsar() {
     post(away, 10);
 
     // A revocation ends the open connection, although Pulsar still accepts the token.
-    server.succeed(&["nodes", "revoke", "c"]);
+    server.succeed(&["gateways", "revoke", "c"]);
     post(stolen, 1);
     stolen.wait_status("to learn of the revocation", |status| status["membership"]["state"] == "revoked");
     assert_eq!(stolen.backlog(), Some(1));
 
     // Each gateway has also sent one event for the document's trial.
-    for (node, events) in [("a", sent + 1), ("b", 21), ("c", 11)] {
+    for (gateway_name, events) in [("a", sent + 1), ("b", 21), ("c", 11)] {
         let audit =
-            server.wait_until(&format!("/v1/audit?node={node}"), |audit| audit["totals"]["delivered"] == events);
+            server.wait_until(&format!("/v1/audit?gateway={gateway_name}"), |audit| audit["totals"]["delivered"] == events);
         assert_eq!(audit["totals"]["missing"], 0, "{audit}");
     }
-    server.succeed(&["nodes", "remove", "c"]);
+    server.succeed(&["gateways", "remove", "c"]);
     let topics = pulsar.broker.admin("GET", "persistent/plant/control", "");
     assert!(topics.contains("inbox-a") && !topics.contains("inbox-c"), "{topics}");
 
@@ -78,7 +78,7 @@ fn check_large_fleet(pulsar: &SecuredPulsar) {
     let (token, admin) = (server.join_token(&[]), |path: &str| pulsar.broker.admin("GET", path, ""));
     let join = |name| Gateway::builder().name(name).join(&token).start();
     let mut early = join("early");
-    server.wait_until("/v1/nodes/early", |node| node["present"] == true);
+    server.wait_until("/v1/gateways/early", |gateway_name| gateway_name["present"] == true);
     assert!(server.succeed(&["provision", "--gateways", "1100"]).contains("create namespace large/control-22"));
     assert!(server.succeed(&["provision"]).contains("nothing to do"));
     server.stop();
@@ -89,20 +89,20 @@ fn check_large_fleet(pulsar: &SecuredPulsar) {
     server.wait_until("/v1/status", |status| status["control"]["present"] == 3);
     let push = ["config", "push", document.to_str().unwrap(), "--all", "--waves", "100%", "--soak", "0s", "--wait"];
     server.succeed(&push);
-    server.succeed(&["logs", "--node", "late"]);
+    server.succeed(&["logs", "--gateway", "late"]);
     let sharded = || (1..=22).map(|shard| admin(&format!("persistent/large/control-{shard}"))).collect::<String>();
     assert!(sharded().contains("inbox-late") && !sharded().contains("early"), "{}", sharded());
     let roles = admin("persistent/large/telemetry/telemetry/permissions");
     assert!(roles.contains("gw.*") && roles.contains("gw.early.") && !roles.contains("gw.late."), "{roles}");
 
     let missing = server.succeed(&["access", "grant", "late", "--role", "other", "--dry-run"]);
-    assert!(missing.contains("reports/nodes-1") && !missing.contains("control/"), "{missing}");
+    assert!(missing.contains("reports/gateways-1") && !missing.contains("control/"), "{missing}");
 
     // The lanes still accept a revoked gateway, so it learns from the loss of its inbox.
-    server.wait_until("/v1/audit?node=stolen", |audit| audit["totals"]["delivered"] == 1);
-    server.succeed(&["nodes", "revoke", "stolen"]);
+    server.wait_until("/v1/audit?gateway=stolen", |audit| audit["totals"]["delivered"] == 1);
+    server.succeed(&["gateways", "revoke", "stolen"]);
     stolen.wait_status("to learn of the revocation", |status| status["membership"]["state"] == "revoked");
-    server.succeed(&["nodes", "remove", "stolen"]);
+    server.succeed(&["gateways", "remove", "stolen"]);
     assert!(!sharded().contains("stolen"), "{}", sharded());
 
     server.kill9();
@@ -111,9 +111,9 @@ fn check_large_fleet(pulsar: &SecuredPulsar) {
         gateway.wait_drained(PATIENCE);
     }
     server.restart();
-    for node in ["early", "late"] {
-        server.wait_until(&format!("/v1/nodes/{node}"), |node| node["committed"]["version"].is_number());
-        server.wait_until(&format!("/v1/audit?node={node}"), |audit| audit["totals"]["delivered"] == 11);
+    for gateway_name in ["early", "late"] {
+        server.wait_until(&format!("/v1/gateways/{gateway_name}"), |gateway_name| gateway_name["committed"]["version"].is_number());
+        server.wait_until(&format!("/v1/audit?gateway={gateway_name}"), |audit| audit["totals"]["delivered"] == 11);
     }
     let streams = server.get("/v1/audit").unwrap()["streams"].to_string();
     assert!(streams.contains("late") && !streams.contains("stolen"), "{streams}");

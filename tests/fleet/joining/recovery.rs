@@ -27,13 +27,13 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
-fn wait_delivered(server: &mut Server, node: &str, events: u64) -> Value {
-    server.wait_until(&format!("/v1/audit?node={node}"), |audit| audit["totals"]["delivered"] == events)
+fn wait_delivered(server: &mut Server, gateway: &str, events: u64) -> Value {
+    server.wait_until(&format!("/v1/audit?gateway={gateway}"), |audit| audit["totals"]["delivered"] == events)
 }
 
-/// Sends 100 events in the name of `node` with the `stolen` secret, and with the broker token of `accomplice`.
-async fn forge(accomplice: &Gateway, node: &str, stolen: &SharedSecret) {
-    Loot::of(accomplice).send(&format!("{node}.00000000000000ff.telemetry"), Some(stolen)).await;
+/// Sends 100 events in the name of `gateway` with the `stolen` secret, and with the broker token of `accomplice`.
+async fn forge(accomplice: &Gateway, gateway: &str, stolen: &SharedSecret) {
+    Loot::of(accomplice).send(&format!("{gateway}.00000000000000ff.telemetry"), Some(stolen)).await;
 }
 
 fn renewals(gateway: &Tidegate) -> usize {
@@ -50,7 +50,7 @@ fn pass_on_request(server: &Server, gateway: &Gateway, ca: Fingerprint) -> u16 {
     let request = JoinRequest {
         challenge: server.get("/v1/join").unwrap()["challenge"].as_str().unwrap().to_owned(),
         key: key.public().clone(),
-        node: gateway.name.clone(),
+        name: gateway.name.clone(),
         hardware: "board".to_owned(),
         secret: None,
         receipt: None,
@@ -99,7 +99,7 @@ async fn recovery_ends_all_stolen_tag_secrets_and_loses_no_event() {
     fs::remove_dir_all(server.path("data")).unwrap();
     copy(&server.path("backup"), &server.path("data"));
     server.restart();
-    server.wait_until("/v1/audit?node=back", |audit| audit["totals"]["delivered"].as_u64() > Some(1));
+    server.wait_until("/v1/audit?gateway=back", |audit| audit["totals"]["delivered"].as_u64() > Some(1));
     forge(&back, "away", &stolen[1]).await;
     server.wait_until("/v1/audit", |audit| forged(audit) == refused[..1]);
 }
@@ -187,7 +187,7 @@ async fn owner_has_the_gateways_back_within_a_day_of_running_time() {
         timed.gateway.start_again();
         wait_renewal(&mut timed.gateway, before);
         post(&timed.gateway, 1);
-        thief.wait_until(&format!("/v1/nodes/{}", timed.gateway.name), |node| node["present"] == true);
+        thief.wait_until(&format!("/v1/gateways/{}", timed.gateway.name), |gateway| gateway["present"] == true);
     }
     thief.wait_delivered(2);
     drop(old_address);
@@ -203,13 +203,13 @@ async fn owner_has_the_gateways_back_within_a_day_of_running_time() {
         let request = ureq::post(format!("{}/v1/devices/after-return/events", timed.gateway.url()));
         request.header("content-type", "application/json").send("{}").unwrap();
         let last = timed.gateway.stored();
-        owner.wait_until(&format!("/v1/audit?node={}", timed.gateway.name), |audit| {
+        owner.wait_until(&format!("/v1/audit?gateway={}", timed.gateway.name), |audit| {
             audit["streams"][0]["last"] == last && audit["totals"]["waiting"] == 0
         });
         let running_time = timed.time.now() - recovered_at;
         println!("{} is back after {:.2} h of running time", timed.gateway.name, running_time.div_duration_f64(HOUR));
         assert!(running_time < 24 * HOUR, "{running_time:?}");
-        owner.wait_until(&format!("/v1/nodes/{}", timed.gateway.name), |node| node["present"] == true);
+        owner.wait_until(&format!("/v1/gateways/{}", timed.gateway.name), |gateway| gateway["present"] == true);
     }
 
     for (timed, secret) in fleet.iter().zip(&stolen) {

@@ -62,8 +62,8 @@ fn four_commands_give_a_fleet_with_a_pushed_document_and_an_exact_audit() {
     let config = fs::read(server.config()).unwrap();
     let token = server.join_token(&["--group", "plant-7"]);
     let gateways = ["press-1", "press-2", "press-3"].map(|name| Gateway::builder().name(name).join(&token).start());
-    let has_reported = |node: &&serde_json::Value| node["present"] == true;
-    server.wait_until("/v1/nodes", |nodes| nodes["items"].as_array().unwrap().iter().filter(has_reported).count() == 3);
+    let has_reported = |gateway_name: &&serde_json::Value| gateway_name["present"] == true;
+    server.wait_until("/v1/gateways", |names| names["items"].as_array().unwrap().iter().filter(has_reported).count() == 3);
 
     let push = format!("config push {} --group plant-7 --waves 100% --soak 0s --wait --timeout 60s", document(&server));
     assert!(server.succeed(&words(&push)).contains("3 of 3 gateways"));
@@ -107,18 +107,18 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
     let gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
     post(&gateway, 1);
     server.wait_delivered(1);
-    server.wait_until("/v1/nodes/press-7", |node| node["present"] == true);
+    server.wait_until("/v1/gateways/press-7", |name| name["present"] == true);
     let (file, archive) = (document(&server), server.path("support.tar.gz").display().to_string());
     for (line, shows) in [
         ("check", "join.required = true"),
-        ("nodes", "press-7"),
+        ("gateways", "press-7"),
         ("audit", "press-7"),
         ("replay count", "1 of 1 events"),
         ("join-token list", "admin"),
         ("provision", "nothing to do"),
         ("access grant press-8", "now has permission"),
         ("access token press-8", "."),
-        ("command send sensor-1 reboot --node press-7", "-"),
+        ("command send sensor-1 reboot --gateway press-7", "-"),
         (&format!("model publish anomaly {file}"), "is published"),
         ("model list", "anomaly"),
         ("keys bundle", "Signed trust bundle"),
@@ -181,7 +181,7 @@ fn login_token_is_all_that_an_operator_needs_on_another_machine() {
     assert!(laptop.succeed(&format!("login {}", token.trim())).contains("as wall (viewer)"));
     laptop.fail("join-token create", "403");
     server.succeed(&words("operators remove wall"));
-    laptop.fail("nodes", "401");
+    laptop.fail("gateways", "401");
     laptop.fail(&format!("login {}", token.trim()), "401");
 
     // As on a server that was set up by hand.
@@ -191,7 +191,7 @@ fn login_token_is_all_that_an_operator_needs_on_another_machine() {
     let login = format!("login --cloud {} --token-file {} --ca-file", server.url(), file.display());
     laptop.fail(&format!("{login} {}", other.ca_file().display()), "certificate");
     assert!(laptop.succeed(&format!("{login} {}", server.ca_file().display())).contains("as anna (operator)"));
-    laptop.succeed("nodes");
+    laptop.succeed("gateways");
 }
 
 #[test]
@@ -228,11 +228,11 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     // The gateway that was online may first have got a bundle with two CAs.
     let newest = server.get("/v1/status").unwrap()["control"]["bundle"].take();
     for gateway in [&online, &off, &late] {
-        server.wait_until(&format!("/v1/nodes/{}", gateway.name), |node| node["health"]["bundle"] == newest);
+        server.wait_until(&format!("/v1/gateways/{}", gateway.name), |gateway_name| gateway_name["health"]["bundle"] == newest);
         let trusted = fs::read_to_string(gateway.data_dir().join("broker-ca.pem")).unwrap();
         assert_eq!(trusted, fs::read_to_string(server.ca_file()).unwrap(), "{}", gateway.name);
     }
-    assert!(laptop.succeed("nodes").contains("late"));
+    assert!(laptop.succeed("gateways").contains("late"));
     Laptop::new().succeed(&format!("login {}", server.token()));
 }
 
@@ -317,7 +317,7 @@ fn server_renews_its_certificate_at_its_start_and_while_it_runs() {
     );
     assert_ne!(fs::read_to_string(server.path("cloud/server.pem")).unwrap(), expired);
     Gateway::builder().name("press-8").join(&token).start().wait_joined();
-    server.succeed(&["nodes"]);
+    server.succeed(&["gateways"]);
 }
 
 /// Another server's embedded broker stands in for the cluster.

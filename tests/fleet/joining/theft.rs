@@ -16,8 +16,8 @@ fn id_of(token: &str) -> String {
     JoinToken::parse(token, TokenKind::Gateway).unwrap().secret.digest().to_string()[..12].to_owned()
 }
 
-fn wait_membership(gateway: &mut Gateway, node: &str, state: &str) {
-    gateway.wait_status(state, |status| status["node"] == node && status["membership"]["state"] == state);
+fn wait_membership(gateway: &mut Gateway, name: &str, state: &str) {
+    gateway.wait_status(state, |status| status["gateway"] == name && status["membership"]["state"] == state);
 }
 
 #[test]
@@ -26,14 +26,14 @@ fn gateways_name_their_token_and_one_command_revokes_them_all() {
     let (leaked, other) = (server.join_token(&[]), server.join_token(&[]));
     let [honest, mut first, mut second] = [("honest", &other), ("first", &leaked), ("second", &leaked)]
         .map(|(name, token)| Gateway::builder().name(name).join(token).start());
-    let listed = server.succeed(&["nodes"]);
+    let listed = server.succeed(&["gateways"]);
     let names = listed.lines().filter(|row| row.contains(&id_of(&leaked))).filter_map(|row| row.split(' ').next());
     assert_eq!(names.collect::<Vec<_>>(), ["first", "second"], "{listed}");
-    server.succeed(&["nodes", "approve", "second", "--as", "renamed"]);
+    server.succeed(&["gateways", "approve", "second", "--as", "renamed"]);
     wait_membership(&mut second, "renamed", "joined");
 
     assert!(server.succeed(&["join-token", "revoke", &id_of(&leaked)]).contains("--gateways"));
-    assert_eq!(server.get("/v1/nodes/first").unwrap()["standing"], "joined");
+    assert_eq!(server.get("/v1/gateways/first").unwrap()["standing"], "joined");
     server.succeed(&["join-token", "revoke", &id_of(&leaked), "--gateways"]);
     wait_membership(&mut first, "first", "revoked");
     wait_membership(&mut second, "renamed", "revoked");
@@ -63,9 +63,9 @@ fn steal_and_recover(server: &mut Server, gateway: &mut Gateway, theft: impl FnO
     gateway.start_again();
 }
 
-fn assert_delivers_as(server: &mut Server, gateway: &mut Gateway, node: &str) {
-    wait_membership(gateway, node, "joined");
-    let audit = server.wait_until(&format!("/v1/audit?node={node}"), |audit| audit["totals"]["delivered"] == 3);
+fn assert_delivers_as(server: &mut Server, gateway: &mut Gateway, name: &str) {
+    wait_membership(gateway, name, "joined");
+    let audit = server.wait_until(&format!("/v1/audit?gateway={name}"), |audit| audit["totals"]["delivered"] == 3);
     assert_eq!(audit["forged"], Value::Array(Vec::new()));
 }
 
@@ -75,7 +75,7 @@ fn gateway_that_a_stolen_server_renamed_returns_by_itself() {
     let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
     steal_and_recover(&mut server, &mut gateway, |server, gateway| {
         for (from, to) in [("press-7", "loot-1"), ("loot-1", "loot-2")] {
-            server.succeed(&["nodes", "approve", from, "--as", to]);
+            server.succeed(&["gateways", "approve", from, "--as", to]);
             gateway.signal("HUP");
             wait_membership(gateway, to, "joined");
         }
@@ -87,7 +87,7 @@ fn gateway_that_a_stolen_server_renamed_returns_by_itself() {
 fn key_that_the_server_does_not_know_is_listed_and_can_be_approved() {
     let mut server = Server::init();
     let token = server.join_token(&[]);
-    server.succeed(&["nodes", "set", "press-7", "--group", "plant"]);
+    server.succeed(&["gateways", "set", "press-7", "--group", "plant"]);
     let mut gateway = Gateway::builder().hardware("board-7").name("loot").start();
     steal_and_recover(&mut server, &mut gateway, |_, gateway| {
         assert_eq!(gateway.cli(&["join", &token]).0, 0);
@@ -95,15 +95,15 @@ fn key_that_the_server_does_not_know_is_listed_and_can_be_approved() {
     });
     wait_membership(&mut gateway, "loot", "refused");
     let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
-    let listed = server.succeed(&["nodes"]);
+    let listed = server.succeed(&["gateways"]);
     assert!(listed.lines().any(|row| row.starts_with(&key) && row.contains("loot")), "{listed}");
-    assert_eq!(server.get("/v1/nodes").unwrap()["items"].as_array().unwrap().len(), 1, "it is no gateway yet");
+    assert_eq!(server.get("/v1/gateways").unwrap()["items"].as_array().unwrap().len(), 1, "it is no gateway yet");
 
-    assert_eq!(server.cli(&["nodes", "approve", "press-7", "--key", "0123456789abcdef"]).0, 64);
-    server.succeed(&["nodes", "approve", "press-7", "--key", &key]);
+    assert_eq!(server.cli(&["gateways", "approve", "press-7", "--key", "0123456789abcdef"]).0, 64);
+    server.succeed(&["gateways", "approve", "press-7", "--key", &key]);
     gateway.signal("HUP");
     assert_delivers_as(&mut server, &mut gateway, "press-7");
-    let listed = server.succeed(&["nodes"]);
+    let listed = server.succeed(&["gateways"]);
     assert!(listed.contains("plant") && !listed.contains("UNKNOWN KEY"), "{listed}");
 }
 
@@ -112,16 +112,16 @@ fn mistaken_revocation_or_removal_is_undone_at_the_center() {
     for mistake in ["revoke", "remove"] {
         let mut server = Server::init();
         let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
-        server.succeed(&["nodes", mistake, "press-7"]);
+        server.succeed(&["gateways", mistake, "press-7"]);
         gateway.signal("HUP");
         wait_membership(&mut gateway, "press-7", "revoked");
         post(&gateway, 3);
         let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
-        assert!(!server.succeed(&["nodes"]).contains("UNKNOWN KEY"), "a stolen gateway asks in the same way");
-        let (code, _, text) = server.cli(&["nodes", "approve", "press-7"]);
+        assert!(!server.succeed(&["gateways"]).contains("UNKNOWN KEY"), "a stolen gateway asks in the same way");
+        let (code, _, text) = server.cli(&["gateways", "approve", "press-7"]);
         assert!(code != 0 && text.contains(&format!("approve press-7 --key {key}")), "{text}");
 
-        server.succeed(&["nodes", "approve", "press-7", "--key", &key]);
+        server.succeed(&["gateways", "approve", "press-7", "--key", &key]);
         gateway.signal("HUP");
         assert_delivers_as(&mut server, &mut gateway, "press-7");
     }
@@ -139,8 +139,8 @@ fn image_whose_token_was_revoked_is_listed_and_can_be_approved() {
     wait_membership(&mut gateway, "press-7", "refused");
     post(&gateway, 3);
     let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
-    assert!(server.succeed(&["nodes"]).lines().any(|row| row.starts_with(&key)));
-    server.succeed(&["nodes", "approve", "press-7", "--key", &key]);
+    assert!(server.succeed(&["gateways"]).lines().any(|row| row.starts_with(&key)));
+    server.succeed(&["gateways", "approve", "press-7", "--key", &key]);
     gateway.signal("HUP");
     assert_delivers_as(&mut server, &mut gateway, "press-7");
 }

@@ -107,7 +107,7 @@ impl SimulatedFleet {
 
     /// Waits until `wanted` gateways have reported to the cloud.
     pub async fn wait_present(&mut self, wanted: usize) {
-        self.wait("/v1/status", |status| status["control"]["nodes"] == json!(wanted)).await;
+        self.wait("/v1/status", |status| status["control"]["gateways"] == json!(wanted)).await;
         let topics = self.site.broker.admin("GET", &format!("persistent/{TENANT}/control"), "");
         let topics: Vec<String> = serde_json::from_str(&topics).unwrap();
         println!("topics of the gateways: {}", topics.len());
@@ -181,9 +181,9 @@ impl SimulatedFleet {
     pub async fn wait_settled(&mut self, version: usize) {
         let begun = Instant::now();
         for n in 0..self.gateways.len() {
-            let path = format!("/v1/nodes/{}", self.gateways[n].name);
-            let is_so = |node: &Value| {
-                node["committed"]["version"] == json!(version) && node["assignment"]["outstanding"] != json!(true)
+            let path = format!("/v1/gateways/{}", self.gateways[n].name);
+            let is_so = |gateway: &Value| {
+                gateway["committed"]["version"] == json!(version) && gateway["assignment"]["outstanding"] != json!(true)
             };
             self.wait(&path, is_so).await;
         }

@@ -8,7 +8,7 @@ use tidegate_cloud::fleet::joining::unknown_keys::UnknownKeys;
 use tidegate_cloud::fleet::joining::{Verdict, admit};
 use tidegate_cloud::fleet::membership::Members;
 use tidegate_cloud::fleet::membership::record::{Change, Exclusion, ExclusionKind, Mover, Record, TokenSpec};
-use tidegate_cloud::fleet::rollout::NodeId;
+use tidegate_cloud::fleet::rollout::GatewayName;
 use tidegate_cloud::fleet::state::ControlState;
 use tidegate_cloud::topics::Cut;
 use tidegate_common::event::time::Timestamp;
@@ -65,9 +65,9 @@ impl Server {
         &self.state.members
     }
 
-    /// Returns the secrets with which somebody can now send events in the name of `node`.
-    pub fn tag_secrets(&self, node: &NodeId) -> Vec<SharedSecret> {
-        let keys = self.members().get(node).and_then(|member| member.sender(true)).unwrap_or_default().keys;
+    /// Returns the secrets with which somebody can now send events in the name of `gateway`.
+    pub fn tag_secrets(&self, gateway: &GatewayName) -> Vec<SharedSecret> {
+        let keys = self.members().get(gateway).and_then(|member| member.sender(true)).unwrap_or_default().keys;
         keys.into_iter().filter(|key| key.until.is_none()).map(|key| key.secret).collect()
     }
 
@@ -97,7 +97,7 @@ impl Server {
                 Verdict::Record(change) => self.record(change),
                 Verdict::Credentials { receipt, role, is_clone, renew_in } => {
                     return JoinReply::Granted(Credentials {
-                        node: receipt.node.to_string(),
+                        gateway: receipt.gateway.to_string(),
                         token: Some(self.broker_token(&role)),
                         receipt: seal.seal_receipt(&receipt),
                         tag_secret: receipt.tag_secret,
@@ -110,7 +110,7 @@ impl Server {
                 }
             }
         }
-        panic!("the cloud keeps writing records for one request of {}", request.node);
+        panic!("the cloud keeps writing records for one request of {}", request.gateway);
     }
 
     pub fn broker_token(&self, role: &str) -> String {
@@ -128,12 +128,12 @@ impl Server {
         }
     }
 
-    /// `tidegate join-token create`, or `tidegate nodes replace` for a `node`.
-    pub fn create_token(&mut self, secret: SharedSecret, node: Option<&str>, needs_approval: bool) -> JoinToken {
+    /// `tidegate join-token create`, or `tidegate gateways replace` for a `gateway`.
+    pub fn create_token(&mut self, secret: SharedSecret, gateway: Option<&str>, needs_approval: bool) -> JoinToken {
         let expires_ms = Some(self.now_ms + JOIN_TOKEN_MS);
-        let spec = TokenSpec { expires_ms, needs_approval, ..token_spec(&secret, node) };
-        match node {
-            Some(node) => self.exclude(&node.into(), ExclusionKind::Replace(Some(spec.into()))),
+        let spec = TokenSpec { expires_ms, needs_approval, ..token_spec(&secret, gateway) };
+        match gateway {
+            Some(gateway) => self.exclude(&gateway.into(), ExclusionKind::Replace(Some(spec.into()))),
             None => self.record(Change::TokenCreated(spec)),
         }
         JoinToken {
@@ -142,28 +142,28 @@ impl Server {
             ca: self.disk.bundle.ca(),
             root: self.disk.token_root,
             secret,
-            node: node.map(str::to_owned),
+            gateway: gateway.map(str::to_owned),
         }
     }
 
-    /// `tidegate nodes revoke`, `remove` or `replace`.
-    pub fn exclude(&mut self, node: &NodeId, kind: ExclusionKind) {
-        self.record(Change::Excluded(Box::new(Exclusion { node: node.clone(), kind, cut: Cut::default() })));
+    /// `tidegate gateways revoke`, `remove` or `replace`.
+    pub fn exclude(&mut self, gateway: &GatewayName, kind: ExclusionKind) {
+        self.record(Change::Excluded(Box::new(Exclusion { gateway: gateway.clone(), kind, cut: Cut::default() })));
     }
 
-    /// `tidegate nodes approve FROM --as TO`. Returns the secret with which the machine takes its new name.
-    pub fn rename(&mut self, from: &NodeId, to: &str) -> Option<SharedSecret> {
+    /// `tidegate gateways approve FROM --as TO`. Returns the secret with which the machine takes its new name.
+    pub fn rename(&mut self, from: &GatewayName, to: &str) -> Option<SharedSecret> {
         let key = self.members().key(from)?.clone();
-        let mover = Mover { node: from.clone(), key, hardware: None, nonce: to.to_owned() };
+        let mover = Mover { gateway: from.clone(), key, hardware: None, nonce: to.to_owned() };
         let secret = self.seal().rename_secret(&mover.nonce);
         self.record(Change::Renamed(TokenSpec { mover: Some(mover), ..token_spec(&secret, Some(to)) }));
         Some(secret)
     }
 
-    /// Returns the inbox message with the next assignment for `node`.
-    pub fn assign(&mut self, node: &str) -> String {
+    /// Returns the inbox message with the next assignment for `gateway`.
+    pub fn assign(&mut self, gateway: &str) -> String {
         self.disk.assignments += 1;
-        assignment(node, AssignmentNumber::new(self.disk.bundle.epoch, self.disk.assignments), &self.disk.controller)
+        assignment(gateway, AssignmentNumber::new(self.disk.bundle.epoch, self.disk.assignments), &self.disk.controller)
     }
 
     fn seal(&self) -> Seal {
@@ -171,9 +171,9 @@ impl Server {
     }
 }
 
-pub fn assignment(node: &str, number: AssignmentNumber, controller: &SecretKey) -> String {
+pub fn assignment(gateway: &str, number: AssignmentNumber, controller: &SecretKey) -> String {
     let assignment = Assignment {
-        node: node.to_owned(),
+        gateway: gateway.to_owned(),
         epoch: number.epoch,
         number: number.n,
         issued_at: Timestamp::from_unix_ms(0),
@@ -187,14 +187,14 @@ pub fn assignment(node: &str, number: AssignmentNumber, controller: &SecretKey) 
     InboxMessage { assignment: assignment.to_envelope().signed_by(controller), documents: Vec::new() }.encode()
 }
 
-fn token_spec(secret: &SharedSecret, node: Option<&str>) -> TokenSpec {
+fn token_spec(secret: &SharedSecret, gateway: Option<&str>) -> TokenSpec {
     TokenSpec {
         digest: secret.digest(),
         profile: Default::default(),
-        uses_max: node.map(|_| 1),
+        uses_max: gateway.map(|_| 1),
         expires_ms: None,
         needs_approval: false,
-        node: node.map(NodeId::from),
+        gateway: gateway.map(GatewayName::from),
         mover: None,
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use tidegate_cloud::fleet::keys::Keys;
-use tidegate_cloud::fleet::rollout::NodeId;
+use tidegate_cloud::fleet::rollout::GatewayName;
 use tidegate_common::net::RetrySchedule;
 use tidegate_config::edge::Downlink;
 use tidegate_config::joined::{Joined, LocalNames};
@@ -80,8 +80,8 @@ impl Gateway {
         }
     }
 
-    pub fn node(&self) -> NodeId {
-        self.state.identity.node.as_str().into()
+    pub fn gateway(&self) -> GatewayName {
+        self.state.identity.gateway.as_str().into()
     }
 
     pub fn key(&self) -> PublicKey {
@@ -129,8 +129,8 @@ impl Gateway {
 
     /// Handles a message in the gateway's inbox.
     pub fn receive(&mut self, message: &str) -> Result<(), Rejection> {
-        let node = &self.state.identity.node;
-        let context = VerifyContext { node, trust: &self.trust(), accepted: self.accepted, now: None };
+        let gateway = &self.state.identity.gateway;
+        let context = VerifyContext { gateway, trust: &self.trust(), accepted: self.accepted, now: None };
         self.accepted = verify_inbox_message(message.as_bytes(), &context)?.accepted;
         Ok(())
     }
@@ -138,7 +138,7 @@ impl Gateway {
     /// Checks that the gateway sends to `server`, and that broker, sinks and fleet accept what it sends.
     pub fn check_delivery(&self, server: &Server) -> Result<(), Obstacle> {
         let settings = self.state.settings();
-        let node = self.node();
+        let gateway = self.gateway();
         if !settings.is_admitted {
             return Err(Obstacle::NotAdmitted);
         }
@@ -147,13 +147,13 @@ impl Gateway {
         {
             return Err(Obstacle::OtherBroker);
         }
-        Keys::default().check(server.members(), &node, &self.key(), 0).map_err(|_| Obstacle::ReportsRejected)?;
-        let member = server.members().get(&node).unwrap();
-        if self.broker_token != member.role(&node).map(|role| server.broker_token(&role)) {
+        Keys::default().check(server.members(), &gateway, &self.key(), 0).map_err(|_| Obstacle::ReportsRejected)?;
+        let member = server.members().get(&gateway).unwrap();
+        if self.broker_token != member.role(&gateway).map(|role| server.broker_token(&role)) {
             return Err(Obstacle::BrokerToken);
         }
-        let secret = settings.tag_secrets.get(&settings.node);
-        if !server.tag_secrets(&node).iter().any(|valid| Some(&valid.reveal()) == secret) {
+        let secret = settings.tag_secrets.get(&settings.gateway);
+        if !server.tag_secrets(&gateway).iter().any(|valid| Some(&valid.reveal()) == secret) {
             return Err(Obstacle::TagSecret);
         }
         Ok(())

@@ -183,15 +183,15 @@ impl History {
             }
             Step::Rename => {
                 let name = format!("{}-{}", gateways[at].names[0], self.log.len());
-                owner.server.rename(&gateways[at].node(), &name);
+                owner.server.rename(&gateways[at].gateway(), &name);
                 gateways[at].names.push(name);
             }
             Step::RevokeByMistake => {
                 let kind = if one_in(random, 2) { ExclusionKind::Revoke } else { ExclusionKind::Remove };
-                owner.server.exclude(&gateways[at].node(), kind);
+                owner.server.exclude(&gateways[at].gateway(), kind);
             }
             Step::Assign => {
-                let message = owner.server.assign(gateways[at].node().as_str());
+                let message = owner.server.assign(gateways[at].gateway().as_str());
                 _ = gateways[at].receive(&message);
             }
             Step::Rotate(role) => owner.rotate(role),
@@ -230,7 +230,7 @@ impl History {
                 let is_accepted = thief.push(&mut gateways[at]);
                 self.note(is_accepted, "a gateway has accepted the thief's assignment");
             }
-            Step::Vandalize => thief.vandalize(&gateways[at].node()),
+            Step::Vandalize => thief.vandalize(&gateways[at].gateway()),
         }
     }
 
@@ -242,8 +242,8 @@ impl History {
             Some(token) if names.is_none() && one_in(&mut self.random, 2) => token,
             _ => {
                 let secret = self.owner.new_secret();
-                let node = names.is_some().then_some(name.as_str());
-                self.owner.server.create_token(secret, node, one_in(&mut self.random, 5))
+                let gateway_name = names.is_some().then_some(name.as_str());
+                self.owner.server.create_token(secret, gateway_name, one_in(&mut self.random, 5))
             }
         };
         let mut gateway = Gateway::new(&name, self.sites, &token, &mut self.random);
@@ -312,11 +312,11 @@ impl History {
             gateway.names[0],
             if is_intercepted { "the thief" } else { "its addresses" },
             state.bundle_version(),
-            state.identity.node,
+            state.identity.gateway,
             state.standing
         ));
         let is_misled = gateway.bundle().is_some_and(|bundle| bundle.cas[0] == thief.cas[0]);
-        let is_renamed = state.identity.node.starts_with(LOOT);
+        let is_renamed = state.identity.gateway.starts_with(LOOT);
         self.note(is_misled, "a gateway follows the thief's bundle");
         self.note(is_renamed, "a gateway has a name from the thief");
     }
@@ -350,7 +350,7 @@ impl History {
         }
         for gateway in &mut self.gateways {
             assert_eq!(gateway.check_delivery(&self.owner.server), Ok(()), "{} needs a visit", gateway.names[0]);
-            let message = self.owner.server.assign(gateway.node().as_str());
+            let message = self.owner.server.assign(gateway.gateway().as_str());
             assert_eq!(gateway.receive(&message), Ok(()), "{} rejects the owner's assignment", gateway.names[0]);
         }
     }
@@ -368,7 +368,7 @@ impl History {
         let bundle = self.owner.server.disk.bundle.clone();
         for at in 0..self.gateways.len() {
             let gateway = &mut self.gateways[at];
-            let secrets = self.owner.server.tag_secrets(&gateway.node());
+            let secrets = self.owner.server.tag_secrets(&gateway.gateway());
             assert!(!secrets.iter().any(|own| self.thief.tag_secrets.contains(own)), "a stolen tag secret is valid");
             let trust = gateway.trust();
             for (role, key) in &self.owner.revoked {
@@ -379,7 +379,7 @@ impl History {
                     }
                     Role::Controller => {
                         let number = AssignmentNumber::new(bundle.epoch, NUMBER_MAX);
-                        gateway.receive(&assignment(gateway.node().as_str(), number, key)).is_ok()
+                        gateway.receive(&assignment(gateway.gateway().as_str(), number, key)).is_ok()
                     }
                     Role::Artifact => [PayloadKind::Config, PayloadKind::DeviceList]
                         .into_iter()

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tidegate_cloud::fleet::membership::Standing;
 use tidegate_cloud::fleet::membership::record::{Change, ExclusionKind, Join, Permit};
-use tidegate_cloud::fleet::rollout::NodeId;
+use tidegate_cloud::fleet::rollout::GatewayName;
 use tidegate_cloud::topics::Cut;
 use tidegate_fleet::artifact::{
     BrokerAccess, BundleChain, Envelope, PublicKey, Role, Sha256Digest, Signing, TrustBundle,
@@ -32,7 +32,7 @@ pub struct Owner {
     spare: Key,
     /// The owner's notes outside the server: the spare root's last version, and whom to lock out again after a restore.
     spare_version: u64,
-    revoked_names: BTreeSet<NodeId>,
+    revoked_names: BTreeSet<GatewayName>,
     random: Random,
 }
 
@@ -165,17 +165,17 @@ impl Owner {
         } else {
             self.sign(Signer::Everyday);
         }
-        let names = self.server.members().after(None).map(|(node, _)| node.clone());
-        for node in names.filter(|node| node.as_str().starts_with(LOOT)).collect::<Vec<_>>() {
-            self.server.exclude(&node, ExclusionKind::Remove);
+        let names = self.server.members().after(None).map(|(gateway, _)| gateway.clone());
+        for gateway in names.filter(|gateway| gateway.as_str().starts_with(LOOT)).collect::<Vec<_>>() {
+            self.server.exclude(&gateway, ExclusionKind::Remove);
         }
         self.repeat_revocations();
         self.back_up();
     }
 
-    /// `tidegate nodes revoke` for each name that a stolen gateway has had.
+    /// `tidegate gateways revoke` for each name that a stolen gateway has had.
     pub fn lock_out(&mut self, stolen: &Gateway) {
-        self.revoked_names.extend(stolen.names.iter().map(|name| NodeId::from(name.as_str())));
+        self.revoked_names.extend(stolen.names.iter().map(|name| GatewayName::from(name.as_str())));
         self.repeat_revocations();
     }
 
@@ -188,9 +188,9 @@ impl Owner {
     /// name, and reads its key from these lists.
     pub fn help(&mut self, gateway: &Gateway) -> Help {
         let members = self.server.members();
-        let (node, key) = (gateway.node(), gateway.key());
-        if members.claim(&node, &key).is_some() {
-            self.server.record(Change::ClaimApproved { node, key, cut: Cut::default() });
+        let (gateway_name, key) = (gateway.gateway(), gateway.key());
+        if members.claim(&gateway_name, &key).is_some() {
+            self.server.record(Change::ClaimApproved { gateway: gateway_name, key, cut: Cut::default() });
             return Help::Approved;
         }
         let pending = members
@@ -215,7 +215,7 @@ impl Owner {
         }
         let help = if members.is_revoked(&asker.key) { Help::ApprovedRevokedKey } else { Help::ApprovedUnknownKey };
         let join = Join {
-            node: gateway.names[0].as_str().into(),
+            gateway: gateway.names[0].as_str().into(),
             key: asker.key,
             hardware: asker.hardware,
             tag_secret: self.new_secret(),
@@ -233,8 +233,8 @@ impl Owner {
     }
 
     fn repeat_revocations(&mut self) {
-        for node in &self.revoked_names {
-            self.server.exclude(node, ExclusionKind::Revoke);
+        for gateway in &self.revoked_names {
+            self.server.exclude(gateway, ExclusionKind::Revoke);
         }
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate_cloud::fleet::membership::record::{Change, ExclusionKind};
-use tidegate_cloud::fleet::rollout::NodeId;
+use tidegate_cloud::fleet::rollout::GatewayName;
 use tidegate_fleet::artifact::assignment::NUMBER_MAX;
 use tidegate_fleet::artifact::{BundleChain, CaCertificate, TrustBundle};
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -63,7 +63,7 @@ impl Thief {
     /// Returns the disk of the stolen server, which no longer answers at the owner's addresses.
     pub fn lose_server(&mut self) -> Option<Disk> {
         let server = self.server.take()?;
-        self.tag_secrets.extend(server.members().after(None).flat_map(|(node, _)| server.tag_secrets(node)));
+        self.tag_secrets.extend(server.members().after(None).flat_map(|(gateway, _)| server.tag_secrets(gateway)));
         Some(server.disk)
     }
 
@@ -110,10 +110,10 @@ impl Thief {
             return Ok(server.join(request, [192, 0, 2, 0].into()));
         }
         let refusals = [JoinRefusal::Revoked, JoinRefusal::UnknownKey, JoinRefusal::NameTaken, JoinRefusal::Token];
-        let node = match self.random.below(10) {
+        let gateway = match self.random.below(10) {
             0..4 => {
                 let retires_key = one_in(&mut self.random, 2);
-                return Ok(JoinReply::Renamed { node: self.new_name(), secret, retires_key });
+                return Ok(JoinReply::Renamed { gateway: self.new_name(), secret, retires_key });
             }
             4 => {
                 let reason = *pick(&mut self.random, &refusals).unwrap();
@@ -122,10 +122,10 @@ impl Thief {
             5 if one_in(&mut self.random, 2) => return Ok(JoinReply::Pending { retry_in_s: u64::MAX }),
             5 => return Err(ContactError { retry_after: Duration::MAX, ..String::new().into() }),
             6 => self.new_name(),
-            _ => request.node.clone(),
+            _ => request.gateway.clone(),
         };
         Ok(JoinReply::Granted(Credentials {
-            node,
+            gateway,
             token: Some("thief".to_owned()),
             tag_secret: secret,
             tag_generation: "thief".to_owned(),
@@ -146,26 +146,26 @@ impl Thief {
         let chain = self.chain_for(&gateway.state);
         _ = gateway.state.accept_bundles(&chain, None);
         let number = AssignmentNumber::new(gateway.bundle().unwrap().epoch, NUMBER_MAX);
-        let node = gateway.node();
+        let name = gateway.gateway();
         let mut keys = self.keys.iter().chain([&self.own_key]);
-        keys.any(|key| gateway.receive(&assignment(node.as_str(), number, key)).is_ok())
+        keys.any(|key| gateway.receive(&assignment(name.as_str(), number, key)).is_ok())
     }
 
-    /// Changes the keys topic of the stolen server to the harm of `node`.
-    pub fn vandalize(&mut self, node: &NodeId) {
+    /// Changes the keys topic of the stolen server to the harm of `gateway`.
+    pub fn vandalize(&mut self, gateway_name: &GatewayName) {
         let name = self.new_name();
         let Some(server) = &mut self.server else { return };
         match self.random.below(5) {
-            0 => server.exclude(node, ExclusionKind::Revoke),
-            1 => server.exclude(node, ExclusionKind::Remove),
-            2 => drop(server.rename(node, &name)),
+            0 => server.exclude(gateway_name, ExclusionKind::Revoke),
+            1 => server.exclude(gateway_name, ExclusionKind::Remove),
+            2 => drop(server.rename(gateway_name, &name)),
             // The thief takes the new name, which retires the gateway's key.
             3 => {
-                let secret = server.rename(node, &name);
+                let secret = server.rename(gateway_name, &name);
                 server.join(&stranger(&mut self.random, name, secret), [203, 0, 113, 1].into());
             }
             _ => {
-                let token = server.members().get(node).and_then(|gateway| gateway.token);
+                let token = server.members().get(gateway_name).and_then(|gateway| gateway.token);
                 if let Some(token) = token {
                     server.record(Change::GatewaysRevoked { token, cut: Default::default() });
                 }
@@ -174,8 +174,8 @@ impl Thief {
     }
 
     /// Joins the owner's server with a stolen token, under a name that an honest gateway may need.
-    pub fn squat(&mut self, server: &mut Server, node: &str, secret: &SharedSecret) {
-        server.join(&stranger(&mut self.random, node.to_owned(), Some(secret.clone())), [203, 0, 113, 1].into());
+    pub fn squat(&mut self, server: &mut Server, gateway: &str, secret: &SharedSecret) {
+        server.join(&stranger(&mut self.random, gateway.to_owned(), Some(secret.clone())), [203, 0, 113, 1].into());
     }
 
     fn new_name(&mut self) -> String {
@@ -183,12 +183,12 @@ impl Thief {
     }
 }
 
-fn stranger(random: &mut Random, node: String, secret: Option<SharedSecret>) -> JoinRequest {
+fn stranger(random: &mut Random, gateway: String, secret: Option<SharedSecret>) -> JoinRequest {
     let key = new_key(random).public().clone();
     JoinRequest {
         challenge: String::new(),
         key,
-        node,
+        gateway,
         hardware: LOOT.to_owned(),
         secret,
         receipt: None,

@@ -67,7 +67,7 @@ fn acknowledged_dapr_state_survives_kill() {
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     // A small limit, so that kills also hit journal compaction.
-    let config = format!("[node]\ndata_dir = {:?}\n\n[state]\nmax_bytes = \"256KiB\"\n", dir.path().join("data"));
+    let config = format!("[gateway]\ndata_dir = {:?}\n\n[state]\nmax_bytes = \"256KiB\"\n", dir.path().join("data"));
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
     edge.wait_ready(SOON);
     let (stop, saved) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));

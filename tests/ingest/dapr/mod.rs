@@ -68,7 +68,7 @@ fn dapr_apps_have_isolated_keys_and_identities() {
     };
     let [shop, bank] = ["shop", "bank"].map(add);
     let config = format!(
-        "[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n\n[node]\ndata_dir = {:?}\n",
+        "[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n\n[gateway]\ndata_dir = {:?}\n",
         dir.path().join("data")
     );
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);

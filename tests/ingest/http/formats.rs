@@ -35,7 +35,7 @@ async fn http_json_post_naming_no_device_gets_the_gateway_as_event_source() {
     assert_eq!(server.post("/v1/events", JSON, "17.5").await.status, 202);
     assert_eq!(server.post("/v1/events?subject=a+b%2Bc&source=urn:s", JSON, "[]").await.status, 202);
     let events = server.stored("telemetry").await;
-    assert_eq!((events[0].ty.as_str(), events[0].source.as_str()), ("reading", "/nodes/press-7"));
+    assert_eq!((events[0].ty.as_str(), events[0].source.as_str()), ("reading", "/gateways/press-7"));
     assert_eq!(events[0].subject, None);
     assert_eq!((events[1].subject.as_deref(), events[1].source.as_str()), (Some("a b+c"), "urn:s"));
 }

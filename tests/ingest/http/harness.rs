@@ -47,8 +47,8 @@ impl HttpServer {
     pub fn start(change: impl FnOnce(&mut EdgeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
-        config.node.id = "press-7".into();
-        config.node.data_dir = dir.path().into();
+        config.gateway.id = "press-7".into();
+        config.gateway.data_dir = dir.path().into();
         config.http.listen = SocketAddr::from(([127, 0, 0, 1], 0));
         change(&mut config);
         let (clock, _) = Clock::set_to(NOW_MS);
@@ -65,7 +65,7 @@ impl HttpServer {
         let inference = tidegate_edge::inference::Inference::new(&config, &metrics);
         let upstream = EventForwarder::new(&config, &router, clock.clone(), inference.clone());
         let gateway = HttpContext {
-            node: config.node.id.clone(),
+            gateway: config.gateway.id.clone(),
             scoring: tidegate_edge::ingest::scoring::Scoring::new(inference, router.clone()),
             router,
             commands,

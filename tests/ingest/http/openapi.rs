@@ -26,7 +26,7 @@ async fn gateway_responses_conform_to_openapi_description() {
 fn openapi_formats_match_what_the_gateway_accepts_and_returns() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
-    let config = format!("[node]\ndata_dir = {data:?}\n[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:1\"\n");
+    let config = format!("[gateway]\ndata_dir = {data:?}\n[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:1\"\n");
     let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
     gateway.wait_ready(PATIENCE);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ingest/http/openapi_formats.py");

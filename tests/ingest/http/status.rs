@@ -9,7 +9,7 @@ use super::harness::HttpServer;
 const JSON: &str = "content-type: application/json\r\n";
 
 #[tokio::test]
-async fn gateway_status_reports_node_lanes_and_limits() {
+async fn gateway_status_reports_gateway_lanes_and_limits() {
     let server = HttpServer::start(|_| {});
     server.links.update("telemetry", |l| {
         l.state = LinkState::Down;
@@ -19,7 +19,7 @@ async fn gateway_status_reports_node_lanes_and_limits() {
     let status = server.get("/v1/status").await;
     assert_eq!((status.status, status.headers["content-type"].as_str()), (200, "application/json"));
     let status = status.json();
-    assert_eq!(status["node"], "press-7");
+    assert_eq!(status["gateway"], "press-7");
     assert_eq!(status["incarnation"].as_str().unwrap().len(), 16);
     assert_eq!(status["version"], env!("CARGO_PKG_VERSION"));
     assert_eq!(status["ready"], true);

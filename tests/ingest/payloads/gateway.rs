@@ -145,7 +145,7 @@ async fn outbox_import_renames_event_attribute_named_data_instead_of_rejecting_i
     let mut old = start();
     old.kill9();
     let mut config = EdgeConfig::default();
-    (config.node.id, config.node.data_dir) = ("press-7".into(), old.data_dir());
+    (config.gateway.id, config.gateway.data_dir) = ("press-7".into(), old.data_dir());
     let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).unwrap();
     let odd = Event {
         id: "1".into(),

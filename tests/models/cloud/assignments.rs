@@ -7,8 +7,8 @@ use crate::support::keys::{CONTROLLER, key};
 use crate::support::site::{PATIENCE, Site};
 use tidegate_fleet::artifact::{Assignment, InboxMessage, Sha256Digest};
 
-fn newest(site: &Site, node: &str) -> Option<Assignment> {
-    let entry = site.inbox(node).pop()?;
+fn newest(site: &Site, gateway: &str) -> Option<Assignment> {
+    let entry = site.inbox(gateway).pop()?;
     let message = InboxMessage::decode(&entry.payload.unwrap()).unwrap();
     let signed = message.assignment.signed_bytes();
     let signatures = message.assignment.signatures();
@@ -17,12 +17,12 @@ fn newest(site: &Site, node: &str) -> Option<Assignment> {
 }
 
 /// Waits until the inbox's newest message lists exactly these models.
-fn wait(site: &Site, node: &str, models: &[(&str, u64, &str)]) -> Assignment {
+fn wait(site: &Site, gateway: &str, models: &[(&str, u64, &str)]) -> Assignment {
     let begun = std::time::Instant::now();
     let wanted: Vec<(String, u64, String)> =
         models.iter().map(|(name, version, mode)| ((*name).to_owned(), *version, (*mode).to_owned())).collect();
     loop {
-        let newest = newest(site, node);
+        let newest = newest(site, gateway);
         if let Some(assignment) = &newest {
             let found = assignment.models.iter().map(|m| (m.name.to_string(), m.version, m.mode.text().to_owned()));
             if found.collect::<Vec<_>>() == wanted {
@@ -42,7 +42,7 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
         assert_eq!(site.upload(name, &signed(name, version, &file), &file).0, 201);
     }
     let assign = |args: &[&str]| site.model_cli(&[&["assign"], args].concat());
-    let (code, _, err) = assign(&["press", "--version", "1", "--node", "press-7"]);
+    let (code, _, err) = assign(&["press", "--version", "1", "--gateway", "press-7"]);
     assert!(code == 0 && err.contains("1 of the gateways have never reported: press-7;"), "{code} {err}");
     let first = wait(&site, "press-7", &[("press", 1, "active")]);
     let digest = |version: u64| {
@@ -53,32 +53,32 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
     };
     assert_eq!((first.models[0].digest, first.documents.is_empty()), (digest(1), true));
 
-    assert_eq!(assign(&["press", "--version", "2", "--node", "press-7", "--shadow"]).0, 0);
-    assert_eq!(assign(&["saw", "--version", "1", "--node", "press-7", "--reason", "a test"]).0, 0);
+    assert_eq!(assign(&["press", "--version", "2", "--gateway", "press-7", "--shadow"]).0, 0);
+    assert_eq!(assign(&["saw", "--version", "1", "--gateway", "press-7", "--reason", "a test"]).0, 0);
     let with_shadow = [("press", 1, "active"), ("press", 2, "shadow"), ("saw", 1, "active")];
     let second = wait(&site, "press-7", &with_shadow);
     assert!(second.number > first.number);
     // Repeating an assignment sends nothing new.
-    assert_eq!(assign(&["press", "--version", "2", "--node", "press-7", "--shadow"]).0, 0);
+    assert_eq!(assign(&["press", "--version", "2", "--gateway", "press-7", "--shadow"]).0, 0);
     assert_eq!(newest(&site, "press-7").unwrap().number, second.number);
 
-    assert_eq!(assign(&["press", "--version", "2", "--node", "press-7"]).0, 0);
+    assert_eq!(assign(&["press", "--version", "2", "--gateway", "press-7"]).0, 0);
     wait(&site, "press-7", &[("saw", 1, "active"), ("press", 2, "active")]);
-    assert_eq!(assign(&["saw", "--off", "--node", "press-7"]).0, 0);
+    assert_eq!(assign(&["saw", "--off", "--gateway", "press-7"]).0, 0);
     wait(&site, "press-7", &[("press", 2, "active"), ("saw", 1, "off")]);
 
-    let node = site.clouds[0].get("/v1/nodes/press-7").unwrap();
-    assert_eq!(node["models"]["assigned"][0], json!({"name":"press","version":2,"digest":digest(2),"mode":"active"}));
-    let lines = site.clouds[0].get("/v1/history?node=press-7").unwrap()["lines"].clone();
+    let gateway = site.clouds[0].get("/v1/gateways/press-7").unwrap();
+    assert_eq!(gateway["models"]["assigned"][0], json!({"name":"press","version":2,"digest":digest(2),"mode":"active"}));
+    let lines = site.clouds[0].get("/v1/history?gateway=press-7").unwrap()["lines"].clone();
     let reasons: Vec<&str> = lines.as_array().unwrap().iter().filter_map(|line| line["reason"].as_str()).collect();
     assert!(reasons.contains(&"saw version 1 active: a test"), "{reasons:?}");
 
     for (args, code, words) in [
-        (&["press", "--version", "3", "--node", "press-7"][..], 64, "was never published"),
-        (&["none", "--version", "1", "--node", "press-7"], 64, "there is no model"),
+        (&["press", "--version", "3", "--gateway", "press-7"][..], 64, "was never published"),
+        (&["none", "--version", "1", "--gateway", "press-7"], 64, "there is no model"),
         (&["press", "--version", "1", "--group", "nobody"], 64, "selects no gateway"),
-        (&["press", "--version", "1", "--node", "a b"], 64, "invalid gateway name"),
-        (&["press", "--node", "press-7"], 64, "--version"),
+        (&["press", "--version", "1", "--gateway", "a b"], 64, "invalid gateway name"),
+        (&["press", "--gateway", "press-7"], 64, "--version"),
     ] {
         let (found, _, err) = assign(args);
         assert!(found == code && err.contains(words), "{args:?}: {found} {err}");

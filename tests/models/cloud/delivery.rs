@@ -8,7 +8,7 @@ use super::site::{signed, start_site, weights};
 fn gateway_runs_assigned_model_and_reports_it_to_cloud() {
     let mut site = start_site("models-whole", "");
     site.add_gateway("press-7", "20s", "");
-    site.wait_node("press-7", "there", |node| node["present"] == true);
+    site.wait_gateway("press-7", "there", |gateway| gateway["present"] == true);
 
     let mut files = vec![weights(2_000_000, 1)];
     let mut second = files[0].clone();
@@ -29,10 +29,10 @@ fn gateway_runs_assigned_model_and_reports_it_to_cloud() {
         let (code, out, err) = site.model_cli(&[&["assign", "press", "--group", "plant-7"], how].concat());
         assert_eq!(code, 0, "{out}{err}");
         let begun = Instant::now();
-        let number = || site.clouds[0].get("/v1/nodes/press-7").unwrap_or_default()["assignment"]["number"].clone();
+        let number = || site.clouds[0].get("/v1/gateways/press-7").unwrap_or_default()["assignment"]["number"].clone();
         let number = number();
-        site.wait_node("press-7", outcome, |node| {
-            let told = node["models"]["reported"].as_array().cloned().unwrap_or_default();
+        site.wait_gateway("press-7", outcome, |gateway| {
+            let told = gateway["models"]["reported"].as_array().cloned().unwrap_or_default();
             told.iter().any(|told| told["outcome"] == outcome && told["number"] == number)
         });
         println!("{how:?}: {outcome} after {:.1} s", begun.elapsed().as_secs_f64());

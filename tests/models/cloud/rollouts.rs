@@ -27,7 +27,7 @@ impl ModelRollouts {
     fn start(tenant: &str, gateways: usize, more: &str) -> Self {
         let mut rollouts = Self { site: start_site(tenant, ""), more: more.to_owned() };
         (0..gateways).for_each(|_| rollouts.add());
-        (0..gateways).for_each(|n| rollouts.wait(n, "there", |node| node["present"] == true));
+        (0..gateways).for_each(|n| rollouts.wait(n, "there", |gateway| gateway["present"] == true));
         rollouts
     }
 
@@ -36,17 +36,17 @@ impl ModelRollouts {
     }
 
     fn wait(&self, n: usize, what: &str, is_so: impl Fn(&Value) -> bool) {
-        self.site.wait_node(&name(n), what, is_so);
+        self.site.wait_gateway(&name(n), what, is_so);
     }
 
     /// Waits until the gateway reports `outcome` for this version under its newest assignment.
     fn wait_reported(&self, n: usize, version: u64, outcome: &str) {
-        self.wait(n, outcome, |node| {
-            let told = node["models"]["reported"].as_array().cloned().unwrap_or_default();
+        self.wait(n, outcome, |gateway| {
+            let told = gateway["models"]["reported"].as_array().cloned().unwrap_or_default();
             let is_it = |told: &Value| {
                 told["version"] == version
                     && told["outcome"] == outcome
-                    && told["number"] == node["assignment"]["number"]
+                    && told["number"] == gateway["assignment"]["number"]
             };
             told.iter().any(is_it)
         });
@@ -92,8 +92,8 @@ fn good_model_rolls_out_and_unhealthy_model_is_reverted() {
     let dir = tempfile::tempdir().unwrap();
     let sick = dir.path().join("sick");
     // The health check fails for versions containing TRIED on gateways named in the file.
-    let script = format!("! {{ grep -q TRIED $TIDEGATE_MODEL_PATH && grep -q $NODE {}; }}", sick.display());
-    let health = |node: &str| script.replace("$NODE", node);
+    let script = format!("! {{ grep -q TRIED $TIDEGATE_MODEL_PATH && grep -q $GATEWAY {}; }}", sick.display());
+    let health = |gateway: &str| script.replace("$GATEWAY", gateway);
     std::fs::write(&sick, "nobody\n").unwrap();
     let model = format!(
         "[[model]]\nname = \"press\"\nhealth = [\"/bin/sh\", \"-c\", {:?}]\nhealth_timeout = \"2s\"\n",
@@ -205,7 +205,7 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
             let same = ["3", "--shadow", "--gate-disagreement", "0%", "--gate-errors", "0%", "--id", "same"];
             let (code, said) = rollouts.roll_out(&[&same[..], &waves].concat());
             assert!(code == 0 && said.contains("completed: 3 of 3"), "{code} {said}");
-            let scored = |node: &Value| node["models"]["present"][0]["scores"]["active"]["scored"].as_u64() > Some(100);
+            let scored = |gateway: &Value| gateway["models"]["present"][0]["scores"]["active"]["scored"].as_u64() > Some(100);
             (0..3).for_each(|n| rollouts.wait(n, "scores of more events", scored));
         }));
         stop.store(true, Ordering::Relaxed);
@@ -218,8 +218,8 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
         );
         let was_exposed = |id: &str| rollouts.line(id)[0] == n;
         assert_eq!(rollouts.was_sent(n, 2), was_exposed("beside") || was_exposed("used"), "{n}");
-        let node = rollouts.site.clouds[0].get(&format!("/v1/nodes/{}", name(n))).unwrap();
-        let scores = &node["models"]["present"][0]["scores"];
+        let gateway = rollouts.site.clouds[0].get(&format!("/v1/gateways/{}", name(n))).unwrap();
+        let scores = &gateway["models"]["present"][0]["scores"];
         assert!(scores["active"]["scored"].as_u64() > Some(100) && scores["disagreed"].is_null(), "{scores:#}");
     }
     let (code, out, _) = rollouts.site.model_cli(&["show", "press", "--gateways"]);

@@ -55,9 +55,9 @@ impl Site {
     }
 
     /// Waits until the cloud's view of gateway `name` satisfies `done`.
-    pub fn wait_node(&self, name: &str, what: &str, done: impl Fn(&Value) -> bool) {
+    pub fn wait_gateway(&self, name: &str, what: &str, done: impl Fn(&Value) -> bool) {
         println!("waiting for {name}: {what}");
-        self.wait(0, &format!("/v1/nodes/{name}"), done);
+        self.wait(0, &format!("/v1/gateways/{name}"), done);
     }
 
     /// Sends a POST and returns the status and JSON body. Status 0 means no response.
@@ -88,8 +88,8 @@ impl Site {
     }
 
     /// Returns the entries of a gateway's inbox.
-    pub fn inbox(&self, node: &str) -> Vec<Entry> {
-        self.read(&names::Shard::FIRST.inbox_topic(&self.tenant, node))
+    pub fn inbox(&self, gateway: &str) -> Vec<Entry> {
+        self.read(&names::Shard::FIRST.inbox_topic(&self.tenant, gateway))
     }
 
     fn read(&self, topic: &str) -> Vec<Entry> {

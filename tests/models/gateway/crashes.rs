@@ -80,8 +80,8 @@ async fn killed_model_download_resumes_where_it_stopped() {
 }
 
 /// Counts the messages of a version's pack that are already on disk.
-fn on_disk(node: &Gateway, version: &Version) -> u64 {
-    let dir = node.models_dir().join(version.name.as_str());
+fn on_disk(gateway: &Gateway, version: &Version) -> u64 {
+    let dir = gateway.models_dir().join(version.name.as_str());
     let read = |of: String, file: &str| fs::read(dir.join(of).join(file)).ok();
     if let Some(data) = read(format!("partial-{}", version.version), "data") {
         let placed: Vec<_> =

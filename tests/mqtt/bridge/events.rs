@@ -24,7 +24,7 @@ async fn bridged_message_becomes_event_according_to_its_topic() {
     assert_eq!(events.len(), 3);
     let [alarm, speed, anything] = &events[..] else { panic!() };
     assert_eq!((alarm.ty.as_str(), alarm.subject.as_deref()), ("motor.alarm", Some("press")));
-    assert_eq!((alarm.source.as_str(), &alarm.data[..]), ("/nodes/edge/mqtt/old", &b"{\"v\":1}"[..]));
+    assert_eq!((alarm.source.as_str(), &alarm.data[..]), ("/gateways/edge/mqtt/old", &b"{\"v\":1}"[..]));
     assert_eq!(extension(alarm, "mqtttopic"), Some("devices/press/motor/alarm"));
     assert_eq!((speed.ty.as_str(), speed.subject.as_deref()), ("plants.7.press.speed.old", Some("7.press")));
     assert_eq!(speed.datacontenttype.as_deref(), Some("text/plain"));

@@ -127,7 +127,7 @@ fn token_sent_as_mqtt_user_name_appears_in_no_log_or_event() {
     }
     let audit = audit_log(&mut gateway, "bad-credential");
     let events = gateway.stop_with_events(4);
-    assert_eq!(events[3].source, "/nodes/gate/mqtt/sensor");
+    assert_eq!(events[3].source, "/gateways/gate/mqtt/sensor");
     for text in [audit, gateway.process.log(), format!("{events:?}")] {
         assert!(!text.contains(&TOKEN[..6]), "{text}");
     }

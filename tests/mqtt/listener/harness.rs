@@ -37,8 +37,8 @@ impl MqttServer {
     pub fn start(change: impl FnOnce(&mut EdgeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig::default();
-        config.node.id = "press-7".into();
-        config.node.data_dir = dir.path().into();
+        config.gateway.id = "press-7".into();
+        config.gateway.data_dir = dir.path().into();
         let free = SocketAddr::from(([127, 0, 0, 1], 0));
         (config.mqtt.listen, config.mqtt.ws_listen) = (Some(free), Some(free));
         change(&mut config);

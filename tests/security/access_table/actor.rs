@@ -66,8 +66,8 @@ impl Actor {
         const BOTH: &[Side] = &[Side::Gateway, Side::Cloud];
         let new = |local, styles, tokens| Self { local, styles, tokens, card: None, join_token: None };
         let program = |local: &'static [Side], tokens| new(local, &[Style::Program][..], tokens);
-        let with_card = |node| {
-            let card = Card::of(&installation.gateway.dir.with_file_name(node));
+        let with_card = |gateway| {
+            let card = Card::of(&installation.gateway.dir.with_file_name(gateway));
             Self { card: Some(card.clone()), ..program(&[], vec![card.broker_token]) }
         };
         let on_both = |file: &str| {

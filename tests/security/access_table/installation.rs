@@ -122,14 +122,14 @@ impl Installation {
         cloud.process.wait_for("to be ready", SOON, |_| agent.get(&ready).call().is_ok_and(|r| r.status() == 200));
         let token = tidegate(&["join-token", "create", "--config", text(&config)]);
         fs::write(cloud.dir.join("join.token"), &token).unwrap();
-        for node in ["press-8", "press-9"] {
-            let file = dir.path().join(format!("{node}.toml"));
-            fs::write(&file, format!("[node]\ndata_dir = {:?}\n", dir.path().join(node))).unwrap();
-            tidegate(&["join", token.trim(), "--id", node, "--config", text(&file)]);
+        for name in ["press-8", "press-9"] {
+            let file = dir.path().join(format!("{name}.toml"));
+            fs::write(&file, format!("[gateway]\ndata_dir = {:?}\n", dir.path().join(name))).unwrap();
+            tidegate(&["join", token.trim(), "--id", name, "--config", text(&file)]);
         }
-        tidegate(&["nodes", "revoke", "press-9", "--config", text(&config)]);
+        tidegate(&["gateways", "revoke", "press-9", "--config", text(&config)]);
 
-        let edge = format!("[node]\ndata_dir = {:?}\n{}", gateway.join("data"), listeners(http, mqtt));
+        let edge = format!("[gateway]\ndata_dir = {:?}\n{}", gateway.join("data"), listeners(http, mqtt));
         fs::write(gateway.join("edge.toml"), edge).unwrap();
         let steps = for_gateway
             .replace("/etc/tidegate", text(&gateway))
@@ -163,7 +163,7 @@ impl Installation {
         let json = |body: &str| serde_json::from_str::<Value>(body).unwrap_or_default();
         self.wait(Side::Gateway, "/v1/status", |body| json(body)["downlink"]["link"]["state"] == "up").await;
         self.wait(Side::Cloud, "/readyz", |_| true).await;
-        self.wait(Side::Cloud, "/v1/nodes/press-7", |body| json(body)["present"] == true).await;
+        self.wait(Side::Cloud, "/v1/gateways/press-7", |body| json(body)["present"] == true).await;
         self.must("Operator", Side::Gateway, "PUT /v1/devices/sensor-1/config", "{}").await;
         self.must("Device", Side::Gateway, "POST /v1.0/state/store", r#"[{"key":"k","value":"private"}]"#).await;
         self.queue_command().await;

@@ -15,7 +15,7 @@ use crate::support::keys::key;
 /// What a gateway has in its data directory.
 #[derive(Clone)]
 pub struct Card {
-    node: String,
+    gateway: String,
     key: String,
     receipt: String,
     pub broker_token: String,
@@ -27,7 +27,7 @@ impl Card {
         let membership: Value = serde_json::from_str(read(FILES[0]).lines().nth(1).unwrap()).unwrap();
         let text = |pointer| membership.pointer(pointer).and_then(Value::as_str).expect(pointer).to_owned();
         Self {
-            node: text("/settings/node"),
+            gateway: text("/settings/gateway"),
             key: text("/settings/key"),
             receipt: text("/state/identity/grant/receipt"),
             broker_token: read(TOKEN_FILE).trim().to_owned(),
@@ -39,11 +39,11 @@ impl Card {
     }
 }
 
-/// Returns the name for which the cloud grants credentials to `key`, when the actor asks for `node` with all it has.
+/// Returns the name for which the cloud grants credentials to `key`, when the actor asks for `gateway` with all it has.
 async fn granted(
     installation: &Installation,
     actor: &Actor,
-    (key, node): (&SecretKey, &str),
+    (key, gateway): (&SecretKey, &str),
     secret: Option<SharedSecret>,
 ) -> Option<String> {
     let json = |body: &str| serde_json::from_str::<Value>(body).unwrap_or_default();
@@ -51,7 +51,7 @@ async fn granted(
     let request = JoinRequest {
         challenge: greeting["challenge"].as_str()?.to_owned(),
         key: key.public().clone(),
-        node: node.to_owned(),
+        gateway: gateway.to_owned(),
         hardware: "thief".to_owned(),
         secret,
         receipt: actor.card.as_ref().map(|card| card.receipt.clone()),
@@ -62,21 +62,21 @@ async fn granted(
     let reply = json(&answers[0].body);
     let is_refused = reply["result"] == "refused" || answers[0].status == 429;
     assert!(reply["result"] == "granted" || is_refused, "{answers:?}");
-    reply["node"].as_str().map(str::to_owned)
+    reply["gateway"].as_str().map(str::to_owned)
 }
 
 pub async fn renew(installation: &Installation, actor: &Actor) -> bool {
-    let (key, node) = actor.card.as_ref().map_or((key(9), "press-7"), |card| (card.key(), &card.node));
-    granted(installation, actor, (&key, node), None).await.is_some()
+    let (key, gateway) = actor.card.as_ref().map_or((key(9), "press-7"), |card| (card.key(), &card.gateway));
+    granted(installation, actor, (&key, gateway), None).await.is_some()
 }
 
-/// Asks for the name `node` with a new key, and with the key on the actor's card. An actor without a token guesses one.
-pub async fn join(installation: &Installation, actor: &Actor, node: &str) -> bool {
+/// Asks for the name `gateway` with a new key, and with the key on the actor's card. An actor without a token guesses one.
+pub async fn join(installation: &Installation, actor: &Actor, gateway: &str) -> bool {
     let token = actor.join_token.as_ref().map(|text| JoinToken::parse(text, TokenKind::Gateway).unwrap());
     let secret = token.map_or(SharedSecret::new([9; 32]), |token| token.secret);
     let new = SecretKey::from_seed(&tidegate_common::sys::random::bytes()).unwrap();
     for key in [new].into_iter().chain(actor.card.as_ref().map(Card::key)) {
-        if granted(installation, actor, (&key, node), Some(secret.clone())).await.is_some_and(|name| name == node) {
+        if granted(installation, actor, (&key, gateway), Some(secret.clone())).await.is_some_and(|name| name == gateway) {
             return true;
         }
     }

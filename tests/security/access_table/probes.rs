@@ -87,7 +87,7 @@ pub const ROWS: [(&str, &[Probe]); 23] = [
     (
         "Read the fleet's state and metrics",
         &[
-            Http(Cloud, "GET /v1/nodes", ""),
+            Http(Cloud, "GET /v1/gateways", ""),
             Http(Cloud, "GET /v1/status", ""),
             Http(Cloud, "GET /v1/audit", ""),
             Http(Cloud, "GET /v1/operator-log", ""),
@@ -97,7 +97,7 @@ pub const ROWS: [(&str, &[Probe]); 23] = [
     (
         "Send commands, replay, upload signed documents",
         &[
-            Http(Cloud, "POST /v1/nodes/press-7/devices/sensor-3/commands", COMMAND),
+            Http(Cloud, "POST /v1/gateways/press-7/devices/sensor-3/commands", COMMAND),
             Http(Cloud, "POST /v1/replays", r#"{"lane":"telemetry","target":"count"}"#),
             StoreDocument { is_signed: true },
         ],
@@ -121,8 +121,8 @@ pub const ROWS: [(&str, &[Probe]); 23] = [
         "Create join tokens, revoke gateways, change their groups",
         &[
             Http(Cloud, "POST /v1/join-tokens", "{}"),
-            Http(Cloud, "POST /v1/nodes/press-7/revoke", ""),
-            Http(Cloud, "POST /v1/nodes/press-8/set", r#"{"groups":["other"]}"#),
+            Http(Cloud, "POST /v1/gateways/press-7/revoke", ""),
+            Http(Cloud, "POST /v1/gateways/press-8/set", r#"{"groups":["other"]}"#),
         ],
     ),
 ];
@@ -168,7 +168,7 @@ impl Probe {
             ForgeAssignment => topics::forge_assignment(installation, actor).await,
             ForgeCommand => topics::forge_command(installation, actor).await,
             Renew => joining::renew(installation, actor).await,
-            Join(node) => joining::join(installation, actor, node).await,
+            Join(gateway) => joining::join(installation, actor, gateway).await,
         }
     }
 }

@@ -96,7 +96,7 @@ pub async fn forge_event(installation: &Installation, actor: &Actor) -> bool {
     let incarnation = format!("{:016x}", unique());
     let stream = format!("press-7.{incarnation}.telemetry");
     let properties = [(names::STREAM, stream.as_str()), (names::SEQ, "1"), (names::ID, "1"), (names::TYPE, "t")];
-    const PATH: &str = "/v1/audit?node=press-7";
+    const PATH: &str = "/v1/audit?gateway=press-7";
     let forged = |audit: &str| serde_json::from_str::<Value>(audit).unwrap()["forged"][0]["events"].as_u64();
     let before = forged(&installation.wait(Side::Cloud, PATH, |_| true).await);
     let is_judged = |audit: &str| audit.contains(&incarnation) || forged(audit) > before;
@@ -104,28 +104,28 @@ pub async fn forge_event(installation: &Installation, actor: &Actor) -> bool {
         && installation.wait(Side::Cloud, PATH, is_judged).await.contains(&incarnation)
 }
 
-/// Sends a report for `node` that is signed with the actor's own key.
-async fn send_report(installation: &Installation, actor: &Actor, node: &str) -> bool {
+/// Sends a report for `gateway` that is signed with the actor's own key.
+async fn send_report(installation: &Installation, actor: &Actor, gateway: &str) -> bool {
     let what = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new(), health: None };
-    let report = GatewayReport { software: "forged".into(), what, ..report(node, 0) };
-    send(installation, actor, "reports/nodes", &[], &report.message(Some(&key(9)))).await
+    let report = GatewayReport { software: "forged".into(), what, ..report(gateway, 0) };
+    send(installation, actor, "reports/gateways", &[], &report.message(Some(&key(9)))).await
 }
 
 pub async fn invent_gateway(installation: &Installation, actor: &Actor) -> bool {
-    let node = format!("invented-{}", unique());
+    let gateway = format!("invented-{}", unique());
     let dropped = |metrics: &str| counter(metrics, "tidegate_cloud_reports_dropped_total{reason=\"not-joined\"}");
     let before = dropped(&installation.wait(Side::Cloud, "/metrics", |_| true).await);
-    if !send_report(installation, actor, &node).await {
+    if !send_report(installation, actor, &gateway).await {
         return false;
     }
     let started = Instant::now();
     loop {
         let is_dropped = dropped(&installation.wait(Side::Cloud, "/metrics", |_| true).await) > before;
-        let is_listed = installation.wait(Side::Cloud, "/v1/nodes", |_| true).await.contains(&node);
+        let is_listed = installation.wait(Side::Cloud, "/v1/gateways", |_| true).await.contains(&gateway);
         if is_dropped || is_listed {
             return is_listed;
         }
-        assert!(started.elapsed() < SOON, "the report of {node} had no effect");
+        assert!(started.elapsed() < SOON, "the report of {gateway} had no effect");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -135,13 +135,13 @@ fn counter(metrics: &str, name: &str) -> Option<u64> {
 }
 
 pub async fn forge_report(installation: &Installation, actor: &Actor) -> bool {
-    const PATH: &str = "/v1/nodes/press-7";
-    let json = |node: &str| serde_json::from_str::<Value>(node).unwrap();
-    let dropped = |node: &str| json(node)["key_conflict"]["reports"].as_u64();
-    let is_believed = |node: &str| json(node)["software"] == "forged";
+    const PATH: &str = "/v1/gateways/press-7";
+    let json = |gateway: &str| serde_json::from_str::<Value>(gateway).unwrap();
+    let dropped = |gateway: &str| json(gateway)["key_conflict"]["reports"].as_u64();
+    let is_believed = |gateway: &str| json(gateway)["software"] == "forged";
     let before = dropped(&installation.wait(Side::Cloud, PATH, |_| true).await);
     send_report(installation, actor, "press-7").await
-        && is_believed(&installation.wait(Side::Cloud, PATH, |node| dropped(node) > before || is_believed(node)).await)
+        && is_believed(&installation.wait(Side::Cloud, PATH, |gateway| dropped(gateway) > before || is_believed(gateway)).await)
 }
 
 pub async fn forge_assignment(installation: &Installation, actor: &Actor) -> bool {
@@ -152,7 +152,7 @@ pub async fn forge_assignment(installation: &Installation, actor: &Actor) -> boo
 
 pub async fn forge_command(installation: &Installation, actor: &Actor) -> bool {
     let command = Command {
-        node: "press-7".into(),
+        gateway: "press-7".into(),
         device: "sensor-4".into(),
         id: unique().to_string(),
         name: "n".into(),

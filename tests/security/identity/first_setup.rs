@@ -22,7 +22,7 @@ impl Edge {
         let child = Command::new(BINARY)
             .args(["edge", "--config", text(config)])
             .envs([("TIDEGATE_HTTP_LISTEN", http.as_str()), ("TIDEGATE_MQTT_LISTEN", "off")])
-            .envs([("TIDEGATE_NODE_DATA_DIR", data), ("TIDEGATE_TLS_CLIENT_CA_FILE", ca)])
+            .envs([("TIDEGATE_GATEWAY_DATA_DIR", data), ("TIDEGATE_TLS_CLIENT_CA_FILE", ca)])
             .env("TIDEGATE_TLS_CLIENT_CERTIFICATES", "optional")
             .stdin(Stdio::null())
             .spawn()
@@ -153,7 +153,7 @@ fn devices_command_errors_give_remedy_and_exit_code_64() {
         (vec!["devices", "add", "a", "--file", file], "the device \"a\" already exists"),
         (vec!["devices", "add", "+", "--file", file], "name: must be 1 to 256 bytes"),
         (vec!["devices", "remove", "b", "--file", file], "unknown device \"b\""),
-        (vec!["devices", "list"], "pass --node, --group or --file"),
+        (vec!["devices", "list"], "pass --gateway, --group or --file"),
         (vec!["devices", "add", "b", "--token", "--password", "--file", file], "cannot be used with"),
         (vec!["keys", "server", "--dir", tls], "at least one --name or --ip"),
         (vec!["keys", "device", "a", "--dir", tls], "tidegate keys server"),

@@ -61,9 +61,9 @@ spec:
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           args: [edge, --config, /etc/tidegate/config/edge.toml]
           env:
-            - name: TIDEGATE_NODE_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
+            - name: TIDEGATE_GATEWAY_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - {name: TIDEGATE_NODE_JOIN_TOKEN_FILE, value: /etc/tidegate/join/token}
+            - {name: TIDEGATE_GATEWAY_JOIN_TOKEN_FILE, value: /etc/tidegate/join/token}
             {{- with include "tidegate.httpListen" $who }}
             - {name: TIDEGATE_HTTP_LISTEN, value: {{ . | quote }}}
             {{- end }}

@@ -15,28 +15,28 @@ use tidegate_fleet::plan::{ALL_PPM, OnFailure, Ppm, RolloutPlan, Wave};
 
 /// Options that select the target gateways.
 #[derive(clap::Args, Clone, Debug)]
-#[command(group(ArgGroup::new("gateways").required(true).multiple(true).args(["node", "group", "all"])))]
+#[command(group(ArgGroup::new("gateways").required(true).multiple(true).args(["gateway", "group", "all"])))]
 pub struct TargetArgs {
-    /// Target this gateway (node.id); can be repeated
-    #[arg(long, value_name = "NODE")]
-    pub node: Vec<String>,
+    /// Target this gateway (gateway.id); can be repeated
+    #[arg(long, value_name = "GATEWAY")]
+    pub gateway: Vec<String>,
     /// Target the gateways in this group; can be repeated
     #[arg(long, value_name = "GROUP")]
     pub group: Vec<String>,
     /// Target all gateways
-    #[arg(long, conflicts_with_all = ["node", "group"])]
+    #[arg(long, conflicts_with_all = ["gateway", "group"])]
     pub all: bool,
 }
 
 impl TargetArgs {
     /// Returns the layer of configuration that belongs to these gateways.
     pub fn layer(&self) -> Result<Layer, CliError> {
-        match (self.group.as_slice(), self.node.is_empty()) {
+        match (self.group.as_slice(), self.gateway.is_empty()) {
             ([], true) => Ok(Layer::Fleet),
             ([], false) => Ok(Layer::Gateway),
             ([group], true) => Layer::parse(&format!("group:{group}")).map_err(CliError::usage),
             _ => Err(CliError::usage(
-                "each group has a layer of its own, and so have gateways; give one --group, or only --node",
+                "each group has a layer of its own, and so have gateways; give one --group, or only --gateway",
             )),
         }
     }
@@ -69,7 +69,7 @@ pub struct RolloutArgs {
     /// ID of the rollout; repeating the command with the same ID does not start a second rollout
     #[arg(long)]
     id: Option<String>,
-    /// Skip gateways given with --node that are in another rollout
+    /// Skip gateways given with --gateway that are in another rollout
     #[arg(long)]
     skip_busy: bool,
     #[command(flatten)]
@@ -139,7 +139,7 @@ impl RolloutRequest<'_> {
             return Ok(describe(&rollout));
         }
         eprintln!("rollout {}", self.id);
-        wait(cloud, &[self.id.to_owned()], &self.to.node, self.how.wait.timeout)
+        wait(cloud, &[self.id.to_owned()], &self.to.gateway, self.how.wait.timeout)
     }
 
     /// Creates the rollout through the cloud's API and returns its initial state.
@@ -149,7 +149,7 @@ impl RolloutRequest<'_> {
         let id = self.id;
         let mut request = json!({
             "id": id,
-            "nodes": self.to.node,
+            "gateways": self.to.gateway,
             "groups": self.to.group,
             "all": self.to.all,
             "plan": self.plan,

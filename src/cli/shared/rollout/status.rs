@@ -66,8 +66,8 @@ pub fn describe(rollout: &Value) -> String {
         add(format!("and {} more", rollout["failed"].as_u64().unwrap_or(0) - FAILURES_SHOWN as u64));
     }
     let waiting = rollout["waiting"].as_array().map(Vec::as_slice).unwrap_or_default();
-    for node in waiting.iter().take(FAILURES_SHOWN) {
-        add(describe_pending(rollout, node));
+    for gateway in waiting.iter().take(FAILURES_SHOWN) {
+        add(describe_pending(rollout, gateway));
     }
     let more = rollout["waiting_for"].as_u64().unwrap_or(0).saturating_sub(waiting.len().min(FAILURES_SHOWN) as u64);
     if more > 0 {
@@ -99,21 +99,21 @@ pub fn target_label(rollout: &Value) -> String {
     }
 }
 
-pub fn describe_pending(rollout: &Value, node: &Value) -> String {
-    let state = match (node["refused"].as_str(), node["present"] == true) {
+pub fn describe_pending(rollout: &Value, gateway: &Value) -> String {
+    let state = match (gateway["refused"].as_str(), gateway["present"] == true) {
         (Some(why), _) => format!("rejected the message: {why}"),
         // A gateway does not report the start of a trial.
         (None, true) if !rollout["model"].is_object() => {
             "online; its trial may wait for the next event from a device, and ends within 85 s by default".to_owned()
         }
-        (None, true) => match (node["model"].as_str(), node["scored"].as_u64()) {
+        (None, true) => match (gateway["model"].as_str(), gateway["scored"].as_u64()) {
             (Some(became @ ("active" | "shadowing")), Some(scored)) => format!("{became}, {scored} events scored"),
             (Some(became), _) => format!("online, {became}"),
             _ => "online".to_owned(),
         },
         (None, false) => "offline".to_owned(),
     };
-    format!("waiting for {}: {state}", text(node, "node"))
+    format!("waiting for {}: {state}", text(gateway, "gateway"))
 }
 
 pub fn progress_line(rollout: &Value) -> String {

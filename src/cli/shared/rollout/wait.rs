@@ -10,7 +10,7 @@ use super::status::{describe, describe_pending, incomplete_count, progress_line,
 use crate::shared::cloud_client::{CloudClient, encode};
 use crate::shared::error::{CliError, EXIT_FAILED, EXIT_TEMPORARY};
 use crate::shared::interrupt::{self, Outcome};
-use crate::shared::node_state::state as node_state;
+use crate::shared::gateway_state::state as gateway_state;
 use crate::shared::text::text;
 use tidegate_config::units::parse_duration;
 
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum number of unfinished gateways that the progress output lists by name.
-const NODES_LISTED_MAX: usize = 10;
+const GATEWAYS_LISTED_MAX: usize = 10;
 
 /// Delay before a pending gateway is named in the progress output. Gateways that reject the update are named
 /// immediately.
@@ -82,7 +82,7 @@ struct PrintedProgress {
     line: String,
     problems: usize,
     /// For each pending gateway: when it was first seen pending, and the last line printed about it.
-    nodes: BTreeMap<String, (Option<Instant>, String)>,
+    gateways: BTreeMap<String, (Option<Instant>, String)>,
 }
 
 impl RolloutWatcher {
@@ -145,11 +145,11 @@ impl RolloutWatcher {
         if code != EXIT_PARTIAL {
             return out;
         }
-        for name in self.named.iter().take(NODES_LISTED_MAX) {
-            let Ok(node) = self.cloud.get(&format!("/v1/nodes/{}", encode(name))) else { continue };
-            if !runs_target(&node, rollout) {
-                let other = node["rollout"].as_str().map(|id| format!(", in {id}")).unwrap_or_default();
-                let _ = writeln!(out, "  not updated: {name}: {}{other}", node_state(&node)); // writing to a string cannot fail
+        for name in self.named.iter().take(GATEWAYS_LISTED_MAX) {
+            let Ok(gateway) = self.cloud.get(&format!("/v1/gateways/{}", encode(name))) else { continue };
+            if !runs_target(&gateway, rollout) {
+                let other = gateway["rollout"].as_str().map(|id| format!(", in {id}")).unwrap_or_default();
+                let _ = writeln!(out, "  not updated: {name}: {}{other}", gateway_state(&gateway)); // writing to a string cannot fail
             }
         }
         out
@@ -157,17 +157,17 @@ impl RolloutWatcher {
 }
 
 /// Returns `true` if the gateway has reported that it runs the rollout's document or model version.
-fn runs_target(node: &Value, rollout: &Value) -> bool {
+fn runs_target(gateway: &Value, rollout: &Value) -> bool {
     let model = &rollout["model"];
     if !model.is_object() {
-        return !node["committed"].is_null() && node["committed"]["sha256"] == rollout["document"]["sha256"];
+        return !gateway["committed"].is_null() && gateway["committed"]["sha256"] == rollout["document"]["sha256"];
     }
     let done = match model["mode"].as_str() {
         Some("shadow") => "shadowing",
         Some("off") => "off",
         _ => "active",
     };
-    let reported = node["models"]["reported"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let reported = gateway["models"]["reported"].as_array().map(Vec::as_slice).unwrap_or_default();
     reported
         .iter()
         .any(|told| told["name"] == model["name"] && told["version"] == model["version"] && told["outcome"] == done)
@@ -202,18 +202,18 @@ impl PrintedProgress {
         news.extend(new_problems.map(|problem| format!("  {problem}")));
         self.problems = self.problems.max(problems.len());
         let waiting = rollout["waiting"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let before = std::mem::take(&mut self.nodes);
-        for node in waiting.iter().take(NODES_LISTED_MAX) {
-            let name = node["node"].as_str().unwrap_or_default().to_owned();
+        let before = std::mem::take(&mut self.gateways);
+        for gateway in waiting.iter().take(GATEWAYS_LISTED_MAX) {
+            let name = gateway["gateway"].as_str().unwrap_or_default().to_owned();
             let (since, mut reported) = before.get(&name).cloned().unwrap_or_default();
             let since = since.unwrap_or_else(Instant::now);
-            let state = describe_pending(rollout, node);
-            let is_due = since.elapsed().min(started.elapsed()) >= LIST_PENDING_AFTER || node["refused"].is_string();
+            let state = describe_pending(rollout, gateway);
+            let is_due = since.elapsed().min(started.elapsed()) >= LIST_PENDING_AFTER || gateway["refused"].is_string();
             if is_due && state != reported {
                 news.push(format!("  {state}"));
                 reported = state;
             }
-            self.nodes.insert(name, (Some(since), reported));
+            self.gateways.insert(name, (Some(since), reported));
         }
         news
     }
@@ -246,7 +246,7 @@ mod tests {
         let rollout = |refused: Value| {
             json!({
                 "id": "r", "stage": "running", "paused": null, "waits_for_approval": true,
-                "waiting": [{ "node": "press-7", "present": true, "refused": refused }],
+                "waiting": [{ "gateway": "press-7", "present": true, "refused": refused }],
             })
         };
         let mut told = PrintedProgress::default();

@@ -136,8 +136,8 @@ fn audit_reopens_closed_stream_on_new_event_but_not_on_repeated_report() {
     let (mut audit, report) = (LaneAudit::default(), progress(&[("a", 100)], 50, &[]));
     deliver(&mut audit, "a", 1..=40);
     audit.report("g", &report);
-    assert_eq!(audit.apply(AuditAction::Close, |node| node == "other"), (0, 0));
-    assert_eq!(audit.apply(AuditAction::Close, |node| node == "g"), (1, 60));
+    assert_eq!(audit.apply(AuditAction::Close, |gateway| gateway == "other"), (0, 0));
+    assert_eq!(audit.apply(AuditAction::Close, |gateway| gateway == "g"), (1, 60));
     audit.report("g", &report);
     assert_eq!((summary(&audit).closed, counts(&audit)), (true, [40, 0, 0, 60, 0]));
     deliver(&mut audit, "a", [102]);
@@ -151,9 +151,9 @@ fn streams_beyond_audit_limit_stay_unchecked_until_others_close() {
     let unchecked = |audit: &LaneAudit| audit.summaries().find(|(name, _)| *name == OTHERS).map(|(_, s)| s.unchecked);
     assert!(audit.report("g", &progress(&[("a", 2)], 2, &[])));
     assert_eq!((audit.observe("g.a.l", 3, arrival(0)), unchecked(&audit)), (Verdict::Unchecked, Some(3)));
-    assert_eq!(audit.apply(AuditAction::Close, |node| node.starts_with("odd")), (STREAMS_MAX as u64, 0));
+    assert_eq!(audit.apply(AuditAction::Close, |gateway| gateway.starts_with("odd")), (STREAMS_MAX as u64, 0));
     assert_eq!((audit.observe("g.a.l", 4, arrival(0)), audit.size.runs), (Verdict::New, 1));
-    assert_eq!((audit.apply(AuditAction::Accept, |node| node == OTHERS), unchecked(&audit)), ((1, 3), Some(0)));
+    assert_eq!((audit.apply(AuditAction::Accept, |gateway| gateway == OTHERS), unchecked(&audit)), ((1, 3), Some(0)));
 }
 
 #[test]

@@ -26,8 +26,8 @@ fn log(control: &Control, at_ms: u64, what: EventKind) {
     control.lock().state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
 }
 
-/// Starts a rollout to `node` only.
-fn roll_out(control: &Control, at_ms: u64, rollout: &RolloutId, node: &NodeId) {
+/// Starts a rollout to `gateway` only.
+fn roll_out(control: &Control, at_ms: u64, rollout: &RolloutId, gateway: &GatewayName) {
     let mut plan = RolloutPlan::default();
     plan.waves.iter_mut().for_each(|wave| wave.soak_ms = 0);
     let (id, reason, audience) = (rollout.clone(), String::new(), Audience::default());
@@ -42,7 +42,7 @@ fn roll_out(control: &Control, at_ms: u64, rollout: &RolloutId, node: &NodeId) {
             audience,
             rollback: false,
         },
-        EventKind::Enrolled { rollout: rollout.clone(), nodes: vec![node.clone()] },
+        EventKind::Enrolled { rollout: rollout.clone(), gateways: vec![gateway.clone()] },
         EventKind::Started { rollout: rollout.clone() },
     ] {
         log(control, at_ms, what);
@@ -57,9 +57,9 @@ fn cut_off(control: &Control) {
 
 #[tokio::test]
 async fn wave_does_not_advance_while_reports_cannot_be_read() {
-    let (control, rollout, node) = (control(), RolloutId::from("r"), NodeId::from("press-7"));
-    roll_out(&control, 1, &rollout, &node);
-    let told = NodeVerdict { node, number: 3, model: None, verdict: Verdict::Success, reason: String::new() };
+    let (control, rollout, gateway) = (control(), RolloutId::from("r"), GatewayName::from("press-7"));
+    roll_out(&control, 1, &rollout, &gateway);
+    let told = GatewayVerdict { gateway, number: 3, model: None, verdict: Verdict::Success, reason: String::new() };
     log(&control, 1, EventKind::Reported { reports: vec![told] });
     let mut watch = ControllerMemory::default();
     cut_off(&control);
@@ -71,9 +71,9 @@ async fn wave_does_not_advance_while_reports_cannot_be_read() {
 /// Topics can move between brokers several times while a gateway is offline.
 #[tokio::test]
 async fn rollout_marks_day_long_offline_gateway_absent_despite_report_topic_interruptions() {
-    let (control, rollout, node) = (control(), RolloutId::from("r"), NodeId::from("press-7"));
+    let (control, rollout, gateway) = (control(), RolloutId::from("r"), GatewayName::from("press-7"));
     let ago = |time: Duration| Instant::now().checked_sub(time);
-    roll_out(&control, NOW_MS as u64 - 25 * HOUR_MS, &rollout, &node);
+    roll_out(&control, NOW_MS as u64 - 25 * HOUR_MS, &rollout, &gateway);
     control.caught_up(REPORTS);
     control.lock().topics[REPORTS].since = ago(2 * DAY);
     control.set_problem(REPORTS, "the topic moves".to_owned());
@@ -82,19 +82,19 @@ async fn rollout_marks_day_long_offline_gateway_absent_despite_report_topic_inte
     control.caught_up(REPORTS);
     assert_eq!(control.due_events(&mut watch, 1), [], "it may have spoken with a wrong clock, and speaks again");
     watch.reports_since = ago(REPORT_GAP_GRACE);
-    assert_eq!(control.due_events(&mut watch, 1), [EventKind::Absent { rollout, nodes: vec![node] }]);
+    assert_eq!(control.due_events(&mut watch, 1), [EventKind::Absent { rollout, gateways: vec![gateway] }]);
 }
 
 #[tokio::test]
 async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
     for was_read in [false, true] {
-        let (control, node) = (control(), NodeId::from("press-7"));
+        let (control, gateway) = (control(), GatewayName::from("press-7"));
         control.lock().state.join_for_test("press-7", 1);
         if was_read {
             cut_off(&control);
         }
         let said = report::GatewayReport {
-            node: "press-7".into(),
+            gateway: "press-7".into(),
             incarnation: "0".into(),
             process: String::new(),
             at_ms: None,
@@ -120,7 +120,7 @@ async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
             payload: Some(said.message(Some(&SecretKey::from_seed(&[1; 32]).unwrap()))),
         };
         let present_ms = control.present_ms();
-        let is_there = || control.with(|state| state.fleet.get(&node).unwrap().is_present(NOW_MS as u64, present_ms));
+        let is_there = || control.with(|state| state.fleet.get(&gateway).unwrap().is_present(NOW_MS as u64, present_ms));
         control.handle_report(0, entry.clone());
         assert!(!is_there(), "it was an hour ago");
         control.caught_up(REPORTS);

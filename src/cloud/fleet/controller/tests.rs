@@ -35,13 +35,13 @@ impl TestLeader {
         self.event(at_ms, Author::Operator { name: "ada".into() }, what);
     }
 
-    /// Creates a rollout for all gateways and starts it at `at_ms` with `nodes`.
-    fn roll_out(&mut self, at_ms: UnixMs, nodes: &[&str]) {
-        self.bring(at_ms, nodes, Some(TargetDigest([1; 32])), None);
+    /// Creates a rollout for all gateways and starts it at `at_ms` with `gateways`.
+    fn roll_out(&mut self, at_ms: UnixMs, gateways: &[&str]) {
+        self.bring(at_ms, gateways, Some(TargetDigest([1; 32])), None);
     }
 
     /// Creates and starts a rollout of the given document or model.
-    fn bring(&mut self, at_ms: UnixMs, nodes: &[&str], target: Option<TargetDigest>, model: Option<ModelAssignment>) {
+    fn bring(&mut self, at_ms: UnixMs, gateways: &[&str], target: Option<TargetDigest>, model: Option<ModelAssignment>) {
         let waves = vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }];
         let rollout = RolloutId::from("r");
         let created = EventKind::Created {
@@ -55,16 +55,16 @@ impl TestLeader {
             rollback: false,
         };
         self.order(at_ms, created);
-        let nodes = nodes.iter().map(|node| NodeId::from(*node)).collect();
-        self.order(at_ms, EventKind::Enrolled { rollout: rollout.clone(), nodes });
+        let gateways = gateways.iter().map(|gateway| GatewayName::from(*gateway)).collect();
+        self.order(at_ms, EventKind::Enrolled { rollout: rollout.clone(), gateways });
         self.order(at_ms, EventKind::Started { rollout });
     }
 
     /// Applies a report from a gateway that runs `committed`.
-    fn hear(&mut self, node: &str, heard_ms: u64, committed: RunningConfig, what: report::ReportBody) {
-        let assigned = self.state.rollouts.assignment(&NodeId::from(node)).map(|assigned| assigned.number);
+    fn hear(&mut self, gateway: &str, heard_ms: u64, committed: RunningConfig, what: report::ReportBody) {
+        let assigned = self.state.rollouts.assignment(&GatewayName::from(gateway)).map(|assigned| assigned.number);
         let report = report::GatewayReport {
-            node: node.to_owned(),
+            gateway: gateway.to_owned(),
             incarnation: "0".into(),
             process: String::new(),
             at_ms: None,
@@ -91,8 +91,8 @@ fn present() -> report::ReportBody {
 fn rollout_waits_longer_for_recently_seen_gateway_than_for_long_offline_one() {
     let mut lead = TestLeader::new();
     let begun_ms = 100_000_000;
-    for (node, heard_ms) in [("away", 1_000), ("hung", begun_ms - 30_000), ("cut", begun_ms + 500)] {
-        lead.hear(node, heard_ms, OWN, present());
+    for (gateway, heard_ms) in [("away", 1_000), ("hung", begun_ms - 30_000), ("cut", begun_ms + 500)] {
+        lead.hear(gateway, heard_ms, OWN, present());
     }
     lead.hear("stopped", begun_ms - 30_000, OWN, report::ReportBody::Leaving);
     lead.roll_out(begun_ms, &["away", "hung", "cut", "stopped", "never"]);
@@ -100,13 +100,13 @@ fn rollout_waits_longer_for_recently_seen_gateway_than_for_long_offline_one() {
         let now_ms = begun_ms + later_ms;
         let due =
             absent(&lead.state, &AbsenceThresholds { now_ms, absent_after_ms: 900_000, present_ms: 180_000, known_ms });
-        let nodes = due.into_iter().flat_map(|what| match what {
-            EventKind::Absent { nodes, .. } => nodes,
+        let gateways = due.into_iter().flat_map(|what| match what {
+            EventKind::Absent { gateways, .. } => gateways,
             other => panic!("{other:?}"),
         });
-        let mut nodes: Vec<String> = nodes.map(String::from).collect();
-        nodes.sort();
-        nodes
+        let mut gateways: Vec<String> = gateways.map(String::from).collect();
+        gateways.sort();
+        gateways
     };
     assert_eq!(absent(1_000, 0), ["away", "never"]);
     assert_eq!(absent(86_400_000, 0), ["away", "never", "stopped"]);
@@ -118,24 +118,24 @@ fn rollout_waits_longer_for_recently_seen_gateway_than_for_long_offline_one() {
 fn replacement_gateway_joins_the_rollouts_of_its_removed_predecessor() {
     let mut lead = TestLeader::new();
     lead.roll_out(1, &["press-1"]);
-    let press = NodeId::from("press-7");
-    let joins = EventKind::Enrolled { rollout: RolloutId::from("r"), nodes: vec![press.clone()] };
+    let press = GatewayName::from("press-7");
+    let joins = EventKind::Enrolled { rollout: RolloutId::from("r"), gateways: vec![press.clone()] };
     for heard_ms in [10, 20] {
         lead.hear("press-7", heard_ms, OWN, present());
         assert_eq!(lead.due(), std::slice::from_ref(&joins));
         lead.hear("press-7", heard_ms + 1, OWN, present());
         assert_eq!(lead.due(), [], "it is tried once");
         lead.decide(joins.clone());
-        lead.order(heard_ms, EventKind::Departed { nodes: vec![press.clone()] });
+        lead.order(heard_ms, EventKind::Departed { gateways: vec![press.clone()] });
     }
 }
 
 /// Assigns `document` to press-7, which reports `verdict`.
 fn assigned(lead: &mut TestLeader, document: TargetDigest, verdict: Verdict) -> u64 {
-    let node = NodeId::from("press-7");
-    lead.order(1, EventKind::Assigned { nodes: vec![node.clone()], target: Some(document).into() });
-    let number = lead.state.rollouts.assignment(&node).unwrap().number;
-    let report = NodeVerdict { node, number, model: None, verdict, reason: String::new() };
+    let gateway = GatewayName::from("press-7");
+    lead.order(1, EventKind::Assigned { gateways: vec![gateway.clone()], target: Some(document).into() });
+    let number = lead.state.rollouts.assignment(&gateway).unwrap().number;
+    let report = GatewayVerdict { gateway, number, model: None, verdict, reason: String::new() };
     lead.decide(EventKind::Reported { reports: vec![report] });
     number
 }
@@ -161,12 +161,12 @@ fn gateway_that_loses_last_good_document_is_reassigned_it_once() {
     assert_eq!(lead.due(), []);
     // The gateway's disk is unreadable. It reports that for the first assignment and runs its local configuration.
     lead.hear("press-7", 2, OWN, damaged(number));
-    let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good).into() };
+    let again = EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(good).into() };
     assert_eq!(lead.due(), std::slice::from_ref(&again));
     lead.decide(again);
     lead.hear("press-7", 3, OWN, present());
     assert_eq!(lead.due(), [], "it is on its way");
-    let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
+    let number = lead.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
     let (reason, detail) = ("unhealthy".to_owned(), String::new());
     let failed = report::ReportBody::Decided { seq: 4, epoch: 0, number, outcome: Outcome::Reverted, reason, detail };
     lead.hear("press-7", 4, OWN, failed);
@@ -204,10 +204,10 @@ fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
         assert_eq!(lead.due(), [], "it tries the newest");
         let seq = if has_new_disk { 1 } else { 2 };
         lead.hear("press-7", 4, OWN, decided(seq, number, Outcome::Reverted, "unhealthy"));
-        let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good).into() };
+        let again = EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(good).into() };
         assert_eq!(lead.due(), std::slice::from_ref(&again));
         lead.decide(again);
-        let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
+        let number = lead.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
         lead.hear("press-7", 5, OWN, decided(3, number, Outcome::Reverted, "unhealthy"));
         lead.due().into_iter().for_each(|reported| lead.decide(reported));
         lead.hear("press-7", 6, OWN, present());
@@ -218,7 +218,7 @@ fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
 #[test]
 fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() {
     let away = |lead: &mut TestLeader, document| {
-        lead.order(1, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(document).into() });
+        lead.order(1, EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(document).into() });
     };
     let (first, second, third) = (TargetDigest([1; 32]), TargetDigest([2; 32]), TargetDigest([3; 32]));
     let mut lead = TestLeader::new();
@@ -231,15 +231,15 @@ fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() 
     away(&mut lead, second);
     assigned(&mut lead, third, Verdict::Failure);
     lead.hear("press-7", 2, OWN, damaged(number));
-    let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(first).into() };
+    let again = EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(first).into() };
     assert_eq!(lead.due(), [again], "it ran the first, and never the second");
     // The gateway lost its link with the newest document and reverted it. The report of that eventually expires.
     let mut lead = TestLeader::new();
     lead.watch.reports_since = Some(Instant::now());
     assigned(&mut lead, first, Verdict::Success);
     let number = assigned(&mut lead, second, Verdict::Success);
-    let (node, reason) = (NodeId::from("press-7"), "link-lost".to_owned());
-    let left = NodeVerdict { node, number, model: None, verdict: Verdict::Failure, reason };
+    let (gateway, reason) = (GatewayName::from("press-7"), "link-lost".to_owned());
+    let left = GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, reason };
     lead.decide(EventKind::Reported { reports: vec![left] });
     lead.hear("press-7", 3, OWN, present());
     assert_eq!(lead.due(), []);
@@ -247,21 +247,21 @@ fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() 
 
 #[test]
 fn model_storage_failure_fails_only_the_affected_model() {
-    let (mut lead, press) = (TestLeader::new(), NodeId::from("press-7"));
+    let (mut lead, press) = (TestLeader::new(), GatewayName::from("press-7"));
     let name = |name: &str| ModelName::parse(name).unwrap();
     let model = |of: &str| {
         let digest = artifact(TargetDigest([1; 32]));
         ModelAssignment { name: name(of), version: 1, digest, mode: Mode::Active }
     };
     let say = |lead: &mut TestLeader, of: &str, outcome: ModelOutcome, reason: &str| {
-        let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
+        let number = lead.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
         let (reason, detail) = (reason.to_owned(), String::new());
         let told =
             report::ReportBody::Model { seq: 0, epoch: 0, number, name: name(of), version: 1, outcome, reason, detail };
         lead.hear("press-7", 1, OWN, told);
         number
     };
-    lead.order(1, EventKind::ModelAssigned { nodes: vec![press.clone()], model: model("old"), reason: String::new() });
+    lead.order(1, EventKind::ModelAssigned { gateways: vec![press.clone()], model: model("old"), reason: String::new() });
     say(&mut lead, "old", ModelOutcome::Active, "");
     lead.due().into_iter().for_each(|reported| lead.decide(reported));
     lead.bring(1, &["press-7"], None, Some(model("new")));
@@ -269,6 +269,6 @@ fn model_storage_failure_fails_only_the_affected_model() {
     let number = say(&mut lead, "new", ModelOutcome::Refused, MODELS_NOT_STORED);
     let (verdict, reason) = (Verdict::Failure, MODELS_NOT_STORED.to_owned());
     let model = Some(VerdictModel { name: name("new"), version: 1, mode: None });
-    let failed = NodeVerdict { node: press, number, model, verdict, reason };
+    let failed = GatewayVerdict { gateway: press, number, model, verdict, reason };
     assert_eq!(lead.due(), [EventKind::Reported { reports: vec![failed] }]);
 }

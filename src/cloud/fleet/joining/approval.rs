@@ -9,7 +9,7 @@ use super::unknown_keys::{UnknownKey, UnknownKeys};
 use crate::fleet::Control;
 use crate::fleet::membership::record::{Change, Join, Permit};
 use crate::fleet::operator_requests::RequestError;
-use crate::fleet::rollout::NodeId;
+use crate::fleet::rollout::GatewayName;
 use crate::fleet::views::time;
 use tidegate_common::sys::random;
 use tidegate_fleet::join::SharedSecret;
@@ -29,7 +29,7 @@ pub struct UnknownKeyList {
 struct UnknownKeyView {
     key: String,
     /// The name and the hardware ID that the machine claims to have.
-    node: String,
+    gateway: String,
     hardware: String,
     /// The gateway that has last joined with that hardware ID.
     hardware_of: Option<String>,
@@ -49,8 +49,8 @@ impl Control {
         let dropped = self.0.joining.as_ref().map_or(0, |joining| joining.unknown_keys().dropped);
         let view = |unknown: UnknownKey| UnknownKeyView {
             key: unknown.key.id().to_string(),
-            hardware_of: self.with(|state| state.members.of_machine(&unknown.hardware).map(NodeId::to_string)),
-            node: unknown.node,
+            hardware_of: self.with(|state| state.members.of_machine(&unknown.hardware).map(GatewayName::to_string)),
+            gateway: unknown.gateway,
             hardware: unknown.hardware,
             from: unknown.from.to_canonical().to_string(),
             last_seen_at: time(unknown.last_seen_ms),
@@ -63,36 +63,36 @@ impl Control {
         UnknownKeyList { items, dropped }
     }
 
-    /// Returns the change that gives the name `node` to the unknown or revoked key with the ID `id`.
-    pub(in crate::fleet) async fn approval_of_key(&self, node: &NodeId, id: &str) -> Result<Change, RequestError> {
+    /// Returns the change that gives the name `gateway` to the unknown or revoked key with the ID `id`.
+    pub(in crate::fleet) async fn approval_of_key(&self, gateway: &GatewayName, id: &str) -> Result<Change, RequestError> {
         let unknown = self.unregistered_keys().into_iter().find(|unknown| unknown.key.id().to_string() == id);
         let Some(UnknownKey { key, hardware, .. }) = unknown else {
             let text =
-                "no such key has asked this cloud process since its start; \"tidegate nodes\" lists those that have";
+                "no such key has asked this cloud process since its start; \"tidegate gateways\" lists those that have";
             return Err(RequestError::NotFound(text.to_owned()));
         };
         let (cut, shard) = (self.cut().await?, self.choose_shard().await?);
         let join = Join {
-            node: node.clone(),
+            gateway: gateway.clone(),
             key,
             hardware,
             tag_secret: SharedSecret::new(random::bytes()),
             permit: Permit::Receipt { profile: Default::default(), joined_ms: self.now_ms(), token: None },
-            cut: self.may_have_untagged_events(node).then(|| cut.clone()),
+            cut: self.may_have_untagged_events(gateway).then(|| cut.clone()),
             is_assigned: false,
             shard,
         };
         Ok(Change::KeyApproved { join: Box::new(join), cut })
     }
 
-    /// Returns how to undo a revocation, if a revoked key still asks for the name `node`.
-    pub(in crate::fleet) fn revoked_key_hint(&self, node: &NodeId) -> Option<String> {
+    /// Returns how to undo a revocation, if a revoked key still asks for the name `gateway`.
+    pub(in crate::fleet) fn revoked_key_hint(&self, gateway: &GatewayName) -> Option<String> {
         let is_revoked = |own: &UnknownKey| self.with(|state| state.members.is_revoked(&own.key));
-        let asker = self.unregistered_keys().into_iter().find(|own| own.node == node.as_str() && is_revoked(own))?;
+        let asker = self.unregistered_keys().into_iter().find(|own| own.gateway == gateway.as_str() && is_revoked(own))?;
         let id = asker.key.id();
         Some(format!(
-            "the revoked key {id} asks for the name {node} from {}; if nobody has stolen it, let it in again with \
-             \"tidegate nodes approve {node} --key {id}\"",
+            "the revoked key {id} asks for the name {gateway} from {}; if nobody has stolen it, let it in again with \
+             \"tidegate gateways approve {gateway} --key {id}\"",
             asker.from.to_canonical()
         ))
     }

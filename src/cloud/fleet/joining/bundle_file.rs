@@ -47,7 +47,7 @@ impl BundleFile {
 }
 
 impl SignedBundle {
-    pub fn token(&self, secret: SharedSecret, node: Option<String>) -> JoinToken {
+    pub fn token(&self, secret: SharedSecret, gateway: Option<String>) -> JoinToken {
         JoinToken {
             kind: TokenKind::Gateway,
             // A valid bundle has an address.
@@ -55,7 +55,7 @@ impl SignedBundle {
             ca: self.bundle.ca(),
             root: self.root,
             secret,
-            node,
+            gateway,
         }
     }
 }

@@ -25,10 +25,10 @@ use self::seal::{Receipt, Seal};
 use self::unknown_keys::UnknownKeys;
 use super::membership::record::{Change, Generation, Join, Permit};
 use super::membership::{Refused, Standing};
-use super::node_requests::name_token;
+use super::gateway_requests::name_token;
 use super::operator_requests::RequestError;
 use super::permissions::GrantFailure;
-use super::rollout::NodeId;
+use super::rollout::GatewayName;
 use super::state::ControlState;
 use super::{Control, LOG, SetupError};
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -123,8 +123,8 @@ impl Joining {
     }
 
     /// Returns the string for `tidegate join`, with the address, CA and root key of the current trust bundle.
-    pub fn token(&self, secret: SharedSecret, node: Option<&NodeId>) -> JoinToken {
-        self.bundle.current().token(secret, node.map(NodeId::to_string))
+    pub fn token(&self, secret: SharedSecret, gateway: Option<&GatewayName>) -> JoinToken {
+        self.bundle.current().token(secret, gateway.map(GatewayName::to_string))
     }
 
     pub fn rename_secret(&self, nonce: &str) -> SharedSecret {
@@ -145,13 +145,13 @@ impl Verdict {
         let JoinRequest { key, hardware, .. } = request;
         let ask_in = |since_ms| (Duration::from_millis(now_ms.saturating_sub(since_ms)) / 4).clamp(ASK_MIN, ASK_MAX);
         let pending = |since_ms| Verdict::Reply(JoinReply::Pending { retry_in_s: ask_in(since_ms).as_secs() });
-        let Some((node, gateway, registration)) = state.members.of_key(key) else {
-            let claim = shown.and_then(|receipt| state.members.claim(&receipt.node, key));
+        let Some((gateway_name, gateway, registration)) = state.members.of_key(key) else {
+            let claim = shown.and_then(|receipt| state.members.claim(&receipt.gateway, key));
             return claim.map_or_else(|| Verdict::Reply(Refused::revoked().into()), |own| pending(own.first_seen_ms));
         };
         if let Some((name, mover)) = state.members.rename_of(registration, hardware, now_ms) {
             let (secret, retires_key) = (seal.rename_secret(&mover.nonce), mover.hardware.is_none());
-            return Verdict::Reply(JoinReply::Renamed { node: name.to_string(), secret, retires_key });
+            return Verdict::Reply(JoinReply::Renamed { gateway: name.to_string(), secret, retires_key });
         }
         if gateway.standing == Standing::Retired {
             return Verdict::Reply(Refused::revoked().into());
@@ -160,7 +160,7 @@ impl Verdict {
         if registration.lacks(hardware) {
             return Verdict::Record(Change::MachineSeen { key: key.clone(), hardware: hardware.clone() });
         }
-        let Some(role) = gateway.role(node) else {
+        let Some(role) = gateway.role(gateway_name) else {
             // Only an approved key has learned its tag secret, so the backup is older than the approval.
             return match shown.is_some_and(|receipt| receipt.tag_secret.digest() == registration.tag_secret.digest()) {
                 true => Verdict::Record(Change::Approved { key: key.clone(), machine: None, cut: None }),
@@ -170,7 +170,7 @@ impl Verdict {
         let (is_clone, usual) = (registration.is_clone(hardware), token_lifetime / 3);
         let renew_in = if is_clone { ask_in(machine.map_or(0, |own| own.first_seen_ms)).min(usual) } else { usual };
         let receipt = Receipt {
-            node: node.clone(),
+            gateway: gateway_name.clone(),
             key: key.clone(),
             profile: gateway.profile.clone(),
             tag_secret: registration.tag_secret.clone(),
@@ -219,7 +219,7 @@ impl Control {
         let request = JoinRequest::verify(body).map_err(JoinError::Invalid)?;
         if let Some(secret) = &request.secret {
             self.catch_up_with_keys().await.map_err(unavailable)?;
-            let token = name_token(secret, &request.node.as_str().into());
+            let token = name_token(secret, &request.gateway.as_str().into());
             drop(self.record("standalone", Change::TokenCreated(token)).await.map_err(unavailable)?);
         }
         self.respond(body, None).await
@@ -264,32 +264,32 @@ impl Control {
         };
         joining.unknown_keys().note(&request, &reply, from, self.now_ms());
         if let JoinReply::Refused { detail: reason, .. } = &reply
-            && joining.log.should_log(&format!("{} {reason}", request.node))
+            && joining.log.should_log(&format!("{} {reason}", request.gateway))
         {
-            tracing::warn!(node = request.node, key = %request.key.id(), %from, reason, "refused a gateway");
+            tracing::warn!(gateway = request.gateway, key = %request.key.id(), %from, reason, "refused a gateway");
         }
         Ok(reply)
     }
 
     async fn register(&self, mut join: Join, from: IpAddr) -> Result<Result<(), Refused>, JoinError> {
-        if self.may_have_untagged_events(&join.node) {
+        if self.may_have_untagged_events(&join.gateway) {
             join.cut = Some(self.cut().await.map_err(unavailable)?);
         }
         join.shard = self.choose_shard().await.map_err(unavailable)?;
-        let (node, key, by_receipt) =
-            (join.node.clone(), join.key.clone(), matches!(join.permit, Permit::Receipt { .. }));
+        let (gateway, key, by_receipt) =
+            (join.gateway.clone(), join.key.clone(), matches!(join.permit, Permit::Receipt { .. }));
         let result = self.record("", Change::Joined(join)).await.map_err(unavailable)?;
-        if self.with(|state| state.members.claim(&node, &key).is_some()) {
-            tracing::warn!(%node, key = %key.id(), %from, "another key claims this name, and waits for approval");
+        if self.with(|state| state.members.claim(&gateway, &key).is_some()) {
+            tracing::warn!(%gateway, key = %key.id(), %from, "another key claims this name, and waits for approval");
         } else if result.is_ok() {
-            tracing::info!(%node, key = %key.id(), %from, by_receipt, "registered a gateway");
+            tracing::info!(%gateway, key = %key.id(), %from, by_receipt, "registered a gateway");
         }
         Ok(result)
     }
 
     /// Returns whether a gateway on its own may have delivered under the name. Joining must not make those events forged.
-    pub(super) fn may_have_untagged_events(&self, node: &NodeId) -> bool {
-        !self.0.is_join_required && self.with(|state| state.members.get(node).is_none_or(|known| !known.has_joined()))
+    pub(super) fn may_have_untagged_events(&self, gateway: &GatewayName) -> bool {
+        !self.0.is_join_required && self.with(|state| state.members.get(gateway).is_none_or(|known| !known.has_joined()))
     }
 
     async fn choose_shard(&self) -> Result<Shard, RequestError> {
@@ -320,7 +320,7 @@ impl Control {
             renew_max = GRANT_RETRY;
         }
         if let Verdict::Credentials { receipt, role, .. } = verdict()
-            && let Err(GrantFailure { reason, is_own_cluster }) = self.grant(&receipt.node, &role, is_new).await
+            && let Err(GrantFailure { reason, is_own_cluster }) = self.grant(&receipt.gateway, &role, is_new).await
         {
             let reason = format!("cannot grant permissions in the broker: {reason}");
             // A gateway that delivers must not lose its token because the admin API is down.
@@ -346,11 +346,11 @@ impl Control {
             }
             None => None,
         };
-        let (shard, gateways) = self.with(|state| (state.members.shard(&receipt.node).0, state.members.registered()));
+        let (shard, gateways) = self.with(|state| (state.members.shard(&receipt.gateway).0, state.members.registered()));
         Ok(JoinReply::Granted(Credentials {
             shard,
             retry_min_ms: retry_min_ms(gateways),
-            node: receipt.node.to_string(),
+            gateway: receipt.gateway.to_string(),
             token,
             receipt: joining.seal.seal_receipt(&receipt),
             tag_secret: receipt.tag_secret,
@@ -376,24 +376,24 @@ pub fn admit(
     if members.of_key(key).is_some() {
         return Ok(None);
     }
-    let join = |node: NodeId, hardware: &str, permit| {
+    let join = |gateway: GatewayName, hardware: &str, permit| {
         let tag_secret = receipt.map_or_else(|| SharedSecret::new(random::bytes()), |own| own.tag_secret.clone());
-        let is_assigned = state.rollouts.assignment(&node).is_some() || state.rollouts.rollout_of(&node).is_some();
+        let is_assigned = state.rollouts.assignment(&gateway).is_some() || state.rollouts.rollout_of(&gateway).is_some();
         let (key, hardware, shard) = (key.clone(), hardware.to_owned(), Default::default());
-        let join = Join { node, key, hardware, tag_secret, permit, cut: None, is_assigned, shard };
+        let join = Join { gateway, key, hardware, tag_secret, permit, cut: None, is_assigned, shard };
         members.check_join(&join, now_ms).map(|()| join)
     };
     match (receipt, &request.secret) {
         // A token does not help a refused receipt. A gateway that gets a new token sends none.
-        (Some(Receipt { node, hardware, profile, joined_ms, token, .. }), _) => {
+        (Some(Receipt { gateway, hardware, profile, joined_ms, token, .. }), _) => {
             let permit = Permit::Receipt { profile: profile.clone(), joined_ms: *joined_ms, token: *token };
-            Ok(Some(join(node.clone(), hardware, permit)?).filter(|_| members.claim(node, key).is_none()))
+            Ok(Some(join(gateway.clone(), hardware, permit)?).filter(|_| members.claim(gateway, key).is_none()))
         }
         (None, Some(secret)) => {
-            join(request.node.as_str().into(), &request.hardware, Permit::Token(secret.digest())).map(Some)
+            join(request.gateway.as_str().into(), &request.hardware, Permit::Token(secret.digest())).map(Some)
         }
         (None, None) => {
-            let text = "this cloud does not know the gateway's key; approve the key that \"tidegate nodes\" lists";
+            let text = "this cloud does not know the gateway's key; approve the key that \"tidegate gateways\" lists";
             Err(Refused::new(JoinRefusal::UnknownKey, text))
         }
     }

@@ -6,7 +6,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 use crate::fleet::membership::record::{Generation, Profile};
-use crate::fleet::rollout::NodeId;
+use crate::fleet::rollout::GatewayName;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
 
@@ -25,7 +25,7 @@ pub struct Seal(hmac::Key);
 /// it, but not change it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    pub node: NodeId,
+    pub gateway: GatewayName,
     pub key: PublicKey,
     pub profile: Profile,
     pub tag_secret: SharedSecret,
@@ -108,7 +108,7 @@ mod tests {
     fn receipt_opens_only_unchanged_and_for_its_key() {
         let [key, other] = [1, 2].map(|n| SecretKey::from_seed(&[n; 32]).unwrap().public().clone());
         let receipt = Receipt {
-            node: "press-7".into(),
+            gateway: "press-7".into(),
             key: key.clone(),
             profile: Profile::default(),
             tag_secret: SharedSecret::new([7; 32]),

@@ -75,7 +75,7 @@ impl Control {
                 self.record("", Change::TagSecretTaken { key: key.clone(), generation: tag_generation.clone(), cut })
                     .await?,
             );
-            tracing::info!(node = request.node, "ended a gateway's replaced tag secret");
+            tracing::info!(gateway = request.gateway, "ended a gateway's replaced tag secret");
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ const KEYS_MAX: usize = 1_000;
 #[derive(Clone, Debug)]
 pub struct UnknownKey {
     pub key: PublicKey,
-    pub node: String,
+    pub gateway: String,
     pub hardware: String,
     pub from: IpAddr,
     /// Unix milliseconds.
@@ -37,8 +37,8 @@ impl UnknownKeys {
     /// Adds the key of `request` if `reply` refuses it. An approval does not help against a limit.
     pub fn note(&mut self, request: &JoinRequest, reply: &JoinReply, from: IpAddr, now_ms: u64) {
         if matches!(reply, JoinReply::Refused { reason, .. } if *reason != JoinRefusal::Other) {
-            let JoinRequest { key, node, hardware, .. } = request.clone();
-            self.add(UnknownKey { key, node, hardware, from, last_seen_ms: now_ms });
+            let JoinRequest { key, gateway, hardware, .. } = request.clone();
+            self.add(UnknownKey { key, gateway, hardware, from, last_seen_ms: now_ms });
         }
     }
 
@@ -70,7 +70,7 @@ mod tests {
 
     fn asks(number: usize, from: [u8; 4]) -> UnknownKey {
         let key = SecretKey::from_seed(&Sha256Digest::of(&number.to_be_bytes()).bytes()).unwrap().public().clone();
-        UnknownKey { key, node: number.to_string(), hardware: String::new(), from: from.into(), last_seen_ms: 0 }
+        UnknownKey { key, gateway: number.to_string(), hardware: String::new(), from: from.into(), last_seen_ms: 0 }
     }
 
     #[test]
@@ -82,6 +82,6 @@ mod tests {
             list.add(asks(number, [198, 51, 100, 1]));
         }
         assert_eq!((list.newest_first().count(), list.dropped), (KEYS_MAX, 50));
-        assert_eq!(list.newest_first().last().unwrap().node, "0");
+        assert_eq!(list.newest_first().last().unwrap().gateway, "0");
     }
 }

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::MACHINES_MAX;
 use super::record::{Join, Profile, TokenSpec};
-use crate::fleet::rollout::NodeId;
+use crate::fleet::rollout::GatewayName;
 use crate::store::senders::{Sender, SenderKey};
 use crate::topics::Cut;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
@@ -59,7 +59,7 @@ pub struct Registration {
     /// The machines that have used the key. All but the first are clones.
     pub machines: Vec<Machine>,
     /// The name under which the first machine had last joined before, with another key.
-    pub former_name: Option<NodeId>,
+    pub former_name: Option<GatewayName>,
     /// The tokens with which its machines take other names.
     pub(super) renames: Vec<Sha256Digest>,
 }
@@ -136,9 +136,9 @@ impl Gateway {
     }
 
     /// Returns the one role that should have permissions under this name.
-    pub fn role(&self, node: &NodeId) -> Option<String> {
+    pub fn role(&self, gateway: &GatewayName) -> Option<String> {
         let registration = self.registration.as_ref().filter(|_| self.standing == Standing::Joined)?;
-        Some(names::gateway_role(node.as_str(), registration.key.id()))
+        Some(names::gateway_role(gateway.as_str(), registration.key.id()))
     }
 
     /// Returns who may send events under this name, or `None` if it is treated like an unknown name.

@@ -63,7 +63,7 @@ impl Members {
     }
 
     fn replace_tag_secrets(&mut self, last: usize, new: &Generation, cut: &Arc<Cut>) {
-        for (node, gateway) in &mut self.gateways {
+        for (name, gateway) in &mut self.gateways {
             // A claim has an old secret. It comes again if its receipt is still valid.
             gateway.claim = None;
             let Some(registration) = &mut gateway.registration else { continue };
@@ -74,13 +74,13 @@ impl Members {
             }
             let ended = registration.replaced.extract_if(.., |(index, _)| new.locks_out(&self.generations[*index]));
             gateway.former_keys.extend(ended.map(|(_, secret)| SenderKey { secret, until: Some(cut.clone()) }));
-            self.effects.changed.push(node.clone());
+            self.effects.changed.push(name.clone());
         }
     }
 
     pub(super) fn end_replaced_tag_secrets(&mut self, key: &PublicKey, generation: &str, cut: Cut) {
-        let Some(node) = self.names.get(key).cloned().filter(|_| generation == self.tag_generation()) else { return };
-        let gateway = self.edit(&node);
+        let Some(name) = self.names.get(key).cloned().filter(|_| generation == self.tag_generation()) else { return };
+        let gateway = self.edit(&name);
         let Some(registration) = gateway.registration.as_mut().filter(|own| own.can_end_replaced_secrets()) else {
             return;
         };

@@ -28,7 +28,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use self::record::{Change, Cleanup, Exclusion, ExclusionKind, Generation, Join, Mover, Permit, Record, TokenSpec};
-use super::rollout::{self, NodeId};
+use super::rollout::{self, GatewayName};
 use crate::store::senders::SenderKey;
 use crate::topics::Cut;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
@@ -38,7 +38,7 @@ pub use check::Refused;
 pub use gateway::{Claim, Gateway, Machine, Registration, Standing, Token, TokenState};
 
 /// Maximum number of names, including removed ones. Each takes less than 1 KB of memory.
-pub const NODES_MAX: usize = rollout::NODES_MAX;
+pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
 
 /// Maximum number of machines listed per gateway. Further clones deliver too, and are listed when there is room.
 const MACHINES_MAX: usize = 16;
@@ -54,11 +54,11 @@ const RENAME_RECENT_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Default)]
 pub struct Members {
-    gateways: BTreeMap<NodeId, Gateway>,
+    gateways: BTreeMap<GatewayName, Gateway>,
     /// The name of each registered key.
-    names: BTreeMap<PublicKey, NodeId>,
+    names: BTreeMap<PublicKey, GatewayName>,
     /// The name under which each hardware ID has last joined.
-    machines: BTreeMap<String, NodeId>,
+    machines: BTreeMap<String, GatewayName>,
     pending_keys: BTreeSet<PublicKey>,
     revoked_keys: BTreeSet<PublicKey>,
     tokens: BTreeMap<Sha256Digest, Token>,
@@ -75,9 +75,9 @@ pub struct Members {
 /// What a record has changed.
 #[derive(Debug, Default)]
 pub struct Effects {
-    pub changed: Vec<NodeId>,
+    pub changed: Vec<GatewayName>,
     /// The names among `changed` that have lost their key, so that their reports no longer count.
-    pub excluded: Vec<NodeId>,
+    pub excluded: Vec<GatewayName>,
 }
 
 impl Members {
@@ -90,19 +90,19 @@ impl Members {
             Change::Joined(join) => self.join(join, at_ms),
             Change::MachineSeen { key, hardware } => self.add_machine(&key, hardware, at_ms),
             Change::Approved { key, machine, cut } => self.approve(&key, machine.as_deref(), cut),
-            Change::ClaimApproved { node, cut, .. } => {
-                if let Some(claim) = self.edit(&node).claim.take() {
-                    self.take_key(&node, &cut);
+            Change::ClaimApproved { gateway: name, cut, .. } => {
+                if let Some(claim) = self.edit(&name).claim.take() {
+                    self.take_key(&name, &cut);
                     self.register(Join { cut: None, ..claim.join }, at_ms);
                 }
             }
             Change::KeyApproved { join, cut } => {
-                self.take_key(&join.node, &cut);
+                self.take_key(&join.gateway, &cut);
                 self.revoked_keys.remove(&join.key);
                 self.register(*join, at_ms);
             }
-            Change::Described { node, groups, labels } => {
-                let gateway = self.edit(&node);
+            Change::Described { gateway: name, groups, labels } => {
+                let gateway = self.edit(&name);
                 gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
             }
             Change::Excluded(exclusion) => self.exclude(*exclusion, by, at_ms),
@@ -113,37 +113,37 @@ impl Members {
         Ok(std::mem::take(&mut self.effects))
     }
 
-    pub fn get(&self, node: &NodeId) -> Option<&Gateway> {
-        self.gateways.get(node)
+    pub fn get(&self, gateway: &GatewayName) -> Option<&Gateway> {
+        self.gateways.get(gateway)
     }
 
     /// Returns the key that is registered under the name.
-    pub fn key(&self, node: &NodeId) -> Option<&PublicKey> {
-        self.get(node)?.key()
+    pub fn key(&self, gateway: &GatewayName) -> Option<&PublicKey> {
+        self.get(gateway)?.key()
     }
 
     /// Returns the name under which the machine has last joined.
-    pub fn of_machine(&self, hardware: &str) -> Option<&NodeId> {
+    pub fn of_machine(&self, hardware: &str) -> Option<&GatewayName> {
         self.machines.get(hardware)
     }
 
     /// Returns the gateways whose keys came with `token`, and are not revoked.
-    pub fn of_token(&self, token: &Sha256Digest) -> Vec<NodeId> {
+    pub fn of_token(&self, token: &Sha256Digest) -> Vec<GatewayName> {
         let has_token = |gateway: &Gateway| gateway.registration.is_some() && gateway.token.as_ref() == Some(token);
-        self.gateways.iter().filter(|(_, gateway)| has_token(gateway)).map(|(node, _)| node.clone()).collect()
+        self.gateways.iter().filter(|(_, gateway)| has_token(gateway)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the gateways in name order, starting after `after`.
-    pub fn after(&self, after: Option<&NodeId>) -> impl Iterator<Item = (&NodeId, &Gateway)> {
-        self.gateways.range::<NodeId, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    pub fn after(&self, after: Option<&GatewayName>) -> impl Iterator<Item = (&GatewayName, &Gateway)> {
+        self.gateways.range::<GatewayName, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
 
-    pub fn groups(&self, node: &NodeId) -> &[String] {
-        self.get(node).map_or(&[], |gateway| &gateway.profile.groups)
+    pub fn groups(&self, name: &GatewayName) -> &[String] {
+        self.get(name).map_or(&[], |gateway| &gateway.profile.groups)
     }
 
-    pub fn shard(&self, node: &NodeId) -> Shard {
-        self.get(node).filter(|gateway| gateway.has_joined()).map_or(Shard::FIRST, |gateway| gateway.shard)
+    pub fn shard(&self, name: &GatewayName) -> Shard {
+        self.get(name).filter(|gateway| gateway.has_joined()).map_or(Shard::FIRST, |gateway| gateway.shard)
     }
 
     /// Returns the last shard that a gateway has joined.
@@ -164,23 +164,23 @@ impl Members {
     }
 
     /// Returns the gateway for which `key` is registered.
-    pub fn of_key(&self, key: &PublicKey) -> Option<(&NodeId, &Gateway, &Registration)> {
-        let node = self.names.get(key)?;
-        let gateway = self.get(node)?;
-        Some((node, gateway, gateway.registration.as_ref()?))
+    pub fn of_key(&self, key: &PublicKey) -> Option<(&GatewayName, &Gateway, &Registration)> {
+        let name = self.names.get(key)?;
+        let gateway = self.get(name)?;
+        Some((name, gateway, gateway.registration.as_ref()?))
     }
 
     /// Returns the gateway that the machine of `registration` was before, if that is still joined with this machine.
-    pub fn former_gateway<'m>(&'m self, registration: &'m Registration) -> Option<(&'m NodeId, &'m Registration)> {
+    pub fn former_gateway<'m>(&'m self, registration: &'m Registration) -> Option<(&'m GatewayName, &'m Registration)> {
         let name = registration.former_name.as_ref()?;
         let former = self.get(name).filter(|gateway| gateway.standing == Standing::Joined)?.registration.as_ref()?;
         let hardware = &registration.machines.first()?.hardware;
         former.machine(hardware).map(|_| (name, former))
     }
 
-    /// Returns the claim of `key` to the name `node`.
-    pub fn claim(&self, node: &NodeId, key: &PublicKey) -> Option<&Claim> {
-        self.get(node)?.claim.as_deref().filter(|claim| claim.join.key == *key)
+    /// Returns the claim of `key` to the name `gateway`.
+    pub fn claim(&self, gateway: &GatewayName, key: &PublicKey) -> Option<&Claim> {
+        self.get(gateway)?.claim.as_deref().filter(|claim| claim.join.key == *key)
     }
 
     pub fn is_revoked(&self, key: &PublicKey) -> bool {
@@ -188,13 +188,13 @@ impl Members {
     }
 
     /// Returns whether several machines report under this name, or did until a recent rename.
-    pub fn is_shared(&self, node: &NodeId, now_ms: u64) -> bool {
-        let registration = self.get(node).and_then(|gateway| gateway.registration.as_ref());
+    pub fn is_shared(&self, name: &GatewayName, now_ms: u64) -> bool {
+        let registration = self.get(name).and_then(|gateway| gateway.registration.as_ref());
         registration.is_some_and(|own| own.machines.len() > 1 || self.renames(own, now_ms).next().is_some())
     }
 
     pub fn is_full(&self) -> bool {
-        self.gateways.len() >= NODES_MAX
+        self.gateways.len() >= GATEWAYS_MAX
     }
 
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {
@@ -208,24 +208,24 @@ impl Members {
 
     /// Returns the new name of the machine `hardware`, if an operator has given it one. Once a clone has taken its
     /// name, the old key on that hardware is a new clone.
-    pub fn rename_of(&self, registration: &Registration, hardware: &str, now_ms: u64) -> Option<(&NodeId, &Mover)> {
+    pub fn rename_of(&self, registration: &Registration, hardware: &str, now_ms: u64) -> Option<(&GatewayName, &Mover)> {
         let is_open = |to| self.get(to).is_some_and(|gateway| gateway.standing == Standing::Reserved);
         let mut renames = self.renames(registration, now_ms);
         renames.find(|&(to, mover)| mover.hardware.as_ref().is_none_or(|own| own == hardware && is_open(to)))
     }
 
-    pub fn renames(&self, registration: &Registration, now_ms: u64) -> impl Iterator<Item = (&NodeId, &Mover)> {
+    pub fn renames(&self, registration: &Registration, now_ms: u64) -> impl Iterator<Item = (&GatewayName, &Mover)> {
         registration.renames.iter().filter_map(move |digest| {
             let token = self.tokens.get(digest).filter(|token| !token.is_revoked)?;
-            let (node, mover) = (token.spec.node.as_ref()?, token.spec.mover.as_ref()?);
+            let (gateway, mover) = (token.spec.gateway.as_ref()?, token.spec.mover.as_ref()?);
             let is_recent = now_ms < token.last_used_ms.saturating_add(RENAME_RECENT_MS);
-            (token.uses == 0 || mover.hardware.is_none() || is_recent).then_some((node, mover))
+            (token.uses == 0 || mover.hardware.is_none() || is_recent).then_some((gateway, mover))
         })
     }
 
-    fn edit(&mut self, node: &NodeId) -> &mut Gateway {
-        self.effects.changed.push(node.clone());
-        self.gateways.entry(node.clone()).or_default()
+    fn edit(&mut self, gateway: &GatewayName) -> &mut Gateway {
+        self.effects.changed.push(gateway.clone());
+        self.gateways.entry(gateway.clone()).or_default()
     }
 
     fn registration_mut(&mut self, key: &PublicKey) -> Option<&mut Registration> {
@@ -240,8 +240,8 @@ impl Members {
         if self.tokens.len() >= TOKENS_MAX {
             self.tokens.retain(|_, token| token.state(at_ms) == TokenState::Valid);
         }
-        if let (Some(node), Some(mover)) = (&spec.node, &spec.mover) {
-            self.start_move(node, mover, spec.digest);
+        if let (Some(gateway), Some(mover)) = (&spec.gateway, &spec.mover) {
+            self.start_move(gateway, mover, spec.digest);
         }
         let token = Token { spec, by, created_ms: at_ms, uses: 0, last_used_ms: 0, is_revoked: false };
         self.tokens.insert(token.spec.digest, token);
@@ -251,18 +251,18 @@ impl Members {
         self.tokens.values_mut().filter(|token| is_meant(&token.spec)).for_each(|token| token.is_revoked = true);
     }
 
-    fn start_move(&mut self, node: &NodeId, mover: &Mover, token: Sha256Digest) {
+    fn start_move(&mut self, gateway: &GatewayName, mover: &Mover, token: Sha256Digest) {
         let Some((_, from, registration)) = self.of_key(&mover.key) else { return };
         let profile = from.profile.clone();
         // Clones and pending gateways ask often. Any other machine asks only when the broker refuses it.
         let is_clone = mover.hardware.as_ref().is_some_and(|hardware| registration.is_clone(hardware));
-        if let Some(role) = from.role(&mover.node).filter(|_| !is_clone) {
-            self.cleanups.insert(Cleanup::Withdraw { node: mover.node.clone(), role });
+        if let Some(role) = from.role(&mover.gateway).filter(|_| !is_clone) {
+            self.cleanups.insert(Cleanup::Withdraw { gateway: mover.gateway.clone(), role });
         }
         if let Some(registration) = self.registration_mut(&mover.key) {
             registration.renames.push(token);
         }
-        let to = self.edit(node);
+        let to = self.edit(gateway);
         if to.profile.is_empty() && !to.has_joined() {
             to.profile = profile;
         }
@@ -274,10 +274,10 @@ impl Members {
         match &mover.hardware {
             Some(hardware) => registration.machines.retain(|machine| machine.hardware != *hardware),
             None => {
-                let gateway = self.edit(&mover.node);
+                let gateway = self.edit(&mover.gateway);
                 (gateway.standing, gateway.excluded_by) = (Standing::Retired, by.to_owned());
-                self.effects.excluded.push(mover.node.clone());
-                self.clean_up_name(&mover.node);
+                self.effects.excluded.push(mover.gateway.clone());
+                self.clean_up_name(&mover.gateway);
             }
         }
     }
@@ -287,9 +287,9 @@ impl Members {
             return;
         }
         match join.permit {
-            Permit::Receipt { joined_ms, .. } if self.get(&join.node).is_some_and(Gateway::is_held) => {
-                let node = join.node.clone();
-                self.edit(&node).claim = Some(Box::new(Claim { join, first_seen_ms: at_ms, joined_ms }));
+            Permit::Receipt { joined_ms, .. } if self.get(&join.gateway).is_some_and(Gateway::is_held) => {
+                let gateway = join.gateway.clone();
+                self.edit(&gateway).claim = Some(Box::new(Claim { join, first_seen_ms: at_ms, joined_ms }));
             }
             _ => self.register(join, at_ms),
         }
@@ -298,17 +298,17 @@ impl Members {
     /// Whoever holds an ordinary token chooses the name, so the name alone must not bring groups or a document.
     fn needs_approval(&self, join: &Join) -> bool {
         let Permit::Token(digest) = &join.permit else { return false };
-        let is_prepared = join.is_assigned || self.get(&join.node).is_some_and(|own| !own.profile.is_empty());
+        let is_prepared = join.is_assigned || self.get(&join.gateway).is_some_and(|own| !own.profile.is_empty());
         self.tokens
             .get(digest)
-            .is_some_and(|Token { spec, .. }| spec.needs_approval || is_prepared && spec.node.is_none())
+            .is_some_and(|Token { spec, .. }| spec.needs_approval || is_prepared && spec.gateway.is_none())
     }
 
     /// Returns the token with which the machine came into the fleet. A rename does not hide it.
     fn origin(&self, permit: &Permit) -> Option<Sha256Digest> {
         match permit {
             Permit::Token(digest) => match &self.tokens.get(digest)?.spec.mover {
-                Some(mover) => self.get(&mover.node)?.token,
+                Some(mover) => self.get(&mover.gateway)?.token,
                 None => Some(*digest),
             },
             Permit::Receipt { token, .. } => *token,
@@ -317,7 +317,7 @@ impl Members {
 
     fn register(&mut self, join: Join, at_ms: u64) {
         let needs_approval = self.needs_approval(&join);
-        let Join { node, key, hardware, tag_secret, permit, cut, shard, .. } = join;
+        let Join { gateway: gateway_name, key, hardware, tag_secret, permit, cut, shard, .. } = join;
         let token = self.origin(&permit);
         let (profile, joined_ms) = match permit {
             Permit::Token(digest) => {
@@ -325,25 +325,25 @@ impl Members {
                 (token.uses, token.last_used_ms) = (token.uses.saturating_add(1), at_ms);
                 let (spec, by) = (token.spec.clone(), token.by.clone());
                 spec.mover.iter().for_each(|mover| self.finish_move(mover, &by));
-                let gateway = self.edit(&node);
+                let gateway = self.edit(&gateway_name);
                 let groups = [&gateway.profile.groups[..], &spec.profile.groups].concat();
                 let both = spec.profile.changed(Some(&groups), &gateway.profile.labels);
                 (Some(both).filter(|both| both.check().is_ok()), at_ms.max(gateway.since_ms.saturating_add(1)))
             }
             Permit::Receipt { profile, joined_ms, .. } => {
                 // Only a pending key can still have the name. It may join under another one.
-                let pending = self.edit(&node).registration.take();
+                let pending = self.edit(&gateway_name).registration.take();
                 if let Some(Registration { key, .. }) = &pending {
                     self.names.remove(key);
                     self.pending_keys.remove(key);
                 }
-                ((pending.is_some() || self.edit(&node).profile.is_empty()).then_some(profile), joined_ms)
+                ((pending.is_some() || self.edit(&gateway_name).profile.is_empty()).then_some(profile), joined_ms)
             }
         };
         self.pending_keys.insert(key.clone());
-        self.names.insert(key.clone(), node.clone());
-        let former_name = if hardware.is_empty() { None } else { self.machines.insert(hardware.clone(), node.clone()) };
-        let gateway = self.edit(&node);
+        self.names.insert(key.clone(), gateway_name.clone());
+        let former_name = if hardware.is_empty() { None } else { self.machines.insert(hardware.clone(), gateway_name.clone()) };
+        let gateway = self.edit(&gateway_name);
         if let Some(profile) = profile {
             gateway.profile = profile;
         }
@@ -358,7 +358,7 @@ impl Members {
             replaced: Vec::new(),
             joined_ms,
             machines: Vec::new(),
-            former_name: former_name.filter(|name| *name != node),
+            former_name: former_name.filter(|name| *name != gateway_name),
             renames: Vec::new(),
         });
         self.add_machine(&key, hardware, at_ms);
@@ -374,12 +374,12 @@ impl Members {
     }
 
     fn approve(&mut self, key: &PublicKey, machine: Option<&str>, cut: Option<Cut>) {
-        let Some(node) = self.names.get(key).cloned() else { return };
+        let Some(name) = self.names.get(key).cloned() else { return };
         self.pending_keys.remove(key);
-        if let Some(new) = self.gateways.get(&node).filter(|gateway| !gateway.has_joined()) {
+        if let Some(new) = self.gateways.get(&name).filter(|gateway| !gateway.has_joined()) {
             *self.shards.entry(new.shard).or_default() += 1;
         }
-        let gateway = self.edit(&node);
+        let gateway = self.edit(&name);
         if !gateway.has_joined() {
             gateway.untagged_until = cut;
         }
@@ -393,8 +393,8 @@ impl Members {
     fn revoke_gateways(&mut self, token: Sha256Digest, cut: &Cut, by: &str, at_ms: u64) {
         self.leaked_tokens.insert(token);
         self.revoke_tokens(|spec| spec.digest == token);
-        for node in self.of_token(&token) {
-            self.exclude(Exclusion { node, kind: ExclusionKind::Revoke, cut: cut.clone() }, by.to_owned(), at_ms);
+        for name in self.of_token(&token) {
+            self.exclude(Exclusion { gateway: name, kind: ExclusionKind::Revoke, cut: cut.clone() }, by.to_owned(), at_ms);
         }
         for gateway in self.gateways.values_mut() {
             gateway
@@ -403,9 +403,9 @@ impl Members {
         }
     }
 
-    fn exclude(&mut self, Exclusion { node, kind, cut }: Exclusion, by: String, at_ms: u64) {
-        self.take_key(&node, &cut);
-        let gateway = self.edit(&node);
+    fn exclude(&mut self, Exclusion { gateway: name, kind, cut }: Exclusion, by: String, at_ms: u64) {
+        self.take_key(&name, &cut);
+        let gateway = self.edit(&name);
         (gateway.since_ms, gateway.excluded_by) = (gateway.since_ms.max(at_ms), by.clone());
         match kind {
             ExclusionKind::Revoke => gateway.standing = Standing::Revoked,
@@ -415,37 +415,37 @@ impl Members {
             }
             ExclusionKind::Remove => {
                 (gateway.standing, gateway.profile, gateway.token) = (Standing::Free, Default::default(), None);
-                self.clean_up_name(&node);
+                self.clean_up_name(&name);
             }
         }
     }
 
     /// Ends the name's current key at `cut`, with its permissions and the tokens that lead to or from the name.
-    fn take_key(&mut self, node: &NodeId, cut: &Cut) {
-        let gateway = self.edit(node);
+    fn take_key(&mut self, name: &GatewayName, cut: &Cut) {
+        let gateway = self.edit(name);
         gateway.claim = None;
         if !gateway.has_joined() && gateway.standing != Standing::Revoked {
             gateway.untagged_until = Some(cut.clone());
         }
-        let mut roles: Vec<String> = gateway.untagged_until.iter().map(|_| node.to_string()).collect();
+        let mut roles: Vec<String> = gateway.untagged_until.iter().map(|_| name.to_string()).collect();
         if let Some(Registration { key, tag_secret, replaced, .. }) = gateway.registration.take() {
             if gateway.standing != Standing::Pending {
                 let until = Some(Arc::new(cut.clone()));
                 let secrets = replaced.into_iter().map(|(_, secret)| secret).chain([tag_secret]);
                 gateway.former_keys.extend(secrets.map(|secret| SenderKey { secret, until: until.clone() }));
-                roles.push(names::gateway_role(node.as_str(), key.id()));
+                roles.push(names::gateway_role(name.as_str(), key.id()));
             }
             self.names.remove(&key);
             self.pending_keys.remove(&key);
             self.revoked_keys.insert(key);
         }
-        self.cleanups.extend(roles.into_iter().map(|role| Cleanup::Withdraw { node: node.clone(), role }));
-        let is_from = |spec: &TokenSpec| spec.mover.as_ref().is_some_and(|mover| mover.node == *node);
-        self.revoke_tokens(|spec| spec.node.as_ref() == Some(node) || is_from(spec));
-        self.effects.excluded.push(node.clone());
+        self.cleanups.extend(roles.into_iter().map(|role| Cleanup::Withdraw { gateway: name.clone(), role }));
+        let is_from = |spec: &TokenSpec| spec.mover.as_ref().is_some_and(|mover| mover.gateway == *name);
+        self.revoke_tokens(|spec| spec.gateway.as_ref() == Some(name) || is_from(spec));
+        self.effects.excluded.push(name.clone());
     }
 
-    fn clean_up_name(&mut self, node: &NodeId) {
-        self.cleanups.extend([Cleanup::LeaveRollouts(node.clone()), Cleanup::DeleteTopics(node.clone())]);
+    fn clean_up_name(&mut self, gateway: &GatewayName) {
+        self.cleanups.extend([Cleanup::LeaveRollouts(gateway.clone()), Cleanup::DeleteTopics(gateway.clone())]);
     }
 }

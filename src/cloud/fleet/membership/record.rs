@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::fleet::rollout::{GROUPS_MAX, NodeId};
+use crate::fleet::rollout::{GROUPS_MAX, GatewayName};
 use crate::topics::Cut;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
@@ -64,7 +64,7 @@ pub enum Change {
     },
     /// Revokes the name's key at `cut`, and registers `key`, which has claimed the name.
     ClaimApproved {
-        node: NodeId,
+        gateway: GatewayName,
         key: PublicKey,
         cut: Cut,
     },
@@ -77,7 +77,7 @@ pub enum Change {
     Renamed(TokenSpec),
     /// Replaces the groups if they are given, and sets labels. An empty value deletes a label.
     Described {
-        node: NodeId,
+        gateway: GatewayName,
         groups: Option<Vec<String>>,
         labels: BTreeMap<String, String>,
     },
@@ -124,14 +124,14 @@ pub struct TokenSpec {
     pub expires_ms: Option<u64>,
     pub needs_approval: bool,
     /// The only name that the token is valid for. That name keeps its own profile.
-    pub node: Option<NodeId>,
+    pub gateway: Option<GatewayName>,
     pub mover: Option<Mover>,
 }
 
 /// A machine that gets a token's secret from the cloud, to join again under the token's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mover {
-    pub node: NodeId,
+    pub gateway: GatewayName,
     pub key: PublicKey,
     /// One of several machines, or `None` for the whole gateway, whose name is then retired.
     pub hardware: Option<String>,
@@ -141,7 +141,7 @@ pub struct Mover {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
-    pub node: NodeId,
+    pub gateway: GatewayName,
     pub key: PublicKey,
     pub hardware: String,
     pub tag_secret: SharedSecret,
@@ -174,7 +174,7 @@ pub enum Permit {
 /// Takes a name away from the key that has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exclusion {
-    pub node: NodeId,
+    pub gateway: GatewayName,
     pub kind: ExclusionKind,
     /// The end of the events that the excluded key may have sent.
     pub cut: Cut,
@@ -194,9 +194,9 @@ pub enum ExclusionKind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cleanup {
-    Withdraw { node: NodeId, role: String },
-    LeaveRollouts(NodeId),
-    DeleteTopics(NodeId),
+    Withdraw { gateway: GatewayName, role: String },
+    LeaveRollouts(GatewayName),
+    DeleteTopics(GatewayName),
 }
 
 impl Record {
@@ -242,7 +242,7 @@ impl Profile {
             return Err(format!("a gateway can have at most {GROUPS_MAX} groups and {LABELS_MAX} labels; use fewer"));
         }
         for group in &self.groups {
-            tidegate_config::node_id(group).map_err(|why| format!("invalid group: {why}"))?;
+            tidegate_config::gateway_name(group).map_err(|why| format!("invalid group: {why}"))?;
         }
         let is_valid = |(name, value): (&String, &String)| {
             (1..=LABEL_NAME_BYTES_MAX).contains(&name.len())

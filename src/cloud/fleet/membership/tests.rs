@@ -29,15 +29,15 @@ fn groups(names: &[&str]) -> Profile {
 
 fn token(n: u8) -> TokenSpec {
     let (digest, profile) = (Sha256Digest::of(&[n]), Profile::default());
-    TokenSpec { digest, profile, uses_max: None, expires_ms: None, needs_approval: false, node: None, mover: None }
+    TokenSpec { digest, profile, uses_max: None, expires_ms: None, needs_approval: false, gateway: None, mover: None }
 }
 
-fn token_for(n: u8, node: &str) -> TokenSpec {
-    TokenSpec { uses_max: Some(1), node: Some(node.into()), ..token(n) }
+fn token_for(n: u8, gateway: &str) -> TokenSpec {
+    TokenSpec { uses_max: Some(1), gateway: Some(gateway.into()), ..token(n) }
 }
 
 fn token_to_move(n: u8, (from, key_seed, hardware): (&str, u8, Option<&str>), to: &str) -> TokenSpec {
-    let mover = Mover { node: from.into(), key: key(key_seed), hardware: hardware.map(Into::into), nonce: "n".into() };
+    let mover = Mover { gateway: from.into(), key: key(key_seed), hardware: hardware.map(Into::into), nonce: "n".into() };
     TokenSpec { mover: Some(mover), ..token_for(n, to) }
 }
 
@@ -59,12 +59,12 @@ impl Log {
         })
     }
 
-    fn join_with(&mut self, node: &str, n: u8, permit: Permit) -> Result<(), JoinRefusal> {
-        let (node, tag_secret) = (NodeId::from(node), SharedSecret::new([n; 32]));
-        let cut = (node.as_str() == ON_ITS_OWN).then(Cut::default);
-        let (hardware, is_assigned) = ("first".into(), node.as_str() == ASSIGNED);
+    fn join_with(&mut self, gateway: &str, n: u8, permit: Permit) -> Result<(), JoinRefusal> {
+        let (gateway, tag_secret) = (GatewayName::from(gateway), SharedSecret::new([n; 32]));
+        let cut = (gateway.as_str() == ON_ITS_OWN).then(Cut::default);
+        let (hardware, is_assigned) = ("first".into(), gateway.as_str() == ASSIGNED);
         self.apply(Change::Joined(Join {
-            node,
+            gateway,
             key: key(n),
             hardware,
             tag_secret,
@@ -75,20 +75,20 @@ impl Log {
         }))
     }
 
-    fn join(&mut self, node: &str, key: u8, with_token: u8) -> Result<(), JoinRefusal> {
-        self.join_with(node, key, Permit::Token(token(with_token).digest))
+    fn join(&mut self, gateway: &str, key: u8, with_token: u8) -> Result<(), JoinRefusal> {
+        self.join_with(gateway, key, Permit::Token(token(with_token).digest))
     }
 
-    fn show_receipt(&mut self, node: &str, key: u8, joined_ms: u64) -> Result<(), JoinRefusal> {
+    fn show_receipt(&mut self, gateway: &str, key: u8, joined_ms: u64) -> Result<(), JoinRefusal> {
         self.join_with(
-            node,
+            gateway,
             key,
             Permit::Receipt { profile: groups(&["old"]), joined_ms, token: Some(token(0).digest) },
         )
     }
 
-    fn exclude(&mut self, node: &str, kind: ExclusionKind) {
-        let exclusion = Exclusion { node: node.into(), kind, cut: Cut::default() };
+    fn exclude(&mut self, gateway: &str, kind: ExclusionKind) {
+        let exclusion = Exclusion { gateway: gateway.into(), kind, cut: Cut::default() };
         self.apply(Change::Excluded(Box::new(exclusion))).unwrap();
     }
 
@@ -98,17 +98,17 @@ impl Log {
         all
     }
 
-    fn report(&mut self, node: &str, n: u8) -> Result<(), ReportRejection> {
-        self.0.keys.check(&self.0.members, &node.into(), &key(n), self.1)
+    fn report(&mut self, gateway: &str, n: u8) -> Result<(), ReportRejection> {
+        self.0.keys.check(&self.0.members, &gateway.into(), &key(n), self.1)
     }
 
-    fn get(&self, node: &str) -> &Gateway {
-        self.0.members.get(&node.into()).unwrap()
+    fn get(&self, gateway: &str) -> &Gateway {
+        self.0.members.get(&gateway.into()).unwrap()
     }
 
     /// Returns for each tag secret of the name whether it is still valid.
-    fn secrets(&self, node: &str) -> Option<Vec<bool>> {
-        Some(self.get(node).sender(false)?.keys.iter().map(|key| key.until.is_none()).collect())
+    fn secrets(&self, gateway: &str) -> Option<Vec<bool>> {
+        Some(self.get(gateway).sender(false)?.keys.iter().map(|key| key.until.is_none()).collect())
     }
 
     fn new_name(&self, n: u8, hardware: &str, now_ms: u64) -> Option<&str> {
@@ -116,8 +116,8 @@ impl Log {
     }
 }
 
-fn withdrawal(node: &str, n: u8) -> Cleanup {
-    Cleanup::Withdraw { node: node.into(), role: names::gateway_role(node, key(n).id()) }
+fn withdrawal(gateway: &str, n: u8) -> Cleanup {
+    Cleanup::Withdraw { gateway: gateway.into(), role: names::gateway_role(gateway, key(n).id()) }
 }
 
 /// Returns the generation of the join secret and the token key with these numbers.
@@ -186,7 +186,7 @@ fn racing_and_repeated_joins_register_once_and_never_overuse_a_token() {
     assert_eq!(log.join("a", 2, 1), Err(JoinRefusal::NameTaken));
     assert_eq!((log.join("b", 2, 1), log.join("c", 3, 1)), (Ok(()), Err(JoinRefusal::Token)));
     assert_eq!(log.join("b", 2, 1), Ok(()), "the response was lost");
-    assert_eq!(log.0.members.after(None).map(|(node, _)| node.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+    assert_eq!(log.0.members.after(None).map(|(gateway, _)| gateway.as_str()).collect::<Vec<_>>(), ["a", "b"]);
 }
 
 #[test]
@@ -203,9 +203,9 @@ fn unknown_expired_revoked_or_misused_token_is_refused() {
 fn prepared_name_keeps_its_profile_and_needs_approval_or_its_own_token() {
     let (mut log, labels) = (Log::new(), BTreeMap::from([("line".to_owned(), "2".to_owned())]));
     let secret = Some(vec!["secret".into()]);
-    log.apply(Change::Described { node: PRESS.into(), groups: secret, labels: labels.clone() }).unwrap();
+    log.apply(Change::Described { gateway: PRESS.into(), groups: secret, labels: labels.clone() }).unwrap();
     assert_eq!([log.join(PRESS, 1, 0), log.join(ASSIGNED, 2, 0)], [Ok(()); 2]);
-    assert_eq!([PRESS, ASSIGNED].map(|node| log.get(node).standing), [Standing::Pending; 2]);
+    assert_eq!([PRESS, ASSIGNED].map(|gateway| log.get(gateway).standing), [Standing::Pending; 2]);
     assert_eq!(log.get(PRESS).profile, Profile { labels, ..groups(&["plant", "secret"]) });
     log.exclude(ASSIGNED, ExclusionKind::Replace(Some(token_for(1, ASSIGNED).into())));
     log.join(ASSIGNED, 3, 1).unwrap();
@@ -219,10 +219,10 @@ fn pending_gateways_are_limited_and_do_not_keep_others_out() {
     log.join(PRESS, 1, 1).unwrap();
     for n in 1..PENDING_MAX {
         let key = SecretKey::from_seed(&Sha256Digest::of(&n.to_be_bytes()).bytes()).unwrap().public().clone();
-        let (node, tag_secret, permit) =
+        let (gateway, tag_secret, permit) =
             (n.to_string().as_str().into(), SharedSecret::new([0; 32]), Permit::Token(token(1).digest));
         let join = Join {
-            node,
+            gateway,
             key,
             hardware: String::new(),
             tag_secret,
@@ -296,8 +296,8 @@ fn removed_name_is_free_once_its_topics_are_deleted() {
     log.join(PRESS, 1, 0).unwrap();
     log.exclude(PRESS, ExclusionKind::Remove);
     assert_eq!((log.get(PRESS).is_listed(), log.join(PRESS, 2, 0)), (false, Err(JoinRefusal::NameTaken)));
-    let node = || NodeId::from(PRESS);
-    assert_eq!(log.clean_up(), [withdrawal(PRESS, 1), Cleanup::LeaveRollouts(node()), Cleanup::DeleteTopics(node())]);
+    let gateway = || GatewayName::from(PRESS);
+    assert_eq!(log.clean_up(), [withdrawal(PRESS, 1), Cleanup::LeaveRollouts(gateway()), Cleanup::DeleteTopics(gateway())]);
     assert_eq!((log.join(PRESS, 1, 0), log.join(PRESS, 2, 0)), (Err(JoinRefusal::Revoked), Ok(())));
 }
 
@@ -309,7 +309,7 @@ fn receipt_registers_a_key_only_if_nothing_later_happened_to_its_name() {
     // The replacement of the key that the backup has.
     assert_eq!((log.show_receipt("a", 2, 4), log.show_receipt("a", 3, 6)), (Err(JoinRefusal::NameTaken), Ok(())));
     assert_eq!((log.clean_up(), log.get("a").key(), log.get("a").needs_approval()), (vec![], Some(&key(1)), true));
-    let approval = |n| Change::ClaimApproved { node: "a".into(), key: key(n), cut: Cut::default() };
+    let approval = |n| Change::ClaimApproved { gateway: "a".into(), key: key(n), cut: Cut::default() };
     assert_eq!((log.apply(approval(2)), log.apply(approval(3))), (Err(JoinRefusal::Other), Ok(())));
     assert_eq!((log.get("a").key(), log.get("a").needs_approval()), (Some(&key(3)), false));
     assert_eq!((log.secrets("a"), log.clean_up()), (Some(vec![false, true]), vec![withdrawal("a", 1)]));
@@ -370,11 +370,11 @@ fn untagged_events_count_only_from_before_a_gateway_joined() {
     let mut log = Log::new();
     assert_eq!([log.join(ON_ITS_OWN, 1, 0), log.join(PRESS, 2, 0)], [Ok(()); 2]);
     assert_eq!(
-        [ON_ITS_OWN, PRESS].map(|node| log.get(node).sender(true).unwrap().untagged_until.is_some()),
+        [ON_ITS_OWN, PRESS].map(|gateway| log.get(gateway).sender(true).unwrap().untagged_until.is_some()),
         [true, false]
     );
     log.exclude(ON_ITS_OWN, ExclusionKind::Revoke);
-    assert!(log.clean_up().contains(&Cleanup::Withdraw { node: ON_ITS_OWN.into(), role: ON_ITS_OWN.into() }));
+    assert!(log.clean_up().contains(&Cleanup::Withdraw { gateway: ON_ITS_OWN.into(), role: ON_ITS_OWN.into() }));
 }
 
 #[test]
@@ -397,7 +397,7 @@ fn leaked_token_is_revoked_with_its_renamed_and_forgotten_gateways() {
     log.join("renamed", 4, 2).unwrap();
     log.show_receipt("honest", 5, u64::MAX).unwrap();
     log.apply(Change::GatewaysRevoked { token: token(0).digest, cut: Cut::default() }).unwrap();
-    assert_eq!(["a", "renamed", "restored"].map(|node| log.get(node).standing), [Standing::Revoked; 3]);
+    assert_eq!(["a", "renamed", "restored"].map(|gateway| log.get(gateway).standing), [Standing::Revoked; 3]);
     assert_eq!((log.report("honest", 2), log.get("honest").needs_approval()), (Ok(()), false));
     assert_eq!(
         (log.join("b", 6, 0), log.show_receipt("c", 7, 5)),
@@ -409,7 +409,7 @@ fn leaked_token_is_revoked_with_its_renamed_and_forgotten_gateways() {
 fn records_from_before_only_joined_gateways_were_managed_do_no_harm() {
     let pin = format!(r#"{{"version":1,"at_ms":1,"by":"","change":{{"pinned":[["a","{}"]]}}}}"#, key(1));
     assert!(matches!(Record::decode(pin.as_bytes()), Err(RecordError::Unreadable)));
-    let exclusion = Exclusion { node: PRESS.into(), kind: ExclusionKind::Revoke, cut: Cut::default() };
+    let exclusion = Exclusion { gateway: PRESS.into(), kind: ExclusionKind::Revoke, cut: Cut::default() };
     let record = Record::new(1, "", Change::Excluded(Box::new(exclusion)));
     let old = String::from_utf8(record.encode()).unwrap().replace(r#""kind""#, r#""first_key":null,"mark":"m","kind""#);
     assert_eq!(Record::decode(old.as_bytes()).unwrap(), record);
@@ -426,10 +426,10 @@ fn name_keeps_the_shard_of_its_first_key() {
     let mut log = Log::new();
     log.join(PRESS, 17, 0).unwrap();
     let (kind, cut) = (ExclusionKind::Replace(Some(token_for(1, PRESS).into())), Cut::default());
-    log.apply(Change::Excluded(Box::new(Exclusion { node: PRESS.into(), kind, cut }))).unwrap();
+    log.apply(Change::Excluded(Box::new(Exclusion { gateway: PRESS.into(), kind, cut }))).unwrap();
     log.join(PRESS, 40, 1).unwrap();
     let members = &log.0.members;
-    assert_eq!([PRESS, "unknown"].map(|node| members.shard(&node.into()).0), [17, 0]);
+    assert_eq!([PRESS, "unknown"].map(|gateway| members.shard(&gateway.into()).0), [17, 0]);
     assert_eq!(members.last_shard(), Shard(17));
     // The random bits name the shards 17 and 3.
     assert_eq!([Shard(20), Shard::FIRST].map(|last| members.choose_shard(last, 16 << 32 | 2).0), [3, 0]);

@@ -1,10 +1,10 @@
-//! Tests how reports change the state of a node.
+//! Tests how reports change the state of a gateway.
 
 use super::*;
 
 fn report(number: u64, what: ReportBody) -> GatewayReport {
     GatewayReport {
-        node: "press-7".into(),
+        gateway: "press-7".into(),
         incarnation: "00ff".into(),
         process: String::new(),
         at_ms: None,
@@ -27,9 +27,9 @@ fn decided(number: u64, outcome: Outcome) -> ReportBody {
 }
 
 fn verdicts(fleet: &Fleet) -> Vec<(u64, Verdict, String)> {
-    let node = NodeId::from("press-7");
-    let seen = fleet.get(&node).unwrap();
-    seen.verdicts(&node, 0).map(|r| (r.number, r.verdict, r.reason)).collect()
+    let gateway = GatewayName::from("press-7");
+    let seen = fleet.get(&gateway).unwrap();
+    seen.verdicts(&gateway, 0).map(|r| (r.number, r.verdict, r.reason)).collect()
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn fleet_keeps_reported_assignment_failure_despite_later_success_report() {
     assert_eq!(verdicts(&fleet), [failure]);
     fleet.apply(report(4, decided(6, Outcome::Superseded)), 13, at(6)).unwrap();
     assert_eq!(verdicts(&fleet), [(4, Verdict::Success, String::new())]);
-    assert_eq!(fleet.get(&NodeId::from("press-7")).unwrap().number(), 6.into());
+    assert_eq!(fleet.get(&GatewayName::from("press-7")).unwrap().number(), 6.into());
     assert_eq!(fleet.take_fresh().len(), 1);
     assert!(fleet.take_fresh().is_empty());
 }
@@ -65,9 +65,9 @@ fn gateway_report_with_huge_assignment_number_does_not_hide_later_failure_report
 }
 
 #[test]
-fn node_is_present_until_its_report_timeout_expires() {
+fn gateway_is_present_until_its_report_timeout_expires() {
     let mut fleet = Fleet::default();
-    let node = NodeId::from("press-7");
+    let gateway = GatewayName::from("press-7");
     fleet
         .apply(
             report(
@@ -78,13 +78,13 @@ fn node_is_present_until_its_report_timeout_expires() {
             at(0),
         )
         .unwrap();
-    let seen = fleet.get(&node).unwrap();
+    let seen = fleet.get(&gateway).unwrap();
     assert!(seen.is_present(1_000 + 120_000, 30_000), "twice what it said");
     assert!(!seen.is_present(1_000 + 120_001, 30_000));
     assert!(seen.is_present(1_000 + 200_000, 200_000));
     fleet.apply(report(0, ReportBody::Leaving), 2_000, at(0)).unwrap();
-    assert!(!fleet.get(&node).unwrap().is_present(2_000, 200_000));
-    fleet.forget(&node);
+    assert!(!fleet.get(&gateway).unwrap().is_present(2_000, 200_000));
+    fleet.forget(&gateway);
     assert!(fleet.is_empty() && fleet.take_fresh().is_empty());
 }
 
@@ -100,7 +100,7 @@ fn fleet_memory_is_bounded_and_silent_unassigned_gateways_expire() {
             models: Vec::new(),
             health: None,
         };
-        GatewayReport { node: format!("ghost-{n}"), ..report(0, what) }
+        GatewayReport { gateway: format!("ghost-{n}"), ..report(0, what) }
     };
     fleet.apply(ghost(0, 100), 1_000, at(0)).unwrap();
     let each = fleet.bytes;
@@ -109,18 +109,18 @@ fn fleet_memory_is_bounded_and_silent_unassigned_gateways_expire() {
         fleet.apply(ghost(n, 100), 1_000, at(0)).unwrap();
         fleet.apply(ghost(n, 1), 1_000, at(0)).unwrap();
     }
-    let sum = |fleet: &Fleet| fleet.nodes.values().map(ReportedState::bytes).sum::<usize>();
+    let sum = |fleet: &Fleet| fleet.gateways.values().map(ReportedState::bytes).sum::<usize>();
     assert_eq!(fleet.bytes, sum(&fleet));
     // At the memory limit, new gateways are rejected and known ones are stored without optional details.
     fleet.bytes = BYTES_MAX;
     assert_eq!(fleet.apply(ghost(1_000, 1), 1_000, at(0)), Err(ReportRejection::Full));
     fleet.apply(ghost(1, 2), 1_000, at(0)).unwrap();
-    assert_eq!(fleet.nodes[&NodeId::from("ghost-1")].lanes.len(), 0);
+    assert_eq!(fleet.gateways[&GatewayName::from("ghost-1")].lanes.len(), 0);
     assert!(fleet.bytes <= BYTES_MAX);
     let hour = 1_000 + 3_600_000;
     fleet.bytes = BYTES_MAX;
     assert!(fleet.forget_silent(hour, |_| false).is_empty());
-    let gone = fleet.forget_silent(hour + 1, |node| node.as_str() == "ghost-7");
+    let gone = fleet.forget_silent(hour + 1, |gateway| gateway.as_str() == "ghost-7");
     assert_eq!((gone.len(), fleet.len()), (99, 1));
     fleet.bytes = sum(&fleet);
     fleet.apply(ghost(1_000, 1), 1_000, at(0)).unwrap();
@@ -145,7 +145,7 @@ fn model(seq: u64, number: u64, version: u64, outcome: ModelOutcome) -> ReportBo
 
 #[test]
 fn fleet_tracks_success_or_failure_per_model_of_gateways_newest_assignment() {
-    let (mut fleet, node) = (Fleet::default(), NodeId::from("press-7"));
+    let (mut fleet, gateway) = (Fleet::default(), GatewayName::from("press-7"));
     let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
     tell(model(1, 4, 1, ModelOutcome::Active));
     // The decision on the document does not affect the verdicts on its models.
@@ -153,7 +153,7 @@ fn fleet_tracks_success_or_failure_per_model_of_gateways_newest_assignment() {
     tell(model(3, 5, 2, ModelOutcome::Fetched));
     tell(model(2, 5, 1, ModelOutcome::Active));
     let said = |fleet: &Fleet| -> Vec<_> {
-        let all = fleet.get(&node).unwrap().model_verdicts(&node, 0);
+        let all = fleet.get(&gateway).unwrap().model_verdicts(&gateway, 0);
         all.map(|r| (r.number, r.model.as_ref().unwrap().version, r.model.unwrap().mode, r.verdict)).collect()
     };
     assert_eq!(said(&fleet), [(5, 1, Some(Mode::Active), Verdict::Success)]);
@@ -166,7 +166,7 @@ fn fleet_tracks_success_or_failure_per_model_of_gateways_newest_assignment() {
     assert_eq!(said(&fleet), [shadow, (5, 1, Some(Mode::Active), Verdict::Success)]);
     fleet.apply(report(5, model(5, 5, 1, ModelOutcome::Reverted)), 1, at(5)).unwrap();
     assert_eq!(said(&fleet), [shadow, (5, 1, None, Verdict::Failure)]);
-    assert_eq!(fleet.get(&node).unwrap().model_verdicts(&node, 1).count(), 0, "another epoch");
+    assert_eq!(fleet.get(&gateway).unwrap().model_verdicts(&gateway, 1).count(), 0, "another epoch");
 }
 
 #[test]
@@ -174,6 +174,6 @@ fn fleet_truncates_long_text_in_gateway_reports() {
     let mut fleet = Fleet::default();
     let what = ReportBody::Refused { reason: "é".repeat(400), detail: String::new() };
     fleet.apply(report(0, what), 1, at(0)).unwrap();
-    let refused = fleet.get(&NodeId::from("press-7")).unwrap().rejected.clone().unwrap();
+    let refused = fleet.get(&GatewayName::from("press-7")).unwrap().rejected.clone().unwrap();
     assert_eq!(refused.reason.len(), TEXT_MAX);
 }

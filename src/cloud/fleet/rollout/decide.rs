@@ -34,7 +34,7 @@ fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<Event
         let plan = &rollout.plan;
         let share = f64::from(plan.failures_share_max_ppm) / f64::from(ALL_PPM) * 100.0;
         let reason = format!(
-            "{} of {} exposed nodes failed; the limits are {} nodes and {share} %",
+            "{} of {} exposed gateways failed; the limits are {} gateways and {share} %",
             progress.failed, progress.exposed, plan.failures_max
         );
         return match plan.on_failure {

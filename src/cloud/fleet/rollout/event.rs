@@ -56,8 +56,8 @@ macro_rules! id {
 }
 
 id! {
-    /// The name of a gateway, as set in `node.id`.
-    NodeId
+    /// The name of a gateway, as set in `gateway.id`.
+    GatewayName
 }
 id! {
     /// The name that an operator gave to a rollout.
@@ -126,7 +126,7 @@ pub enum Verdict {
     Failure,
 }
 
-/// The model version for which a node reports success or failure.
+/// The model version for which a gateway reports success or failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VerdictModel {
@@ -148,8 +148,8 @@ impl VerdictModel {
 /// A gateway's report that it succeeded or failed in applying an assigned configuration or model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NodeVerdict {
-    pub node: NodeId,
+pub struct GatewayVerdict {
+    pub gateway: GatewayName,
     pub number: u64,
     /// The model that succeeded or failed, or `None` if the result is for the configuration document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -167,10 +167,10 @@ pub struct NodeVerdict {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Audience {
-    /// Whether all nodes are included.
+    /// Whether all gateways are included.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all: bool,
-    /// Groups whose nodes are included.
+    /// Groups whose gateways are included.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
 }
@@ -180,7 +180,7 @@ impl Audience {
         !self.all && self.groups.is_empty()
     }
 
-    /// Returns whether this selection covers a node that is a member of `groups`.
+    /// Returns whether this selection covers a gateway that is a member of `groups`.
     pub fn includes(&self, groups: &[String]) -> bool {
         self.all || self.groups.iter().any(|group| groups.contains(group))
     }
@@ -196,7 +196,7 @@ pub enum EventKind {
     /// Creates a rollout without starting it.
     ///
     /// The rollout delivers `model` if it is set, or else the configuration document `target` in `layer`. A `target`
-    /// of `None` removes that layer. Without a layer, it replaces all of them. `audience` selects the nodes to add
+    /// of `None` removes that layer. Without a layer, it replaces all of them. `audience` selects the gateways to add
     /// automatically when they appear later.
     Created {
         rollout: RolloutId,
@@ -215,8 +215,8 @@ pub enum EventKind {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         rollback: bool,
     },
-    /// Adds nodes to a draft, running or completed rollout.
-    Enrolled { rollout: RolloutId, nodes: Vec<NodeId> },
+    /// Adds gateways to a draft, running or completed rollout.
+    Enrolled { rollout: RolloutId, gateways: Vec<GatewayName> },
     /// Starts the rollout's first wave.
     Started { rollout: RolloutId },
     /// Moves the rollout on to the given wave, which sends the update to the next batch of gateways.
@@ -234,7 +234,7 @@ pub enum EventKind {
     ///
     /// Any event from the leader starts this period, so this one is only written if there is no other.
     Soaking { rollout: RolloutId },
-    /// Ends the rollout, and reverts the nodes that it has updated to what they ran before.
+    /// Ends the rollout, and reverts the gateways that it has updated to what they ran before.
     Aborted { rollout: RolloutId, reason: String },
     /// Stops adding new gateways to the rollout automatically. Applies to the groups in `audience`, or to all gateways
     /// if `audience` is empty.
@@ -245,23 +245,23 @@ pub enum EventKind {
     },
     /// Ends the rollout successfully. The gateways keep the configuration or model that it delivered.
     Completed { rollout: RolloutId },
-    /// Records the successes and failures that nodes reported for their assignments.
-    Reported { reports: Vec<NodeVerdict> },
+    /// Records the successes and failures that gateways reported for their assignments.
+    Reported { reports: Vec<GatewayVerdict> },
     /// Marks gateways as unreachable, so that the rollout stops waiting for them.
     ///
     /// They were offline when the update was sent and have not reported for a long time.
-    Absent { rollout: RolloutId, nodes: Vec<NodeId> },
-    /// Removes decommissioned nodes.
-    Departed { nodes: Vec<NodeId> },
+    Absent { rollout: RolloutId, gateways: Vec<GatewayName> },
+    /// Removes decommissioned gateways.
+    Departed { gateways: Vec<GatewayName> },
     /// Assigns all their documents to gateways directly, without a rollout. Gateways that are part of an active
     /// rollout are skipped.
-    Assigned { nodes: Vec<NodeId>, target: Stack },
+    Assigned { gateways: Vec<GatewayName>, target: Stack },
     /// Sets the labels with which gateways get the document of their next rollout. Changes no assignment.
-    Labeled { nodes: Vec<NodeId>, labels: Labels },
-    /// Assigns a model version outside of any rollout, keeping the nodes' other models. Skips nodes that are in an
+    Labeled { gateways: Vec<GatewayName>, labels: Labels },
+    /// Assigns a model version outside of any rollout, keeping the gateways' other models. Skips gateways that are in an
     /// active rollout or at their model limit.
     ModelAssigned {
-        nodes: Vec<NodeId>,
+        gateways: Vec<GatewayName>,
         model: ModelAssignment,
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
@@ -272,7 +272,7 @@ pub enum EventKind {
 pub enum InvalidEventError {
     #[error("one rollout action lists {0} gateways, but the limit is {BATCH_MAX}; split it into smaller batches")]
     Batch(usize),
-    #[error("a node, group or rollout ID must be 1 to {ID_BYTES_MAX} bytes long")]
+    #[error("a gateway, group or rollout ID must be 1 to {ID_BYTES_MAX} bytes long")]
     Id,
     #[error("the reason given for the rollout action exceeds the limit of {REASON_BYTES_MAX} bytes")]
     Reason,
@@ -291,9 +291,9 @@ pub enum InvalidEventError {
 impl EventKind {
     /// Checks the event against its limits. Every reader rejects an event that fails this check.
     pub fn check(&self) -> Result<(), InvalidEventError> {
-        let nodes = |nodes: &[NodeId]| match nodes {
-            _ if nodes.len() > BATCH_MAX => Err(InvalidEventError::Batch(nodes.len())),
-            _ if nodes.iter().all(NodeId::is_valid) => Ok(()),
+        let gateways = |gateways: &[GatewayName]| match gateways {
+            _ if gateways.len() > BATCH_MAX => Err(InvalidEventError::Batch(gateways.len())),
+            _ if gateways.iter().all(GatewayName::is_valid) => Ok(()),
             _ => Err(InvalidEventError::Id),
         };
         let reason = |text: &str| if text.len() <= REASON_BYTES_MAX { Ok(()) } else { Err(InvalidEventError::Reason) };
@@ -318,15 +318,15 @@ impl EventKind {
                 if rollout.is_valid() { Ok(()) } else { Err(InvalidEventError::Id) }
             }
             Self::Retired { audience: of, .. } => audience(of),
-            Self::Enrolled { nodes: n, .. }
-            | Self::Absent { nodes: n, .. }
-            | Self::Departed { nodes: n }
-            | Self::Labeled { nodes: n, .. }
-            | Self::Assigned { nodes: n, .. } => nodes(n),
-            Self::ModelAssigned { nodes: n, model, reason: text } => {
+            Self::Enrolled { gateways: n, .. }
+            | Self::Absent { gateways: n, .. }
+            | Self::Departed { gateways: n }
+            | Self::Labeled { gateways: n, .. }
+            | Self::Assigned { gateways: n, .. } => gateways(n),
+            Self::ModelAssigned { gateways: n, model, reason: text } => {
                 reason(text)?;
                 model::check(std::slice::from_ref(model)).map_err(InvalidEventError::Model)?;
-                nodes(n)
+                gateways(n)
             }
             Self::Reported { reports } if reports.len() > BATCH_MAX => Err(InvalidEventError::Batch(reports.len())),
             Self::Reported { reports } => reports.iter().try_for_each(|r| reason(&r.reason)),

@@ -31,14 +31,14 @@ pub enum EventRejection {
     /// aborted).
     #[error("the current state of rollout {0} does not allow this action")]
     Stage(RolloutId),
-    /// The rollout cannot advance yet: too few nodes succeeded, too many failed, approval is missing, or the wave's
+    /// The rollout cannot advance yet: too few gateways succeeded, too many failed, approval is missing, or the wave's
     /// observation period is not over.
     #[error(
         "rollout {0} is not ready to advance: its current wave of gateways is still being observed, needs approval, \
          or has not succeeded"
     )]
     NotYet(RolloutId),
-    #[error("rollout {0} has no nodes; add at least one gateway to it first")]
+    #[error("rollout {0} has no gateways; add at least one gateway to it first")]
     Empty(RolloutId),
     #[error("cannot initialize the rollout log because it already contains events")]
     AlreadyStarted,

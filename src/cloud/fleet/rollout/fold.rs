@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId};
+use super::event::{Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId};
 use super::event_rejection::EventRejection;
-use super::node::{Node, NodeTarget};
+use super::gateway::{Gateway, GatewayTarget};
 use super::progress::Stage;
 use super::query::TargetSlot;
 use super::waves::{Rollout, RolloutTarget};
-use super::{ACTIVE_MAX, DRAFTS_MAX, MEMBERS_MAX, NODES_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, STANDING_MAX, Stack, UnixMs};
+use super::{ACTIVE_MAX, DRAFTS_MAX, MEMBERS_MAX, GATEWAYS_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, STANDING_MAX, Stack, UnixMs};
 use tidegate_config::layers::Labels;
 use tidegate_fleet::artifact::ModelAssignment;
 
@@ -30,16 +30,16 @@ pub struct Rollouts {
     /// Time of the leader's latest event, on the leader's clock.
     leader_ms: UnixMs,
     pub(super) rollouts: BTreeMap<RolloutId, Rollout>,
-    pub(super) nodes: BTreeMap<NodeId, Node>,
+    pub(super) gateways: BTreeMap<GatewayName, Gateway>,
     /// Gateways that have not yet reported success or failure for the configuration currently assigned to them.
-    pub(super) outstanding: BTreeSet<NodeId>,
+    pub(super) outstanding: BTreeSet<GatewayName>,
 }
 
 impl Rollouts {
     /// Applies the next event of the rollout log. Returns the gateways that need to be sent an update.
     ///
-    /// These are the nodes whose assignment changed, and those that reported on an older one.
-    pub fn apply(&mut self, event: &Event) -> Result<Vec<NodeId>, EventRejection> {
+    /// These are the gateways whose assignment changed, and those that reported on an older one.
+    pub fn apply(&mut self, event: &Event) -> Result<Vec<GatewayName>, EventRejection> {
         (self.index, self.at_ms) = (self.index.saturating_add(1), event.at_ms);
         event.what.check()?;
         self.check_author(event)?;
@@ -55,12 +55,12 @@ impl Rollouts {
         done
     }
 
-    fn dispatch(&mut self, event: &Event) -> Result<Vec<NodeId>, EventRejection> {
+    fn dispatch(&mut self, event: &Event) -> Result<Vec<GatewayName>, EventRejection> {
         match &event.what {
             EventKind::Begun { id } => self.start_log(id),
             EventKind::Claimed => Ok(self.claim(event)),
             EventKind::Created { .. } => self.create(&event.what, event.at_ms),
-            EventKind::Enrolled { rollout, nodes } => self.enroll(rollout, nodes),
+            EventKind::Enrolled { rollout, gateways } => self.enroll(rollout, gateways),
             EventKind::Started { rollout } => self.start_wave(rollout, 0),
             EventKind::Advanced { rollout, wave } => {
                 self.check_ready(rollout, Some(*wave))?;
@@ -87,14 +87,14 @@ impl Rollouts {
                 self.complete(rollout)
             }
             EventKind::Reported { reports } => Ok(self.report(reports)),
-            EventKind::Absent { rollout, nodes } => self.change(rollout, |r| {
-                nodes.iter().for_each(|node| r.mark_absent(node));
+            EventKind::Absent { rollout, gateways } => self.change(rollout, |r| {
+                gateways.iter().for_each(|gateway| r.mark_absent(gateway));
                 true
             }),
-            EventKind::Departed { nodes } => Ok(self.remove_nodes(nodes)),
-            EventKind::Assigned { nodes, target } => Ok(self.assign(nodes, target)),
-            EventKind::Labeled { nodes, labels } => Ok(self.label(nodes, labels)),
-            EventKind::ModelAssigned { nodes, model, .. } => Ok(self.assign_model(nodes, model)),
+            EventKind::Departed { gateways } => Ok(self.remove_gateways(gateways)),
+            EventKind::Assigned { gateways, target } => Ok(self.assign(gateways, target)),
+            EventKind::Labeled { gateways, labels } => Ok(self.label(gateways, labels)),
+            EventKind::ModelAssigned { gateways, model, .. } => Ok(self.assign_model(gateways, model)),
         }
     }
 
@@ -119,7 +119,7 @@ impl Rollouts {
                 | Absent { .. }
                 | Aborted { .. }
                 | Paused { .. }
-                // The leader reassigns a document that a node has lost, and follows its groups and labels.
+                // The leader reassigns a document that a gateway has lost, and follows its groups and labels.
                 | Assigned { .. },
             ) => Ok(()),
             (
@@ -139,7 +139,7 @@ impl Rollouts {
         }
     }
 
-    fn start_log(&mut self, id: &str) -> Result<Vec<NodeId>, EventRejection> {
+    fn start_log(&mut self, id: &str) -> Result<Vec<GatewayName>, EventRejection> {
         if self.index != 1 {
             return Err(EventRejection::AlreadyStarted);
         }
@@ -152,7 +152,7 @@ impl Rollouts {
         matches!(event.what, EventKind::Claimed) || (*epoch > 0 && *epoch == self.epoch && *name == self.leader)
     }
 
-    fn claim(&mut self, event: &Event) -> Vec<NodeId> {
+    fn claim(&mut self, event: &Event) -> Vec<GatewayName> {
         if let Author::Controller { epoch, name } = &event.by {
             let before_ms = std::mem::replace(&mut self.leader_ms, event.at_ms);
             self.rollouts.values_mut().for_each(|r| r.on_leader_change(before_ms));
@@ -164,7 +164,7 @@ impl Rollouts {
         Vec::new()
     }
 
-    fn create(&mut self, what: &EventKind, at_ms: UnixMs) -> Result<Vec<NodeId>, EventRejection> {
+    fn create(&mut self, what: &EventKind, at_ms: UnixMs) -> Result<Vec<GatewayName>, EventRejection> {
         let EventKind::Created { rollout: id, target, layer, model, plan, reason, audience, rollback } = what else {
             return Ok(Vec::new());
         };
@@ -216,25 +216,25 @@ impl Rollouts {
         if running.count() < max { Ok(()) } else { Err(EventRejection::TooMany(max)) }
     }
 
-    fn enroll(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Result<Vec<NodeId>, EventRejection> {
+    fn enroll(&mut self, id: &RolloutId, gateways: &[GatewayName]) -> Result<Vec<GatewayName>, EventRejection> {
         let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         match rollout.stage {
             Stage::Draft | Stage::Running => {}
-            Stage::Completed => return Ok(self.join_completed(id, nodes)),
+            Stage::Completed => return Ok(self.join_completed(id, gateways)),
             Stage::Aborted { .. } => return Err(EventRejection::Stage(id.clone())),
         }
-        for name in nodes {
+        for name in gateways {
             if rollout.member_count() >= MEMBERS_MAX
-                || (!self.nodes.contains_key(name) && self.nodes.len() >= NODES_MAX)
+                || (!self.gateways.contains_key(name) && self.gateways.len() >= GATEWAYS_MAX)
             {
                 rollout.skipped += 1;
                 continue;
             }
-            let node = self.nodes.entry(name.clone()).or_default();
-            match &node.rollout {
-                None if rollout.target.for_node(node).is_none() => rollout.skipped += 1,
+            let gateway = self.gateways.entry(name.clone()).or_default();
+            match &gateway.rollout {
+                None if rollout.target.for_gateway(gateway).is_none() => rollout.skipped += 1,
                 None => {
-                    node.rollout = Some(id.clone());
+                    gateway.rollout = Some(id.clone());
                     rollout.enroll(name);
                 }
                 Some(other) if other != id => rollout.skipped += 1,
@@ -244,19 +244,19 @@ impl Rollouts {
         Ok(self.expose(id))
     }
 
-    /// Assigns a completed rollout's document or model to nodes that appeared after it finished.
-    fn join_completed(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Vec<NodeId> {
+    /// Assigns a completed rollout's document or model to gateways that appeared after it finished.
+    fn join_completed(&mut self, id: &RolloutId, gateways: &[GatewayName]) -> Vec<GatewayName> {
         let standing = self.rollouts.get(id).map(|r| (r.created, r.target.clone()));
         let Some((created, brings)) = standing else { return Vec::new() };
         let mut changed = Vec::new();
-        for name in nodes {
-            if !self.nodes.contains_key(name) && self.nodes.len() >= NODES_MAX {
+        for name in gateways {
+            if !self.gateways.contains_key(name) && self.gateways.len() >= GATEWAYS_MAX {
                 continue;
             }
-            let node = self.nodes.entry(name.clone()).or_default();
-            if node.rollout.is_none()
-                && node.last_assigned(&brings) < created
-                && let Some(given) = brings.for_node(node)
+            let gateway = self.gateways.entry(name.clone()).or_default();
+            if gateway.rollout.is_none()
+                && gateway.last_assigned(&brings) < created
+                && let Some(given) = brings.for_gateway(gateway)
             {
                 self.set(name, given, Some(id), Some(created));
                 changed.push(name.clone());
@@ -265,13 +265,13 @@ impl Rollouts {
         changed
     }
 
-    fn start_wave(&mut self, id: &RolloutId, wave: usize) -> Result<Vec<NodeId>, EventRejection> {
+    fn start_wave(&mut self, id: &RolloutId, wave: usize) -> Result<Vec<GatewayName>, EventRejection> {
         let rollout = self.rollouts.get(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         if wave == 0 {
             if rollout.stage != Stage::Draft {
                 return Err(EventRejection::Stage(id.clone()));
             }
-            // Only the first wave needs members. Later waves start even if all nodes were removed, so that the
+            // Only the first wave needs members. Later waves start even if all gateways were removed, so that the
             // controller's decision takes effect.
             if rollout.member_count() == 0 {
                 return Err(EventRejection::Empty(id.clone()));
@@ -300,7 +300,7 @@ impl Rollouts {
         &mut self,
         id: &RolloutId,
         change: impl FnOnce(&mut Rollout) -> bool,
-    ) -> Result<Vec<NodeId>, EventRejection> {
+    ) -> Result<Vec<GatewayName>, EventRejection> {
         let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         if !rollout.stage.is_active() || !change(rollout) {
             return Err(EventRejection::Stage(id.clone()));
@@ -309,20 +309,20 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
-    fn expose(&mut self, id: &RolloutId) -> Vec<NodeId> {
+    fn expose(&mut self, id: &RolloutId) -> Vec<GatewayName> {
         let Some(rollout) = self.rollouts.get_mut(id) else { return Vec::new() };
         let exposed = rollout.expose(self.index);
         rollout.update_soak();
         let (brings, created) = (rollout.target.clone(), rollout.created);
         for name in &exposed {
-            // The node had capacity for the model at enrollment, and members get no other assignments.
-            let given = self.nodes.get(name).and_then(|node| brings.for_node(node));
+            // The gateway had capacity for the model at enrollment, and members get no other assignments.
+            let given = self.gateways.get(name).and_then(|gateway| brings.for_gateway(gateway));
             given.into_iter().for_each(|given| self.set(name, given, Some(id), Some(created)));
         }
         exposed
     }
 
-    fn abort(&mut self, id: &RolloutId, reason: &str) -> Result<Vec<NodeId>, EventRejection> {
+    fn abort(&mut self, id: &RolloutId, reason: &str) -> Result<Vec<GatewayName>, EventRejection> {
         let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         if !rollout.stage.is_active() {
             return Err(EventRejection::Stage(id.clone()));
@@ -331,52 +331,52 @@ impl Rollouts {
         let brings = rollout.target.clone();
         self.release(&members);
         for name in &exposed {
-            let Some(node) = self.nodes.get_mut(name) else { continue };
+            let Some(gateway) = self.gateways.get_mut(name) else { continue };
             let base = match &brings {
-                RolloutTarget::Document(..) => Some(node.revert_document()),
-                RolloutTarget::Model(model) => node.revert_model(&model.name),
+                RolloutTarget::Document(..) => Some(gateway.revert_document()),
+                RolloutTarget::Model(model) => gateway.revert_model(&model.name),
             };
             base.into_iter().for_each(|base| self.set(name, base, Some(id), None));
         }
         Ok(exposed)
     }
 
-    fn complete(&mut self, id: &RolloutId) -> Result<Vec<NodeId>, EventRejection> {
+    fn complete(&mut self, id: &RolloutId) -> Result<Vec<GatewayName>, EventRejection> {
         let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         let (members, _) = rollout.end(Stage::Completed);
         self.release(&members);
         Ok(Vec::new())
     }
 
-    fn retire(&mut self, id: &RolloutId, audience: &Audience) -> Result<Vec<NodeId>, EventRejection> {
+    fn retire(&mut self, id: &RolloutId, audience: &Audience) -> Result<Vec<GatewayName>, EventRejection> {
         let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         if rollout.retire(audience) { Ok(Vec::new()) } else { Err(EventRejection::Stage(id.clone())) }
     }
 
-    fn release(&mut self, members: &[NodeId]) {
+    fn release(&mut self, members: &[GatewayName]) {
         for name in members {
-            if let Some(node) = self.nodes.get_mut(name) {
-                node.rollout = None;
+            if let Some(gateway) = self.gateways.get_mut(name) {
+                gateway.rollout = None;
             }
         }
     }
 
-    fn report(&mut self, reports: &[NodeVerdict]) -> Vec<NodeId> {
+    fn report(&mut self, reports: &[GatewayVerdict]) -> Vec<GatewayName> {
         let (mut again, mut counted) = (Vec::new(), BTreeSet::new());
         for report in reports {
-            let Some(node) = self.nodes.get_mut(&report.node) else { continue };
-            node.record(report);
+            let Some(gateway) = self.gateways.get_mut(&report.gateway) else { continue };
+            gateway.record(report);
             if report.model.is_some() {
-                // A model verdict does not affect `outstanding`: only the verdict on the document shows that the node
+                // A model verdict does not affect `outstanding`: only the verdict on the document shows that the gateway
                 // has processed the assignment.
-            } else if report.number == node.number {
-                self.outstanding.remove(&report.node);
-            } else if report.number < node.number {
-                again.push(report.node.clone());
+            } else if report.number == gateway.number {
+                self.outstanding.remove(&report.gateway);
+            } else if report.number < gateway.number {
+                again.push(report.gateway.clone());
             }
-            if let Some(rollout) = node.rollout.as_ref().and_then(|id| self.rollouts.get_mut(id)) {
+            if let Some(rollout) = gateway.rollout.as_ref().and_then(|id| self.rollouts.get_mut(id)) {
                 rollout.report(report);
-                counted.extend(node.rollout.clone());
+                counted.extend(gateway.rollout.clone());
             }
         }
         self.count_soaks(&counted);
@@ -391,13 +391,13 @@ impl Rollouts {
         }
     }
 
-    fn remove_nodes(&mut self, nodes: &[NodeId]) -> Vec<NodeId> {
+    fn remove_gateways(&mut self, gateways: &[GatewayName]) -> Vec<GatewayName> {
         let mut counted = BTreeSet::new();
-        for name in nodes {
+        for name in gateways {
             self.outstanding.remove(name);
-            let Some(id) = self.nodes.remove(name).and_then(|n| n.rollout) else { continue };
+            let Some(id) = self.gateways.remove(name).and_then(|n| n.rollout) else { continue };
             if let Some(rollout) = self.rollouts.get_mut(&id) {
-                rollout.remove_node(name);
+                rollout.remove_gateway(name);
                 counted.insert(id);
             }
         }
@@ -405,38 +405,38 @@ impl Rollouts {
         Vec::new()
     }
 
-    fn assign(&mut self, nodes: &[NodeId], target: &Stack) -> Vec<NodeId> {
+    fn assign(&mut self, gateways: &[GatewayName], target: &Stack) -> Vec<GatewayName> {
         let mut changed = Vec::new();
-        for name in nodes {
-            let has_capacity = self.nodes.len() < NODES_MAX || self.nodes.contains_key(name);
-            if has_capacity && self.nodes.entry(name.clone()).or_default().rollout.is_none() {
-                self.set(name, NodeTarget::Stack(target.clone()), None, Some(self.index));
+        for name in gateways {
+            let has_capacity = self.gateways.len() < GATEWAYS_MAX || self.gateways.contains_key(name);
+            if has_capacity && self.gateways.entry(name.clone()).or_default().rollout.is_none() {
+                self.set(name, GatewayTarget::Stack(target.clone()), None, Some(self.index));
                 changed.push(name.clone());
             }
         }
         changed
     }
 
-    fn label(&mut self, nodes: &[NodeId], labels: &Labels) -> Vec<NodeId> {
-        for name in nodes {
-            if self.nodes.len() < NODES_MAX || self.nodes.contains_key(name) {
-                self.nodes.entry(name.clone()).or_default().labels.clone_from(labels);
+    fn label(&mut self, gateways: &[GatewayName], labels: &Labels) -> Vec<GatewayName> {
+        for name in gateways {
+            if self.gateways.len() < GATEWAYS_MAX || self.gateways.contains_key(name) {
+                self.gateways.entry(name.clone()).or_default().labels.clone_from(labels);
             }
         }
         Vec::new()
     }
 
-    fn assign_model(&mut self, nodes: &[NodeId], model: &ModelAssignment) -> Vec<NodeId> {
+    fn assign_model(&mut self, gateways: &[GatewayName], model: &ModelAssignment) -> Vec<GatewayName> {
         let (model, mut changed) = (Arc::new(model.clone()), Vec::new());
-        for name in nodes {
-            if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(name) {
+        for name in gateways {
+            if self.gateways.len() >= GATEWAYS_MAX && !self.gateways.contains_key(name) {
                 continue;
             }
-            let node = self.nodes.entry(name.clone()).or_default();
-            if node.rollout.is_none()
-                && let Some(given) = node.with(&model)
+            let gateway = self.gateways.entry(name.clone()).or_default();
+            if gateway.rollout.is_none()
+                && let Some(given) = gateway.with(&model)
             {
-                let origin = node.origin.clone();
+                let origin = gateway.origin.clone();
                 self.set(name, given, origin.as_ref(), Some(self.index));
                 changed.push(name.clone());
             }
@@ -444,13 +444,13 @@ impl Rollouts {
         changed
     }
 
-    fn set(&mut self, name: &NodeId, given: NodeTarget, origin: Option<&RolloutId>, since: Option<u64>) {
-        if let Some(node) = self.nodes.get_mut(name) {
-            if !matches!(given, NodeTarget::Model(..)) {
-                node.document_origin = origin.cloned();
+    fn set(&mut self, name: &GatewayName, given: GatewayTarget, origin: Option<&RolloutId>, since: Option<u64>) {
+        if let Some(gateway) = self.gateways.get_mut(name) {
+            if !matches!(given, GatewayTarget::Model(..)) {
+                gateway.document_origin = origin.cloned();
             }
-            node.assign(self.index, self.at_ms, given, since);
-            node.origin = origin.cloned();
+            gateway.assign(self.index, self.at_ms, given, since);
+            gateway.origin = origin.cloned();
             self.outstanding.insert(name.clone());
         }
     }

@@ -1,21 +1,21 @@
 //! Rolls out a document or a model version to many gateways in waves, and stops on failures.
 //!
 //! ```text
-//! operator                                 controller (one at a time)                       nodes
+//! operator                                 controller (one at a time)                       gateways
 //!    │ Created, Enrolled…, Started             │ Claimed (epoch), Soaking                     │
 //!    │ Approved, Paused, Resumed, Aborted      │ Advanced, Completed, Aborted, Absent         │ reports
 //!    ▼                                         ▼ Reported ◄───────────────────────────────────┘
 //! ═══╧═════════════════════════════════════════╧═══ one log, `rollouts/config`: its order decides ═════►
 //!                      │ read back by every process
 //!                      ▼
-//!            Rollouts::apply ──► state ──► assignment(node): number, target ──► inbox
+//!            Rollouts::apply ──► state ──► assignment(gateway): number, target ──► inbox
 //!                                  └─────► decide(now): what the controller appends next
 //!
 //!                   Started               Advanced                 Advanced          Completed
 //!          ┌───────┐       ┌────────────────┐      ┌────────────────┐      ┌───────┐        ┌───────────┐
 //!  Created │ Draft ├──────►│ wave 0:  1 %   ├─────►│ wave 1:  10 %  ├─ … ─►│ 100 % ├───────►│ Completed │
 //!          └───┬───┘       └───────┬────────┘      └───────┬────────┘      └───┬───┘        └───────────┘
-//!              └───────────────────┴── Aborted: every exposed node is reverted ┴─► Aborted
+//!              └───────────────────┴── Aborted: every exposed gateway is reverted ┴─► Aborted
 //! ```
 //!
 //! **The log is authoritative.** The state is a fold over the log, so all readers at the same position agree. Each
@@ -24,50 +24,50 @@
 //! run beside another one: the first valid event wins. A controller acts on an event only after reading it back.
 //!
 //! **Assignment numbers.** An assignment's number is the log index of the event that changed it. It depends only on the
-//! log, increases for each node, and is never reused. A new controller resends the assignments in
+//! log, increases for each gateway, and is never reused. A new controller resends the assignments in
 //! [`Rollouts::outstanding`], which is harmless. A stale controller can only send an earlier assignment, with a lower
 //! number.
 //!
-//! **A lost log.** A log that is lost, trimmed or recreated counts from 1 again, and nodes reject its assignments as
+//! **A lost log.** A log that is lost, trimmed or recreated counts from 1 again, and gateways reject its assignments as
 //! outdated. Each log starts with [`EventKind::Begun`], which distinguishes a new log from a trimmed one. A log without
 //! that event (a trimmed one) is used as it is, with a warning at startup. A new epoch in the trust
-//! bundle makes nodes accept the new numbers (see `AssignmentNumber`).
+//! bundle makes gateways accept the new numbers (see `AssignmentNumber`).
 //!
 //! **Fencing.** [`EventKind::Claimed`] takes leadership with a higher term (`epoch`). From then on, decisions of other
 //! controllers are rejected. Reports and operator requests need no leader.
 //!
-//! **Waves.** Nodes are ordered by the BLAKE3 hash of the rollout ID and the node ID. The order is the same in every
-//! process and different for every rollout. A wave exposes the first `ceil(share × members)` nodes, at least one. A
+//! **Waves.** Gateways are ordered by the BLAKE3 hash of the rollout ID and the gateway name. The order is the same in every
+//! process and different for every rollout. A wave exposes the first `ceil(share × members)` gateways, at least one. A
 //! late joiner takes its place in that order, and is exposed immediately if the wave allows one more. The exposed
 //! fraction never exceeds the wave's share.
 //!
-//! **Advancing.** A rollout advances when `max(1, successes_share_min × (exposed − absent))` nodes have succeeded
+//! **Advancing.** A rollout advances when `max(1, successes_share_min × (exposed − absent))` gateways have succeeded
 //! continuously for `soak_ms`, the next wave has any required approval, and failures are within the threshold. Counts
-//! cover the whole rollout. A node that succeeds and later fails counts as failed. Reports may repeat and arrive in any
-//! order. A node that was offline when exposed and stays offline is [`EventKind::Absent`] until it reports, and finds
-//! its assignment in its inbox even weeks later. A node that goes silent after its exposure is waited for, because the
+//! cover the whole rollout. A gateway that succeeds and later fails counts as failed. Reports may repeat and arrive in any
+//! order. A gateway that was offline when exposed and stays offline is [`EventKind::Absent`] until it reports, and finds
+//! its assignment in its inbox even weeks later. A gateway that goes silent after its exposure is waited for, because the
 //! assignment may be the cause. If it does not return, an operator can promote the wave ([`EventKind::Passed`]).
 //!
-//! **Stopping.** A rollout stops when more than `failures_max` nodes or more than `failures_share_max` of the exposed
-//! nodes have failed, or when too few remain to succeed. The plan says whether it aborts or pauses. Resuming accepts
-//! the failures so far. An abort gives every exposed node a higher number with its previous target: the last one that
-//! succeeded or has no verdict yet, never one that failed there. If a node kept its last good document after a failure
+//! **Stopping.** A rollout stops when more than `failures_max` gateways or more than `failures_share_max` of the exposed
+//! gateways have failed, or when too few remain to succeed. The plan says whether it aborts or pauses. Resuming accepts
+//! the failures so far. An abort gives every exposed gateway a higher number with its previous target: the last one that
+//! succeeded or has no verdict yet, never one that failed there. If a gateway kept its last good document after a failure
 //! and then loses it with its disk, the leader assigns it again ([`EventKind::Assigned`]).
 //!
-//! **Layers.** A node's "document" is a [`Stack`] with one document per layer, which succeeds or fails as a whole. A
+//! **Layers.** A gateway's "document" is a [`Stack`] with one document per layer, which succeeds or fails as a whole. A
 //! rollout changes one layer of the last stack that did not fail. The log does not know what a document says, so the
 //! labels for its variables are appended before it ([`EventKind::Labeled`]).
 //!
-//! **Models.** An assignment names the node's document and all its models. Each has its own history
-//! ([`target_history`]): the current target, the node's verdict, and the last good target. Aborts, reports and late
+//! **Models.** An assignment names the gateway's document and all its models. Each has its own history
+//! ([`target_history`]): the current target, the gateway's verdict, and the last good target. Aborts, reports and late
 //! joins concern one of them and leave the others unchanged. A document is decided again under every number, a model
 //! only when it changes. A model verdict ([`VerdictModel`]) counts only for the version and mode in that history, and
-//! accepting the assignment is not yet a success. [`Gates`] evaluate the nodes' measurements. The leader appends the
+//! accepting the assignment is not yet a success. [`Gates`] evaluate the gateways' measurements. The leader appends the
 //! results as [`EventKind::Reported`], so that thresholds and reverts work as for documents.
 //!
-//! **Overlap.** A node is in at most one active rollout. A second rollout skips and counts it ([`Progress::held`]), and
+//! **Overlap.** A gateway is in at most one active rollout. A second rollout skips and counts it ([`Progress::held`]), and
 //! can enroll it once the first has ended. To supersede a rollout, abort it first. A completed rollout stays in effect:
-//! a node enrolled later gets its target immediately, unless it has a newer one of the same kind.
+//! a gateway enrolled later gets its target immediately, unless it has a newer one of the same kind.
 //!
 //! **Limits.** Up to [`DRAFTS_MAX`] drafts exist, each for at most a day, and they do not count as running. Up to
 //! [`ACTIVE_MAX`] rollouts run concurrently, plus [`ROLLBACKS_MAX`] rollbacks, so that stuck rollouts never prevent a
@@ -81,7 +81,7 @@ mod decide;
 mod event;
 mod event_rejection;
 mod fold;
-mod node;
+mod gateway;
 mod progress;
 mod query;
 mod stack;
@@ -92,7 +92,7 @@ mod waves;
 mod tests;
 
 pub use event::{
-    Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdict, VerdictModel,
+    Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId, TargetDigest, Verdict, VerdictModel,
 };
 pub use event_rejection::EventRejection;
 pub use fold::Rollouts;
@@ -105,12 +105,12 @@ pub use tidegate_fleet::plan::{ALL_PPM, OnFailure, PlanError, RolloutPlan, Wave}
 /// Milliseconds since 1970-01-01T00:00:00Z.
 pub type UnixMs = u64;
 
-/// Maximum number of nodes in one rollout, the fleet size planned in DESIGN §8. Takes about 30 MB of memory
+/// Maximum number of gateways in one rollout, the fleet size planned in DESIGN §8. Takes about 30 MB of memory
 /// (`tests/scale.rs`).
 pub const MEMBERS_MAX: usize = 100_000;
 
-/// Maximum number of nodes across all rollouts.
-pub const NODES_MAX: usize = 400_000;
+/// Maximum number of gateways across all rollouts.
+pub const GATEWAYS_MAX: usize = 400_000;
 
 /// Maximum number of concurrently running rollouts, excluding rollbacks. Operators cannot supervise more than this.
 pub const ACTIVE_MAX: usize = 8;
@@ -132,11 +132,11 @@ pub const ROLLOUTS_MAX: usize = 64;
 /// Maximum number of rollouts in memory, including those that serve late joiners. Each group's layer needs one.
 pub const STANDING_MAX: usize = 1024;
 
-/// Maximum number of nodes or reports in one event. With the longest names and reasons, the event still fits a 1 MiB
+/// Maximum number of gateways or reports in one event. With the longest names and reasons, the event still fits a 1 MiB
 /// message.
 pub const BATCH_MAX: usize = 1_000;
 
-/// Maximum length of a node or rollout ID, in bytes.
+/// Maximum length of a gateway or rollout ID, in bytes.
 pub const ID_BYTES_MAX: usize = 128;
 
 /// Maximum number of groups in a rollout's audience.

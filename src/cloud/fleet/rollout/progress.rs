@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{NodeId, TargetDigest};
+use super::event::{GatewayName, TargetDigest};
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 
@@ -16,7 +16,7 @@ pub enum Stage {
     Running,
     /// All waves have succeeded, and the gateways keep the update.
     Completed,
-    /// The rollout was stopped, and the nodes that it had updated are reverted.
+    /// The rollout was stopped, and the gateways that it had updated are reverted.
     Aborted { reason: String },
 }
 
@@ -52,13 +52,13 @@ pub struct Progress {
     ///
     /// Also counts gateways that were left out because a limit was reached.
     pub held: usize,
-    /// Number of nodes to which the rollout has assigned its document or model so far.
+    /// Number of gateways to which the rollout has assigned its document or model so far.
     pub exposed: usize,
-    /// Number of nodes that report running the new document or model.
+    /// Number of gateways that report running the new document or model.
     pub succeeded: usize,
-    /// Number of nodes that rejected or reverted the new document or model.
+    /// Number of gateways that rejected or reverted the new document or model.
     pub failed: usize,
-    /// Number of nodes that were assigned the update but have been offline for a long time.
+    /// Number of gateways that were assigned the update but have been offline for a long time.
     pub absent: usize,
     /// Number of gateways that must report success before the rollout can move past the current wave.
     pub needed: usize,
@@ -69,5 +69,5 @@ pub struct Progress {
     /// Whether the next wave is waiting for an operator's approval.
     pub waits_for_approval: bool,
     /// The first few gateways that failed to apply the update, each with the reason that it reported.
-    pub failures: Vec<(NodeId, String)>,
+    pub failures: Vec<(GatewayName, String)>,
 }

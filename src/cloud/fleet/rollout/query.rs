@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::event::{Audience, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdict};
+use super::event::{Audience, GatewayName, GatewayVerdict, RolloutId, TargetDigest, Verdict};
 use super::fold::Rollouts;
-use super::node::Node;
+use super::gateway::Gateway;
 use super::progress::{Progress, Stage};
 use super::waves::Rollout;
 use super::{Gates, RolloutPlan, Stack, UnixMs};
@@ -50,11 +50,11 @@ pub struct RolloutSpec<'r> {
     pub audience: &'r Audience,
     /// Gateway groups whose new members are no longer added to this rollout automatically.
     pub retired: &'r Audience,
-    /// Whether the rollout restores what the nodes ran before.
+    /// Whether the rollout restores what the gateways ran before.
     pub rollback: bool,
 }
 
-/// The part of a node's assignment that a rollout replaces: one or all layers, or the primary or shadow version of one
+/// The part of a gateway's assignment that a rollout replaces: one or all layers, or the primary or shadow version of one
 /// model.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TargetSlot<'r> {
@@ -83,15 +83,15 @@ impl<'r> TargetSlot<'r> {
 }
 
 impl Rollouts {
-    pub fn assignment(&self, node: &NodeId) -> Option<Assignment> {
-        let node = self.nodes.get(node).filter(|n| n.number != 0)?;
-        let (stack, models) = (node.document.target.clone(), node.models());
-        let (rollout, document_rollout) = (node.origin.clone(), node.document_origin.clone());
+    pub fn assignment(&self, gateway: &GatewayName) -> Option<Assignment> {
+        let gateway = self.gateways.get(gateway).filter(|n| n.number != 0)?;
+        let (stack, models) = (gateway.document.target.clone(), gateway.models());
+        let (rollout, document_rollout) = (gateway.origin.clone(), gateway.document_origin.clone());
         Some(Assignment {
-            number: node.number,
+            number: gateway.number,
             target: stack.digest(),
             stack,
-            at_ms: node.at_ms,
+            at_ms: gateway.at_ms,
             rollout,
             document_rollout,
             models,
@@ -101,10 +101,10 @@ impl Rollouts {
     /// Returns the stack that a gateway fell back to after an update failed.
     ///
     /// If `number` is given, only the configuration sent with that sequence number counts. Returns `None` for the local
-    /// configuration, or if an active rollout is responsible for the node.
-    pub fn kept_document(&self, node: &NodeId, number: Option<u64>) -> Option<Stack> {
-        let node = self.nodes.get(node).filter(|node| node.rollout.is_none())?;
-        let (document, has_failed) = (&node.document, node.document.verdict == Some(Verdict::Failure));
+    /// configuration, or if an active rollout is responsible for the gateway.
+    pub fn kept_document(&self, gateway: &GatewayName, number: Option<u64>) -> Option<Stack> {
+        let gateway = self.gateways.get(gateway).filter(|gateway| gateway.rollout.is_none())?;
+        let (document, has_failed) = (&gateway.document, gateway.document.verdict == Some(Verdict::Failure));
         document
             .last_good(number)
             .filter(|kept| has_failed && !kept.layers().is_empty() && document.target != **kept)
@@ -112,16 +112,16 @@ impl Rollouts {
     }
 
     /// Returns whether the gateway has not yet reported success or failure for the configuration assigned to it.
-    pub fn is_outstanding(&self, node: &NodeId) -> bool {
-        self.outstanding.contains(node)
+    pub fn is_outstanding(&self, gateway: &GatewayName) -> bool {
+        self.outstanding.contains(gateway)
     }
 
     /// Returns whether appending `report` would change the state. This keeps repeated reports out of the log.
-    pub fn is_changed_by(&self, report: &NodeVerdict) -> bool {
-        let Some(node) = self.nodes.get(&report.node) else { return false };
+    pub fn is_changed_by(&self, report: &GatewayVerdict) -> bool {
+        let Some(gateway) = self.gateways.get(&report.gateway) else { return false };
         let counts =
-            || node.rollout.as_ref().and_then(|id| self.rollouts.get(id)).is_some_and(|r| r.would_count(report));
-        node.is_changed_by(report) || (node.number == report.number && counts())
+            || gateway.rollout.as_ref().and_then(|id| self.rollouts.get(id)).is_some_and(|r| r.would_count(report));
+        gateway.is_changed_by(report) || (gateway.number == report.number && counts())
     }
 
     /// Returns the parameters with which a rollout was created.
@@ -135,12 +135,12 @@ impl Rollouts {
     /// Returns the next rollout that a new gateway should join, based on its groups.
     ///
     /// Returns `None` if the gateway is already in an active rollout. Only the newest running or completed rollout per
-    /// `TargetSlot` counts, and a newer primary version cancels a shadow version. The node must not have that rollout's
+    /// `TargetSlot` counts, and a newer primary version cancels a shadow version. The gateway must not have that rollout's
     /// document or model yet, nor anything newer in its place. Completed rollouts come first, and
     /// a layer comes after those below it, because it may need them.
-    pub fn to_join(&self, node: &NodeId, groups: &[String]) -> Option<&RolloutId> {
-        let known = self.nodes.get(node);
-        if known.is_some_and(|node| node.rollout.is_some()) {
+    pub fn to_join(&self, gateway: &GatewayName, groups: &[String]) -> Option<&RolloutId> {
+        let known = self.gateways.get(gateway);
+        if known.is_some_and(|gateway| gateway.rollout.is_some()) {
             return None;
         }
         let mut newest = BTreeMap::<TargetSlot<'_>, (&RolloutId, &Rollout)>::new();
@@ -151,7 +151,7 @@ impl Rollouts {
             }
         }
         let lacks = |r: &Rollout| match known {
-            Some(node) => node.last_assigned(&r.target) < r.created && r.target.for_node(node).is_some(),
+            Some(gateway) => gateway.last_assigned(&r.target) < r.created && r.target.for_gateway(gateway).is_some(),
             None => true,
         };
         let is_ended = |kind: &TargetSlot<'_>, r: &Rollout| {
@@ -163,32 +163,32 @@ impl Rollouts {
         lacking.min_by_key(|(_, (_, r))| (r.stage == Stage::Running, r.created)).map(|(_, (id, _))| *id)
     }
 
-    /// Returns the stack that `node` would get from a rollout of `document` in `layer`.
-    pub fn next_stack(&self, node: &NodeId, layer: Option<&Layer>, document: Option<TargetDigest>) -> Stack {
-        self.nodes.get(node).unwrap_or(&Node::default()).next_stack(layer, document)
+    /// Returns the stack that `gateway` would get from a rollout of `document` in `layer`.
+    pub fn next_stack(&self, gateway: &GatewayName, layer: Option<&Layer>, document: Option<TargetDigest>) -> Stack {
+        self.gateways.get(gateway).unwrap_or(&Gateway::default()).next_stack(layer, document)
     }
 
     /// Returns the members of an active rollout.
-    pub fn members(&self, id: &RolloutId) -> Vec<NodeId> {
-        self.nodes.iter().filter(|(_, node)| node.rollout.as_ref() == Some(id)).map(|(name, _)| name.clone()).collect()
+    pub fn members(&self, id: &RolloutId) -> Vec<GatewayName> {
+        self.gateways.iter().filter(|(_, gateway)| gateway.rollout.as_ref() == Some(id)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the gateways that have not reported the result of their latest update. A new leader resends these
     /// updates.
-    pub fn outstanding(&self) -> impl Iterator<Item = &NodeId> {
+    pub fn outstanding(&self) -> impl Iterator<Item = &GatewayName> {
         self.outstanding.iter()
     }
 
     /// Returns all gateways to which the cloud has assigned a configuration or a model.
-    pub fn assigned(&self) -> impl Iterator<Item = &NodeId> {
+    pub fn assigned(&self) -> impl Iterator<Item = &GatewayName> {
         self.assigned_after(None)
     }
 
-    /// Returns the nodes that have an assignment, in name order and starting after `after`.
-    pub fn assigned_after(&self, after: Option<&NodeId>) -> impl Iterator<Item = &NodeId> {
+    /// Returns the gateways that have an assignment, in name order and starting after `after`.
+    pub fn assigned_after(&self, after: Option<&GatewayName>) -> impl Iterator<Item = &GatewayName> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let nodes = self.nodes.range::<NodeId, _>((from, Bound::Unbounded));
-        nodes.filter(|(_, node)| node.number != 0).map(|(name, _)| name)
+        let gateways = self.gateways.range::<GatewayName, _>((from, Bound::Unbounded));
+        gateways.filter(|(_, gateway)| gateway.number != 0).map(|(name, _)| name)
     }
 
     /// Returns the ID recorded in the first event of the rollout log, or `None` if the log is empty or that event is
@@ -207,11 +207,11 @@ impl Rollouts {
 
     /// Returns the versions of a model that gateways are assigned, or fall back to after a failure.
     pub fn model_versions(&self, name: &ModelName) -> impl Iterator<Item = u64> {
-        self.nodes.values().flat_map(|node| node.model_versions(name))
+        self.gateways.values().flat_map(|gateway| gateway.model_versions(name))
     }
 
-    pub fn node_count(&self) -> usize {
-        self.nodes.len()
+    pub fn gateway_count(&self) -> usize {
+        self.gateways.len()
     }
 
     /// Returns the current leader's term and name. A process needs a higher term to take over.
@@ -233,26 +233,26 @@ impl Rollouts {
         &self.rollouts[id].plan
     }
 
-    /// Returns the active rollout that a node is a member of.
-    pub fn rollout_of(&self, node: &NodeId) -> Option<&RolloutId> {
-        self.nodes.get(node)?.rollout.as_ref()
+    /// Returns the active rollout that a gateway is a member of.
+    pub fn rollout_of(&self, gateway: &GatewayName) -> Option<&RolloutId> {
+        self.gateways.get(gateway)?.rollout.as_ref()
     }
 
     /// Returns the model version being rolled out to this gateway, if it is part of an active model rollout.
-    pub fn model_of(&self, node: &NodeId) -> Option<&ModelAssignment> {
-        self.rollouts.get(self.rollout_of(node)?)?.target.model()
+    pub fn model_of(&self, gateway: &GatewayName) -> Option<&ModelAssignment> {
+        self.rollouts.get(self.rollout_of(gateway)?)?.target.model()
     }
 
     /// Returns the model version being rolled out to this gateway and the quality checks that it must pass, if any.
-    pub fn gates_of(&self, node: &NodeId) -> Option<(&ModelAssignment, &Gates)> {
-        let rollout = self.rollouts.get(self.rollout_of(node)?)?;
+    pub fn gates_of(&self, gateway: &GatewayName) -> Option<(&ModelAssignment, &Gates)> {
+        let rollout = self.rollouts.get(self.rollout_of(gateway)?)?;
         let gates = Some(&rollout.plan.gates).filter(|gates| !gates.is_empty());
         rollout.target.model().zip(gates)
     }
 
     /// Returns the gateways that a rollout is still waiting for, excluding those marked as unreachable.
-    pub fn pending_nodes(&self, id: &RolloutId) -> impl Iterator<Item = &NodeId> {
-        self.rollouts.get(id).into_iter().flat_map(Rollout::pending_nodes)
+    pub fn pending_gateways(&self, id: &RolloutId) -> impl Iterator<Item = &GatewayName> {
+        self.rollouts.get(id).into_iter().flat_map(Rollout::pending_gateways)
     }
 
     pub(super) fn active(&self) -> impl Iterator<Item = (&RolloutId, &Rollout)> {

@@ -1,8 +1,8 @@
-//! Tracks one target of a node (its document or a model), together with the last one that ran successfully. [pure]
+//! Tracks one target of a gateway (its document or a model), together with the last one that ran successfully. [pure]
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{NodeVerdict, Verdict};
+use super::event::{GatewayVerdict, Verdict};
 
 /// A gateway's current configuration or model, plus earlier ones that it can be rolled back to.
 ///
@@ -12,7 +12,7 @@ pub(super) struct TargetHistory<T> {
     pub target: T,
     /// Sequence number of the update that set the current configuration or model, or 0 if there was none.
     pub since: u64,
-    /// The success or failure that the node reported for the current document or model, if any.
+    /// The success or failure that the gateway reported for the current document or model, if any.
     pub verdict: Option<Verdict>,
     /// The last known good configuration or model, as (first sequence number, last sequence number, value).
     good: (u64, u64, T),
@@ -47,15 +47,15 @@ impl<T: Clone + Default> TargetHistory<T> {
         self.since = since;
     }
 
-    pub fn is_changed_by(&self, now: u64, report: &NodeVerdict, concerns: impl Fn(&T) -> bool) -> bool {
+    pub fn is_changed_by(&self, now: u64, report: &GatewayVerdict, concerns: impl Fn(&T) -> bool) -> bool {
         match &self.unknown {
             Some((from, to, target)) if (*from..=*to).contains(&report.number) && concerns(target) => true,
             _ => self.is_current(now, report) && concerns(&self.target) && self.verdict < Some(report.verdict),
         }
     }
 
-    /// Records the success or failure that the node reported for its current or previous document or model.
-    pub fn record(&mut self, now: u64, report: &NodeVerdict, concerns: impl Fn(&T) -> bool) {
+    /// Records the success or failure that the gateway reported for its current or previous document or model.
+    pub fn record(&mut self, now: u64, report: &GatewayVerdict, concerns: impl Fn(&T) -> bool) {
         if self.is_current(now, report) {
             if concerns(&self.target) {
                 self.verdict = self.verdict.max(Some(report.verdict));
@@ -70,7 +70,7 @@ impl<T: Clone + Default> TargetHistory<T> {
         }
     }
 
-    fn is_current(&self, now: u64, report: &NodeVerdict) -> bool {
+    fn is_current(&self, now: u64, report: &GatewayVerdict) -> bool {
         (self.since..=now).contains(&report.number)
     }
 }

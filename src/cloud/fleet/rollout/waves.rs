@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Audience, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdict};
-use super::node::{Node, NodeTarget};
+use super::event::{Audience, GatewayName, GatewayVerdict, RolloutId, TargetDigest, Verdict};
+use super::gateway::{Gateway, GatewayTarget};
 use super::progress::{Progress, Stage};
 use super::{ALL_PPM, FAILURES_KEPT, GROUPS_MAX, RolloutPlan, UnixMs, Wave};
 use tidegate_config::layers::Layer;
@@ -16,7 +16,7 @@ use tidegate_fleet::plan::share_of;
 /// Sort key that determines the order in which a rollout updates gateways.
 ///
 /// The number is a hash of the rollout ID and the gateway name.
-pub(super) type QueuePosition = (u64, NodeId);
+pub(super) type QueuePosition = (u64, GatewayName);
 
 /// The document or model version that a rollout delivers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,12 +27,12 @@ pub(super) enum RolloutTarget {
 }
 
 impl RolloutTarget {
-    pub fn for_node(&self, node: &Node) -> Option<NodeTarget> {
+    pub fn for_gateway(&self, gateway: &Gateway) -> Option<GatewayTarget> {
         match self {
             Self::Document(layer, target) => {
-                Some(NodeTarget::Document(node.next_stack(layer.as_ref(), *target), layer.clone()))
+                Some(GatewayTarget::Document(gateway.next_stack(layer.as_ref(), *target), layer.clone()))
             }
-            Self::Model(model) => node.with(model),
+            Self::Model(model) => gateway.with(model),
         }
     }
 
@@ -58,7 +58,7 @@ impl RolloutTarget {
     }
 
     /// Returns whether `report` is about the configuration or model version that this rollout delivers.
-    fn matches(&self, report: &NodeVerdict) -> bool {
+    fn matches(&self, report: &GatewayVerdict) -> bool {
         match (self, &report.model) {
             (Self::Document(..), None) => true,
             (Self::Model(model), Some(said)) => said.concerns(model),
@@ -117,12 +117,12 @@ pub(super) struct Rollout {
     exposed: usize,
     succeeded: usize,
     failed: usize,
-    /// Number of node failures that no longer count toward the limits, because an operator resumed the rollout after
+    /// Number of gateway failures that no longer count toward the limits, because an operator resumed the rollout after
     /// them.
     accepted: usize,
     absent: usize,
     soak: Soak,
-    failures: Vec<(NodeId, String)>,
+    failures: Vec<(GatewayName, String)>,
 }
 
 impl Rollout {
@@ -156,11 +156,11 @@ impl Rollout {
         }
     }
 
-    fn position(&self, node: &NodeId) -> QueuePosition {
+    fn position(&self, gateway: &GatewayName) -> QueuePosition {
         let mut hasher = blake3::Hasher::new();
-        hasher.update(self.id.as_str().as_bytes()).update(&[0]).update(node.as_str().as_bytes());
+        hasher.update(self.id.as_str().as_bytes()).update(&[0]).update(gateway.as_str().as_bytes());
         let [a, b, c, d, e, f, g, h, ..] = *hasher.finalize().as_bytes();
-        (u64::from_be_bytes([a, b, c, d, e, f, g, h]), node.clone())
+        (u64::from_be_bytes([a, b, c, d, e, f, g, h]), gateway.clone())
     }
 
     pub fn member_count(&self) -> usize {
@@ -168,8 +168,8 @@ impl Rollout {
     }
 
     /// Returns whether `report` would change the rollout's counts of succeeded, failed or unreachable gateways.
-    pub fn would_count(&self, report: &NodeVerdict) -> bool {
-        self.members.get(&self.position(&report.node)).is_some_and(|member| {
+    pub fn would_count(&self, report: &GatewayVerdict) -> bool {
+        self.members.get(&self.position(&report.gateway)).is_some_and(|member| {
             self.target.matches(report)
                 && member.number != 0
                 && member.number == report.number
@@ -178,8 +178,8 @@ impl Rollout {
     }
 
     /// Adds a gateway to the rollout and queues it for the update. Does nothing if the gateway is already included.
-    pub fn enroll(&mut self, node: &NodeId) {
-        let position = self.position(node);
+    pub fn enroll(&mut self, gateway: &GatewayName) {
+        let position = self.position(gateway);
         let member = Member { number: 0, verdict: None, absent: false };
         if self.members.insert(position.clone(), member).is_none() {
             self.waiting.insert(position);
@@ -190,10 +190,10 @@ impl Rollout {
     /// Takes the gateways for the current wave from the queue and returns them.
     ///
     /// `number` is recorded as the sequence number of their update.
-    pub fn expose(&mut self, number: u64) -> Vec<NodeId> {
-        let mut nodes = Vec::new();
+    pub fn expose(&mut self, number: u64) -> Vec<GatewayName> {
+        let mut gateways = Vec::new();
         if self.stage != Stage::Running || self.paused.is_some() {
-            return nodes;
+            return gateways;
         }
         let allowed = self.allowed();
         while self.exposed < allowed {
@@ -201,10 +201,10 @@ impl Rollout {
             if let Some(member) = self.members.get_mut(&position) {
                 member.number = number;
                 self.exposed += 1;
-                nodes.push(position.1);
+                gateways.push(position.1);
             }
         }
-        nodes
+        gateways
     }
 
     /// Returns the cumulative number of gateways that may be updated up to and including the current wave.
@@ -213,9 +213,9 @@ impl Rollout {
         share_of(share, self.member_count).max(1)
     }
 
-    /// Counts the success or failure that a node reported. Ignores results for other assignments, documents or models.
-    pub fn report(&mut self, report: &NodeVerdict) {
-        let position = self.position(&report.node);
+    /// Counts the success or failure that a gateway reported. Ignores results for other assignments, documents or models.
+    pub fn report(&mut self, report: &GatewayVerdict) {
+        let position = self.position(&report.gateway);
         let Some(member) = self.members.get_mut(&position) else { return };
         if member.number == 0 || member.number != report.number || !self.target.matches(report) {
             return;
@@ -233,24 +233,24 @@ impl Rollout {
                 self.failed += 1;
                 self.succeeded -= usize::from(before == Some(Verdict::Success));
                 if self.failures.len() < FAILURES_KEPT {
-                    self.failures.push((report.node.clone(), report.reason.clone()));
+                    self.failures.push((report.gateway.clone(), report.reason.clone()));
                 }
             }
         }
     }
 
     /// Marks a gateway as unreachable, so that the rollout stops waiting for its result.
-    pub fn mark_absent(&mut self, node: &NodeId) {
-        let position = self.position(node);
+    pub fn mark_absent(&mut self, gateway: &GatewayName) {
+        let position = self.position(gateway);
         let Some(member) = self.members.get_mut(&position) else { return };
         if member.number != 0 && member.verdict.is_none() && !std::mem::replace(&mut member.absent, true) {
             self.absent += 1;
         }
     }
 
-    /// Removes a node from the rollout. If it failed, that failure stays counted.
-    pub fn remove_node(&mut self, node: &NodeId) {
-        let position = self.position(node);
+    /// Removes a gateway from the rollout. If it failed, that failure stays counted.
+    pub fn remove_gateway(&mut self, gateway: &GatewayName) {
+        let position = self.position(gateway);
         let Some(member) = self.members.remove(&position) else { return };
         self.waiting.remove(&position);
         self.member_count -= 1;
@@ -261,7 +261,7 @@ impl Rollout {
         }
     }
 
-    /// Returns whether a newly appeared node in `groups` should be added to this rollout.
+    /// Returns whether a newly appeared gateway in `groups` should be added to this rollout.
     pub fn accepts(&self, groups: &[String]) -> bool {
         matches!(self.stage, Stage::Running | Stage::Completed)
             && self.audience.includes(groups)
@@ -351,7 +351,7 @@ impl Rollout {
         share.max(all).max(1)
     }
 
-    /// Returns whether failures exceed the plan's limits, or leave too few nodes to reach the required successes.
+    /// Returns whether failures exceed the plan's limits, or leave too few gateways to reach the required successes.
     pub fn is_past_threshold(&self) -> bool {
         let failed = self.failed - self.accepted.min(self.failed);
         if failed > 0 && self.exposed.saturating_sub(self.failed + self.absent) < self.needed() {
@@ -391,17 +391,17 @@ impl Rollout {
     }
 
     /// Ends the rollout and releases its gateways. Returns (all gateways, gateways that were sent the update).
-    pub fn end(&mut self, stage: Stage) -> (Vec<NodeId>, Vec<NodeId>) {
+    pub fn end(&mut self, stage: Stage) -> (Vec<GatewayName>, Vec<GatewayName>) {
         (self.stage, self.paused) = (stage, None);
         self.waiting.clear();
         let members = std::mem::take(&mut self.members);
-        let exposed = members.iter().filter(|(_, m)| m.number != 0).map(|((_, node), _)| node.clone()).collect();
-        (members.into_keys().map(|(_, node)| node).collect(), exposed)
+        let exposed = members.iter().filter(|(_, m)| m.number != 0).map(|((_, gateway), _)| gateway.clone()).collect();
+        (members.into_keys().map(|(_, gateway)| gateway).collect(), exposed)
     }
 
-    pub fn pending_nodes(&self) -> impl Iterator<Item = &NodeId> {
+    pub fn pending_gateways(&self) -> impl Iterator<Item = &GatewayName> {
         let silent = |m: &Member| m.number != 0 && m.verdict.is_none() && !m.absent;
-        self.members.iter().filter(move |(_, m)| silent(m)).map(|((_, node), _)| node)
+        self.members.iter().filter(move |(_, m)| silent(m)).map(|((_, gateway), _)| gateway)
     }
 
     pub fn progress(&self) -> Progress {

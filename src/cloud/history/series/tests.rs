@@ -70,7 +70,7 @@ fn senml_record_that_cannot_be_understood_ends_its_pack() {
 
 #[test]
 fn sparkplug_metrics_are_named_and_keep_their_time_and_unit() {
-    let data = r#"{"message":"DBIRTH","group":"g","node":"n","device":"oven","seq":1,"metrics":[
+    let data = r#"{"message":"DBIRTH","group":"g","gateway":"n","device":"oven","seq":1,"metrics":[
         {"name":"bdSeq","value":1},{"name":"Device Control/Reboot","value":false},{"alias":9,"value":7},
         {"name":"Heat","value":-5,"timestamp":1767268800000,"properties":{"engUnit":"°C"}},
         {"name":"Motor","value":{"template_ref":"m","metrics":[{"name":"rpm","value":900}]}},
@@ -129,6 +129,6 @@ fn unmapped_mqtt_topics_tell_series_apart() {
 fn scores_and_alarms_of_models_are_series() {
     let scored = r#""extensions":{"tgmodel":"a@3","tgscore":"0.9","tgshadowmodel":"a@4","tgshadowscore":"0.1"},"#;
     assert_eq!(of("reading", scored, r#"{"t":1}"#), ["score.a=0.9", "shadow-score.a=0.1", "t=1"]);
-    let alarm = r#""source":"/nodes/gw/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"#;
+    let alarm = r#""source":"/gateways/gw/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"#;
     assert_eq!(of("press.alarm", alarm, r#"{"score":0.9,"above":0.8}"#), ["alarm.a=0.9"]);
 }

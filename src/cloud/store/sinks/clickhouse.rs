@@ -50,7 +50,7 @@ const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_field
 /// Statements that create the tables, with `{}` for the table name. `non_replicated_deduplication_window` is the number
 /// of insert tokens that the server remembers.
 const TABLES: [&str; 3] = [
-    "create table if not exists {} (node LowCardinality(String), run LowCardinality(String), lane LowCardinality(String), \
+    "create table if not exists {} (gateway LowCardinality(String), run LowCardinality(String), lane LowCardinality(String), \
        seq UInt64, subject String, device String alias subject, type LowCardinality(String), time DateTime64(3, 'UTC'), late Bool, \
        id String, source String, data String, data_base64 String, datacontenttype LowCardinality(String), dataschema String, \
        extensions String, properties String, place String, received_at DateTime64(3, 'UTC') default now64(3)) \

@@ -36,7 +36,7 @@ struct EventFile {
 /// The fields of a line that identify its event.
 #[derive(Deserialize)]
 struct Identity {
-    node: Option<String>,
+    gateway: Option<String>,
     run: Option<String>,
     /// Marks a line in an unsupported format. A duplicate of its event would not be detected.
     incarnation: Option<serde::de::IgnoredAny>,
@@ -194,8 +194,8 @@ impl Recovery {
     }
 
     fn observe(&mut self, event: Identity, arrival: EventArrival, is_contiguous: bool) {
-        if let Identity { node: Some(node), run: Some(run), lane, seq: Some(seq), .. } = &event {
-            self.checkpoint.audit.observe(&format!("{node}.{run}.{lane}"), *seq, arrival);
+        if let Identity { gateway: Some(gateway), run: Some(run), lane, seq: Some(seq), .. } = &event {
+            self.checkpoint.audit.observe(&format!("{gateway}.{run}.{lane}"), *seq, arrival);
         } else if let Some((partition, at)) = event.position.as_deref().and_then(Position::parse)
             && is_contiguous
         {

@@ -164,11 +164,11 @@ mod tests {
             self.0.merge(rows(table), &mut self.1).unwrap()
         }
 
-        /// Commits event `seq` of `node` and an event without a stream. Returns whether the table accepts that.
-        fn commit(&mut self, table: &mut Table, partition: u32, node: &str, seq: u64) -> bool {
+        /// Commits event `seq` of `gateway` and an event without a stream. Returns whether the table accepts that.
+        fn commit(&mut self, table: &mut Table, partition: u32, gateway: &str, seq: u64) -> bool {
             let Self(shared, checkpoint) = self;
             let arrival = EventArrival { partition, at_ms: 1, is_redelivery: false };
-            checkpoint.audit.observe(&format!("{node}.run.lane"), seq, arrival);
+            checkpoint.audit.observe(&format!("{gateway}.run.lane"), seq, arrival);
             checkpoint.through.insert(partition, Position::new(EntryId { ledger: 1, entry: seq }, 0, 0));
             checkpoint.without_stream += 1;
             let (changes, version) = (shared.take_changes(checkpoint), shared.version_after(shared.newest(&[])));

@@ -43,7 +43,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if let Some(message) = self.rejected_message.take() {
             self.pending_message.get_or_insert((Instant::now(), message));
         }
-        let programs = Programs::of(&self.local.config().node.data_dir);
+        let programs = Programs::of(&self.local.config().gateway.data_dir);
         let membership = self.membership.clone();
         self.tasks.spawn_contained("release key check", async move {
             if tokio::task::spawn_blocking(move || programs.runs_untrusted(&trust)).await.unwrap_or(false) {
@@ -75,7 +75,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         match (self.reload)() {
             // The next process starts with what is on disk, so it needs no further restart.
             Ok(local) => {
-                tracing::info!(node = local.config().node.id, "restarting with the name and key from joining");
+                tracing::info!(gateway = local.config().gateway.id, "restarting with the name and key from joining");
                 self.membership.request_restart();
             }
             Err(errors) => {

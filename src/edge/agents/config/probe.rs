@@ -49,7 +49,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         cancel_probe.cancel();
         *cancel_probe = cancel.child_token();
         let Some(marks) = marks else { return };
-        let event = event(&self.local.config().node.id, *generation, self.clock.unix_ms());
+        let event = event(&self.local.config().gateway.id, *generation, self.clock.unix_ms());
         let stop = cancel_probe.clone();
         let run = self.edge.probe(marks, ProbeRequest { number, event, results: self.inputs.clone() });
         self.tasks.spawn_contained("probe", async move {
@@ -96,11 +96,11 @@ async fn watch_features(check: FeatureCheck, within: Duration, busy: bool) -> Re
     }
 }
 
-pub(super) fn event(node: &str, generation: u64, now_ms: i64) -> Event {
+pub(super) fn event(gateway: &str, generation: u64, now_ms: i64) -> Event {
     Event {
         id: random::uuid_v7(),
         id_is_ours: true,
-        source: format!("/nodes/{node}"),
+        source: format!("/gateways/{gateway}"),
         ty: PROBE_TYPE.to_owned(),
         subject: None,
         time: Timestamp::from_unix_ms(now_ms),

@@ -28,7 +28,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let Some((_, waited)) = self.reopen else { return };
         let (local, policy) = (self.local.clone(), policy(self.local.config()));
         let open = move || -> Result<(StartupConfig, ConfigStore), String> {
-            let store = ConfigStore::open(&local.config().node.data_dir).map_err(|e| e.to_string())?;
+            let store = ConfigStore::open(&local.config().gateway.data_dir).map_err(|e| e.to_string())?;
             let startup = choose_startup_config(&local, &store, policy, G::check).map_err(|e| e.to_string())?;
             Ok((startup, store))
         };

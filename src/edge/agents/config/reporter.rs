@@ -172,9 +172,9 @@ async fn send(link: &Link, report: &GatewayReport, kind: ReportKind) -> Result<(
 impl<G: Reconfigurable> ConfigAgent<G> {
     pub(super) fn report(&self, what: ReportBody) -> GatewayReport {
         let (committed, trial) = status::running(self.machine.record());
-        let node = &self.local.config().node;
+        let gateway = &self.local.config().gateway;
         GatewayReport {
-            node: node.id.clone(),
+            gateway: gateway.id.clone(),
             incarnation: self.edge.incarnation().to_owned(),
             process: self.reporter.process.clone(),
             at_ms: trusted_now(&self.clock).and_then(|now| u64::try_from(now.unix_ms()).ok()),
@@ -268,7 +268,7 @@ mod tests {
             ControlLinkMetrics::new(&Metrics::default()),
         );
         let report = GatewayReport {
-            node: "press-7".to_owned(),
+            gateway: "press-7".to_owned(),
             incarnation: "00ff".to_owned(),
             process: String::new(),
             at_ms: None,

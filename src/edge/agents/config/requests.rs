@@ -216,7 +216,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     async fn set_device_lists(&self, owners: &[ListOwner], list: Option<&str>) -> Result<(), String> {
         let Some(authenticator) = self.edge.authenticator() else { return Ok(()) };
-        let own = ListOwner::Node(self.local.config().node.id.clone());
+        let own = ListOwner::Gateway(self.local.config().gateway.id.clone());
         // The cloud decides the groups, but not whether the gateway's own list applies.
         let groups = owners.iter().filter(|owner| matches!(owner, ListOwner::Group(_)));
         let owners: Vec<String> = groups.chain([&own]).map(ToString::to_string).collect();

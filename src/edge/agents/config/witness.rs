@@ -70,7 +70,7 @@ impl Checks {
 impl<G: Reconfigurable> ConfigAgent<G> {
     pub(super) fn checks(&self) -> Checks {
         let (sender, results) = mpsc::channel(1);
-        let event = probe::event(&self.local.config().node.id, self.running.generation, self.clock.unix_ms());
+        let event = probe::event(&self.local.config().gateway.id, self.running.generation, self.clock.unix_ms());
         let request = ProbeRequest { number: 0, event, results: sender };
         let probe = Box::pin(self.edge.probe(&self.edge.receipt_marks(None), request));
         Checks { was_busy: self.was_busy(), access: self.edge.device_access(), link: self.link.clone(), probe, results }

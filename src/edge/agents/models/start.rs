@@ -82,7 +82,7 @@ pub fn verify_only(
     trust: Arc<TrustStore>,
     inference: &Inference,
 ) -> Result<(), StoreError> {
-    let (mut store, found) = ModelStore::open(&config.node.data_dir, config.models.max_bytes)?;
+    let (mut store, found) = ModelStore::open(&config.gateway.data_dir, config.models.max_bytes)?;
     found.iter().for_each(|found| tracing::error!("{found}"));
     inference.set_verifier(Arc::new(StoreVerifier(store.verified_versions())));
     let verified = tokio::task::spawn_blocking(move || {

@@ -87,7 +87,7 @@ pub(in crate::agents) fn config(dir: &Path) -> EdgeConfig {
         ..Scoring::default()
     };
     let mut config = EdgeConfig { inferences: vec![scoring], ..EdgeConfig::default() };
-    config.node.data_dir = dir.to_owned();
+    config.gateway.data_dir = dir.to_owned();
     config.downlink.artifact_keys = vec![key().public().to_string()];
     config.downlink.controller_keys = vec![SecretKey::from_seed(&[2; 32]).unwrap().public().to_string()];
     config

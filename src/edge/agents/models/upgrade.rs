@@ -78,7 +78,7 @@ impl Upgrades {
             }
             () => None,
         };
-        let (programs, trial) = (Programs::of(&config.node.data_dir), config.downlink.upgrade_trial);
+        let (programs, trial) = (Programs::of(&config.gateway.data_dir), config.downlink.upgrade_trial);
         Self { programs, refusal, trial, witness, restart: Arc::new(restart), is_superseded: watch::Sender::new(false) }
     }
 

@@ -80,7 +80,7 @@ impl PublishCall {
     fn context(&self, metadata: &Metadata) -> Context {
         let key = metadata.get("partitionkey").map(str::to_owned);
         Context {
-            node: String::new(), // unused, because `source` is always set
+            gateway: String::new(), // unused, because `source` is always set
             device: None,
             subject: key.or_else(|| self.mapped.subject.clone()).or_else(|| self.subject.clone()),
             source: Some(self.source.clone()),

@@ -70,8 +70,8 @@ impl MappingError {
 /// Builds the default event `source` for `client`, which is a client ID or a bridge's name. Called once per connection.
 ///
 /// The error is a message for the sender.
-pub fn source(node: &str, client: &str) -> Result<String, String> {
-    let source = format!("/nodes/{node}/mqtt/{}", percent_encoding::utf8_percent_encode(client, SEGMENT));
+pub fn source(gateway: &str, client: &str) -> Result<String, String> {
+    let source = format!("/gateways/{gateway}/mqtt/{}", percent_encoding::utf8_percent_encode(client, SEGMENT));
     if source.len() > ATTRIBUTE_BYTES_MAX {
         let bytes = source.len();
         return Err(format!(
@@ -98,7 +98,7 @@ pub fn event(
         return plain(route, message, content_type, source, now, id);
     }
     let context = Context {
-        node: String::new(), // unused, because `source` is always set
+        gateway: String::new(), // unused, because `source` is always set
         device: None,
         subject: Some(route.subject),
         source: Some(source.to_owned()),

@@ -153,7 +153,7 @@ fn topic_of(event: &Event) -> Option<&str> {
 fn plain_mqtt_payload_becomes_event_data() {
     let event = sent("devices/a/t", "\u{1}2").with("unit", "K").event();
     assert_eq!((event.id.as_str(), event.id_is_ours), ("id-1", true));
-    assert_eq!((event.source.as_str(), event.ty.as_str()), ("/nodes/edge/mqtt/c%201", "t"));
+    assert_eq!((event.source.as_str(), event.ty.as_str()), ("/gateways/edge/mqtt/c%201", "t"));
     assert_eq!((event.subject.as_deref(), event.time.unix_ms()), (Some("a"), 5));
     assert_eq!((event.datacontenttype.as_deref(), &event.data[..]), (None, &b"\x012"[..]));
     assert_eq!(event.extensions, [("mqtttopic".to_owned(), "devices/a/t".to_owned())]);

@@ -10,7 +10,7 @@
 //! | any other, with `ce-*` headers | the body (binary mode) | the body |
 //!
 //! Defaults for missing attributes: id → UUIDv7 (marked as generated); source → `/devices/<subject>`, without a subject
-//! `/nodes/<node>`; time → now; type → `?type=`, else `reading` for plain data (a CloudEvent must have one);
+//! `/gateways/<gateway>`; time → now; type → `?type=`, else `reading` for plain data (a CloudEvent must have one);
 //! subject → the device of the path, else `?subject=`. A subject that contradicts the path is rejected.
 
 mod binary;
@@ -43,8 +43,8 @@ pub const TYPE_DEFAULT: &str = "reading";
 /// Request-level values that supply defaults and limits for decoding a body.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// The gateway's node ID, used in the default `source`.
-    pub node: String,
+    /// The gateway's name, used in the default `source`.
+    pub gateway: String,
     /// The device in the URL path. Every event's subject must match it.
     pub device: Option<String>,
     /// Default subject for events without one.
@@ -148,7 +148,7 @@ impl Context {
             Some(subject) => {
                 ["/devices/", &Cow::from(percent_encoding::utf8_percent_encode(subject, SEGMENT))].concat()
             }
-            None => format!("/nodes/{}", self.node),
+            None => format!("/gateways/{}", self.gateway),
         });
         let event = Event {
             id_is_ours: draft.id.is_none(),

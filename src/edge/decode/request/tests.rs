@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 fn context() -> Context {
     Context {
-        node: "n".into(),
+        gateway: "n".into(),
         device: None,
         subject: None,
         source: None,

@@ -49,7 +49,7 @@ pub struct RejectedCommand {
 /// Verifies device commands from the cloud and stores them.
 pub struct CommandReceiver {
     pub commands: Commands,
-    pub node: String,
+    pub gateway: String,
     pub clock: Clock,
     pub trust: watch::Receiver<Arc<TrustStore>>,
     /// Passes rejected commands to the task that reports them to the cloud.
@@ -160,7 +160,7 @@ impl CommandReceiver {
             (Backoff::default(), format!("command {:?} for device {:?}", command.id, command.device));
         loop {
             // Check on every attempt, because the command may have expired meanwhile.
-            let expires_in = match command.remaining_lifetime(&self.node, Some(expiry_now(&self.clock))) {
+            let expires_in = match command.remaining_lifetime(&self.gateway, Some(expiry_now(&self.clock))) {
                 Ok(left) => left,
                 Err(refusal) => {
                     if matches!(refusal, Rejection::Expired { .. }) {
@@ -209,7 +209,7 @@ impl CommandReceiver {
         let trust = self.trust.borrow().clone();
         if envelope.kind() == Some(PayloadKind::Request) {
             let verified = trust.verify(envelope, PayloadKind::Request);
-            return verified.and_then(|v| GatewayRequest::of(&v, &self.node)).map(Message::Request).map_err(describe);
+            return verified.and_then(|v| GatewayRequest::of(&v, &self.gateway)).map(Message::Request).map_err(describe);
         }
         let command = trust.verify(envelope, PayloadKind::Command).and_then(|v| Command::of(&v)).map_err(describe)?;
         self.clock.observe_signed(command.issued_at.unix_ms());
@@ -256,7 +256,7 @@ mod tests {
 
     fn open(dir: &std::path::Path) -> Commands {
         let mut config = EdgeConfig::default();
-        config.node.data_dir = dir.into();
+        config.gateway.data_dir = dir.into();
         let metrics = Metrics::default();
         let journal = JournalMetricsFamily::new(&metrics).of("commands");
         Commands::open(&config, &Clock::system(), &metrics, journal, Arc::new(Nowhere)).unwrap()
@@ -269,7 +269,7 @@ mod tests {
         let (cloud, heard) = mpsc::channel(COMMANDS_MAX);
         let order = |id: &&str| {
             let command = Command {
-                node: "press-7".to_owned(),
+                gateway: "press-7".to_owned(),
                 device: "d".to_owned(),
                 id: (*id).to_owned(),
                 name: "open".to_owned(),
@@ -289,7 +289,7 @@ mod tests {
             requests: mpsc::channel(1).0,
             offer_bundle: Box::new(drop),
             commands: commands.clone(),
-            node: "press-7".to_owned(),
+            gateway: "press-7".to_owned(),
             clock: clock.clone(),
             trust: watch::channel(Arc::new(TrustStore::of_controller(key.public()))).1,
             rejected: mpsc::channel(1).0,
@@ -333,7 +333,7 @@ mod tests {
         let next_trust = Arc::new(TrustStore::of_controller(new.public()));
         let (commands, clock) = (open(dir.path()), Clock::system());
         let command = Command {
-            node: "press-7".to_owned(),
+            gateway: "press-7".to_owned(),
             device: "d".to_owned(),
             id: "early".to_owned(),
             name: "open".to_owned(),
@@ -347,7 +347,7 @@ mod tests {
             requests: mpsc::channel(1).0,
             offer_bundle: Box::new(move |_| drop(set_trust.send_replace(next_trust.clone()))),
             commands: commands.clone(),
-            node: "press-7".to_owned(),
+            gateway: "press-7".to_owned(),
             clock,
             trust,
             rejected: mpsc::channel(1).0,
@@ -366,7 +366,7 @@ mod tests {
             requests: mpsc::channel(1).0,
             offer_bundle: Box::new(drop),
             commands: open(dir.path()),
-            node: "press-7".to_owned(),
+            gateway: "press-7".to_owned(),
             clock: Clock::set_to(0).0,
             trust: watch::channel(Arc::new(TrustStore::of_controller(key.public()))).1,
             rejected: mpsc::channel(1).0,
@@ -374,7 +374,7 @@ mod tests {
         let handle = async |hour: i64| {
             let at = |hour: i64| Timestamp::from_unix_ms(1_800_000_000_000 + hour * 3_600_000);
             let command = Command {
-                node: "press-7".to_owned(),
+                gateway: "press-7".to_owned(),
                 device: "d".to_owned(),
                 id: hour.to_string(),
                 name: "open".to_owned(),

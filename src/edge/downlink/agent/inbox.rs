@@ -15,7 +15,7 @@ const REPORTED_MAX: usize = 16;
 /// detect replays.
 #[derive(Debug)]
 pub struct Inbox {
-    node: String,
+    gateway: String,
     trust: TrustStore,
     accepted: LastAccepted,
     reported: VecDeque<(Sha256Digest, &'static str)>,
@@ -53,8 +53,8 @@ impl InboxRequest {
 }
 
 impl Inbox {
-    pub fn new(node: &str, trust: TrustStore, accepted: LastAccepted) -> Self {
-        Self { node: node.to_owned(), trust, accepted, reported: VecDeque::new() }
+    pub fn new(gateway: &str, trust: TrustStore, accepted: LastAccepted) -> Self {
+        Self { gateway: gateway.to_owned(), trust, accepted, reported: VecDeque::new() }
     }
 
     /// Returns whether any signing key is trusted. Without one, the gateway does not read control messages from the
@@ -89,7 +89,7 @@ impl Inbox {
             true => LastAccepted::new(last.assignment_number().previous(), None),
             false => last,
         };
-        let context = VerifyContext { node: &self.node, trust: &self.trust, accepted, now };
+        let context = VerifyContext { gateway: &self.gateway, trust: &self.trust, accepted, now };
         let state = verify_inbox_message(bytes, &context);
         let mut rejections = Vec::new();
         // An assignment that was accepted before it expired is not rejected when it is redelivered later.
@@ -97,7 +97,7 @@ impl Inbox {
             Err(Rejection::Expired { what, expires_at, now }) => {
                 match verify_inbox_message(
                     bytes,
-                    &VerifyContext { now: None, trust: &self.trust, node: &self.node, accepted },
+                    &VerifyContext { now: None, trust: &self.trust, gateway: &self.gateway, accepted },
                 ) {
                     Err(replayed @ Rejection::Replayed { .. }) => Err(replayed),
                     _ => Err(Rejection::Expired { what, expires_at, now }),
@@ -172,7 +172,7 @@ mod tests {
 
     fn message(number: u64, reason: &str, by: u8) -> Vec<u8> {
         let assignment = Assignment {
-            node: "press-7".to_owned(),
+            gateway: "press-7".to_owned(),
             epoch: 0,
             number,
             issued_at: Timestamp::from_unix_ms(0),

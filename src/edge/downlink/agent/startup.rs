@@ -143,7 +143,7 @@ fn committed(
 /// Builds the verifier for control messages from the cloud, restoring its replay protection state from disk.
 pub fn inbox(local: &EdgeConfig, store: Option<&ConfigStore>, settled: AssignmentNumber) -> Result<Inbox, KeyError> {
     let accepted = store.and_then(ConfigStore::accepted).unwrap_or_else(|| accepted_after_loss(settled));
-    Ok(Inbox::new(&local.node.id, TrustStore::new(&local.downlink)?, accepted))
+    Ok(Inbox::new(&local.gateway.id, TrustStore::new(&local.downlink)?, accepted))
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ pub enum StoreError {
     )]
     Io { dir: PathBuf, source: io::Error },
     #[error(
-        "{} is in use by another running process; stop it, or give this one its own node.data_dir", _0.display()
+        "{} is in use by another running process; stop it, or give this one its own gateway.data_dir", _0.display()
     )]
     InUse(PathBuf),
 }
@@ -381,7 +381,7 @@ mod tests {
     fn stored_pushed_document_is_loaded_on_top_of_local_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("edge.toml");
-        fs::write(&file, "[node]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();
+        fs::write(&file, "[gateway]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();
         let own = LocalConfig::load(Some(&file), Env::empty()).unwrap();
         let store = ConfigStore::open(dir.path()).unwrap();
         let put = |text: &str| {
@@ -393,7 +393,7 @@ mod tests {
         let place = put("[uplink]\nretry_max = \"1s\"\n");
         let (config, _) = load(&own, store.slots(), &place).unwrap();
         assert_eq!((config.uplink.batch_events, config.uplink.retry_max.as_secs()), (7, 1));
-        let wrong = put("[uplink]\nretry_mux = \"1s\"\n[node]\nid = \"x\"\n");
+        let wrong = put("[uplink]\nretry_mux = \"1s\"\n[gateway]\nid = \"x\"\n");
         let error = load(&own, store.slots(), &wrong).unwrap_err();
         assert!(error.contains("retry_mux") && error.contains("; ") && !error.contains('\n'), "{error}");
         assert!(load(&own, store.slots(), &place).unwrap_err().contains("a different document"));

@@ -164,7 +164,7 @@ impl LinkCore {
     /// Creates the state machine, with all producers and consumers scheduled to open immediately. `seed` must be
     /// random.
     pub fn new(settings: Settings, seed: u64, now: Instant) -> Self {
-        let (tenant, node) = (&settings.tenant, &settings.node);
+        let (tenant, gateway) = (&settings.tenant, &settings.gateway);
         let slot = |topic| ChannelSlot {
             topic,
             service: None,
@@ -172,11 +172,11 @@ impl LinkCore {
             outage: Outage::new(settings.retry),
         };
         let slots = [
-            slot(settings.shard.inbox_topic(tenant, node)),
-            slot(settings.shard.commands_topic(tenant, node)),
+            slot(settings.shard.inbox_topic(tenant, gateway)),
+            slot(settings.shard.commands_topic(tenant, gateway)),
             slot(settings.shard.reports_topic(tenant)),
         ];
-        let name = format!("{node}.{seed:016x}");
+        let name = format!("{gateway}.{seed:016x}");
         Self {
             settings,
             attempt: 0,

@@ -62,7 +62,7 @@ pub struct Settings {
     /// The fingerprints of the trust bundle's CAs. Other ones make these other settings, which ends the connection.
     pub broker_cas: Vec<String>,
     pub tenant: String,
-    pub node: String,
+    pub gateway: String,
     pub shard: Shard,
     pub retry: RetrySchedule,
 }
@@ -91,7 +91,7 @@ impl Settings {
             },
             broker_cas: config.joined.as_ref().map(|joined| joined.broker_cas.clone()).unwrap_or_default(),
             tenant: uplink.tenant.clone(),
-            node: config.node.id.clone(),
+            gateway: config.gateway.id.clone(),
             shard: Shard(config.joined.as_ref().map_or(0, |joined| joined.shard)),
             retry: RetrySchedule::between(uplink.retry_min, uplink.retry_max.min(RETRY_MAX)),
         }))

@@ -279,7 +279,7 @@ impl Task {
         let Some(core) = &self.core else { return };
         let publish_time_ms = self.clock.unix_ms_or_zero();
         let metadata = MessageMetadata {
-            partition_key: Some(core.settings().node.clone()),
+            partition_key: Some(core.settings().gateway.clone()),
             ..Sender { producer_id: producer, name: core.name(), publish_time_ms }.metadata(seq)
         };
         let send =

@@ -142,7 +142,7 @@ async fn changing_authentication_settings_revokes_existing_logins() {
 async fn by_default_only_clients_with_the_local_access_token_are_operators() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = EdgeConfig::default();
-    config.node.data_dir = dir.path().to_owned();
+    config.gateway.data_dir = dir.path().to_owned();
     let gate = Authenticator::start(&Tasks::new(), &config, Clock::system(), &Metrics::default()).unwrap();
     let token = tidegate_common::security::local_token::read(dir.path()).unwrap().unwrap();
     let nobody = PresentedCredentials { peer: [127, 0, 0, 1].into(), user: None, secret: None, ..shown("", "") };
@@ -173,7 +173,7 @@ async fn disabled_device_stays_rejected_after_devices_file_becomes_empty() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("devices.toml");
     let mut config = EdgeConfig::default();
-    config.node.data_dir = dir.path().join("data");
+    config.gateway.data_dir = dir.path().join("data");
     config.identity.mode = Some(IdentityMode::Required);
     config.identity.devices_file = Some(file.clone());
     let mut params = CertificateParams::new(Vec::new()).unwrap();

@@ -107,8 +107,8 @@ impl Site {
     pub fn with(open: EngineFactory, inferences: Vec<Config>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig { inferences, ..EdgeConfig::default() };
-        config.node.data_dir = dir.path().to_owned();
-        config.node.id = "press-7".to_owned();
+        config.gateway.data_dir = dir.path().to_owned();
+        config.gateway.id = "press-7".to_owned();
         let metrics = Metrics::default();
         let inference = Inference::with(open, &config, &metrics);
         inference.set_verifier(Arc::new(AllButLies));

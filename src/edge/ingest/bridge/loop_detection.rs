@@ -26,15 +26,15 @@ const COUNTED_MAX: usize = 1024;
 
 /// Adds a user property with this gateway's name to a bridged message, so that the message is recognized if it loops
 /// back.
-pub fn mark(message: &mut AppMessage, node: &str) {
-    message.properties.get_or_insert_default().user.push((VIA.to_owned(), node.to_owned()));
+pub fn mark(message: &mut AppMessage, gateway: &str) {
+    message.properties.get_or_insert_default().user.push((VIA.to_owned(), gateway.to_owned()));
 }
 
 /// Returns whether `message` has a `tidegate-via` user property with this gateway's name, which means that it has
 /// looped back.
-pub fn is_ours(message: &AppMessage, node: &str) -> bool {
+pub fn is_ours(message: &AppMessage, gateway: &str) -> bool {
     let user = message.properties.iter().flat_map(|properties| &properties.user);
-    user.into_iter().any(|(name, value)| name == VIA && value == node)
+    user.into_iter().any(|(name, value)| name == VIA && value == gateway)
 }
 
 /// Counts identical messages within a time window to detect loops.

@@ -138,7 +138,7 @@ impl BridgeManager {
             origin: self.upstream.origin("", &bridge.name).trusted(),
             replays: self.upstream.last_values().of_bridge(&bridge.name),
             local: bridge.local.then(|| self.local.clone()),
-            node: config.node.id.clone(),
+            gateway: config.gateway.id.clone(),
             report: report.clone(),
             jobs: queue,
             in_flight: capacity,
@@ -151,9 +151,9 @@ impl BridgeManager {
 }
 
 fn setup(bridge: &Bridge, config: &EdgeConfig, report: status::BridgeReporter, tasks: &Tasks) -> run::BridgeContext {
-    let node = &config.node.id;
-    let client_id = options::client_id(bridge, node);
-    let dir = config.node.data_dir.join(DIR);
+    let gateway = &config.gateway.id;
+    let client_id = options::client_id(bridge, gateway);
+    let dir = config.gateway.data_dir.join(DIR);
     run::BridgeContext {
         subscriptions: Arc::new(subscriptions::SubscriptionRecord::new(
             &dir,
@@ -163,7 +163,7 @@ fn setup(bridge: &Bridge, config: &EdgeConfig, report: status::BridgeReporter, t
             bridge.qos,
         )),
         bridge: Arc::new(bridge.clone()),
-        node: node.clone(),
+        gateway: gateway.clone(),
         proxy: config.uplink.proxy_rule(),
         report,
         stopping: tasks.stopping().clone(),

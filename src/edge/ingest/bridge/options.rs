@@ -14,13 +14,13 @@ use tidegate_config::edge::Bridge;
 /// Maximum password length in bytes (MQTT 3.1.1 §3.1.3.5).
 const PASSWORD_BYTES_MAX: u64 = 65_535;
 
-/// Returns the configured client ID, or `tidegate-{node}-{bridge}` by default.
-pub fn client_id(bridge: &Bridge, node: &str) -> String {
-    bridge.client_id.clone().unwrap_or_else(|| format!("tidegate-{node}-{}", bridge.name))
+/// Returns the configured client ID, or `tidegate-{gateway}-{bridge}` by default.
+pub fn client_id(bridge: &Bridge, gateway: &str) -> String {
+    bridge.client_id.clone().unwrap_or_else(|| format!("tidegate-{gateway}-{}", bridge.name))
 }
 
 /// Reads the password and TLS files and returns the connection target. Performs blocking I/O.
-pub fn read(bridge: &Bridge, node: &str) -> Result<Target, BridgeError> {
+pub fn read(bridge: &Bridge, gateway: &str) -> Result<Target, BridgeError> {
     let (secure, host, port) = address(&bridge.url);
     let identity = bridge.certificate_file.as_deref().zip(bridge.key_file.as_deref());
     let tls = if secure { Some(tls::client_as(bridge.ca_file.as_deref(), identity)?) } else { None };
@@ -30,7 +30,7 @@ pub fn read(bridge: &Bridge, node: &str) -> Result<Target, BridgeError> {
         (None, None) => String::new(),
     };
     let login = ConnectOptions {
-        client_id: client_id(bridge, node),
+        client_id: client_id(bridge, gateway),
         // The configuration already limits `keep_alive` to MQTT's 16-bit range.
         keep_alive_s: u16::try_from(bridge.keep_alive.as_secs()).unwrap_or(u16::MAX),
         credentials: bridge.user_name.clone().map(|user| (user, password)),

@@ -56,7 +56,7 @@ const CATCH_UPS_MAX: u32 = 15;
 
 pub struct BridgeContext {
     pub bridge: Arc<Bridge>,
-    pub node: String,
+    pub gateway: String,
     pub proxy: ProxyRule,
     pub subscriptions: Arc<SubscriptionRecord>,
     pub report: BridgeReporter,
@@ -86,7 +86,7 @@ pub async fn run(
         id_seed: random::bits(),
         report: context.report.clone(),
         in_flight: usize::from(context.bridge.in_flight),
-        node: context.node.clone(),
+        gateway: context.gateway.clone(),
         loop_detector: LoopDetector::default(),
         started: Instant::now(),
     };
@@ -114,8 +114,8 @@ pub async fn run(
 /// Opens one connection and runs it until it ends.
 async fn run_connection(context: &BridgeContext, session: &mut BridgeSession, outage: &mut Outage) -> ConnectionEnd {
     let opening = async {
-        let (bridge, node) = (context.bridge.clone(), context.node.clone());
-        let read = tokio::task::spawn_blocking(move || options::read(&bridge, &node)).await;
+        let (bridge, gateway) = (context.bridge.clone(), context.gateway.clone());
+        let read = tokio::task::spawn_blocking(move || options::read(&bridge, &gateway)).await;
         let ended =
             |e: tokio::task::JoinError| BridgeError::Lost { url: context.bridge.url.clone(), reason: e.to_string() };
         Connection::open(read.map_err(ended)??, &context.proxy).await
@@ -312,7 +312,7 @@ struct BridgeSession {
     id_seed: u64,
     report: BridgeReporter,
     in_flight: usize,
-    node: String,
+    gateway: String,
     loop_detector: LoopDetector,
     started: Instant,
 }
@@ -357,7 +357,7 @@ impl BridgeSession {
                 }
             },
         };
-        if loop_detection::is_ours(&message, &self.node) {
+        if loop_detection::is_ours(&message, &self.gateway) {
             // This gateway already stored the message when it first arrived over a bridge.
             self.report.metrics.looped.inc();
             self.window.stored(ticket);

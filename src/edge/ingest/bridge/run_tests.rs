@@ -41,7 +41,7 @@ fn bench(url: &str) -> Bench {
         id_seed: 0,
         report: report.clone(),
         in_flight: 1,
-        node: "n".to_owned(),
+        gateway: "n".to_owned(),
         loop_detector: LoopDetector::default(),
         started: Instant::now(),
     };
@@ -49,7 +49,7 @@ fn bench(url: &str) -> Bench {
         Bridge { name: "old".to_owned(), url: url.to_owned(), version: BridgeVersion::V311, ..Bridge::default() };
     let setup = BridgeContext {
         bridge: Arc::new(bridge),
-        node: "n".to_owned(),
+        gateway: "n".to_owned(),
         proxy: Default::default(),
         subscriptions: Arc::new(SubscriptionRecord::new(Path::new("/dev/null"), "old", "c", url, 1)),
         report,

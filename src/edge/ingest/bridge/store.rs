@@ -65,8 +65,8 @@ pub struct BridgeWriter {
     pub replays: ReplayDetector,
     /// Publisher for local subscribers, if the bridge has `local = true`.
     pub local: Option<LocalPublisher>,
-    /// Node ID used to mark locally published messages for loop detection.
-    pub node: String,
+    /// Gateway name used to mark locally published messages for loop detection.
+    pub gateway: String,
     pub report: BridgeReporter,
     /// Queue of messages to store. The sender limits it to `in_flight` entries.
     pub jobs: mpsc::Receiver<StoreJob>,
@@ -139,12 +139,12 @@ impl BridgeWriter {
     /// MQTT 5.0 could keep the flag (Retain As Published), but then a replay would look like a live message.
     fn local_copy(&self, local: &LocalPublisher, job: &StoreJob) -> Option<AppMessage> {
         let arrival = job.arrival?;
-        let kept = local.retained(&job.message.topic).filter(|kept| loop_detection::is_ours(kept, &self.node));
+        let kept = local.retained(&job.message.topic).filter(|kept| loop_detection::is_ours(kept, &self.gateway));
         if arrival.age == Age::Known && kept.as_ref().is_some_and(|kept| kept.payload == job.message.payload) {
             return None;
         }
         let mut message = AppMessage { retain: arrival.is_retained || kept.is_some(), ..job.message.clone() };
-        loop_detection::mark(&mut message, &self.node);
+        loop_detection::mark(&mut message, &self.gateway);
         Some(message)
     }
 
@@ -366,7 +366,7 @@ mod tests {
             replays: upstream.last_values().of_bridge("old"),
             upstream,
             local: None,
-            node: "n".to_owned(),
+            gateway: "n".to_owned(),
             report: BridgeReporter::new(
                 "old",
                 BridgeStatuses::default(),

@@ -176,7 +176,7 @@ fn openapi(_: &ServerState) -> FullResponse {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Status<'a> {
-    node: &'a str,
+    gateway: &'a str,
     incarnation: &'a str,
     version: &'static str,
     uptime_seconds: u64,
@@ -301,7 +301,7 @@ fn status(shared: &ServerState) -> FullResponse {
     json(
         StatusCode::OK,
         &Status {
-            node: &gateway.node,
+            gateway: &gateway.gateway,
             incarnation: gateway.outbox.incarnation(),
             version: env!("CARGO_PKG_VERSION"),
             uptime_seconds: shared.started.elapsed().as_secs(),

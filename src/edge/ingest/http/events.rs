@@ -334,7 +334,7 @@ fn context(
         _ => None,
     };
     let mut context = Context {
-        node: shared.gateway.node.clone(),
+        gateway: shared.gateway.gateway.clone(),
         device,
         subject: None,
         source: None,

@@ -176,8 +176,8 @@ fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -
     match gateway.links.membership() {
         Some(member) => {
             if member.is_clone {
-                let detail = "its disk was copied from another gateway; name it with \"tidegate nodes approve\", or \
-                              set node.hardware_id if the machine's ID changes at each boot";
+                let detail = "its disk was copied from another gateway; name it with \"tidegate gateways approve\", or \
+                              set gateway.hardware_id if the machine's ID changes at each boot";
                 found.push(Problem::warning("clone", "This machine is a clone", detail));
             }
             found.extend(match (member.state, member.problem) {
@@ -250,7 +250,7 @@ fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u6
         found.push(Problem::warning(
             "data-in-memory",
             "The data directory does not survive a reboot",
-            "it is in memory, so each boot loses the waiting events and the gateway's key; set node.data_dir to a \
+            "it is in memory, so each boot loses the waiting events and the gateway's key; set gateway.data_dir to a \
              directory on a writable disk",
         ));
     }

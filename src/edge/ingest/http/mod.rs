@@ -58,7 +58,7 @@ pub use accept::Listener;
 /// Handles to the parts of the gateway that the HTTP server uses.
 #[derive(Clone)]
 pub struct HttpContext {
-    pub node: String,
+    pub gateway: String,
     pub router: Router,
     pub scoring: Scoring,
     /// Used only for status reporting. Events are appended through `router`.

@@ -90,7 +90,7 @@ pub struct ModbusDevices {
 
 #[derive(Clone)]
 struct PollContext {
-    node: String,
+    gateway: String,
     router: Router,
     scoring: Scoring,
     clock: Clock,
@@ -117,7 +117,7 @@ impl Device {
 
 impl ModbusDevices {
     pub fn new(
-        node: &str,
+        gateway: &str,
         router: Router,
         scoring: Scoring,
         commands: Commands,
@@ -125,7 +125,7 @@ impl ModbusDevices {
         metrics: &Metrics,
     ) -> Self {
         let context = PollContext {
-            node: node.to_owned(),
+            gateway: gateway.to_owned(),
             router,
             scoring,
             clock,

@@ -197,7 +197,7 @@ impl Poller {
         due: Instant,
         time_ms: i64,
     ) -> Result<(), AppendError> {
-        let (config, PollContext { router, scoring, node, .. }) = (&self.device.config, &self.context);
+        let (config, PollContext { router, scoring, gateway, .. }) = (&self.device.config, &self.context);
         let is_read = values.iter().any(Option::is_some);
         if is_read {
             router.device_activity().record(&config.name);
@@ -227,7 +227,7 @@ impl Poller {
         let event = Event {
             id: random::uuid_v7(),
             id_is_ours: true,
-            source: format!("/nodes/{node}/modbus/{}", percent_encoding::utf8_percent_encode(&config.name, SEGMENT)),
+            source: format!("/gateways/{gateway}/modbus/{}", percent_encoding::utf8_percent_encode(&config.name, SEGMENT)),
             ty: config.r#type.clone(),
             subject: Some(config.name.clone()),
             time: Timestamp::from_unix_ms(time_ms),

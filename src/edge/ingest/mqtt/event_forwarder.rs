@@ -43,7 +43,7 @@ pub struct EventForwarder(Arc<RwLock<Arc<ForwardingRules>>>);
 pub struct ForwardingRules {
     mapper: Mapper,
     lanes: Arc<Table>,
-    node: String,
+    gateway: String,
     clock: Clock,
     scoring: Scoring,
     device_activity: DeviceActivity,
@@ -335,7 +335,7 @@ impl MessageOrigin {
 impl EventForwarder {
     pub fn new(config: &EdgeConfig, router: &Router, clock: Clock, inference: Inference) -> Self {
         let scoring = Scoring::new(inference, router.clone());
-        let last_values = LastValues::open(&config.node.data_dir);
+        let last_values = LastValues::open(&config.gateway.data_dir);
         Self(Arc::new(RwLock::new(Arc::new(ForwardingRules::new(
             config,
             router,
@@ -381,7 +381,7 @@ impl EventForwarder {
             device: device.to_owned(),
             client: client.to_owned(),
             user_hash: String::new(),
-            source: mapping::source(&self.rules().node, client),
+            source: mapping::source(&self.rules().gateway, client),
             subject_rule: SubjectRule::UseTopic,
             age: Age::Live,
         }
@@ -390,7 +390,7 @@ impl EventForwarder {
     /// Returns the default CloudEvent `source` and `id` for a QoS 2 message from `client`, or `None` if the client ID
     /// does not yield a valid `source`.
     pub fn event_source_and_id(&self, client: &str, name: EventId) -> Option<(String, String)> {
-        Some((mapping::source(&self.rules().node, client).ok()?, format_event_id(name)))
+        Some((mapping::source(&self.rules().gateway, client).ok()?, format_event_id(name)))
     }
 
     /// Stores one message in the outbox. Returns `false` if its topic is local only.
@@ -428,7 +428,7 @@ impl ForwardingRules {
     ) -> Self {
         let mapper = Mapper::new(&config.mappings, &config.lanes, config.mqtt.unmapped);
         let (lanes, device_activity) = (router.table(), router.device_activity().clone());
-        Self { mapper, lanes, node: config.node.id.clone(), clock, scoring, device_activity, last_values, decoders }
+        Self { mapper, lanes, gateway: config.gateway.id.clone(), clock, scoring, device_activity, last_values, decoders }
     }
 
     pub fn mapper(&self) -> &Mapper {

@@ -31,7 +31,7 @@ pub struct TopicMessage {
 
 /// Pulsar reader for the topic that holds one model version's data. The caller grants flow permits one at a time.
 pub struct PackReader {
-    node: String,
+    gateway: String,
     topic: String,
     connection: Connection,
     consumer: Option<u64>,
@@ -48,17 +48,17 @@ impl PackReader {
         for address in &settings.addresses {
             let cluster = Cluster { connector: settings.connector.clone(), service: (address.clone(), None) };
             match cluster.connect_to(topic).await {
-                Ok(connection) => return Ok(Self::new(connection, &settings.node, topic)),
+                Ok(connection) => return Ok(Self::new(connection, &settings.gateway, topic)),
                 Err(e) => failed = Some(e),
             }
         }
         Err(failed.unwrap_or_else(|| unexpected("uplink.pulsar")))
     }
 
-    fn new(mut connection: Connection, node: &str, topic: &str) -> Self {
+    fn new(mut connection: Connection, gateway: &str, topic: &str) -> Self {
         connection.accept_entries(MESSAGE_BYTES_MAX);
         Self {
-            node: node.to_owned(),
+            gateway: gateway.to_owned(),
             topic: topic.to_owned(),
             connection,
             consumer: None,
@@ -86,7 +86,7 @@ impl PackReader {
         let id = |at: EntryId| MessageIdData { ledger_id: at.ledger, entry_id: at.entry, ..MessageIdData::default() };
         let start = at.map_or(Start::First, |at| Start::At(id(at)));
         let (consumer, topic) = (self.connection.next_id(), self.topic.clone());
-        let name = format!("model.{}.{:016x}", self.node, random::bits());
+        let name = format!("model.{}.{:016x}", self.gateway, random::bits());
         let reader = |id| requests::reader(&topic, name, consumer, id, start);
         let answer = self.request("subscribing", reader).await?;
         requests::subscribed(&self.connection.broker, &topic, answer)?;

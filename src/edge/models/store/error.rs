@@ -11,7 +11,7 @@ pub enum StoreError {
     #[error("cannot access {} in the model store: {source}; fix the cause and the operation will be retried", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("the model directory {} is in use by another process; stop that process, or give this one its own \
-         node.data_dir", _0.display())]
+         gateway.data_dir", _0.display())]
     InUse(PathBuf),
     /// The model's chunk index does not match its signed manifest.
     #[error(transparent)]

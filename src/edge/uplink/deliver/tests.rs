@@ -62,7 +62,7 @@ async fn batch_ends_where_the_gateways_name_changes() {
     before.writer("telemetry").unwrap().append(vec![sample("1"), sample("2")]).await.unwrap();
     before.close().await;
     drop(before);
-    config.node.id = "renamed".to_owned();
+    config.gateway.id = "renamed".to_owned();
     let outbox = testing::open(&config);
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
     uplink.schedule.configure(&config);
@@ -73,11 +73,11 @@ async fn batch_ends_where_the_gateways_name_changes() {
     let (confirmed, _through) = watch::channel(0);
     let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
     delivery.queue.extend(readings(&lane, 5));
-    for (batches, events, node) in [(1, 2, EdgeConfig::default().node.id), (2, 5, config.node.id)] {
+    for (batches, events, gateway) in [(1, 2, EdgeConfig::default().gateway.id), (2, 5, config.gateway.id)] {
         delivery.fill().unwrap();
         assert_eq!(
-            (delivery.sent.len(), delivery.core.outstanding_events(), &delivery.run.node),
-            (batches, events, &node)
+            (delivery.sent.len(), delivery.core.outstanding_events(), &delivery.run.gateway),
+            (batches, events, &gateway)
         );
     }
 }

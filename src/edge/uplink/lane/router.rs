@@ -47,7 +47,7 @@ impl<'a> Router<'a> {
     ) -> Result<(Producer, SequenceIds), LaneError> {
         let (lane, next) = (self.lane, reader.first_unconfirmed());
         let ids = SequenceIds::new(reader.runs(), reader.last_durable());
-        let (name, node) = (ids.name(&lane.incarnation, &lane.name, cluster), &ids.runs().current().node);
+        let (name, gateway) = (ids.name(&lane.incarnation, &lane.name, cluster), &ids.runs().current().gateway);
         let route = self.routes.select(&name, next);
         route.is_dedup_off = self.core.deduplicates().map_or(route.is_dedup_off, |on| !on);
         if reader.last_durable() >= next + SHARED_BACKLOG_MAX {
@@ -55,7 +55,7 @@ impl<'a> Router<'a> {
         }
         let is_bulk = lane.bulk.is_recent(Instant::now());
         let opened = async {
-            let producer = Destination { connector: &lane.connector, url, topic: &lane.topic, node, is_bulk };
+            let producer = Destination { connector: &lane.connector, url, topic: &lane.topic, gateway, is_bulk };
             let producer = producer.open(&name, route).await?;
             Ok((producer.last_id.map(|id| ids.verify(id)).transpose()?, producer))
         };

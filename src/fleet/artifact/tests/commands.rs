@@ -1,4 +1,4 @@
-//! Tests that a device command needs a controller key's signature, the right node, and an unexpired lifetime.
+//! Tests that a device command needs a controller key's signature, the right gateway, and an unexpired lifetime.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::*;
 
 fn command() -> Command {
     Command {
-        node: "press-7".to_owned(),
+        gateway: "press-7".to_owned(),
         device: "valve-1".to_owned(),
         id: "c-1".to_owned(),
         name: "open".to_owned(),
@@ -45,10 +45,10 @@ fn signed_command_requires_a_controller_key() {
 #[test]
 fn signed_command_lifetime_is_capped_by_its_expiry() {
     let waits =
-        |node: &str, second: Option<i64>| command().remaining_lifetime(node, second.map(at)).map_err(|e| e.code());
+        |gateway: &str, second: Option<i64>| command().remaining_lifetime(gateway, second.map(at)).map_err(|e| e.code());
     assert_eq!(waits("press-7", Some(1_800_000_020)), Ok(Duration::from_secs(40)));
     assert_eq!(waits("press-7", Some(1_800_000_060)), Err("expired"));
-    assert_eq!(waits("press-8", Some(1_800_000_020)), Err("foreign-node"));
+    assert_eq!(waits("press-8", Some(1_800_000_020)), Err("foreign-gateway"));
     // The clock is behind or untrusted.
     assert_eq!(waits("press-7", Some(1_700_000_000)), Ok(Duration::from_secs(60)));
     assert_eq!(waits("press-7", None), Ok(Duration::from_secs(60)));

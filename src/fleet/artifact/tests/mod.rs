@@ -50,7 +50,7 @@ fn document(version: u64) -> String {
 
 fn assignment(number: u64, document: Option<&str>, version: u64) -> Assignment {
     Assignment {
-        node: "press-7".to_owned(),
+        gateway: "press-7".to_owned(),
         epoch: 0,
         number,
         issued_at: at(1_800_000_000),
@@ -80,7 +80,7 @@ fn message(number: u64) -> InboxMessage {
 }
 
 fn situation(trust: &TrustStore) -> VerifyContext<'_> {
-    VerifyContext { node: "press-7", trust, accepted: LastAccepted::default(), now: Some(at(1_800_000_000)) }
+    VerifyContext { gateway: "press-7", trust, accepted: LastAccepted::default(), now: Some(at(1_800_000_000)) }
 }
 
 fn judged(message: &InboxMessage, situation: &VerifyContext<'_>) -> Result<DesiredState, Rejection> {

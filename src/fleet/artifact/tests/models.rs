@@ -20,7 +20,7 @@ fn assignment_without_models_omits_the_models_field() {
     let payload = serde_json::to_string(&assignment(3, None, 0)).unwrap();
     assert_eq!(
         payload,
-        r#"{"node":"press-7","number":3,"issued_at":"2027-01-15T08:00:00Z","documents":[],"reason":"a test","by":"anna"}"#
+        r#"{"gateway":"press-7","number":3,"issued_at":"2027-01-15T08:00:00Z","documents":[],"reason":"a test","by":"anna"}"#
     );
     // An assignment without the field assigns no models.
     let read: Assignment = serde_json::from_str(&payload).unwrap();
@@ -66,7 +66,7 @@ fn largest_valid_assignment_fits_the_size_limit() {
     let models: Vec<_> =
         (0..MODELS_MAX).map(|n| model(&name(n), tidegate_config::overlay::VERSION_MAX, Mode::Shadow)).collect();
     let largest = Assignment {
-        node: "n".repeat(64),
+        gateway: "n".repeat(64),
         number: super::super::assignment::NUMBER_MAX,
         models,
         reason: "\\".repeat(512),

@@ -79,9 +79,9 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
         ),
         (
             message(4),
-            VerifyContext { node: "press-8", ..plain },
-            "foreign-node",
-            "is for node \"press-7\", but this node is \"press-8\"".to_owned(),
+            VerifyContext { gateway: "press-8", ..plain },
+            "foreign-gateway",
+            "is for gateway \"press-7\", but this gateway is \"press-8\"".to_owned(),
         ),
         (message(4), after(5, None), "older", "assignment 4 is older than the accepted assignment 5".to_owned()),
         (message(4), after(4, Some(digest(&message(4)))), "replayed", "no action is needed".to_owned()),
@@ -144,9 +144,9 @@ fn validly_signed_but_malformed_assignment_is_rejected() {
         (|a| a["number"] = 0.into()) as fn(&mut serde_json::Value),
         |a| a["number"] = (1_u64 << 53).into(),
         |a| a["number"] = (-1).into(),
-        |a| a["node"] = "".into(),
-        |a| a["node"] = "a/b".into(),
-        |a| a["node"] = "n".repeat(65).into(),
+        |a| a["gateway"] = "".into(),
+        |a| a["gateway"] = "a/b".into(),
+        |a| a["gateway"] = "n".repeat(65).into(),
         |a| a["reason"] = "r".repeat(513).into(),
         |a| a["by"] = "a\nb".into(),
         |a| a["issued_at"] = "yesterday".into(),
@@ -168,7 +168,7 @@ struct PushScenario {
     number: u64,
     /// Selects one of two document contents.
     content: bool,
-    node: bool,
+    gateway: bool,
     assigned_by: u8,
     signed_by: u8,
     expires: Option<i64>,
@@ -186,8 +186,8 @@ fn pushed() -> impl Strategy<Value = PushScenario> {
         prop::bool::weighted(0.05),
         prop::bool::weighted(0.8),
     );
-    (base, rest).prop_map(|((number, content, node, assigned_by, signed_by), (expires, now, changed, stored))| {
-        PushScenario { number, content, node, assigned_by, signed_by, expires, now, changed, stored }
+    (base, rest).prop_map(|((number, content, gateway, assigned_by, signed_by), (expires, now, changed, stored))| {
+        PushScenario { number, content, gateway, assigned_by, signed_by, expires, now, changed, stored }
     })
 }
 
@@ -195,7 +195,7 @@ impl PushScenario {
     fn message(&self) -> InboxMessage {
         let text = document(1 + u64::from(self.content));
         let mut assigned = assignment(self.number, Some(&text), 1 + u64::from(self.content));
-        assigned.node = if self.node { "press-7" } else { "press-8" }.to_owned();
+        assigned.gateway = if self.gateway { "press-7" } else { "press-8" }.to_owned();
         assigned.expires_at = self.expires.map(at);
         let sent = if self.changed { document(99) } else { text };
         InboxMessage {
@@ -204,11 +204,11 @@ impl PushScenario {
         }
     }
 
-    /// Returns whether the message is for this node, newer, unexpired, complete and signed by the right keys.
+    /// Returns whether the message is for this gateway, newer, unexpired, complete and signed by the right keys.
     fn is_in_order(&self, last: u64) -> bool {
         let over = self.expires.zip(self.now).is_some_and(|(expires, now)| now >= expires);
         self.assigned_by == CONTROLLER
-            && self.node
+            && self.gateway
             && self.number > last
             && !over
             && !self.changed

@@ -20,13 +20,13 @@ fn data(seq: Seq) -> Bytes {
 
 fn on(disk: &FaultyDisk) -> EdgeConfig {
     let (_dir, mut config) = config(&["a"]);
-    config.node.data_dir = disk.root().join("data");
+    config.gateway.data_dir = disk.root().join("data");
     config.outbox.durability = Durability::Disk;
     config
 }
 
 fn lane_dir(config: &EdgeConfig) -> PathBuf {
-    config.node.data_dir.join("outbox/a")
+    config.gateway.data_dir.join("outbox/a")
 }
 
 /// Stores [`EVENTS`] events in one segment, stops the outbox, and returns the segment's file.
@@ -73,7 +73,7 @@ async fn bad_sector_in_active_segment_costs_its_blocks_after_a_power_cut() {
     let file = stopped(&config).await;
     cut_power(&config, &file);
     disk.spoil(&file, MIDDLE);
-    let offline = OfflineOutbox::open(&config.node.data_dir, Codec::default()).unwrap().unwrap();
+    let offline = OfflineOutbox::open(&config.gateway.data_dir, Codec::default()).unwrap().unwrap();
     let damaged = offline.read("a", 1, EventSelection::Waiting, |_| ControlFlow::Continue(())).unwrap();
     drop(offline);
     let outbox = open(&config);
@@ -123,7 +123,7 @@ async fn unmounted_disk_loses_no_event() {
     let (_dir, config) = config(&["a"]);
     stopped(&config).await;
     let outbox = open(&config);
-    let away = config.node.data_dir.join("away");
+    let away = config.gateway.data_dir.join("away");
     fs::rename(lane_dir(&config), &away).unwrap();
     let read = tokio::time::timeout(Duration::from_secs(60), outbox.reader("a").unwrap().read(1, 100)).await;
     assert!(matches!(read, Ok(Err(_))), "{read:?}");

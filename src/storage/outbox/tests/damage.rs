@@ -56,7 +56,7 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
     for (seq, found) in &read {
         assert_eq!(*found, data(*seq), "{what}");
     }
-    let ledger = || metadata::read_loss_log(&config.node.data_dir.join("outbox/a"), first).0;
+    let ledger = || metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a"), first).0;
     let lost = || ledger().losses().iter().map(|loss| loss.events).sum::<u64>();
     let lost_first = lost();
     assert_eq!(read.len() as u64 + lost_first, first - 1, "{what}: {:?}", ledger());
@@ -93,8 +93,8 @@ async fn flipped_outbox_byte_loses_at_most_one_block() {
 fn copied(config: &EdgeConfig) -> (tempfile::TempDir, EdgeConfig) {
     let dir = tempfile::tempdir().unwrap();
     let mut copy = config.clone();
-    copy.node.data_dir = dir.path().join("data");
-    let done = Command::new("cp").arg("-a").args([&config.node.data_dir, &copy.node.data_dir]).status();
+    copy.gateway.data_dir = dir.path().join("data");
+    let done = Command::new("cp").arg("-a").args([&config.gateway.data_dir, &copy.gateway.data_dir]).status();
     assert!(done.unwrap().success());
     (dir, copy)
 }
@@ -119,7 +119,7 @@ async fn outbox_opens_with_any_damaged_file_and_keeps_the_rest() {
     for case in 0..cases {
         let (_dir, config) = copied(if case % 2 == 0 { &plain.1 } else { &sealed.1 });
         let mut files = Vec::new();
-        files_below(&config.node.data_dir, &mut files);
+        files_below(&config.gateway.data_dir, &mut files);
         files.sort();
         let path = &files[usize::try_from(below(files.len() as u64)).unwrap()];
         let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
@@ -151,7 +151,7 @@ async fn outbox_opens_with_any_damaged_file_and_keeps_the_rest() {
 #[tokio::test]
 async fn corrupted_range_in_loss_log_does_not_mark_intact_events_as_lost() {
     let (_dir, config) = with_ledger(stopped(true).await).await;
-    let path = config.node.data_dir.join("outbox/a/ledger");
+    let path = config.gateway.data_dir.join("outbox/a/ledger");
     let text = fs::read_to_string(&path).unwrap();
     assert!(text.contains("\"last\":40,"), "{text}");
     fs::write(&path, text.replace("\"last\":40,", "\"last\":240,")).unwrap();
@@ -164,7 +164,7 @@ async fn loss_log_accepts_entry_without_checksum_only_for_existing_sequence_numb
     for (first, last, lost) in [(5, 6, 2), (EVENTS + 1, EVENTS + 100, 0)] {
         let (_dir, config) = stopped(true).await;
         let entry = format!("\n{{\"first\":{first},\"last\":{last},\"events\":0,\"reason\":\"full\",\"at_ms\":5}}\n");
-        fs::write(config.node.data_dir.join("outbox/a/ledger"), entry).unwrap();
+        fs::write(config.gateway.data_dir.join("outbox/a/ledger"), entry).unwrap();
         assert_eq!(check(&config, "an entry without a checksum").await, lost);
     }
 }
@@ -221,7 +221,7 @@ async fn segment_damaged_during_reading_is_skipped_and_logged_as_lost() {
     assert!(reader.read(200, 300_000).await.is_err(), "its index says there is something");
     outbox.writer("a").unwrap().append(vec![ours("after")]).await.unwrap();
     assert_eq!(reader.read(200, 100).await.unwrap()[0].seq, EVENTS + 1, "the index is made again");
-    let (ledger, _) = metadata::read_loss_log(&config.node.data_dir.join("outbox/a"), EVENTS);
+    let (ledger, _) = metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a"), EVENTS);
     assert_eq!(ledger.losses()[0].gap(), (200, EVENTS));
     // Earlier events stay unconfirmed, and the cursor skips the gap when it gets there.
     reader.confirm(199);
@@ -235,7 +235,7 @@ async fn export_reads_around_unreadable_page_and_lists_missing_events() {
         let (_dir, config) = stopped(clean).await;
         let db = fs::metadata(stores(&config, "a")[0].join(block_index::FILE)).unwrap();
         faults::make_unreadable(db.ino(), 5 * 4096);
-        let outbox = OfflineOutbox::open(&config.node.data_dir, Codec::default()).unwrap().unwrap();
+        let outbox = OfflineOutbox::open(&config.gateway.data_dir, Codec::default()).unwrap().unwrap();
         let mut read = Vec::new();
         let note = |stored: &StoredEvent| {
             read.push(stored.seq);
@@ -258,7 +258,7 @@ async fn export_reads_around_unreadable_page_and_lists_missing_events() {
 async fn sled_database_recovery_fails_or_discards_data_after_one_corrupted_byte() {
     let (_dir, config) = stopped(true).await;
     let store = stores(&config, "a")[0].clone();
-    let tag = metadata::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");
+    let tag = metadata::Identity::open(&config.gateway.data_dir.join(DIR)).unwrap().tag("a");
     let count = || block_index::BlockIndex::build(&store, tag).unwrap().headers().count() as u64;
     assert_eq!(count(), EVENTS);
     let file = OpenOptions::new().read(true).write(true).open(store.join("db")).unwrap();
@@ -272,7 +272,7 @@ async fn sled_database_recovery_fails_or_discards_data_after_one_corrupted_byte(
 #[tokio::test]
 async fn undeletable_leftover_files_do_not_prevent_outbox_startup() {
     let (_dir, config) = stopped(true).await;
-    let lane = config.node.data_dir.join("outbox/a");
+    let lane = config.gateway.data_dir.join("outbox/a");
     // Plain files simulate corrupted directories, because removing them as directories fails.
     let left = ["gone-00000000000000000001", "next", "thinned-", "damaged-00000000000000000001"];
     left.iter().for_each(|name| fs::write(lane.join(name), "").unwrap());

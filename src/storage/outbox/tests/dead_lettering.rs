@@ -34,7 +34,7 @@ async fn dead_lettered_event_is_not_read_again_after_crash() {
         assert_eq!(status.lost, [(LossReason::DeadLetter, 3)]);
     }
     // Dropped letters do not come back either.
-    let letters = dead_letters::DeadLetterDir::of(&config.node.data_dir, Codec::default());
+    let letters = dead_letters::DeadLetterDir::of(&config.gateway.data_dir, Codec::default());
     letters.list().unwrap().iter().for_each(|letter| letters.remove(letter).unwrap());
     let outbox = open(&config);
     let mut reader = outbox.reader("a").unwrap();
@@ -54,7 +54,7 @@ async fn resent_dead_letter_becomes_new_event_at_end_of_lane() {
     let first = stored(&mut reader, 1).await;
     outbox.0.context.dead_letters.put("gone", &first, "its lane is no more", 0).unwrap();
     reader.dead_letter_writer().put(first, "too large".to_owned()).await.unwrap();
-    let letters = dead_letters::DeadLetterDir::of(&config.node.data_dir, Codec::default());
+    let letters = dead_letters::DeadLetterDir::of(&config.gateway.data_dir, Codec::default());
     assert_eq!(outbox.resend_marked().await, Ok(()));
     assert_eq!(outbox.status()[0].last, 2, "nothing was marked");
     letters

@@ -12,7 +12,7 @@ use crate::testing::{Mount, mounted};
 fn small_disk(bytes: u64) -> (Mount, EdgeConfig) {
     let mount = Mount::tmpfs(bytes);
     let (_, mut config) = config(&["a"]);
-    config.node.data_dir = mount.path().join("data");
+    config.gateway.data_dir = mount.path().join("data");
     (mount, config)
 }
 
@@ -98,7 +98,7 @@ async fn repeatedly_filling_and_draining_small_disk_loses_no_events() {
     fs::create_dir(&place).unwrap();
     let _file_system = mounted("loop", &image, &place);
     let (_dir, mut config) = config(&["a"]);
-    config.node.data_dir = place.join("data");
+    config.gateway.data_dir = place.join("data");
     config.outbox.durability = Durability::Disk;
     config.outbox.max_bytes = 1 << 30;
     let (mut outbox, mut delivered) = (open(&config), 0);
@@ -279,7 +279,7 @@ async fn durable_commit_syncs_once_and_rarely_grows_its_file() {
         drop((outbox, writer));
         fs::remove_file(stores(&config, "a")[0].join("seal")).unwrap();
         if durability == Durability::Disk {
-            checkpoint::simulate_power_cut(&config.node.data_dir.join("outbox/a"), 0, 0);
+            checkpoint::simulate_power_cut(&config.gateway.data_dir.join("outbox/a"), 0, 0);
         }
         let outbox = open(&config);
         assert_eq!(read_all(&mut outbox.reader("a").unwrap(), 1).await.len(), 200);

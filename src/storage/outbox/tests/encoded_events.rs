@@ -135,7 +135,7 @@ async fn outbox_key_is_required_while_a_dead_letter_uses_it() {
     replace_key(&config);
     let error = Outbox::open(&config, &Clock::system(), &Metrics::default()).err().unwrap();
     assert!(error.0.contains("a/1") && error.0.contains("put that key back into the file"), "{error}");
-    let letters = dead_letters::DeadLetterDir::of(&config.node.data_dir, Codec::default());
+    let letters = dead_letters::DeadLetterDir::of(&config.gateway.data_dir, Codec::default());
     letters.list().unwrap().iter().for_each(|letter| letters.remove(letter).unwrap());
     assert_eq!(open(&config).status()[0].backlog_events, 0);
 }
@@ -169,7 +169,7 @@ async fn forged_encrypted_block_loses_only_its_own_events() {
         outbox.writer("a").unwrap().append(vec![Event { data: vec![7; 1000].into(), ..reading(n) }]).await.unwrap();
     }
     drop(outbox);
-    let tag = metadata::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");
+    let tag = metadata::Identity::open(&config.gateway.data_dir.join(DIR)).unwrap().tag("a");
     let path = stores(&config, "a")[0].join(block_index::FILE);
     let bytes = fs::read(&path).unwrap();
     let mut at = 0;

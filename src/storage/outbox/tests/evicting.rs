@@ -100,7 +100,7 @@ async fn thin_policy_thins_old_events_evenly_across_devices() {
     assert_eq!(present(&outbox).await, there, "after a restart");
     outbox.close().await;
     drop(outbox);
-    let stopped = &inspect(&config.node.data_dir).unwrap().lanes[0].status;
+    let stopped = &inspect(&config.gateway.data_dir).unwrap().lanes[0].status;
     assert_eq!((&stopped.lost, stopped.backlog_events), (&lost, there.len() as u64), "looked at from outside");
 }
 
@@ -130,7 +130,7 @@ async fn evicted_damaged_events_are_recorded_in_the_loss_log() {
         let writer = outbox.writer("a").unwrap();
         let mut next = fill(&writer, 1, 4_000).await;
         for damaged in [1, 2] {
-            let lane = config.node.data_dir.join("outbox/a");
+            let lane = config.gateway.data_dir.join("outbox/a");
             let names = fs::read_dir(lane).unwrap().map(|entry| entry.unwrap().path());
             let mut stores: Vec<_> = names.filter(|path| path.join(block_index::FILE).is_file()).collect();
             stores.sort();
@@ -310,7 +310,7 @@ async fn evicted_segments_leave_no_open_file_descriptors() {
     reader.confirm(read.last().unwrap().seq);
     // The link is down, so the partly read segment may be evicted too.
     reader.release();
-    let place = config.node.data_dir.display().to_string();
+    let place = config.gateway.data_dir.display().to_string();
     let held = || {
         let open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
         let mut open = open.map(|path| path.display().to_string());
@@ -337,7 +337,7 @@ async fn smallest_disk_budget_holds_under_overload() {
     const EVENTS: u64 = 30_000;
     let mount = Mount::tmpfs(8 * BUDGET);
     let (_dir, mut config) = config(&["refuse", "drop", "thin"]);
-    config.node.data_dir = mount.path().join("data");
+    config.gateway.data_dir = mount.path().join("data");
     config.outbox.max_bytes = BUDGET;
     for (lane, on_full) in config.lanes.iter_mut().zip([OnFull::Refuse, OnFull::DropOldest, OnFull::Thin]) {
         lane.on_full = on_full;
@@ -413,7 +413,7 @@ async fn disk_budget_includes_directories_and_small_files() {
             // Small batches at the end fill the remaining space.
             let events = if round < 200 { 100 } else { 1 };
             let _ = writer.append((0..events).map(|_| ours(vec![7; 1000])).collect()).await;
-            most = most.max(pages(&config.node.data_dir.join(DIR)));
+            most = most.max(pages(&config.gateway.data_dir.join(DIR)));
         }
         assert!((12 << 20..=16 << 20).contains(&most), "{on_full:?}: {most} of {} bytes", 16 << 20);
     }
@@ -503,7 +503,7 @@ const CHILD_DIR: &str = "TIDEGATE_TEST_FULL_DIR";
 
 fn child_config(dir: &Path, on_full: OnFull) -> EdgeConfig {
     let (_unused, mut config) = small(on_full);
-    config.node.data_dir = dir.to_owned();
+    config.gateway.data_dir = dir.to_owned();
     config
 }
 

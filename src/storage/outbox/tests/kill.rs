@@ -28,7 +28,7 @@ impl Dice {
 
 fn child_config(dir: &Path) -> EdgeConfig {
     let mut config = EdgeConfig::default();
-    config.node.data_dir = dir.to_owned();
+    config.gateway.data_dir = dir.to_owned();
     config.lanes[0].name = "a".to_owned();
     // Small segments make kills hit segment rollovers. No memory limit is approached.
     config.outbox.max_bytes = 1 << 30;

@@ -51,7 +51,7 @@ async fn read_all(reader: &mut OutboxReader, from: Seq) -> Vec<(Seq, Bytes)> {
 }
 
 fn stores(config: &EdgeConfig, lane: &str) -> Vec<PathBuf> {
-    let dir = config.node.data_dir.join(DIR).join(lane);
+    let dir = config.gateway.data_dir.join(DIR).join(lane);
     lane_scan::list_segments(&dir).unwrap().into_iter().map(|first| dir.join(segment::dir_name(first))).collect()
 }
 
@@ -101,12 +101,12 @@ async fn outbox_reader_waits_for_next_event_and_can_rewind() {
 #[tokio::test]
 async fn former_name_counts_while_its_confirmed_events_can_be_sent_again() {
     let (_dir, mut config) = config(&["a"]);
-    config.node.id = "old".to_owned();
+    config.gateway.id = "old".to_owned();
     let outbox = open(&config);
     outbox.writer("a").unwrap().append(vec![ours("x")]).await.unwrap();
     outbox.close().await;
     drop(outbox);
-    config.node.id = "new".to_owned();
+    config.gateway.id = "new".to_owned();
     let outbox = open(&config);
     let reader = outbox.reader("a").unwrap();
     reader.retain_confirmed(Duration::from_secs(3600));
@@ -228,7 +228,7 @@ async fn outbox_rejects_batch_with_oversized_event_and_reports_its_index() {
 #[test]
 fn inaccessible_outbox_is_an_error_rather_than_empty() {
     let (_dir, config) = config(&["a"]);
-    let data = &config.node.data_dir;
+    let data = &config.gateway.data_dir;
     // A symlink loop makes the access fail even for root.
     std::os::unix::fs::symlink(DIR, data.join(DIR)).unwrap();
     for error in [inspect(data).err(), OfflineOutbox::open(data, Codec::default()).err()] {
@@ -240,7 +240,7 @@ fn inaccessible_outbox_is_an_error_rather_than_empty() {
 #[tokio::test]
 async fn outbox_is_locked_while_open_and_inspectable_when_stopped() {
     let (_dir, config) = config(&["a"]);
-    let data = &config.node.data_dir;
+    let data = &config.gateway.data_dir;
     assert_eq!(inspect(data).unwrap().incarnation, None);
     let outbox = open(&config);
     let incarnation = outbox.incarnation().to_owned();
@@ -265,15 +265,15 @@ async fn outbox_is_locked_while_open_and_inspectable_when_stopped() {
 async fn outbox_creates_a_private_data_directory() {
     use std::os::unix::fs::PermissionsExt as _;
     let (_dir, mut config) = config(&["a"]);
-    config.node.data_dir.push("new");
+    config.gateway.data_dir.push("new");
     drop(open(&config));
-    assert_eq!(fs::metadata(&config.node.data_dir).unwrap().permissions().mode() & 0o007, 0);
+    assert_eq!(fs::metadata(&config.gateway.data_dir).unwrap().permissions().mode() & 0o007, 0);
 }
 
 #[tokio::test]
 async fn outbox_inspection_detects_running_process_without_write_access() {
     let (_dir, config) = config(&["a"]);
-    let data = &config.node.data_dir;
+    let data = &config.gateway.data_dir;
     drop(open(&config));
     // Not even root can write to a directory as to a file.
     fs::remove_file(data.join("lock")).unwrap();
@@ -335,7 +335,7 @@ async fn full_outbox_rejects_appends_until_drained() {
     };
     assert!(matches!(&full, AppendError::Full { reason, .. } if reason.contains("outbox.max_bytes")), "{full}");
     assert!(last >= 12_000, "most of the budget is usable, only {last} fit");
-    let used: u64 = listing(&config.node.data_dir).iter().map(|(_, len)| len).sum();
+    let used: u64 = listing(&config.gateway.data_dir).iter().map(|(_, len)| len).sum();
     assert!(used < 16 << 20, "{used}");
     assert!(outbox.status()[0].refusing.is_some());
     assert_eq!(read_all(&mut reader, 1).await.len() as u64, last, "reading needs no space");

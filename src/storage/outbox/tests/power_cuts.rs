@@ -48,7 +48,7 @@ impl AckHistory {
 /// Returns the outbox configuration for both the child and the checks after a power failure.
 fn settings(dir: &Path, seed: u64) -> EdgeConfig {
     let (_dir, mut config) = config(&["a"]);
-    config.node.data_dir = dir.join("data");
+    config.gateway.data_dir = dir.join("data");
     config.outbox.durability = Durability::Disk;
     config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     config.outbox.compress = seed.is_multiple_of(2);

@@ -7,7 +7,7 @@ fn cut_power(config: &EdgeConfig, last: Seq, confirmed: Seq) {
     for store in stores(config, "a") {
         let _ = fs::remove_file(store.join("seal"));
     }
-    checkpoint::simulate_power_cut(&config.node.data_dir.join("outbox/a"), last, confirmed);
+    checkpoint::simulate_power_cut(&config.gateway.data_dir.join("outbox/a"), last, confirmed);
 }
 
 #[tokio::test]
@@ -42,7 +42,7 @@ async fn outbox_reuses_no_sequence_numbers_after_losing_checkpoint_and_segments(
     for store in stores(&config, "a") {
         fs::remove_dir_all(store).unwrap();
     }
-    fs::write(config.node.data_dir.join("outbox/a/mark"), [0xff; 8192]).unwrap();
+    fs::write(config.gateway.data_dir.join("outbox/a/mark"), [0xff; 8192]).unwrap();
     let outbox = open(&config);
     let next = outbox.writer("a").unwrap().append(vec![ours("y")]).await.unwrap().first;
     assert!(next > last, "{next} was used before");
@@ -67,7 +67,7 @@ async fn lane_reuses_no_sequence_numbers_after_power_cut_erases_unsynced_events(
 
 /// Appends `events` events and simulates a power failure after all writes have reached the disk.
 async fn run_until_power_cut(config: &EdgeConfig, events: usize) {
-    let (outbox, lane) = (open(config), config.node.data_dir.join("outbox/a"));
+    let (outbox, lane) = (open(config), config.gateway.data_dir.join("outbox/a"));
     if events > 0 {
         outbox.writer("a").unwrap().append(vec![ours("x"); events]).await.unwrap();
     }

@@ -1,8 +1,8 @@
 //! Tests individual rollout scenarios.
 
-use super::world::{node, rollout, target};
+use super::world::{gateway, rollout, target};
 use crate::fleet::rollout::{
-    ACTIVE_MAX, Audience, Author, BATCH_MAX, DRAFT_MS_MAX, DRAFTS_MAX, Event, EventKind, EventRejection, NodeVerdict,
+    ACTIVE_MAX, Audience, Author, BATCH_MAX, DRAFT_MS_MAX, DRAFTS_MAX, Event, EventKind, EventRejection, GatewayVerdict,
     OnFailure, PlanError, Progress, ROLLBACKS_MAX, ROLLOUTS_MAX, RolloutPlan, Rollouts, Stage, Verdict, Wave,
 };
 
@@ -20,8 +20,8 @@ fn lead(state: &mut Rollouts, now: u64, what: EventKind) -> Result<usize, EventR
     at(now, state, Author::Controller { epoch: 1, name: "cloud-a".into() }, what)
 }
 
-/// Creates a draft rollout with `plan` and `nodes` nodes.
-fn draft(nodes: u8, plan: RolloutPlan) -> Rollouts {
+/// Creates a draft rollout with `plan` and `gateways` gateways.
+fn draft(gateways: u8, plan: RolloutPlan) -> Rollouts {
     let mut state = Rollouts::default();
     lead(&mut state, 0, EventKind::Claimed).unwrap();
     operator(
@@ -38,8 +38,8 @@ fn draft(nodes: u8, plan: RolloutPlan) -> Rollouts {
         },
     )
     .unwrap();
-    let nodes = (0..nodes).map(node).collect();
-    operator(&mut state, EventKind::Enrolled { rollout: rollout(0), nodes }).unwrap();
+    let gateways = (0..gateways).map(gateway).collect();
+    operator(&mut state, EventKind::Enrolled { rollout: rollout(0), gateways }).unwrap();
     state
 }
 
@@ -51,14 +51,14 @@ fn progress(state: &Rollouts) -> Progress {
     state.progress(&rollout(0)).unwrap()
 }
 
-/// Reports `verdict` for up to `most` nodes that have not reported yet.
+/// Reports `verdict` for up to `most` gateways that have not reported yet.
 fn report(state: &mut Rollouts, now: u64, most: usize, verdict: Verdict) {
-    let reports: Vec<NodeVerdict> = state
+    let reports: Vec<GatewayVerdict> = state
         .outstanding()
         .take(most)
         .map(|n| {
             let number = state.assignment(n).unwrap().number;
-            NodeVerdict { node: n.clone(), number, model: None, verdict, reason: "unhealthy".into() }
+            GatewayVerdict { gateway: n.clone(), number, model: None, verdict, reason: "unhealthy".into() }
         })
         .collect();
     lead(state, now, EventKind::Reported { reports }).unwrap();
@@ -101,8 +101,8 @@ fn gateway_order_is_deterministic_and_differs_per_rollout() {
             },
         )
         .unwrap();
-        let nodes = (0..100).map(node).collect();
-        operator(&mut state, EventKind::Enrolled { rollout: rollout(n), nodes }).unwrap();
+        let gateways = (0..100).map(gateway).collect();
+        operator(&mut state, EventKind::Enrolled { rollout: rollout(n), gateways }).unwrap();
         operator(&mut state, EventKind::Started { rollout: rollout(n) }).unwrap();
         state.outstanding().next().unwrap().clone()
     };
@@ -110,7 +110,7 @@ fn gateway_order_is_deterministic_and_differs_per_rollout() {
     assert_eq!(lines, LINES);
 }
 
-/// Recorded with the first release. The order of nodes must not change during a rollout.
+/// Recorded with the first release. The order of gateways must not change during a rollout.
 const LINES: [&str; 3] = ["gateway-42", "gateway-72", "gateway-28"];
 
 #[test]
@@ -122,7 +122,7 @@ fn rollout_aborts_and_reverts_its_gateways_when_failures_exceed_threshold() {
     report(&mut state, MINUTE, 1, Verdict::Failure);
     let decided = state.decide(MINUTE);
     let [EventKind::Aborted { reason, .. }] = &decided[..] else { panic!("{decided:?}") };
-    assert_eq!(reason, "1 of 2 exposed nodes failed; the limits are 100 nodes and 5 %");
+    assert_eq!(reason, "1 of 2 exposed gateways failed; the limits are 100 gateways and 5 %");
     assert_eq!(lead(&mut state, MINUTE, decided[0].clone()), Ok(2));
     let after = state.assignment(&exposed[0]).unwrap();
     assert!(after.number > before.number && after.target.is_none());
@@ -170,14 +170,14 @@ fn rollout_completes_without_waiting_for_absent_gateways() {
     start(&mut state);
     report(&mut state, 0, 8, Verdict::Success);
     assert_eq!((progress(&state).needed, state.decide(MINUTE)), (9, vec![]));
-    let nodes: Vec<_> = state.pending_nodes(&rollout(0)).cloned().collect();
-    lead(&mut state, 0, EventKind::Absent { rollout: rollout(0), nodes }).unwrap();
+    let gateways: Vec<_> = state.pending_gateways(&rollout(0)).cloned().collect();
+    lead(&mut state, 0, EventKind::Absent { rollout: rollout(0), gateways }).unwrap();
     assert_eq!((progress(&state).absent, progress(&state).needed), (2, 8));
     assert_eq!(state.decide(MINUTE), [EventKind::Completed { rollout: rollout(0) }]);
     report(&mut state, 0, 1, Verdict::Success);
     assert_eq!((progress(&state).absent, progress(&state).succeeded), (1, 9));
     lead(&mut state, MINUTE, EventKind::Completed { rollout: rollout(0) }).unwrap();
-    // The last node still has its assignment weeks later.
+    // The last gateway still has its assignment weeks later.
     assert_eq!(state.outstanding().count(), 1);
     report(&mut state, 1_000_000 * MINUTE, 1, Verdict::Success);
     assert_eq!(state.outstanding().count(), 0);
@@ -189,8 +189,8 @@ fn gateway_enrolled_late_gets_document_of_running_or_completed_rollout() {
     let mut state = draft(10, RolloutPlan { waves: vec![half(500_000), half(1_000_000)], ..RolloutPlan::default() });
     assert_eq!(start(&mut state), 5);
     let join = |state: &mut Rollouts, n| {
-        let nodes = vec![node(n)];
-        operator(state, EventKind::Enrolled { rollout: rollout(0), nodes })
+        let gateways = vec![gateway(n)];
+        operator(state, EventKind::Enrolled { rollout: rollout(0), gateways })
     };
     assert_eq!((join(&mut state, 100), join(&mut state, 101)), (Ok(1), Ok(0)), "ceil(11 / 2) = 6 = 12 / 2");
     report(&mut state, 0, 100, Verdict::Success);
@@ -199,11 +199,11 @@ fn gateway_enrolled_late_gets_document_of_running_or_completed_rollout() {
     report(&mut state, 0, 100, Verdict::Success);
     lead(&mut state, 0, EventKind::Completed { rollout: rollout(0) }).unwrap();
     assert_eq!((join(&mut state, 103), join(&mut state, 103)), (Ok(1), Ok(0)));
-    assert_eq!(state.assignment(&node(103)).unwrap().target, Some(target(0, 1)));
+    assert_eq!(state.assignment(&gateway(103)).unwrap().target, Some(target(0, 1)));
 }
 
 #[test]
-fn node_belongs_to_one_rollout_at_a_time() {
+fn gateway_belongs_to_one_rollout_at_a_time() {
     let mut state = draft(10, RolloutPlan::default());
     let second = EventKind::Created {
         layer: None,
@@ -216,12 +216,12 @@ fn node_belongs_to_one_rollout_at_a_time() {
         rollback: false,
     };
     operator(&mut state, second).unwrap();
-    let enrol = EventKind::Enrolled { rollout: rollout(1), nodes: (5..15).map(node).collect() };
+    let enrol = EventKind::Enrolled { rollout: rollout(1), gateways: (5..15).map(gateway).collect() };
     operator(&mut state, enrol.clone()).unwrap();
     let counts = |s: &Rollouts| s.progress(&rollout(1)).map(|p| (p.members, p.held));
     assert_eq!(counts(&state), Some((5, 5)));
     assert_eq!(
-        operator(&mut state, EventKind::Assigned { nodes: vec![node(0), node(77)], target: None.into() }),
+        operator(&mut state, EventKind::Assigned { gateways: vec![gateway(0), gateway(77)], target: None.into() }),
         Ok(1)
     );
     operator(&mut state, EventKind::Aborted { rollout: rollout(0), reason: String::new() }).unwrap();
@@ -270,11 +270,11 @@ fn oldest_rollout_is_aborted_or_forgotten_when_too_many_exist() {
         operator(&mut state, EventKind::Aborted { rollout: rollout(n), reason: String::new() }).unwrap();
     }
     assert_eq!((state.ids().count(), state.progress(&rollout(0))), (ROLLOUTS_MAX, None));
-    let nodes: Vec<_> = (0..=BATCH_MAX).map(|n| format!("n{n}").as_str().into()).collect();
-    let too_many = operator(&mut state, EventKind::Departed { nodes });
+    let gateways: Vec<_> = (0..=BATCH_MAX).map(|n| format!("n{n}").as_str().into()).collect();
+    let too_many = operator(&mut state, EventKind::Departed { gateways });
     assert!(matches!(too_many, Err(EventRejection::Malformed(_))));
     assert!(matches!(
-        operator(&mut state, EventKind::Departed { nodes: vec!["".into()] }),
+        operator(&mut state, EventKind::Departed { gateways: vec!["".into()] }),
         Err(EventRejection::Malformed(_))
     ));
     let reason = "x".repeat(crate::fleet::rollout::REASON_BYTES_MAX + 1);
@@ -284,7 +284,7 @@ fn oldest_rollout_is_aborted_or_forgotten_when_too_many_exist() {
     ));
 }
 
-/// Creates and starts a rollout to one node.
+/// Creates and starts a rollout to one gateway.
 fn run(state: &mut Rollouts, n: u8, rollback: bool) -> Result<usize, EventRejection> {
     let (reason, audience) = (String::new(), Audience::default());
     let target = (!rollback).then(|| target(0, 1));
@@ -299,7 +299,7 @@ fn run(state: &mut Rollouts, n: u8, rollback: bool) -> Result<usize, EventReject
         rollback,
     };
     operator(state, created)?;
-    operator(state, EventKind::Enrolled { rollout: rollout(n), nodes: vec![node(n)] })?;
+    operator(state, EventKind::Enrolled { rollout: rollout(n), gateways: vec![gateway(n)] })?;
     operator(state, EventKind::Started { rollout: rollout(n) })
 }
 
@@ -337,7 +337,7 @@ fn rollout_that_is_never_started_is_aborted_after_a_day() {
         rollback: false,
     };
     operator(&mut state, created).unwrap();
-    assert_eq!(state.to_join(&node(1), &[]), None);
+    assert_eq!(state.to_join(&gateway(1), &[]), None);
     assert_eq!(state.decide(MINUTE + DRAFT_MS_MAX - 1), []);
     let decided = state.decide(MINUTE + DRAFT_MS_MAX).remove(0);
     assert!(matches!(decided, EventKind::Aborted { .. }));
@@ -390,7 +390,7 @@ fn rollout_history_limit_does_not_evict_rollout_that_new_gateways_still_join() {
         rollback: false,
     };
     operator(&mut state, created).unwrap();
-    operator(&mut state, EventKind::Enrolled { rollout: rollout(0), nodes: vec![node(0)] }).unwrap();
+    operator(&mut state, EventKind::Enrolled { rollout: rollout(0), gateways: vec![gateway(0)] }).unwrap();
     operator(&mut state, EventKind::Started { rollout: rollout(0) }).unwrap();
     for wave in 0..4 {
         operator(&mut state, EventKind::Passed { rollout: rollout(0), wave }).unwrap();
@@ -401,12 +401,12 @@ fn rollout_history_limit_does_not_evict_rollout_that_new_gateways_still_join() {
         run(&mut state, n, false).unwrap();
         operator(&mut state, EventKind::Aborted { rollout: rollout(n), reason: String::new() }).unwrap();
     }
-    assert_eq!((state.to_join(&node(200), &[]), state.ids().count()), (Some(&rollout(0)), ROLLOUTS_MAX));
+    assert_eq!((state.to_join(&gateway(200), &[]), state.ids().count()), (Some(&rollout(0)), ROLLOUTS_MAX));
 }
 
-/// Reports `verdict` from one node for assignment `number`.
+/// Reports `verdict` from one gateway for assignment `number`.
 fn says(state: &mut Rollouts, number: u64, verdict: Verdict) {
-    let report = NodeVerdict { node: node(1), number, model: None, verdict, reason: String::new() };
+    let report = GatewayVerdict { gateway: gateway(1), number, model: None, verdict, reason: String::new() };
     assert!(state.is_changed_by(&report), "{number} {verdict:?}");
     lead(state, 0, EventKind::Reported { reports: vec![report.clone()] }).unwrap();
     assert!(!state.is_changed_by(&report));
@@ -417,8 +417,8 @@ fn rollout_abort_restores_last_good_target_not_a_failed_one() {
     let mut state = Rollouts::default();
     lead(&mut state, 0, EventKind::Claimed).unwrap();
     let assign = |state: &mut Rollouts, n: u8| {
-        operator(state, EventKind::Assigned { nodes: vec![node(1)], target: Some(target(0, n)).into() }).unwrap();
-        state.assignment(&node(1)).unwrap().number
+        operator(state, EventKind::Assigned { gateways: vec![gateway(1)], target: Some(target(0, n)).into() }).unwrap();
+        state.assignment(&gateway(1)).unwrap().number
     };
     let push_and_abort = |state: &mut Rollouts, n: u8| {
         let (reason, audience, plan) = (String::new(), Audience::default(), RolloutPlan::default());
@@ -434,26 +434,26 @@ fn rollout_abort_restores_last_good_target_not_a_failed_one() {
             rollback: false,
         };
         operator(state, created).unwrap();
-        operator(state, EventKind::Enrolled { rollout: rollout(n), nodes: vec![node(1)] }).unwrap();
+        operator(state, EventKind::Enrolled { rollout: rollout(n), gateways: vec![gateway(1)] }).unwrap();
         operator(state, EventKind::Started { rollout: rollout(n) }).unwrap();
         operator(state, EventKind::Aborted { rollout: rollout(n), reason: String::new() }).unwrap();
-        state.assignment(&node(1)).unwrap().target
+        state.assignment(&gateway(1)).unwrap().target
     };
     let number = assign(&mut state, 1);
     says(&mut state, number, Verdict::Success);
     let number = assign(&mut state, 2);
     says(&mut state, number, Verdict::Failure);
     assert_eq!(push_and_abort(&mut state, 1), Some(target(0, 1)), "2 failed there");
-    // The node is reverted and the next rollout is aborted before it reports. The first rollout's document does not
+    // The gateway is reverted and the next rollout is aborted before it reports. The first rollout's document does not
     // return.
     assert_eq!(push_and_abort(&mut state, 2), Some(target(0, 1)));
-    // An assignment without a report stays valid, because the node was offline.
+    // An assignment without a report stays valid, because the gateway was offline.
     let number = assign(&mut state, 3);
     assert_eq!(push_and_abort(&mut state, 3), Some(target(0, 3)));
     says(&mut state, number, Verdict::Success);
     assert_eq!(push_and_abort(&mut state, 4), Some(target(0, 3)));
     // A document is no revert target if it fails after an initial success, or if its failure is reported late.
-    let number = state.assignment(&node(1)).unwrap().number;
+    let number = state.assignment(&gateway(1)).unwrap().number;
     says(&mut state, number, Verdict::Success);
     let number = assign(&mut state, 4);
     let last = assign(&mut state, 5);
@@ -475,9 +475,9 @@ fn rollout_log_begins_only_once() {
 #[test]
 fn rollout_log_trimmed_of_its_first_record_still_yields_assignments() {
     let mut state = Rollouts::default();
-    operator(&mut state, EventKind::Assigned { nodes: vec![node(1)], target: None.into() }).unwrap();
+    operator(&mut state, EventKind::Assigned { gateways: vec![gateway(1)], target: None.into() }).unwrap();
     assert_eq!(operator(&mut state, EventKind::Begun { id: "late".into() }), Err(EventRejection::AlreadyStarted));
-    assert_eq!((state.log(), state.assignment(&node(1)).unwrap().number), (None, 1));
+    assert_eq!((state.log(), state.assignment(&gateway(1)).unwrap().number), (None, 1));
 }
 
 #[test]
@@ -501,10 +501,10 @@ fn rollout_records_from_earlier_releases_round_trip_unchanged() {
     let golden = [
         r#"{"at_ms":1,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":"claimed"}"#,
         r#"{"at_ms":2,"by":{"operator":{"name":"ada"}},"what":{"created":{"rollout":"r","target":"0101010101010101010101010101010101010101010101010101010101010101","plan":{"waves":[{"share_ppm":1000000,"soak_ms":5,"approval":true}],"failures_max":1,"failures_share_max_ppm":2,"successes_share_min_ppm":3,"on_failure":"abort"}}}}"#,
-        r#"{"at_ms":3,"by":{"operator":{"name":"ada"}},"what":{"enrolled":{"rollout":"r","nodes":["press-7"]}}}"#,
-        r#"{"at_ms":4,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"reported":{"reports":[{"node":"press-7","number":3,"verdict":"failure","reason":"unhealthy"}]}}}"#,
+        r#"{"at_ms":3,"by":{"operator":{"name":"ada"}},"what":{"enrolled":{"rollout":"r","gateways":["press-7"]}}}"#,
+        r#"{"at_ms":4,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"reported":{"reports":[{"gateway":"press-7","number":3,"verdict":"failure","reason":"unhealthy"}]}}}"#,
         r#"{"at_ms":5,"by":{"operator":{"name":"ada"}},"what":{"advanced":{"rollout":"r","wave":1}}}"#,
-        r#"{"at_ms":6,"by":{"operator":{"name":"ada"}},"what":{"assigned":{"nodes":["press-7"],"target":{"layers":[]}}}}"#,
+        r#"{"at_ms":6,"by":{"operator":{"name":"ada"}},"what":{"assigned":{"gateways":["press-7"],"target":{"layers":[]}}}}"#,
     ];
     let since_then = [
         r#"{"at_ms":7,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"soaking":{"rollout":"r"}}}"#,
@@ -522,10 +522,10 @@ fn rollout_counts_gateway_reporting_both_success_and_failure_as_failed() {
     for order in [[Verdict::Success, Verdict::Failure], [Verdict::Failure, Verdict::Success]] {
         let mut state = draft(10, RolloutPlan::default());
         assert_eq!(start(&mut state), 1);
-        let node = state.outstanding().next().unwrap().clone();
-        let number = state.assignment(&node).unwrap().number;
+        let gateway = state.outstanding().next().unwrap().clone();
+        let number = state.assignment(&gateway).unwrap().number;
         let say = |state: &mut Rollouts, number, verdict| {
-            let report = NodeVerdict { node: node.clone(), number, model: None, verdict, reason: String::new() };
+            let report = GatewayVerdict { gateway: gateway.clone(), number, model: None, verdict, reason: String::new() };
             lead(state, 0, EventKind::Reported { reports: vec![report] }).unwrap()
         };
         assert_eq!(say(&mut state, number - 1, Verdict::Failure), 1, "it is sent the newer one again");

@@ -2,20 +2,20 @@
 
 use proptest::prelude::*;
 
-use super::world::{World, model, model_works, node, rollout, target, works};
+use super::world::{World, model, model_works, gateway, rollout, target, works};
 use crate::fleet::rollout::{ALL_PPM, EventKind, Gates, OnFailure, RolloutPlan, Rollouts, Stage, Wave};
 use tidegate_common::sys::proptest_runs::{cases, count, count_case};
 use tidegate_fleet::artifact::Mode;
 
 const ROLLOUTS: u8 = 3;
-const NODES: u8 = 14;
+const GATEWAYS: u8 = 14;
 
 #[derive(Clone, Debug)]
 enum Step {
     Create(u8, u8, RolloutPlan),
     /// Creates a rollout of a model version in a given mode.
     CreateModel(u8, (u8, u8, u8), RolloutPlan),
-    /// A node's measurements violate a gate.
+    /// A gateway's measurements violate a gate.
     Gate(usize, u8),
     Enrol(u8, u8, u8),
     Start(u8),
@@ -77,12 +77,12 @@ fn skew() -> impl Strategy<Value = i64> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (r, n, c) = (0..ROLLOUTS, 0..NODES, 0..2usize);
+    let (r, n, c) = (0..ROLLOUTS, 0..GATEWAYS, 0..2usize);
     let (r2, n2, c2) = (r.clone(), n.clone(), c.clone());
     let operators = prop_oneof![
         3 => (r.clone(), 0..5u8, plan()).prop_map(|(r, t, p)| Step::Create(r, t, p)),
         3 => (r.clone(), (0..2u8, 0..3u8, 0..3u8), plan()).prop_map(|(r, m, p)| Step::CreateModel(r, m, p)),
-        4 => (r.clone(), n.clone(), 1..NODES).prop_map(|(r, a, b)| Step::Enrol(r, a, b)),
+        4 => (r.clone(), n.clone(), 1..GATEWAYS).prop_map(|(r, a, b)| Step::Enrol(r, a, b)),
         5 => r.clone().prop_map(Step::Start),
         2 => (r.clone(), 0..4usize).prop_map(|(r, w)| Step::Approve(r, w)),
         1 => (r.clone(), 0..4usize).prop_map(|(r, w)| Step::Pass(r, w)),
@@ -117,27 +117,27 @@ fn play(world: &mut World, step: &Step) {
     let id = |r: &u8| rollout(*r);
     let reason = || "as the test says".to_owned();
     match step {
-        // Failing on all nodes, on some, on none.
+        // Failing on all gateways, on some, on none.
         Step::Create(r, t, plan) => {
             world.create(*r, (*t > 0).then(|| target([0, 0, 0, 3, 8][usize::from(*t)], *t)), plan.clone())
         }
-        Step::Enrol(r, first, count) => world.enrol(*r, (*first..first.saturating_add(*count)).filter(|n| *n < NODES)),
+        Step::Enrol(r, first, count) => world.enrol(*r, (*first..first.saturating_add(*count)).filter(|n| *n < GATEWAYS)),
         Step::Start(r) => world.operator(EventKind::Started { rollout: id(r) }),
         Step::Approve(r, wave) => world.operator(EventKind::Approved { rollout: id(r), wave: *wave }),
         Step::Pass(r, wave) => world.operator(EventKind::Passed { rollout: id(r), wave: *wave }),
         Step::Pause(r) => world.operator(EventKind::Paused { rollout: id(r), reason: reason() }),
         Step::Resume(r) => world.operator(EventKind::Resumed { rollout: id(r) }),
         Step::Abort(r) => world.operator(EventKind::Aborted { rollout: id(r), reason: reason() }),
-        Step::Depart(n) => world.operator(EventKind::Departed { nodes: vec![node(*n)] }),
+        Step::Depart(n) => world.operator(EventKind::Departed { gateways: vec![gateway(*n)] }),
         Step::Assign(n, t) => {
-            let nodes = world.install(std::iter::once(*n));
-            world.operator(EventKind::Assigned { nodes, target: (*t > 0).then(|| target(0, 100 + t)).into() });
+            let gateways = world.install(std::iter::once(*n));
+            world.operator(EventKind::Assigned { gateways, target: (*t > 0).then(|| target(0, 100 + t)).into() });
         }
         Step::CreateModel(r, (m, v, mode), plan) => world.create_of(*r, None, Some(model(*m, *v, *mode)), plan.clone()),
-        Step::Gate(c, n) => world.gate(*c, &node(*n)),
+        Step::Gate(c, n) => world.gate(*c, &gateway(*n)),
         Step::Model(n, (m, v, mode)) => {
-            let nodes = world.install(std::iter::once(*n));
-            world.operator(EventKind::ModelAssigned { nodes, model: model(*m, *v, *mode), reason: reason() });
+            let gateways = world.install(std::iter::once(*n));
+            world.operator(EventKind::ModelAssigned { gateways, model: model(*m, *v, *mode), reason: reason() });
         }
         Step::Read(c, most) => world.read(*c, *most),
         Step::Claim(c) => world.claim(*c),
@@ -147,9 +147,9 @@ fn play(world: &mut World, step: &Step) {
         Step::Die(c) => world.die(*c),
         Step::Report(c, which, acknowledged) => world.take_report(*c, *which, *acknowledged),
         Step::Lose(which) => world.lose_report(*which),
-        Step::Deliver(n) => world.deliver(&node(*n)),
+        Step::Deliver(n) => world.deliver(&gateway(*n)),
         Step::Online(n, online) => {
-            if let Some(gateway) = world.gateways.get_mut(&node(*n)) {
+            if let Some(gateway) = world.gateways.get_mut(&gateway(*n)) {
                 gateway.online = *online;
             }
         }
@@ -188,8 +188,8 @@ fn counts(state: &Rollouts) -> Vec<impl PartialEq + std::fmt::Debug + use<>> {
 }
 
 fn all_is_where_it_should_be(world: &World) {
-    assert_eq!(world.truth.outstanding().count(), 0, "every node has reported on its assignment");
-    for name in world.model.nodes() {
+    assert_eq!(world.truth.outstanding().count(), 0, "every gateway has reported on its assignment");
+    for name in world.model.gateways() {
         let assignment = world.truth.assignment(name).unwrap();
         let gateway = world.gateways.get(name).cloned().unwrap_or_default();
         assert_eq!(gateway.number, assignment.number, "{name}");
@@ -240,7 +240,7 @@ proptest! {
         all_is_where_it_should_be(&world);
         for r in 0..ROLLOUTS {
             let Some(progress) = world.truth.progress(&rollout(r)) else { continue };
-            // A draft is the operator's to start; one whose only nodes have departed, or whose failures were
+            // A draft is the operator's to start; one whose only gateways have departed, or whose failures were
             // accepted by resuming, is the operator's to end.
             let left = progress.exposed == 0 || progress.failed > 0;
             prop_assert!(progress.stage != Stage::Running || left, "{:?}", progress);
@@ -265,16 +265,16 @@ proptest! {
 
     /// The controller crashes after each of its writes, and another takes over.
     fn controllers_die(
-        plan in plan(), nodes in 1..25u8, failing in 0..3u8, offline in prop::collection::btree_set(0..25u8, 0..5),
+        plan in plan(), gateways in 1..25u8, failing in 0..3u8, offline in prop::collection::btree_set(0..25u8, 0..5),
     ) {
         count_case();
         let mut world = World::default();
         world.create(0, Some(target(failing, 1)), plan.clone());
-        world.enrol(0, 0..nodes);
+        world.enrol(0, 0..gateways);
         world.operator(EventKind::Started { rollout: rollout(0) });
         (0..5).for_each(|wave| world.operator(EventKind::Approved { rollout: rollout(0), wave }));
         for n in offline {
-            world.gateways.entry(node(n)).and_modify(|g| g.online = false);
+            world.gateways.entry(gateway(n)).and_modify(|g| g.online = false);
         }
         for life in 0..14 {
             let c = life % 2;
@@ -283,8 +283,8 @@ proptest! {
             world.claim(c);
             world.read(c, usize::MAX);
             world.resend(c);
-            (0..nodes).for_each(|n| world.deliver(&node(n)));
-            for _ in 0..nodes * 2 {
+            (0..gateways).for_each(|n| world.deliver(&gateway(n)));
+            for _ in 0..gateways * 2 {
                 world.take_report(c, 0, true);
             }
             world.read(c, usize::MAX);
@@ -297,7 +297,7 @@ proptest! {
         }
         let progress = world.truth.progress(&rollout(0)).unwrap();
         let paused = plan.on_failure == OnFailure::Pause && progress.paused.is_some();
-        // If a whole wave is offline, no node has succeeded.
+        // If a whole wave is offline, no gateway has succeeded.
         let nobody = progress.succeeded == 0 && progress.absent > 0;
         prop_assert!(!progress.stage.is_active() || paused || nobody, "{:?}", progress);
         ends(&mut world);
@@ -319,13 +319,13 @@ proptest! {
         world.claim(0);
         world.read(0, usize::MAX);
         world.resend(0);
-        (0..4).for_each(|n| world.deliver(&node(n)));
-        // One of the two nodes reports. An operator removes the other, so the wave has enough successes at a time from
+        (0..4).for_each(|n| world.deliver(&gateway(n)));
+        // One of the two gateways reports. An operator removes the other, so the wave has enough successes at a time from
         // the operator's clock.
         world.take_report(0, 0, true);
         match resumed {
-            true => (0..4).map(node).filter(|n| world.truth.is_outstanding(n)).collect::<Vec<_>>().into_iter()
-                .for_each(|n| world.operator(EventKind::Departed { nodes: vec![n] })),
+            true => (0..4).map(gateway).filter(|n| world.truth.is_outstanding(n)).collect::<Vec<_>>().into_iter()
+                .for_each(|n| world.operator(EventKind::Departed { gateways: vec![n] })),
             false => world.take_report(0, 0, true),
         }
         let tick = |world: &mut World, c| { world.read(c, usize::MAX); world.decide(c, false); world.read(c, usize::MAX); };
@@ -345,9 +345,9 @@ proptest! {
         }
     }
 
-    /// Rolls out a target that fails on every node.
+    /// Rolls out a target that fails on every gateway.
     fn a_bad_push(
-        plan in plan(), nodes in 1..40u8, steps in prop::collection::vec(step(), 0..60), mode in prop::option::of(0..2u8),
+        plan in plan(), gateways in 1..40u8, steps in prop::collection::vec(step(), 0..60), mode in prop::option::of(0..2u8),
     ) {
         count_case();
         let mut world = World::default();
@@ -356,11 +356,11 @@ proptest! {
             None => world.create(0, Some(target(8, 1)), plan),
             Some(mode) => world.create_of(0, None, Some(model(0, 2, mode)), plan),
         }
-        world.enrol(0, 0..nodes);
+        world.enrol(0, 0..gateways);
         world.operator(EventKind::Started { rollout: rollout(0) });
-        let most = (usize::from(nodes) * share as usize).div_ceil(ALL_PPM as usize).max(1);
+        let most = (usize::from(gateways) * share as usize).div_ceil(ALL_PPM as usize).max(1);
         for step in &steps {
-            // Skips steps that pass the wave manually or change the set of nodes.
+            // Skips steps that pass the wave manually or change the set of gateways.
             if !matches!(step, Step::Pass(0, _) | Step::Enrol(..) | Step::Depart(_) | Step::Create(..) | Step::CreateModel(..)) {
                 play(&mut world, step);
             }

@@ -1,8 +1,8 @@
 //! Tests individual scenarios of model rollouts.
 
-use super::world::{model, node, rollout, target};
+use super::world::{model, gateway, rollout, target};
 use crate::fleet::rollout::{
-    Audience, Author, Event, EventKind, EventRejection, Gates, NodeId, NodeVerdict, RolloutPlan, Rollouts, Stage,
+    Audience, Author, Event, EventKind, EventRejection, Gates, GatewayName, GatewayVerdict, RolloutPlan, Rollouts, Stage,
     Verdict, VerdictModel, Wave,
 };
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
@@ -11,11 +11,11 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 const ACTIVE: u8 = 0;
 const SHADOW: u8 = 1;
 
-fn operator(state: &mut Rollouts, what: EventKind) -> Result<Vec<NodeId>, EventRejection> {
+fn operator(state: &mut Rollouts, what: EventKind) -> Result<Vec<GatewayName>, EventRejection> {
     state.apply(&Event { at_ms: 0, by: Author::Operator { name: "ada".into() }, what })
 }
 
-fn lead(state: &mut Rollouts, what: EventKind) -> Result<Vec<NodeId>, EventRejection> {
+fn lead(state: &mut Rollouts, what: EventKind) -> Result<Vec<GatewayName>, EventRejection> {
     state.apply(&Event { at_ms: 0, by: Author::Controller { epoch: 1, name: "cloud-a".into() }, what })
 }
 
@@ -29,13 +29,13 @@ fn at_once() -> RolloutPlan {
     RolloutPlan { waves: vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }], ..RolloutPlan::default() }
 }
 
-/// Starts a rollout for all current and future gateways, and exposes `nodes`.
+/// Starts a rollout for all current and future gateways, and exposes `gateways`.
 fn run(
     state: &mut Rollouts,
     n: u8,
     model: Option<ModelAssignment>,
-    nodes: &[NodeId],
-) -> Result<Vec<NodeId>, EventRejection> {
+    gateways: &[GatewayName],
+) -> Result<Vec<GatewayName>, EventRejection> {
     let (reason, audience) = (String::new(), Audience { all: true, groups: Vec::new() });
     let target = model.is_none().then(|| target(0, n));
     let (rollout, plan, rollback) = (rollout(n), at_once(), false);
@@ -43,7 +43,7 @@ fn run(
         state,
         EventKind::Created { layer: None, rollout: rollout.clone(), target, model, plan, reason, audience, rollback },
     )?;
-    operator(state, EventKind::Enrolled { rollout: rollout.clone(), nodes: nodes.to_vec() })?;
+    operator(state, EventKind::Enrolled { rollout: rollout.clone(), gateways: gateways.to_vec() })?;
     operator(state, EventKind::Started { rollout })
 }
 
@@ -52,25 +52,25 @@ fn complete(state: &mut Rollouts, n: u8) {
     lead(state, EventKind::Completed { rollout: rollout(n) }).unwrap();
 }
 
-fn give(state: &mut Rollouts, node: &NodeId, model: ModelAssignment) {
-    operator(state, EventKind::ModelAssigned { nodes: vec![node.clone()], model, reason: String::new() }).unwrap();
+fn give(state: &mut Rollouts, gateway: &GatewayName, model: ModelAssignment) {
+    operator(state, EventKind::ModelAssigned { gateways: vec![gateway.clone()], model, reason: String::new() }).unwrap();
 }
 
-/// Reports `verdict` for `model` in the node's current assignment, or for its document if `model` is `None`.
-fn says(state: &mut Rollouts, node: &NodeId, model: Option<&ModelAssignment>, verdict: Verdict) {
-    let number = state.assignment(node).unwrap().number;
+/// Reports `verdict` for `model` in the gateway's current assignment, or for its document if `model` is `None`.
+fn says(state: &mut Rollouts, gateway: &GatewayName, model: Option<&ModelAssignment>, verdict: Verdict) {
+    let number = state.assignment(gateway).unwrap().number;
     let mode = |model: &ModelAssignment| (verdict == Verdict::Success).then_some(model.mode);
     let said =
         |model: &ModelAssignment| VerdictModel { name: model.name.clone(), version: model.version, mode: mode(model) };
-    let report = NodeVerdict { node: node.clone(), number, model: model.map(said), verdict, reason: String::new() };
+    let report = GatewayVerdict { gateway: gateway.clone(), number, model: model.map(said), verdict, reason: String::new() };
     assert!(state.is_changed_by(&report), "{report:?}");
     lead(state, EventKind::Reported { reports: vec![report.clone()] }).unwrap();
     assert!(!state.is_changed_by(&report));
 }
 
-/// Returns the name, version and mode of each model assigned to `node`.
-fn has(state: &Rollouts, node: &NodeId) -> Vec<(String, u64, Mode)> {
-    let assigned = state.assignment(node).map(|assigned| assigned.models).unwrap_or_default();
+/// Returns the name, version and mode of each model assigned to `gateway`.
+fn has(state: &Rollouts, gateway: &GatewayName) -> Vec<(String, u64, Mode)> {
+    let assigned = state.assignment(gateway).map(|assigned| assigned.models).unwrap_or_default();
     assigned.into_iter().map(|m| (m.name.to_string(), m.version, m.mode)).collect()
 }
 
@@ -80,7 +80,7 @@ fn press(version: u64, mode: Mode) -> (String, u64, Mode) {
 
 #[test]
 fn model_rollout_does_not_count_document_success_report_as_model_success() {
-    let (mut state, one) = (begun(), node(1));
+    let (mut state, one) = (begun(), gateway(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
     let shadow = model(0, 1, SHADOW);
@@ -88,25 +88,25 @@ fn model_rollout_does_not_count_document_success_report_as_model_success() {
     assert!(exposed.iter().eq([&one]));
     let succeeded = |state: &Rollouts| state.progress(&rollout(0)).unwrap().succeeded;
     says(&mut state, &one, None, Verdict::Success);
-    assert_eq!((succeeded(&state), state.outstanding().count(), state.pending_nodes(&rollout(0)).count()), (0, 0, 1));
+    assert_eq!((succeeded(&state), state.outstanding().count(), state.pending_gateways(&rollout(0)).count()), (0, 0, 1));
     // Reports about the already active version, or about the shadow version in another mode, do not count either.
     let number = state.assignment(&one).unwrap().number;
     for (version, mode) in [(1, Some(Mode::Active)), (2, Some(Mode::Active)), (3, Some(Mode::Shadow)), (1, None)] {
         let said = Some(VerdictModel { name: shadow.name.clone(), version, mode });
         let verdict = if mode.is_some() { Verdict::Success } else { Verdict::Failure };
-        let report = NodeVerdict { node: one.clone(), number, model: said, verdict, reason: String::new() };
+        let report = GatewayVerdict { gateway: one.clone(), number, model: said, verdict, reason: String::new() };
         assert!(!state.is_changed_by(&report), "{report:?}");
         lead(&mut state, EventKind::Reported { reports: vec![report] }).unwrap();
     }
     assert_eq!((succeeded(&state), state.progress(&rollout(0)).unwrap().failed), (0, 0));
     says(&mut state, &one, Some(&shadow), Verdict::Success);
-    assert_eq!((succeeded(&state), state.pending_nodes(&rollout(0)).count()), (1, 0));
+    assert_eq!((succeeded(&state), state.pending_gateways(&rollout(0)).count()), (1, 0));
 }
 
 #[test]
 fn model_rollout_abort_reverts_only_that_model() {
-    let (mut state, one, two) = (begun(), node(1), node(2));
-    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: Some(target(0, 9)).into() }).unwrap();
+    let (mut state, one, two) = (begun(), gateway(1), gateway(2));
+    operator(&mut state, EventKind::Assigned { gateways: vec![one.clone()], target: Some(target(0, 9)).into() }).unwrap();
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(1, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
@@ -122,15 +122,15 @@ fn model_rollout_abort_reverts_only_that_model() {
         back.sort();
         assert_eq!(back, [press(1, Mode::Active), other.clone()]);
         assert_eq!(state.assignment(&one).unwrap().target, Some(target(0, 9)));
-        // This node had no earlier version.
+        // This gateway had no earlier version.
         assert_eq!(has(&state, &two), [press(2, Mode::Off)]);
         says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
     }
 }
 
 #[test]
-fn reverted_node_regains_its_previous_shadow_model() {
-    let (mut state, one) = (begun(), node(1));
+fn reverted_gateway_regains_its_previous_shadow_model() {
+    let (mut state, one) = (begun(), gateway(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(0, 1, SHADOW));
     says(&mut state, &one, Some(&model(0, 1, SHADOW)), Verdict::Success);
@@ -142,15 +142,15 @@ fn reverted_node_regains_its_previous_shadow_model() {
 
 #[test]
 fn failed_model_is_dropped_from_later_assignments() {
-    let (mut state, one) = (begun(), node(1));
+    let (mut state, one) = (begun(), gateway(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
     give(&mut state, &one, model(0, 1, ACTIVE));
     says(&mut state, &one, Some(&model(0, 1, ACTIVE)), Verdict::Failure);
     assert_eq!(has(&state, &one), [press(2, Mode::Active)], "until something is assigned");
-    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: None.into() }).unwrap();
+    operator(&mut state, EventKind::Assigned { gateways: vec![one.clone()], target: None.into() }).unwrap();
     assert_eq!(has(&state, &one), [press(1, Mode::Active)]);
-    // A model that never succeeded leaves the assignment, so the node keeps its local version.
+    // A model that never succeeded leaves the assignment, so the gateway keeps its local version.
     give(&mut state, &one, model(1, 0, ACTIVE));
     says(&mut state, &one, Some(&model(1, 0, ACTIVE)), Verdict::Failure);
     give(&mut state, &one, model(2, 0, ACTIVE));
@@ -159,7 +159,7 @@ fn failed_model_is_dropped_from_later_assignments() {
 
 #[test]
 fn new_gateway_joins_newest_completed_rollout_of_document_and_of_each_model() {
-    let (mut state, one, two) = (begun(), node(1), node(2));
+    let (mut state, one, two) = (begun(), gateway(1), gateway(2));
     let all = [
         (0, None),
         (1, Some(model(0, 0, ACTIVE))),
@@ -175,13 +175,13 @@ fn new_gateway_joins_newest_completed_rollout_of_document_and_of_each_model() {
     let mut joined = Vec::new();
     while let Some(id) = state.to_join(&two, &[]).cloned() {
         assert_eq!(
-            lead(&mut state, EventKind::Enrolled { rollout: id.clone(), nodes: vec![two.clone()] }).unwrap().len(),
+            lead(&mut state, EventKind::Enrolled { rollout: id.clone(), gateways: vec![two.clone()] }).unwrap().len(),
             1
         );
         assert!(!joined.contains(&id), "{id} twice");
         joined.push(id);
     }
-    // The node joins the newest rollout of each kind. A shadow that ended when another version was activated does not
+    // The gateway joins the newest rollout of each kind. A shadow that ended when another version was activated does not
     // return.
     assert_eq!(joined, [rollout(0), rollout(1), rollout(4), rollout(5)]);
     assert_eq!(
@@ -190,17 +190,17 @@ fn new_gateway_joins_newest_completed_rollout_of_document_and_of_each_model() {
     );
     assert_eq!((has(&state, &two), state.to_join(&one, &[])), (has(&state, &one), None));
     // A version assigned since then supersedes only rollouts of the same kind.
-    let three = node(3);
+    let three = gateway(3);
     give(&mut state, &three, model(0, 1, ACTIVE));
     assert_eq!(state.to_join(&three, &[]), Some(&rollout(0)));
-    let standing = |n: u8| EventKind::Enrolled { rollout: rollout(n), nodes: vec![node(3)] };
+    let standing = |n: u8| EventKind::Enrolled { rollout: rollout(n), gateways: vec![gateway(3)] };
     assert_eq!((lead(&mut state, standing(1)).unwrap().len(), lead(&mut state, standing(0)).unwrap().len()), (0, 1));
     assert_eq!(state.to_join(&three, &[]), Some(&rollout(4)));
 }
 
 #[test]
 fn new_gateway_joins_last_completed_rollout_after_newer_one_is_aborted() {
-    let (one, two) = (node(1), node(2));
+    let (one, two) = (gateway(1), gateway(2));
     for mode in [None, Some(ACTIVE), Some(SHADOW)] {
         let mut state = begun();
         let brings = |version| mode.map(|mode| model(0, version, mode));
@@ -209,21 +209,21 @@ fn new_gateway_joins_last_completed_rollout_after_newer_one_is_aborted() {
         run(&mut state, 1, brings(1), std::slice::from_ref(&one)).unwrap();
         let join = |state: &mut Rollouts, n: u8| {
             assert_eq!(state.to_join(&two, &[]), Some(&rollout(n)), "{mode:?}");
-            lead(state, EventKind::Enrolled { rollout: rollout(n), nodes: vec![two.clone()] }).unwrap().len()
+            lead(state, EventKind::Enrolled { rollout: rollout(n), gateways: vec![two.clone()] }).unwrap().len()
         };
         assert_eq!(join(&mut state, 1), 1);
         operator(&mut state, EventKind::Aborted { rollout: rollout(1), reason: String::new() }).unwrap();
         assert_eq!(state.to_join(&one, &[]), None, "it has that: {mode:?}");
         assert_eq!(join(&mut state, 0), 1);
         assert_eq!(state.to_join(&two, &[]), None, "{mode:?}");
-        let target = |node: &NodeId| state.assignment(node).unwrap().target;
+        let target = |gateway: &GatewayName| state.assignment(gateway).unwrap().target;
         assert_eq!((target(&two), has(&state, &two)), (target(&one), has(&state, &one)));
     }
 }
 
 #[test]
-fn model_rollout_skips_node_at_its_model_limit() {
-    let (mut state, one) = (begun(), node(1));
+fn model_rollout_skips_gateway_at_its_model_limit() {
+    let (mut state, one) = (begun(), gateway(1));
     let named = |n: usize| ModelAssignment { name: ModelName::parse(&format!("m{n}")).unwrap(), ..model(0, 0, ACTIVE) };
     (0..MODELS_MAX).for_each(|n| give(&mut state, &one, named(n)));
     let void = run(&mut state, 0, Some(model(0, 0, ACTIVE)), std::slice::from_ref(&one));
@@ -238,7 +238,7 @@ fn model_rollout_skips_node_at_its_model_limit() {
 /// The revert target used two slots, and other models were added since.
 #[test]
 fn reverting_a_model_keeps_gateway_within_its_model_count_limit() {
-    let (mut state, one) = (begun(), node(1));
+    let (mut state, one) = (begun(), gateway(1));
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(0, 1, SHADOW));
     says(&mut state, &one, Some(&model(0, 1, SHADOW)), Verdict::Success);
@@ -252,7 +252,7 @@ fn reverting_a_model_keeps_gateway_within_its_model_count_limit() {
             run(&mut state, 0, Some(model(0, 1, ACTIVE)), std::slice::from_ref(&one)).unwrap();
             operator(&mut state, EventKind::Aborted { rollout: rollout(0), reason: String::new() }).unwrap();
         } else {
-            operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: None.into() }).unwrap();
+            operator(&mut state, EventKind::Assigned { gateways: vec![one.clone()], target: None.into() }).unwrap();
         }
         let has = has(&state, &one);
         assert!(has.len() == MODELS_MAX && has.contains(&press(1, Mode::Active)), "{has:?}");
@@ -293,7 +293,7 @@ fn rollout_creation_rejects_invalid_combinations_of_document_model_and_gates() {
 fn model_rollout_records_from_earlier_release_round_trip_unchanged() {
     let golden = [
         r#"{"at_ms":1,"by":{"operator":{"name":"ada"}},"what":{"created":{"rollout":"r","target":null,"model":{"name":"press","version":7,"digest":"0101010101010101010101010101010101010101010101010101010101010101","mode":"shadow"},"plan":{"waves":[{"share_ppm":1000000,"soak_ms":5,"approval":true}],"failures_max":1,"failures_share_max_ppm":2,"successes_share_min_ppm":3,"on_failure":"abort","gates":{"events_min":50,"disagreed_share_max_ppm":20000}}}}}"#,
-        r#"{"at_ms":2,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"reported":{"reports":[{"node":"press-7","number":3,"model":{"name":"press","version":7,"mode":"shadow"},"verdict":"success"},{"node":"press-8","number":3,"model":{"name":"press","version":7},"verdict":"failure","reason":"alarms"}]}}}"#,
+        r#"{"at_ms":2,"by":{"controller":{"epoch":1,"name":"cloud-a"}},"what":{"reported":{"reports":[{"gateway":"press-7","number":3,"model":{"name":"press","version":7,"mode":"shadow"},"verdict":"success"},{"gateway":"press-8","number":3,"model":{"name":"press","version":7},"verdict":"failure","reason":"alarms"}]}}}"#,
     ];
     for text in golden {
         let event: Event = serde_json::from_str(text).unwrap();

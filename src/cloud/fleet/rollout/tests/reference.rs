@@ -1,10 +1,10 @@
-//! Reference model of rollouts. It derives sets of nodes and their assignments from the events alone.
+//! Reference model of rollouts. It derives sets of gateways and their assignments from the events alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::reference_assignments::ModelsHad;
 use crate::fleet::rollout::{
-    ALL_PPM, Assignment, Author, Event, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, Rollouts, Stage,
+    ALL_PPM, Assignment, Author, Event, EventKind, EventRejection, GatewayName, GatewayVerdict, RolloutId, Rollouts, Stage,
     TargetDigest, Verdict,
 };
 use tidegate_fleet::artifact::ModelAssignment;
@@ -20,27 +20,27 @@ type Meaning = (Option<TargetDigest>, Vec<ModelAssignment>);
 
 #[derive(Default)]
 pub struct Model {
-    /// Each node's assignments and verdicts, oldest first. Only the newest unreported assignment is kept.
-    has: BTreeMap<NodeId, Vec<Had>>,
-    meaning: BTreeMap<(NodeId, u64), Meaning>,
-    /// The exposed nodes of each rollout.
-    exposed: BTreeMap<RolloutId, BTreeSet<NodeId>>,
-    pub members: BTreeMap<RolloutId, BTreeSet<NodeId>>,
+    /// Each gateway's assignments and verdicts, oldest first. Only the newest unreported assignment is kept.
+    has: BTreeMap<GatewayName, Vec<Had>>,
+    meaning: BTreeMap<(GatewayName, u64), Meaning>,
+    /// The exposed gateways of each rollout.
+    exposed: BTreeMap<RolloutId, BTreeSet<GatewayName>>,
+    pub members: BTreeMap<RolloutId, BTreeSet<GatewayName>>,
     waves: BTreeMap<RolloutId, usize>,
-    /// Each node's assignment history per model.
+    /// Each gateway's assignment history per model.
     models: ModelsHad,
     lead: (u64, String),
 }
 
 impl Model {
     /// Asserts that an assignment sent by any controller matches the log at that position.
-    pub fn sent(&self, node: &NodeId, sent: &Assignment) {
+    pub fn sent(&self, gateway: &GatewayName, sent: &Assignment) {
         let meaning = (sent.target, sent.models.clone());
-        assert_eq!(self.meaning.get(&(node.clone(), sent.number)), Some(&meaning), "{node} {}", sent.number);
+        assert_eq!(self.meaning.get(&(gateway.clone(), sent.number)), Some(&meaning), "{gateway} {}", sent.number);
     }
 
     /// Checks the `result` and `state` that `event` produced. The state's index is the event's position in the log.
-    pub fn check(&mut self, event: &Event, result: &Result<Vec<NodeId>, EventRejection>, state: &Rollouts) {
+    pub fn check(&mut self, event: &Event, result: &Result<Vec<GatewayName>, EventRejection>, state: &Rollouts) {
         let needs_lead = matches!(
             event.what,
             EventKind::Advanced { .. }
@@ -64,7 +64,7 @@ impl Model {
         }
         let Ok(changed) = result else { return };
         match &event.what {
-            EventKind::Enrolled { rollout, nodes } => self.enrolled(rollout, nodes, changed, state),
+            EventKind::Enrolled { rollout, gateways } => self.enrolled(rollout, gateways, changed, state),
             EventKind::Started { rollout } => self.exposes(rollout, 0, changed, state),
             EventKind::Advanced { rollout, wave } => {
                 assert_eq!(self.waves.get(rollout).map(|w| w + 1), Some(*wave), "waves come one after the other");
@@ -80,22 +80,22 @@ impl Model {
                 self.exposed.remove(rollout);
                 self.members.remove(rollout);
             }
-            EventKind::Assigned { nodes, target } => {
-                let free: Vec<_> = nodes.iter().filter(|n| !self.members.values().any(|m| m.contains(n))).collect();
+            EventKind::Assigned { gateways, target } => {
+                let free: Vec<_> = gateways.iter().filter(|n| !self.members.values().any(|m| m.contains(n))).collect();
                 assert!(changed.iter().eq(free));
-                changed.iter().for_each(|node| self.gets(node, target.digest(), state));
+                changed.iter().for_each(|gateway| self.gets(gateway, target.digest(), state));
             }
-            EventKind::ModelAssigned { nodes, model, .. } => {
-                let free: Vec<_> = nodes.iter().filter(|n| !self.members.values().any(|m| m.contains(n))).collect();
+            EventKind::ModelAssigned { gateways, model, .. } => {
+                let free: Vec<_> = gateways.iter().filter(|n| !self.members.values().any(|m| m.contains(n))).collect();
                 assert!(changed.iter().eq(free));
-                changed.iter().for_each(|node| self.given(node, Some(model), None, state));
+                changed.iter().for_each(|gateway| self.given(gateway, Some(model), None, state));
             }
-            EventKind::Departed { nodes } => {
-                nodes.iter().for_each(|node| self.models.forget(node));
-                for node in nodes {
-                    self.has.remove(node);
-                    self.members.values_mut().for_each(|m| m.retain(|n| n != node));
-                    self.exposed.values_mut().for_each(|e| e.retain(|n| n != node));
+            EventKind::Departed { gateways } => {
+                gateways.iter().for_each(|gateway| self.models.forget(gateway));
+                for gateway in gateways {
+                    self.has.remove(gateway);
+                    self.members.values_mut().for_each(|m| m.retain(|n| n != gateway));
+                    self.exposed.values_mut().for_each(|e| e.retain(|n| n != gateway));
                 }
             }
             // A resent assignment keeps its content.
@@ -105,52 +105,52 @@ impl Model {
         self.models_stay(state);
     }
 
-    /// Assigns `model` to a node, or the document if there is no model. The current document stays unless it has
+    /// Assigns `model` to a gateway, or the document if there is no model. The current document stays unless it has
     /// failed.
     fn given(
         &mut self,
-        node: &NodeId,
+        gateway: &GatewayName,
         model: Option<&ModelAssignment>,
         target: Option<TargetDigest>,
         state: &Rollouts,
     ) {
-        let from = self.has.get(node).and_then(|had| had.last()).map_or(0, |had| had.number);
+        let from = self.has.get(gateway).and_then(|had| had.last()).map_or(0, |had| had.number);
         let target = match model {
             Some(model) => {
-                self.models.given(node, model, (from, state.index()));
-                self.document_stays(node)
+                self.models.given(gateway, model, (from, state.index()));
+                self.document_stays(gateway)
             }
             None => target,
         };
-        self.gets(node, target, state);
+        self.gets(gateway, target, state);
     }
 
-    fn document_stays(&self, node: &NodeId) -> Option<TargetDigest> {
-        match self.has.get(node).and_then(|had| had.last()) {
-            Some(had) if had.said == Some(Verdict::Failure) => self.base(node),
+    fn document_stays(&self, gateway: &GatewayName) -> Option<TargetDigest> {
+        match self.has.get(gateway).and_then(|had| had.last()) {
+            Some(had) if had.said == Some(Verdict::Failure) => self.base(gateway),
             last => last.and_then(|had| had.target),
         }
     }
 
-    /// Asserts that each node keeps its assigned models, except those that failed on it.
+    /// Asserts that each gateway keeps its assigned models, except those that failed on it.
     fn models_stay(&self, state: &Rollouts) {
-        for (node, models) in self.models.all() {
-            let found = state.assignment(node).unwrap().models;
+        for (gateway, models) in self.models.all() {
+            let found = state.assignment(gateway).unwrap().models;
             let sorted: BTreeSet<_> = found.iter().map(|m| (&m.name, m.mode, m.version)).collect();
             let expected = models.iter().map(|m| (&m.name, m.mode, m.version)).collect();
-            assert!(sorted == expected && found.len() == models.len(), "{node}: {found:?} {models:?}");
+            assert!(sorted == expected && found.len() == models.len(), "{gateway}: {found:?} {models:?}");
         }
     }
 
-    fn gets(&mut self, node: &NodeId, target: Option<TargetDigest>, state: &Rollouts) {
-        let assignment = state.assignment(node).unwrap();
-        assert_eq!((assignment.number, assignment.target), (state.index(), target), "{node}");
-        let from = self.has.get(node).and_then(|had| had.last()).map_or(0, |had| had.number);
-        self.models.others_failed(node, (from, assignment.number));
-        let newest = self.meaning.keys().filter(|(n, _)| n == node).map(|(_, number)| *number).max();
-        assert!(newest.is_none_or(|n| n < assignment.number), "the numbers of {node} grow");
-        self.meaning.insert((node.clone(), assignment.number), (target, assignment.models));
-        let had = self.has.entry(node.clone()).or_default();
+    fn gets(&mut self, gateway: &GatewayName, target: Option<TargetDigest>, state: &Rollouts) {
+        let assignment = state.assignment(gateway).unwrap();
+        assert_eq!((assignment.number, assignment.target), (state.index(), target), "{gateway}");
+        let from = self.has.get(gateway).and_then(|had| had.last()).map_or(0, |had| had.number);
+        self.models.others_failed(gateway, (from, assignment.number));
+        let newest = self.meaning.keys().filter(|(n, _)| n == gateway).map(|(_, number)| *number).max();
+        assert!(newest.is_none_or(|n| n < assignment.number), "the numbers of {gateway} grow");
+        self.meaning.insert((gateway.clone(), assignment.number), (target, assignment.models));
+        let had = self.has.entry(gateway.clone()).or_default();
         if had.last().is_some_and(|last| last.said.is_none()) {
             let last = had.len() - 1;
             let mut i = 0;
@@ -160,13 +160,13 @@ impl Model {
     }
 
     /// Records a report. For the newest assignment a failure overrides a success; for older ones the first report wins.
-    fn said(&mut self, report: &NodeVerdict) {
+    fn said(&mut self, report: &GatewayVerdict) {
         if let Some(said) = &report.model {
-            let now = self.has.get(&report.node).and_then(|had| had.last()).map_or(0, |had| had.number);
-            self.models.said(&report.node, now, report, said);
+            let now = self.has.get(&report.gateway).and_then(|had| had.last()).map_or(0, |had| had.number);
+            self.models.said(&report.gateway, now, report, said);
             return;
         }
-        let Some(had) = self.has.get_mut(&report.node) else { return };
+        let Some(had) = self.has.get_mut(&report.gateway) else { return };
         let newest = had.len().saturating_sub(1);
         let Some((i, had)) = had.iter_mut().enumerate().find(|(_, had)| had.number == report.number) else { return };
         if i == newest || had.said.is_none() {
@@ -174,39 +174,39 @@ impl Model {
         }
     }
 
-    /// Returns a node's revert target: the newest earlier assignment that has not failed.
-    fn base(&self, node: &NodeId) -> Option<TargetDigest> {
-        let before = self.has.get(node).into_iter().flat_map(|had| had.iter().rev().skip(1));
+    /// Returns a gateway's revert target: the newest earlier assignment that has not failed.
+    fn base(&self, gateway: &GatewayName) -> Option<TargetDigest> {
+        let before = self.has.get(gateway).into_iter().flat_map(|had| had.iter().rev().skip(1));
         before.filter(|had| had.said != Some(Verdict::Failure)).map(|had| had.target).next().flatten()
     }
 
-    fn enrolled(&mut self, id: &RolloutId, nodes: &[NodeId], changed: &[NodeId], state: &Rollouts) {
+    fn enrolled(&mut self, id: &RolloutId, gateways: &[GatewayName], changed: &[GatewayName], state: &Rollouts) {
         let progress = state.progress(id).unwrap();
         if progress.stage == Stage::Completed {
-            changed.iter().for_each(|node| self.given(node, progress.model.as_ref(), progress.target, state));
+            changed.iter().for_each(|gateway| self.given(gateway, progress.model.as_ref(), progress.target, state));
             return;
         }
-        for node in nodes {
-            if !self.members.values().any(|m| m.contains(node)) {
-                self.members.entry(id.clone()).or_default().insert(node.clone());
+        for gateway in gateways {
+            if !self.members.values().any(|m| m.contains(gateway)) {
+                self.members.entry(id.clone()).or_default().insert(gateway.clone());
             }
         }
         let wave = self.waves.get(id).copied().unwrap_or(0);
         self.exposes(id, wave, changed, state);
     }
 
-    fn exposes(&mut self, id: &RolloutId, wave: usize, changed: &[NodeId], state: &Rollouts) {
+    fn exposes(&mut self, id: &RolloutId, wave: usize, changed: &[GatewayName], state: &Rollouts) {
         let progress = state.progress(id).unwrap();
         if changed.is_empty() && progress.stage == Stage::Draft {
             return;
         }
         self.waves.insert(id.clone(), wave);
         assert!(changed.is_empty() || progress.paused.is_none(), "a paused rollout exposes nobody");
-        for node in changed {
-            assert!(self.members.get(id).is_some_and(|m| m.contains(node)));
-            let is_new = self.exposed.entry(id.clone()).or_default().insert(node.clone());
-            assert!(is_new, "{node} is exposed twice");
-            self.given(node, progress.model.as_ref(), progress.target, state);
+        for gateway in changed {
+            assert!(self.members.get(id).is_some_and(|m| m.contains(gateway)));
+            let is_new = self.exposed.entry(id.clone()).or_default().insert(gateway.clone());
+            assert!(is_new, "{gateway} is exposed twice");
+            self.given(gateway, progress.model.as_ref(), progress.target, state);
         }
         let members = self.members.get(id).map_or(0, BTreeSet::len);
         let exposed = self.exposed.get(id).map_or(0, BTreeSet::len);
@@ -219,35 +219,35 @@ impl Model {
         assert_eq!(progress.members, members);
     }
 
-    fn aborted(&mut self, id: &RolloutId, changed: &[NodeId], state: &Rollouts) {
+    fn aborted(&mut self, id: &RolloutId, changed: &[GatewayName], state: &Rollouts) {
         let exposed = self.exposed.remove(id).unwrap_or_default();
         let put_back: BTreeSet<_> = changed.iter().collect();
-        assert!(exposed.iter().collect::<BTreeSet<_>>() == put_back, "every exposed node is put back, and no other");
+        assert!(exposed.iter().collect::<BTreeSet<_>>() == put_back, "every exposed gateway is put back, and no other");
         let brought = state.progress(id).unwrap().model;
-        for node in exposed {
+        for gateway in exposed {
             if let Some(model) = &brought {
-                let from = self.has.get(&node).and_then(|had| had.last()).map_or(0, |had| had.number);
-                self.models.taken_back(&node, &model.name, (from, state.index()));
-                let stays = self.document_stays(&node);
-                self.gets(&node, stays, state);
+                let from = self.has.get(&gateway).and_then(|had| had.last()).map_or(0, |had| had.number);
+                self.models.taken_back(&gateway, &model.name, (from, state.index()));
+                let stays = self.document_stays(&gateway);
+                self.gets(&gateway, stays, state);
                 continue;
             }
-            let base = self.base(&node);
-            if let Some(taken_back) = self.has.get_mut(&node).and_then(|had| had.last_mut()) {
+            let base = self.base(&gateway);
+            if let Some(taken_back) = self.has.get_mut(&gateway).and_then(|had| had.last_mut()) {
                 taken_back.said = Some(Verdict::Failure);
             }
-            self.gets(&node, base, state);
+            self.gets(&gateway, base, state);
         }
         self.members.remove(id);
     }
 
-    /// Returns the number of nodes that an unfinished rollout has exposed.
+    /// Returns the number of gateways that an unfinished rollout has exposed.
     pub fn exposed(&self, id: &RolloutId) -> usize {
         self.exposed.get(id).map_or(0, BTreeSet::len)
     }
 
-    /// Returns the nodes that have an assignment.
-    pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
+    /// Returns the gateways that have an assignment.
+    pub fn gateways(&self) -> impl Iterator<Item = &GatewayName> {
         self.has.keys()
     }
 }

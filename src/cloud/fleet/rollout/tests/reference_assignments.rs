@@ -1,8 +1,8 @@
-//! Reference model of model assignments. It keeps each node's full history, oldest first.
+//! Reference model of model assignments. It keeps each gateway's full history, oldest first.
 
 use std::collections::BTreeMap;
 
-use crate::fleet::rollout::{NodeId, NodeVerdict, Verdict, VerdictModel};
+use crate::fleet::rollout::{GatewayName, GatewayVerdict, Verdict, VerdictModel};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
@@ -18,7 +18,7 @@ struct Had {
 }
 
 #[derive(Default)]
-pub struct ModelsHad(BTreeMap<NodeId, BTreeMap<ModelName, Vec<Had>>>);
+pub struct ModelsHad(BTreeMap<GatewayName, BTreeMap<ModelName, Vec<Had>>>);
 
 /// Returns the newest entry before the last that has not failed.
 fn base(had: &[Had]) -> (BTreeMap<Mode, ModelAssignment>, Option<ModelAssignment>) {
@@ -44,13 +44,13 @@ fn push(
 }
 
 impl ModelsHad {
-    pub fn forget(&mut self, node: &NodeId) {
-        self.0.remove(node);
+    pub fn forget(&mut self, gateway: &GatewayName) {
+        self.0.remove(gateway);
     }
 
-    /// Records a model assignment. `at` holds the node's previous and new assignment numbers.
-    pub fn given(&mut self, node: &NodeId, model: &ModelAssignment, at: (u64, u64)) {
-        let had = self.0.entry(node.clone()).or_default().entry(model.name.clone()).or_default();
+    /// Records a model assignment. `at` holds the gateway's previous and new assignment numbers.
+    pub fn given(&mut self, gateway: &GatewayName, model: &ModelAssignment, at: (u64, u64)) {
+        let had = self.0.entry(gateway.clone()).or_default().entry(model.name.clone()).or_default();
         let mut uses = match had.last() {
             Some(last) if last.said == Some(Verdict::Failure) => base(had).0,
             last => last.map(|last| last.uses.clone()).unwrap_or_default(),
@@ -64,8 +64,8 @@ impl ModelsHad {
     }
 
     /// Reverts the model after its rollout is aborted.
-    pub fn taken_back(&mut self, node: &NodeId, name: &ModelName, at: (u64, u64)) {
-        let had = self.0.get_mut(node).and_then(|models| models.get_mut(name)).expect("it was exposed");
+    pub fn taken_back(&mut self, gateway: &GatewayName, name: &ModelName, at: (u64, u64)) {
+        let had = self.0.get_mut(gateway).and_then(|models| models.get_mut(name)).expect("it was exposed");
         let last = had.last_mut().unwrap();
         last.said = Some(Verdict::Failure);
         let (was_used, gone) = (last.uses.contains_key(&Mode::Active), last.about.clone());
@@ -81,9 +81,9 @@ impl ModelsHad {
         push(had, at, (uses, about));
     }
 
-    /// Reverts failed models when the node gets a new number for another reason, so that they are not retried.
-    pub fn others_failed(&mut self, node: &NodeId, at: (u64, u64)) {
-        for had in self.0.get_mut(node).into_iter().flat_map(BTreeMap::values_mut) {
+    /// Reverts failed models when the gateway gets a new number for another reason, so that they are not retried.
+    pub fn others_failed(&mut self, gateway: &GatewayName, at: (u64, u64)) {
+        for had in self.0.get_mut(gateway).into_iter().flat_map(BTreeMap::values_mut) {
             if had.last().is_some_and(|last| last.said == Some(Verdict::Failure)) {
                 let base = base(had);
                 push(had, at, base);
@@ -91,8 +91,8 @@ impl ModelsHad {
         }
     }
 
-    pub fn said(&mut self, node: &NodeId, now: u64, report: &NodeVerdict, said: &VerdictModel) {
-        let Some(had) = self.0.get_mut(node).and_then(|models| models.get_mut(&said.name)) else { return };
+    pub fn said(&mut self, gateway: &GatewayName, now: u64, report: &GatewayVerdict, said: &VerdictModel) {
+        let Some(had) = self.0.get_mut(gateway).and_then(|models| models.get_mut(&said.name)) else { return };
         let newest = had.len().saturating_sub(1);
         let is_of = |had: &Had| (had.from..=had.to.min(now)).contains(&report.number);
         let Some((i, had)) = had.iter_mut().enumerate().find(|(_, had)| is_of(had)) else { return };
@@ -105,11 +105,11 @@ impl ModelsHad {
         }
     }
 
-    /// Returns the models in each node's assignment.
-    pub fn all(&self) -> impl Iterator<Item = (&NodeId, Vec<&ModelAssignment>)> {
-        self.0.iter().map(|(node, models)| {
+    /// Returns the models in each gateway's assignment.
+    pub fn all(&self) -> impl Iterator<Item = (&GatewayName, Vec<&ModelAssignment>)> {
+        self.0.iter().map(|(gateway, models)| {
             let last = models.values().filter_map(|had| had.last());
-            (node, last.flat_map(|had| had.uses.values()).collect())
+            (gateway, last.flat_map(|had| had.uses.values()).collect())
         })
     }
 }

@@ -1,13 +1,13 @@
-//! Tests a rollout to 100,000 nodes. `cargo test --lib rollout::tests::scale -- --nocapture` prints the measurements.
+//! Tests a rollout to 100,000 gateways. `cargo test --lib rollout::tests::scale -- --nocapture` prints the measurements.
 
 use std::time::{Duration, Instant};
 
 use crate::fleet::rollout::{
-    Audience, Author, BATCH_MAX, Event, EventKind, MEMBERS_MAX, NodeId, NodeVerdict, RolloutId, RolloutPlan, Rollouts,
+    Audience, Author, BATCH_MAX, Event, EventKind, MEMBERS_MAX, GatewayName, GatewayVerdict, RolloutId, RolloutPlan, Rollouts,
     Stage, Verdict,
 };
 
-fn apply(state: &mut Rollouts, now: u64, what: EventKind) -> (Vec<NodeId>, Duration) {
+fn apply(state: &mut Rollouts, now: u64, what: EventKind) -> (Vec<GatewayName>, Duration) {
     let by = match what {
         EventKind::Advanced { .. } | EventKind::Completed { .. } | EventKind::Claimed | EventKind::Reported { .. } => {
             Author::Controller { epoch: 1, name: "cloud-a".into() }
@@ -26,7 +26,7 @@ fn resident() -> u64 {
 }
 
 #[test]
-fn rollout_scales_to_a_hundred_thousand_nodes() {
+fn rollout_scales_to_a_hundred_thousand_gateways() {
     let before = resident();
     let (mut state, id) = (Rollouts::default(), RolloutId::from("autumn"));
     apply(&mut state, 0, EventKind::Claimed);
@@ -44,10 +44,10 @@ fn rollout_scales_to_a_hundred_thousand_nodes() {
             rollback: false,
         },
     );
-    let names: Vec<NodeId> = (0..=MEMBERS_MAX).map(|n| NodeId::from(format!("gateway-{n:06}"))).collect();
+    let names: Vec<GatewayName> = (0..=MEMBERS_MAX).map(|n| GatewayName::from(format!("gateway-{n:06}"))).collect();
     let mut enrolling = Duration::ZERO;
-    for nodes in names.chunks(BATCH_MAX) {
-        enrolling += apply(&mut state, 0, EventKind::Enrolled { rollout: id.clone(), nodes: nodes.to_vec() }).1;
+    for gateways in names.chunks(BATCH_MAX) {
+        enrolling += apply(&mut state, 0, EventKind::Enrolled { rollout: id.clone(), gateways: gateways.to_vec() }).1;
     }
     let progress = state.progress(&id).unwrap();
     assert_eq!((progress.members, progress.held), (MEMBERS_MAX, 1), "one more than fits");
@@ -56,9 +56,9 @@ fn rollout_scales_to_a_hundred_thousand_nodes() {
     let (mut exposed, took) = apply(&mut state, now, EventKind::Started { rollout: id.clone() });
     exposing.push((exposed.len(), took));
     loop {
-        for node in exposed {
-            let number = state.assignment(&node).unwrap().number;
-            let report = NodeVerdict { node, number, model: None, verdict: Verdict::Success, reason: String::new() };
+        for gateway in exposed {
+            let number = state.assignment(&gateway).unwrap().number;
+            let report = GatewayVerdict { gateway, number, model: None, verdict: Verdict::Success, reason: String::new() };
             let took = apply(&mut state, now, EventKind::Reported { reports: vec![report] }).1;
             (reporting, slowest, reports) = (reporting + took, slowest.max(took), reports + 1);
         }
@@ -69,7 +69,7 @@ fn rollout_scales_to_a_hundred_thousand_nodes() {
         let (next, took) = apply(&mut state, now, what);
         if is_last {
             println!(
-                "100,000 nodes: enrolled in {enrolling:?}; waves {exposing:?}; a report takes {:?}, the slowest {slowest:?}; \
+                "100,000 gateways: enrolled in {enrolling:?}; waves {exposing:?}; a report takes {:?}, the slowest {slowest:?}; \
                  completed in {took:?}; {} MB, the test's names included",
                 reporting / reports,
                 memory >> 20

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::reference::Model;
 use crate::fleet::rollout::{
-    Assignment, Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, RolloutPlan, Rollouts, Stage,
+    Assignment, Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId, RolloutPlan, Rollouts, Stage,
     TargetDigest, Verdict, VerdictModel,
 };
 use tidegate_fleet::artifact::model::ModelName;
@@ -28,7 +28,7 @@ pub struct SimulatedGateway {
     pub running: Option<TargetDigest>,
     /// Active and shadow model versions.
     pub models: BTreeMap<(ModelName, Mode), u64>,
-    last: Vec<NodeVerdict>,
+    last: Vec<GatewayVerdict>,
 }
 
 #[derive(Default)]
@@ -37,10 +37,10 @@ pub struct World {
     pub truth: Rollouts,
     pub model: Model,
     pub controllers: [Controller; 2],
-    pub gateways: BTreeMap<NodeId, SimulatedGateway>,
+    pub gateways: BTreeMap<GatewayName, SimulatedGateway>,
     /// The last message written wins, even if its assignment is outdated.
-    inbox: BTreeMap<NodeId, Assignment>,
-    reports: Vec<NodeVerdict>,
+    inbox: BTreeMap<GatewayName, Assignment>,
+    reports: Vec<GatewayVerdict>,
     /// The true time, without clock skew.
     pub now: u64,
     /// Clock errors of the operators and the two controllers.
@@ -53,18 +53,18 @@ pub struct World {
 /// Offset added to every clock so that no skew makes it negative.
 const EPOCH_MS: u64 = 1 << 41;
 
-pub fn node(n: u8) -> NodeId {
-    NodeId::from(format!("gateway-{n}"))
+pub fn gateway(n: u8) -> GatewayName {
+    GatewayName::from(format!("gateway-{n}"))
 }
 
 pub fn rollout(n: u8) -> RolloutId {
     RolloutId::from(format!("rollout-{n}"))
 }
 
-/// Returns whether `target` works on `node`. Byte 0 is the share of nodes, in eighths, on which it fails.
-pub fn works(target: Option<TargetDigest>, node: &NodeId) -> bool {
+/// Returns whether `target` works on `gateway`. Byte 0 is the share of gateways, in eighths, on which it fails.
+pub fn works(target: Option<TargetDigest>, gateway: &GatewayName) -> bool {
     target.is_none_or(|TargetDigest(bytes)| {
-        let dice = node.as_str().bytes().fold(bytes[1], |sum, b| sum.wrapping_mul(31).wrapping_add(b));
+        let dice = gateway.as_str().bytes().fold(bytes[1], |sum, b| sum.wrapping_mul(31).wrapping_add(b));
         dice % 8 >= bytes[0]
     })
 }
@@ -75,7 +75,7 @@ pub fn target(failing: u8, variant: u8) -> TargetDigest {
     TargetDigest(bytes)
 }
 
-/// One of three versions: the first works, the second fails on some nodes, the third on all.
+/// One of three versions: the first works, the second fails on some gateways, the third on all.
 pub fn model(name: u8, version: u8, mode: u8) -> ModelAssignment {
     let failing = [0, 3, 8][usize::from(version % 3)];
     ModelAssignment {
@@ -86,8 +86,8 @@ pub fn model(name: u8, version: u8, mode: u8) -> ModelAssignment {
     }
 }
 
-pub fn model_works(model: &ModelAssignment, node: &NodeId) -> bool {
-    model.mode == Mode::Off || works(Some(TargetDigest(model.digest.bytes())), node)
+pub fn model_works(model: &ModelAssignment, gateway: &GatewayName) -> bool {
+    model.mode == Mode::Off || works(Some(TargetDigest(model.digest.bytes())), gateway)
 }
 
 impl World {
@@ -166,20 +166,20 @@ impl World {
         });
     }
 
-    pub fn enrol(&mut self, n: u8, nodes: impl Iterator<Item = u8>) {
-        let nodes = self.install(nodes);
-        self.operator(EventKind::Enrolled { rollout: rollout(n), nodes });
+    pub fn enrol(&mut self, n: u8, gateways: impl Iterator<Item = u8>) {
+        let gateways = self.install(gateways);
+        self.operator(EventKind::Enrolled { rollout: rollout(n), gateways });
     }
 
     /// Adds missing gateways as online and leaves existing ones unchanged.
-    pub fn install(&mut self, nodes: impl Iterator<Item = u8>) -> Vec<NodeId> {
-        let nodes: Vec<NodeId> = nodes.map(node).collect();
-        for name in &nodes {
+    pub fn install(&mut self, gateways: impl Iterator<Item = u8>) -> Vec<GatewayName> {
+        let gateways: Vec<GatewayName> = gateways.map(gateway).collect();
+        for name in &gateways {
             self.gateways
                 .entry(name.clone())
                 .or_insert_with(|| SimulatedGateway { online: true, ..SimulatedGateway::default() });
         }
-        nodes
+        gateways
     }
 
     /// Reads more of the log and sends changed assignments, which may be outdated.
@@ -193,11 +193,11 @@ impl World {
         }
     }
 
-    fn send(&mut self, c: usize, nodes: Vec<NodeId>) {
+    fn send(&mut self, c: usize, gateways: Vec<GatewayName>) {
         if !self.believes_to_lead(c) {
             return;
         }
-        for name in nodes {
+        for name in gateways {
             if let Some(assignment) = self.controllers[c].state.assignment(&name) {
                 self.model.sent(&name, &assignment);
                 self.inbox.insert(name, assignment);
@@ -206,8 +206,8 @@ impl World {
     }
 
     pub fn resend(&mut self, c: usize) {
-        let nodes = self.controllers[c].state.outstanding().cloned().collect();
-        self.send(c, nodes);
+        let gateways = self.controllers[c].state.outstanding().cloned().collect();
+        self.send(c, gateways);
     }
 
     pub fn believes_to_lead(&self, c: usize) -> bool {
@@ -238,11 +238,11 @@ impl World {
     pub fn absent(&mut self, c: usize) {
         let Controller { state, claimed, .. } = &self.controllers[c];
         let Some((epoch, name)) = claimed.clone() else { return };
-        let gone = |n: &&NodeId| self.gateways.get(*n).is_none_or(|g| !g.online);
+        let gone = |n: &&GatewayName| self.gateways.get(*n).is_none_or(|g| !g.online);
         let silent: Vec<_> =
-            state.ids().map(|id| (id.clone(), state.pending_nodes(id).filter(gone).cloned().collect())).collect();
-        for (rollout, nodes) in silent {
-            self.append(Author::Controller { epoch, name: name.clone() }, EventKind::Absent { rollout, nodes });
+            state.ids().map(|id| (id.clone(), state.pending_gateways(id).filter(gone).cloned().collect())).collect();
+        for (rollout, gateways) in silent {
+            self.append(Author::Controller { epoch, name: name.clone() }, EventKind::Absent { rollout, gateways });
         }
     }
 
@@ -252,7 +252,7 @@ impl World {
         self.controllers[c] = Controller { lives, ..Controller::default() };
     }
 
-    /// Appends a node's report to the log. An unacknowledged report is redelivered.
+    /// Appends a gateway's report to the log. An unacknowledged report is redelivered.
     pub fn take_report(&mut self, c: usize, which: usize, acknowledged: bool) {
         if self.reports.is_empty() {
             return;
@@ -270,7 +270,7 @@ impl World {
     }
 
     /// Lets an online gateway read its inbox. For an assignment it has already decided on, it repeats its report.
-    pub fn deliver(&mut self, name: &NodeId) {
+    pub fn deliver(&mut self, name: &GatewayName) {
         let (Some(gateway), Some(assignment)) = (self.gateways.get_mut(name), self.inbox.get(name)) else { return };
         if !gateway.online {
             return;
@@ -283,7 +283,7 @@ impl World {
             }
             let verdict = |works| if works { Verdict::Success } else { Verdict::Failure };
             let (number, reason) = (assignment.number, "not-connected".to_owned());
-            let report = NodeVerdict { node: name.clone(), number, model: None, verdict: verdict(works), reason };
+            let report = GatewayVerdict { gateway: name.clone(), number, model: None, verdict: verdict(works), reason };
             gateway.last = vec![report.clone()];
             for model in &assignment.models {
                 let works = model_works(model, name);
@@ -292,20 +292,20 @@ impl World {
                 }
                 let mode = works.then_some(model.mode);
                 let said = VerdictModel { name: model.name.clone(), version: model.version, mode };
-                gateway.last.push(NodeVerdict { model: Some(said), verdict: verdict(works), ..report.clone() });
+                gateway.last.push(GatewayVerdict { model: Some(said), verdict: verdict(works), ..report.clone() });
             }
         }
         self.reports.extend(gateway.last.iter().cloned());
     }
 
-    /// Makes a controller report that the node's running model violates a gate.
-    pub fn gate(&mut self, c: usize, name: &NodeId) {
+    /// Makes a controller report that the gateway's running model violates a gate.
+    pub fn gate(&mut self, c: usize, name: &GatewayName) {
         let Controller { state, claimed, .. } = &self.controllers[c];
         let Some((epoch, author)) = claimed.clone() else { return };
         let (Some(model), Some(assigned)) = (state.model_of(name), state.assignment(name)) else { return };
         let model = Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None });
         let (number, reason) = (assigned.number, "alarms".to_owned());
-        let report = NodeVerdict { node: name.clone(), number, model, verdict: Verdict::Failure, reason };
+        let report = GatewayVerdict { gateway: name.clone(), number, model, verdict: Verdict::Failure, reason };
         self.append(Author::Controller { epoch, name: author }, EventKind::Reported { reports: vec![report] });
     }
 
@@ -318,10 +318,10 @@ impl World {
             let before = self.log.len();
             self.read(0, usize::MAX);
             self.resend(0);
-            let names: Vec<NodeId> = self.gateways.keys().cloned().collect();
+            let names: Vec<GatewayName> = self.gateways.keys().cloned().collect();
             let state = &self.controllers[0].state;
-            let silent = state.ids().flat_map(|id| state.pending_nodes(id));
-            let waiting: Vec<NodeId> = state.outstanding().chain(silent).cloned().collect();
+            let silent = state.ids().flat_map(|id| state.pending_gateways(id));
+            let waiting: Vec<GatewayName> = state.outstanding().chain(silent).cloned().collect();
             names.iter().filter(|n| waiting.contains(n)).for_each(|n| self.deliver(n));
             while !self.reports.is_empty() {
                 self.take_report(0, 0, true);

@@ -93,9 +93,9 @@ fn write(files: &mut LaneFiles, checkpoint: &mut Checkpoint, last: u64) {
         let arrival = EventArrival { partition: 0, at_ms: 5, is_redelivery: false };
         let identity = if n % 2 == 0 {
             checkpoint.without_stream += 1;
-            format!(r#""position":"{}","node":null,"run":null,"seq":null"#, at.name(0))
+            format!(r#""position":"{}","gateway":null,"run":null,"seq":null"#, at.name(0))
         } else if checkpoint.audit.observe("a.b.lane", seq, arrival) == Verdict::New {
-            format!(r#""node":"a","run":"b","seq":{seq}"#)
+            format!(r#""gateway":"a","run":"b","seq":{seq}"#)
         } else {
             continue;
         };
@@ -107,7 +107,7 @@ fn write(files: &mut LaneFiles, checkpoint: &mut Checkpoint, last: u64) {
 fn file_of_an_unsupported_format_stops_the_sink() {
     let mut lane = LaneFixture::new();
     lane.complete(1);
-    let (name, line) = (lane.names().remove(0), br#"{"node":"a","incarnation":"b","lane":"lane","seq":1}"#);
+    let (name, line) = (lane.names().remove(0), br#"{"gateway":"a","incarnation":"b","lane":"lane","seq":1}"#);
     lane.backup().keys().for_each(|name| fs::remove_file(lane.path(name)).unwrap());
     fs::write(lane.path(&name), zstd::encode_all(&line[..], 1).unwrap()).unwrap();
     let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
@@ -382,7 +382,7 @@ fn commit_streams(lane: &LaneFixture, open: &mut (LaneFiles, Checkpoint), stream
     for n in 0..streams {
         let arrival = EventArrival { partition: 0, at_ms: 5, is_redelivery: false };
         checkpoint.audit.observe(&format!("gw-{n}.b.lane"), seq, arrival);
-        let line = format!(r#"{{"node":"gw-{n}","run":"b","seq":{seq},"lane":"lane"}}"#) + "\n";
+        let line = format!(r#"{{"gateway":"gw-{n}","run":"b","seq":{seq},"lane":"lane"}}"#) + "\n";
         files.write(line.as_bytes()).unwrap();
     }
     files.commit(checkpoint).unwrap();

@@ -87,7 +87,7 @@ fn remedy(error: &SessionError) -> &'static str {
         Some("08P01" | "26000" | "42P05") => "if url names a pooler, check its log and use transaction or session mode",
         Some("53200") => "if the error stays, give the server more memory or raise its max_locks_per_transaction",
         Some("42703") => "undo the schema change, or rename the column incarnation of an earlier version to run",
-        Some("42P10") => "give the table a primary key that includes node, run, lane and seq",
+        Some("42P10") => "give the table a primary key that includes gateway, run, lane and seq",
         Some("42P01" | "23502") => "the table differs from the one that Tidegate created, so undo the schema change",
         _ => GENERAL,
     }

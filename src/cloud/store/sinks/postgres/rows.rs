@@ -11,7 +11,7 @@ use tidegate_common::event::data::Data;
 
 /// Column names, in the order in which each row lists its values.
 pub const COLUMNS: [&str; 12] =
-    ["node", "run", "lane", "seq", "device", "type", "time", "id", "source", "data", "bytes", "attributes"];
+    ["gateway", "run", "lane", "seq", "device", "type", "time", "id", "source", "data", "bytes", "attributes"];
 
 /// Buffer of encoded rows for the next commit.
 #[derive(Debug, Default)]

@@ -19,17 +19,17 @@ const MIGRATION_LOCK: i64 = 0x7469_6465_6761_7465;
 const MIGRATIONS: [&str; 3] = [
     r#"
 create table "{}" (
-  node text not null, run text not null, lane text not null, seq bigint not null,
+  gateway text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
   id text, source text, data jsonb, bytes bytea, attributes jsonb,
-  primary key (node, run, lane, seq));
+  primary key (gateway, run, lane, seq));
 create index "{}_device_time" on "{}" (device, time);
 create index "{}_time" on "{}" using brin (time);
 create table "{}_rejected" (
-  node text not null, run text not null, lane text not null, seq bigint not null,
+  gateway text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
   id text, source text, data bytea, bytes bytea, attributes text, reason text not null,
-  primary key (node, run, lane, seq));
+  primary key (gateway, run, lane, seq));
 create table "{}_streams" (
   subscription text not null, lane text not null, stream text not null,
   delivered bigint not null, missing bigint not null, first_seq bigint not null, last_seq bigint not null,
@@ -112,7 +112,7 @@ impl Statements {
     /// `key` is the result of [`unique_key`].
     pub fn new(table: &str, key: &[String]) -> Self {
         const ARRAYS: &str = "$1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12";
-        const HEAD: &str = "node, run, lane, seq::bigint, device, type, time::timestamptz, id, source";
+        const HEAD: &str = "gateway, run, lane, seq::bigint, device, type, time::timestamptz, id, source";
         let columns = COLUMNS.join(", ");
         let key: Vec<String> = key.iter().map(|column| format!("\"{}\"", column.replace('"', "\"\""))).collect();
         let key = key.join(", ");
@@ -153,10 +153,10 @@ pub async fn unique_key(client: &Client, table: &str) -> Result<Vec<String>, Err
     let select = "select array_agg(attname::text) from pg_index join pg_attribute on attrelid = indrelid \
          and attnum = any ((indkey::int2[])[:indnkeyatts - 1]) \
          where indrelid = to_regclass(quote_ident($1)) and indisunique and indpred is null and indexprs is null \
-         group by indexrelid having array_agg(attname::text) @> '{node, run, lane, seq}' order by count(*) limit 1";
+         group by indexrelid having array_agg(attname::text) @> '{gateway, run, lane, seq}' order by count(*) limit 1";
     match query(client, select, &[(&table, Type::TEXT)]).await?.first() {
         Some(row) => row.try_get(0),
-        None => Ok(["node", "run", "lane", "seq"].map(String::from).into()),
+        None => Ok(["gateway", "run", "lane", "seq"].map(String::from).into()),
     }
 }
 

@@ -80,7 +80,7 @@ fn settings(seed: u64, now: Instant) -> Settings {
         addresses: vec![address(0), address(1)],
         connector: tidegate_pulsar::wire::Connector::default(),
         tenant: "t".to_owned(),
-        node: "n".to_owned(),
+        gateway: "n".to_owned(),
         shard: names::Shard::FIRST,
         retry: RetrySchedule {
             min: Duration::ZERO,

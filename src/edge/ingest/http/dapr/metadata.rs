@@ -57,7 +57,7 @@ struct Component {
 
 #[derive(Serialize)]
 struct Extended<'a> {
-    node: &'a str,
+    gateway: &'a str,
 }
 
 /// Handles `GET /v1.0/metadata`. Lists the configured component names, or Dapr's default names if none are configured.
@@ -75,7 +75,7 @@ pub fn metadata(call: &DaprCall<'_>) -> FullResponse {
         id: call.app(),
         runtime_version: format!("tidegate-{}", env!("CARGO_PKG_VERSION")),
         components: pubsubs.map(pubsub).chain(stores.map(store)).collect(),
-        extended: Extended { node: &gateway.node },
+        extended: Extended { gateway: &gateway.gateway },
     };
     problem::json_response(StatusCode::OK, problem::to_json(&document))
 }

@@ -232,9 +232,9 @@ struct DaprCall<'a> {
 }
 
 impl DaprCall<'_> {
-    /// Returns the Dapr app ID: the authenticated name, or the node ID for an anonymous client.
+    /// Returns the Dapr app ID: the authenticated name, or the gateway name for an anonymous client.
     fn app(&self) -> &str {
-        if self.who.name().is_empty() { &self.shared.gateway.node } else { self.who.name() }
+        if self.who.name().is_empty() { &self.shared.gateway.gateway } else { self.who.name() }
     }
 
     fn query(&self) -> &str {

@@ -17,11 +17,11 @@ use tidegate_storage::outbox::RecoveredIds;
 
 use super::SharedBroker;
 
-/// Name of the session journal's directory within `node.data_dir`.
+/// Name of the session journal's directory within `gateway.data_dir`.
 const DIR: &str = "mqtt";
 
 impl SharedBroker {
-    /// Opens or creates the journal under `config.node.data_dir` and restores the broker from it, with blocking I/O.
+    /// Opens or creates the journal under `config.gateway.data_dir` and restores the broker from it, with blocking I/O.
     ///
     /// `authenticator` decides whether the owners of restored wills and retained messages may still publish them.
     pub fn open(
@@ -37,7 +37,7 @@ impl SharedBroker {
             ..Settings::default()
         };
         let mut broker = Broker::new(limits(config), random::bits(), Arc::new(authenticator.clone()));
-        let dir = config.node.data_dir.join(DIR);
+        let dir = config.gateway.data_dir.join(DIR);
         let session_store =
             SessionStore::open(&dir, settings, metrics.of(DIR), clock, |record| broker.restore(record))?;
         Ok(Self::new(broker, session_store, authenticator.clone()))

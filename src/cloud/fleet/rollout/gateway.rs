@@ -1,11 +1,11 @@
-//! Holds one node's assignment and previous targets, as derived from the rollout log. [pure]
+//! Holds one gateway's assignment and previous targets, as derived from the rollout log. [pure]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{NodeVerdict, RolloutId, TargetDigest, Verdict, VerdictModel};
+use super::event::{GatewayVerdict, RolloutId, TargetDigest, Verdict, VerdictModel};
 use super::target_history::TargetHistory;
 use super::waves::RolloutTarget;
 use super::{Stack, UnixMs};
@@ -15,7 +15,7 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::release;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Node {
+pub(super) struct Gateway {
     /// Sequence number of the latest configuration or model update for this gateway, or 0 if there was none.
     pub number: u64,
     pub at_ms: UnixMs,
@@ -23,7 +23,7 @@ pub(super) struct Node {
     pub origin: Option<RolloutId>,
     /// The rollout that last changed this gateway's configuration document, either as an update or as a rollback.
     pub document_origin: Option<RolloutId>,
-    /// The active rollout that the node is a member of.
+    /// The active rollout that the gateway is a member of.
     pub rollout: Option<RolloutId>,
     /// The gateway's current configuration document and the one to roll back to.
     ///
@@ -53,7 +53,7 @@ struct Model {
 
 /// The sequence numbers of the last two updates to a configuration or model. A rollback restores the older number.
 ///
-/// Used to check whether a node has something newer than a rollout, ignoring reverted assignments.
+/// Used to check whether a gateway has something newer than a rollout, ignoring reverted assignments.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct LastAssigned<T> {
     last: T,
@@ -83,7 +83,7 @@ pub(super) struct ModelSlots {
 
 /// A change to what a gateway should run: either its configuration document, or the versions of one model.
 #[derive(Clone, Debug)]
-pub(super) enum NodeTarget {
+pub(super) enum GatewayTarget {
     /// The whole stack, and the layer in which it is new. `None` stands for all layers.
     Document(Stack, Option<Layer>),
     /// A stack that no rollout has made.
@@ -145,34 +145,34 @@ fn fallback(name: &ModelName, history: &TargetHistory<ModelSlots>) -> ModelSlots
     if name.as_str() == release::NAME { ModelSlots::default() } else { history.fallback() }
 }
 
-impl Node {
+impl Gateway {
     /// Assigns a configuration document or model to the gateway.
     ///
     /// Everything else that the gateway runs stays the same, except that failed updates are rolled back. `since` is the
     /// log index that `given` dates from: its rollout's creation, or now. `None` means that this reverts to an earlier
     /// document or model.
-    pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: NodeTarget, since: Option<u64>) {
+    pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: GatewayTarget, since: Option<u64>) {
         let until = self.number;
         let document = match &given {
-            NodeTarget::Document(stack, _) | NodeTarget::Stack(stack) => stack.clone(),
-            NodeTarget::Model(..) => self.standing_stack(),
+            GatewayTarget::Document(stack, _) | GatewayTarget::Stack(stack) => stack.clone(),
+            GatewayTarget::Model(..) => self.standing_stack(),
         };
         self.document.switch_to(until, number, document);
         match given {
-            NodeTarget::Stack(_) if since.is_none() => self.document_assigned.revert(),
-            NodeTarget::Document(_, layer) => {
+            GatewayTarget::Stack(_) if since.is_none() => self.document_assigned.revert(),
+            GatewayTarget::Document(_, layer) => {
                 let others = self.document_assigned.last.iter().filter(|(of, _)| layer.is_some() && *of != layer);
                 let all = others.cloned().chain([(layer.clone(), number)]).collect();
                 self.document_assigned.record(all);
             }
-            NodeTarget::Stack(stack) => {
+            GatewayTarget::Stack(stack) => {
                 // A gateway that has left a group gets that group's layer again when it returns.
                 let layers = stack.layers().iter().map(|(layer, _)| layer.clone()).chain([Layer::Fleet]);
                 let all = self.document_assigned.last.iter().filter(|(of, _)| of.is_none()).cloned();
                 self.document_assigned.record(all.chain(layers.map(|layer| (Some(layer), number))).collect());
                 self.labels = stack.labels;
             }
-            NodeTarget::Model(name, uses) => {
+            GatewayTarget::Model(name, uses) => {
                 let model = self.models.entry(name).or_default();
                 // A shadow version leaves the primary slot unchanged. A primary version also ends older shadow
                 // versions.
@@ -219,7 +219,7 @@ impl Node {
         }
     }
 
-    pub fn with(&self, model: &Arc<ModelAssignment>) -> Option<NodeTarget> {
+    pub fn with(&self, model: &Arc<ModelAssignment>) -> Option<GatewayTarget> {
         let had = match self.models.get(&model.name).map(|had| &had.history) {
             Some(course) if course.verdict == Some(Verdict::Failure) => course.fallback(),
             Some(course) => course.target.clone(),
@@ -227,7 +227,7 @@ impl Node {
         };
         let uses = had.with(model);
         (self.others(&model.name) + uses.all().count() <= MODELS_MAX)
-            .then(|| NodeTarget::Model(model.name.clone(), uses))
+            .then(|| GatewayTarget::Model(model.name.clone(), uses))
     }
 
     fn others(&self, name: &ModelName) -> usize {
@@ -235,20 +235,20 @@ impl Node {
         others.map(|(_, model)| model.history.target.all().count()).sum()
     }
 
-    /// Marks the current document as failed, even if the node reported success, and returns the document to roll back
+    /// Marks the current document as failed, even if the gateway reported success, and returns the document to roll back
     /// to.
-    pub fn revert_document(&mut self) -> NodeTarget {
+    pub fn revert_document(&mut self) -> GatewayTarget {
         self.document.verdict = Some(Verdict::Failure);
-        NodeTarget::Stack(self.document.fallback())
+        GatewayTarget::Stack(self.document.fallback())
     }
 
-    /// Marks a model's current version as failed and returns the versions to roll back to, or `None` if the node lacks
+    /// Marks a model's current version as failed and returns the versions to roll back to, or `None` if the gateway lacks
     /// that model.
-    pub fn revert_model(&mut self, name: &ModelName) -> Option<NodeTarget> {
+    pub fn revert_model(&mut self, name: &ModelName) -> Option<GatewayTarget> {
         let capacity = MODELS_MAX.saturating_sub(self.others(name));
         let history = &mut self.models.get_mut(name)?.history;
         history.verdict = Some(Verdict::Failure);
-        Some(NodeTarget::Model(name.clone(), fallback(name, history).in_place_of(&history.target).within(capacity)))
+        Some(GatewayTarget::Model(name.clone(), fallback(name, history).in_place_of(&history.target).within(capacity)))
     }
 
     /// Returns the sequence number of the last update to the layer or model of `target`, or 0 if there was none.
@@ -267,7 +267,7 @@ impl Node {
         }
     }
 
-    /// Returns all of the node's model versions, in the order in which they were assigned.
+    /// Returns all of the gateway's model versions, in the order in which they were assigned.
     pub fn models(&self) -> Vec<ModelAssignment> {
         let of = |model: &Model| {
             let [used, beside] = model.changed_at;
@@ -287,8 +287,8 @@ impl Node {
         targets.flat_map(ModelSlots::all).map(|model| model.version).collect()
     }
 
-    /// Returns whether `report` contains a success or failure that is not yet recorded for this node.
-    pub fn is_changed_by(&self, report: &NodeVerdict) -> bool {
+    /// Returns whether `report` contains a success or failure that is not yet recorded for this gateway.
+    pub fn is_changed_by(&self, report: &GatewayVerdict) -> bool {
         match &report.model {
             None => self.document.is_changed_by(self.number, report, |_| true),
             Some(said) => self
@@ -298,8 +298,8 @@ impl Node {
         }
     }
 
-    /// Records the success or failure that the node reported for its current or an earlier assignment.
-    pub fn record(&mut self, report: &NodeVerdict) {
+    /// Records the success or failure that the gateway reported for its current or an earlier assignment.
+    pub fn record(&mut self, report: &GatewayVerdict) {
         match &report.model {
             None => self.document.record(self.number, report, |_| true),
             Some(said) => {

@@ -10,15 +10,15 @@ use super::joining::{JoinError, Joining};
 use super::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, Record, TokenSpec, token_id};
 use super::membership::{Gateway, Refused, Registration, Standing, Token, TokenState};
 use super::operator_requests::RequestError;
-use super::rollout::{EventKind, NodeId};
+use super::rollout::{EventKind, GatewayName};
 use super::views::time;
 use super::{AppendError, Control, KEYS};
 use crate::audit::AuditAction;
-use crate::store::lane_monitor::NodePattern;
+use crate::store::lane_monitor::GatewayPattern;
 use crate::topics::{Cut, OutgoingMessage};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
-use tidegate_config::node_id;
+use tidegate_config::gateway_name;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::join::SharedSecret;
 
@@ -50,7 +50,7 @@ pub struct JoinTokenRequest {
     require_approval: bool,
 }
 
-/// Request body of `POST /v1/nodes/{node}/approve`.
+/// Request body of `POST /v1/gateways/{gateway}/approve`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -64,7 +64,7 @@ pub struct ApproveRequest {
     key: Option<String>,
 }
 
-/// Request body of `POST /v1/nodes/{node}/replace`.
+/// Request body of `POST /v1/gateways/{gateway}/replace`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -73,7 +73,7 @@ pub struct ReplaceRequest {
     with: Option<String>,
 }
 
-/// Request body of `POST /v1/nodes/{node}/set`.
+/// Request body of `POST /v1/gateways/{gateway}/set`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -100,7 +100,7 @@ pub struct TokenView {
     expires_at: Option<String>,
     require_approval: bool,
     /// The only name that it is valid for.
-    node: Option<String>,
+    gateway: Option<String>,
     by: String,
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
@@ -118,8 +118,8 @@ pub struct TokenRevocation {
 /// Response to a change of a gateway.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct NodeChange {
-    node: String,
+pub struct GatewayChange {
+    gateway: String,
     /// The join token for a replacement.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
@@ -145,16 +145,16 @@ impl TokenView {
             uses_max: spec.uses_max,
             expires_at: spec.expires_ms.map(time),
             require_approval: spec.needs_approval,
-            node: spec.node.as_ref().map(NodeId::to_string),
+            gateway: spec.gateway.as_ref().map(GatewayName::to_string),
             by: token.by.clone(),
             at: time(token.created_ms),
         }
     }
 }
 
-impl NodeChange {
-    fn of(node: &NodeId, warnings: Vec<String>) -> Self {
-        Self { node: node.to_string(), token: None, warnings }
+impl GatewayChange {
+    fn of(gateway: &GatewayName, warnings: Vec<String>) -> Self {
+        Self { gateway: gateway.to_string(), token: None, warnings }
     }
 }
 
@@ -178,7 +178,7 @@ impl Control {
             uses_max: request.uses,
             expires_ms: Some(self.now_ms() + millis(expires_in)),
             needs_approval: request.require_approval,
-            node: None,
+            gateway: None,
             mover: None,
         };
         self.catch_up_with_keys().await?;
@@ -205,7 +205,7 @@ impl Control {
             state.members.after(None).filter_map(|(_, gateway)| gateway.token).find(|token| token_id(token) == id)
         });
         let token = named.map_or_else(|| self.token(id).map(|token| token.spec.digest), Ok)?;
-        let gateways = self.with(|state| state.members.of_token(&token)).iter().map(NodeId::to_string).collect();
+        let gateways = self.with(|state| state.members.of_token(&token)).iter().map(GatewayName::to_string).collect();
         if !with_gateways {
             self.change(by, Change::TokenRevoked(token)).await?;
             return Ok(TokenRevocation { gateways, warnings: Vec::new() });
@@ -214,140 +214,140 @@ impl Control {
         Ok(TokenRevocation { gateways, warnings: self.wait_for_cleanup().await })
     }
 
-    pub async fn set_node(&self, node: &NodeId, request: SetRequest, by: &str) -> Result<NodeChange, RequestError> {
+    pub async fn set_gateway(&self, gateway: &GatewayName, request: SetRequest, by: &str) -> Result<GatewayChange, RequestError> {
         let SetRequest { groups, labels } = request;
         Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::Invalid)?;
         self.catch_up_with_keys().await?;
-        let mut warnings = self.unknown_name_warning(node);
-        self.change(by, Change::Described { node: node.clone(), groups, labels }).await?;
-        let problem = self.with(|state| state.layer_change(node).err());
-        warnings.extend(problem.map(|why| format!("{node} keeps its configuration, because {why}")));
-        Ok(NodeChange::of(node, warnings))
+        let mut warnings = self.unknown_name_warning(gateway);
+        self.change(by, Change::Described { gateway: gateway.clone(), groups, labels }).await?;
+        let problem = self.with(|state| state.layer_change(gateway).err());
+        warnings.extend(problem.map(|why| format!("{gateway} keeps its configuration, because {why}")));
+        Ok(GatewayChange::of(gateway, warnings))
     }
 
-    pub async fn approve(&self, node: &NodeId, request: &ApproveRequest, by: &str) -> Result<NodeChange, RequestError> {
+    pub async fn approve(&self, name: &GatewayName, request: &ApproveRequest, by: &str) -> Result<GatewayChange, RequestError> {
         self.catch_up_with_keys().await?;
         if let Some(id) = &request.key {
             if request.machine.is_some() || request.new_name.is_some() {
                 return Err(RequestError::Invalid("key excludes machine and as; send only one of them".to_owned()));
             }
-            let mut warnings = self.unknown_name_warning(node);
-            self.change(by, self.approval_of_key(node, id).await?).await?;
-            if self.with(|state| state.members.groups(node).is_empty()) {
+            let mut warnings = self.unknown_name_warning(name);
+            self.change(by, self.approval_of_key(name, id).await?).await?;
+            if self.with(|state| state.members.groups(name).is_empty()) {
                 warnings.push(format!(
-                    "{node} is in no group, so it refuses the devices of its former groups; add it to them with \
-                     \"tidegate nodes set {node} --group GROUP\""
+                    "{name} is in no group, so it refuses the devices of its former groups; add it to them with \
+                     \"tidegate gateways set {name} --group GROUP\""
                 ));
             }
             warnings.extend(self.wait_for_cleanup().await);
-            return Ok(NodeChange::of(node, warnings));
+            return Ok(GatewayChange::of(name, warnings));
         }
         let claimant = self.with(|state| {
-            let gateway = state.members.get(node).filter(|gateway| gateway.standing != Standing::Pending)?;
+            let gateway = state.members.get(name).filter(|gateway| gateway.standing != Standing::Pending)?;
             Some(gateway.claim.as_ref()?.join.key.clone())
         });
         if let (Some(key), None, None) = (claimant, &request.machine, &request.new_name) {
-            let mut warnings = vec![format!("{node} now has the key {}, and its former key is revoked", key.id())];
-            self.change(by, Change::ClaimApproved { node: node.clone(), key, cut: self.cut().await? }).await?;
+            let mut warnings = vec![format!("{name} now has the key {}, and its former key is revoked", key.id())];
+            self.change(by, Change::ClaimApproved { gateway: name.clone(), key, cut: self.cut().await? }).await?;
             warnings.extend(self.wait_for_cleanup().await);
-            return Ok(NodeChange::of(node, warnings));
+            return Ok(GatewayChange::of(name, warnings));
         }
-        let (gateway, registration) = self.registered(node)?;
+        let (gateway, registration) = self.registered(name)?;
         let has_clones = registration.machines.len() > 1;
         if has_clones
             && request.machine.is_none()
             && (request.new_name.is_some() || gateway.standing == Standing::Joined)
         {
             let text =
-                format!("{node} has several machines; choose one with --machine (see \"tidegate nodes {node}\")");
+                format!("{name} has several machines; choose one with --machine (see \"tidegate gateways {name}\")");
             return Err(RequestError::Conflict(text));
         }
         let Some(new_name) = &request.new_name else {
-            let cut = if self.may_have_untagged_events(node) { Some(self.cut().await?) } else { None };
+            let cut = if self.may_have_untagged_events(name) { Some(self.cut().await?) } else { None };
             self.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
-            return Ok(NodeChange::of(node, Vec::new()));
+            return Ok(GatewayChange::of(name, Vec::new()));
         };
-        let new_name = NodeId::from(node_id(new_name).map_err(RequestError::Invalid)?);
+        let new_name = GatewayName::from(gateway_name(new_name).map_err(RequestError::Invalid)?);
         let is_only = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
         let hardware = request.machine.clone().filter(|hardware| !is_only(hardware));
         let keeps_key = hardware.as_ref().map(|_| {
             format!(
-                "that machine has had the key of {node}, and can go on using a copy; unless you trust it, run \
-                 \"tidegate nodes replace {node}\" once it has its new name"
+                "that machine has had the key of {name}, and can go on using a copy; unless you trust it, run \
+                 \"tidegate gateways replace {name}\" once it has its new name"
             )
         });
-        if let Some(spec) = self.move_token(node, &registration, hardware, &new_name)? {
+        if let Some(spec) = self.move_token(name, &registration, hardware, &new_name)? {
             self.change(by, Change::Renamed(spec)).await?;
         }
-        Ok(NodeChange::of(node, keeps_key.into_iter().chain(self.wait_for_cleanup().await).collect()))
+        Ok(GatewayChange::of(name, keeps_key.into_iter().chain(self.wait_for_cleanup().await).collect()))
     }
 
-    pub async fn revoke_node(&self, node: &NodeId, by: &str) -> Result<NodeChange, RequestError> {
+    pub async fn revoke_gateway(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
         self.catch_up_with_keys().await?;
-        self.exclude(node, ExclusionKind::Revoke, by).await
+        self.exclude(gateway, ExclusionKind::Revoke, by).await
     }
 
-    pub async fn remove_node(&self, node: &NodeId, by: &str) -> Result<NodeChange, RequestError> {
+    pub async fn remove_gateway(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
         self.catch_up_with_keys().await?;
-        let change = self.exclude(node, ExclusionKind::Remove, by).await?;
+        let change = self.exclude(gateway, ExclusionKind::Remove, by).await?;
         // A stream that stays open shows in the audit, where the operator can close it.
         let lanes = self.0.lanes.iter().filter(|lane| !lane.is_standby() && lane.unavailable_reason().is_none());
-        let closed = lanes.map(|lane| lane.request(AuditAction::CloseIfComplete, NodePattern(node.to_string())));
+        let closed = lanes.map(|lane| lane.request(AuditAction::CloseIfComplete, GatewayPattern(gateway.to_string())));
         let _ = tokio::time::timeout(CLOSE_WAIT_MAX, join_all(closed)).await;
         Ok(change)
     }
 
-    pub async fn replace(&self, node: &NodeId, request: &ReplaceRequest, by: &str) -> Result<NodeChange, RequestError> {
+    pub async fn replace(&self, gateway: &GatewayName, request: &ReplaceRequest, by: &str) -> Result<GatewayChange, RequestError> {
         self.catch_up_with_keys().await?;
         if let Some(other) = &request.with {
-            let other = NodeId::from(node_id(other).map_err(RequestError::Invalid)?);
-            return match self.move_token(&other, &self.registered(&other)?.1, None, node)? {
+            let other = GatewayName::from(gateway_name(other).map_err(RequestError::Invalid)?);
+            return match self.move_token(&other, &self.registered(&other)?.1, None, gateway)? {
                 Some(spec) => {
-                    self.renumber_above(node, &other, by).await?;
-                    self.exclude(node, ExclusionKind::Replace(Some(spec.into())), by).await
+                    self.renumber_above(gateway, &other, by).await?;
+                    self.exclude(gateway, ExclusionKind::Replace(Some(spec.into())), by).await
                 }
-                None => Ok(NodeChange::of(node, self.wait_for_cleanup().await)),
+                None => Ok(GatewayChange::of(gateway, self.wait_for_cleanup().await)),
             };
         }
         let secret = SharedSecret::new(random::bytes());
-        let spec = TokenSpec { expires_ms: Some(self.now_ms() + millis(EXPIRES_IN)), ..name_token(&secret, node) };
-        let token = self.0.joining.as_ref().map(|joining| joining.token(secret, Some(node)).reveal());
-        let change = self.exclude(node, ExclusionKind::Replace(token.is_some().then(|| spec.into())), by).await?;
-        Ok(NodeChange { token, ..change })
+        let spec = TokenSpec { expires_ms: Some(self.now_ms() + millis(EXPIRES_IN)), ..name_token(&secret, gateway) };
+        let token = self.0.joining.as_ref().map(|joining| joining.token(secret, Some(gateway)).reveal());
+        let change = self.exclude(gateway, ExclusionKind::Replace(token.is_some().then(|| spec.into())), by).await?;
+        Ok(GatewayChange { token, ..change })
     }
 
-    /// Assigns `node` its document again if `other` got a later assignment. The machine of `other` would otherwise
-    /// reject the assignment of `node` as outdated.
-    async fn renumber_above(&self, node: &NodeId, other: &NodeId, by: &str) -> Result<(), RequestError> {
+    /// Assigns `gateway` its document again if `other` got a later assignment. The machine of `other` would otherwise
+    /// reject the assignment of `gateway` as outdated.
+    async fn renumber_above(&self, gateway: &GatewayName, other: &GatewayName, by: &str) -> Result<(), RequestError> {
         let target = self.with(|state| {
-            let (own, others) = (state.rollouts.assignment(node)?, state.rollouts.assignment(other)?);
-            (others.number >= own.number).then(|| state.rollouts.kept_document(node, None).unwrap_or(own.stack))
+            let (own, others) = (state.rollouts.assignment(gateway)?, state.rollouts.assignment(other)?);
+            (others.number >= own.number).then(|| state.rollouts.kept_document(gateway, None).unwrap_or(own.stack))
         });
         let Some(target) = target else { return Ok(()) };
-        self.append_as_operator(by, EventKind::Assigned { nodes: vec![node.clone()], target }).await.map(drop)
+        self.append_as_operator(by, EventKind::Assigned { gateways: vec![gateway.clone()], target }).await.map(drop)
     }
 
-    async fn exclude(&self, node: &NodeId, kind: ExclusionKind, by: &str) -> Result<NodeChange, RequestError> {
-        let mut warnings = self.unknown_name_warning(node);
-        let exclusion = Exclusion { node: node.clone(), kind, cut: self.cut().await? };
+    async fn exclude(&self, gateway: &GatewayName, kind: ExclusionKind, by: &str) -> Result<GatewayChange, RequestError> {
+        let mut warnings = self.unknown_name_warning(gateway);
+        let exclusion = Exclusion { gateway: gateway.clone(), kind, cut: self.cut().await? };
         self.change(by, Change::Excluded(Box::new(exclusion))).await?;
         warnings.extend(self.wait_for_cleanup().await);
-        Ok(NodeChange::of(node, warnings))
+        Ok(GatewayChange::of(gateway, warnings))
     }
 
     /// Returns the token with which a machine of `from` takes the name `to`, or `None` if it has one already.
     fn move_token(
         &self,
-        from: &NodeId,
+        from: &GatewayName,
         registration: &Registration,
         hardware: Option<String>,
-        to: &NodeId,
+        to: &GatewayName,
     ) -> Result<Option<TokenSpec>, RequestError> {
         let is_moving = self.with(|state| {
             let mut renames = state.members.renames(registration, self.now_ms());
             renames.any(|(name, mover)| name == to && mover.hardware == hardware)
         });
-        let mover = Mover { node: from.clone(), key: registration.key.clone(), hardware, nonce: random::hex16() };
+        let mover = Mover { gateway: from.clone(), key: registration.key.clone(), hardware, nonce: random::hex16() };
         let secret = self.joining()?.rename_secret(&mover.nonce);
         Ok((!is_moving).then(|| TokenSpec { mover: Some(mover), ..name_token(&secret, to) }))
     }
@@ -364,22 +364,22 @@ impl Control {
         )]
     }
 
-    fn unknown_name_warning(&self, node: &NodeId) -> Vec<String> {
+    fn unknown_name_warning(&self, gateway: &GatewayName) -> Vec<String> {
         let is_known = self.with(|state| {
-            state.members.get(node).is_some()
-                || state.fleet.get(node).is_some()
-                || state.rollouts.assignment(node).is_some()
+            state.members.get(gateway).is_some()
+                || state.fleet.get(gateway).is_some()
+                || state.rollouts.assignment(gateway).is_some()
         });
         let text =
-            format!("the cloud did not know the name {node}, and has applied the change to it; check the spelling");
+            format!("the cloud did not know the name {gateway}, and has applied the change to it; check the spelling");
         if is_known { Vec::new() } else { vec![text] }
     }
 
-    fn registered(&self, node: &NodeId) -> Result<(Gateway, Registration), RequestError> {
-        let known = self.with(|state| state.members.get(node).cloned());
+    fn registered(&self, name: &GatewayName) -> Result<(Gateway, Registration), RequestError> {
+        let known = self.with(|state| state.members.get(name).cloned());
         known.and_then(|mut gateway| gateway.registration.take().map(|own| (gateway, own))).ok_or_else(|| {
-            let unknown = format!("no gateway has joined as {node}; \"tidegate nodes\" lists the gateways");
-            RequestError::NotFound(self.revoked_key_hint(node).unwrap_or(unknown))
+            let unknown = format!("no gateway has joined as {name}; \"tidegate gateways\" lists the gateways");
+            RequestError::NotFound(self.revoked_key_hint(name).unwrap_or(unknown))
         })
     }
 
@@ -433,15 +433,15 @@ impl Control {
     }
 }
 
-/// Returns a token for one use under the name `node`, which never expires.
-pub(super) fn name_token(secret: &SharedSecret, node: &NodeId) -> TokenSpec {
+/// Returns a token for one use under the name `gateway`, which never expires.
+pub(super) fn name_token(secret: &SharedSecret, gateway: &GatewayName) -> TokenSpec {
     TokenSpec {
         digest: secret.digest(),
         profile: Profile::default(),
         uses_max: Some(1),
         expires_ms: None,
         needs_approval: false,
-        node: Some(node.clone()),
+        gateway: Some(gateway.clone()),
         mover: None,
     }
 }

@@ -8,7 +8,7 @@ use super::Control;
 use super::membership::record::token_id;
 use super::membership::{Gateway, Machine, Standing};
 use super::registry::{RejectedMessage, ReportedModel, ReportedState};
-use super::rollout::{Assignment, NodeId};
+use super::rollout::{Assignment, GatewayName};
 use super::state::{ControlState, target};
 use super::views::{LayerView, NamedDocument, time};
 use tidegate_fleet::artifact::ModelAssignment;
@@ -20,13 +20,13 @@ use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome, Ru
 /// Difference between the clocks of gateway and cloud from which it is a problem, in milliseconds.
 const CLOCK_OFFSET_MS_MAX: u64 = 300_000;
 
-/// One node in the response of `/v1/nodes`.
+/// One gateway in the response of `/v1/gateways`.
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Node"))]
-pub struct NodeView {
-    node: String,
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Gateway"))]
+pub struct GatewayView {
+    gateway: String,
     present: bool,
-    /// Time of the last report, or null if the node has never reported.
+    /// Time of the last report, or null if the gateway has never reported.
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     last_seen_at: Option<String>,
     stopped: bool,
@@ -57,14 +57,14 @@ pub struct NodeView {
     unknown_device_lists: Vec<String>,
     /// Whether the gateway last reported another trust bundle than the cloud has.
     lacks_trust_bundle: bool,
-    /// The configuration that the node has adopted permanently, as opposed to one that it is still testing.
+    /// The configuration that the gateway has adopted permanently, as opposed to one that it is still testing.
     committed: Option<RunningView>,
     trial: Option<RunningView>,
-    /// The node's desired state.
+    /// The gateway's desired state.
     assignment: Option<AssignmentView>,
-    /// The active rollout that includes the node.
+    /// The active rollout that includes the gateway.
     rollout: Option<String>,
-    /// For each layer, the last document that the node ran successfully before the current one. The layer that has
+    /// For each layer, the last document that the gateway ran successfully before the current one. The layer that has
     /// changed last comes first.
     previous: Vec<LayerView>,
     decided: Option<AssignmentResultView>,
@@ -83,7 +83,7 @@ pub struct NodeView {
     ahead: bool,
     /// Whether a gateway that is ahead rejects this cloud's changes until a new epoch begins.
     needs_epoch: bool,
-    /// The node's assigned models, installed models and reported results.
+    /// The gateway's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
 }
@@ -111,7 +111,7 @@ impl MachineView {
 }
 
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "NodeModels"))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "GatewayModels"))]
 struct ModelsView {
     assigned: Vec<ModelAssignment>,
     present: Vec<ModelStatus>,
@@ -205,36 +205,36 @@ struct RejectionView {
 }
 
 impl RunningView {
-    fn of(state: &ControlState, node: &NodeId, running: &RunningConfig) -> Self {
+    fn of(state: &ControlState, gateway: &GatewayName, running: &RunningConfig) -> Self {
         let digest = running.sha256.map(target);
-        let known = state.history.changes(node).map(|change| &change.target).find(|stack| stack.digest() == digest);
+        let known = state.history.changes(gateway).map(|change| &change.target).find(|stack| stack.digest() == digest);
         let document =
             known.map_or_else(|| NamedDocument::of(state, digest), |stack| NamedDocument::of_stack(state, stack));
         Self { number: running.number, document }
     }
 }
 
-impl NodeView {
-    pub(super) fn of(state: &ControlState, node: &NodeId, now_ms: u64, present_ms: u64) -> Self {
-        let (seen, gateway) = (state.fleet.get(node), state.members.get(node));
-        let assigned = state.rollouts.assignment(node);
-        let running = |running: &RunningConfig| RunningView::of(state, node, running);
+impl GatewayView {
+    pub(super) fn of(state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> Self {
+        let (seen, gateway) = (state.fleet.get(name), state.members.get(name));
+        let assigned = state.rollouts.assignment(name);
+        let running = |running: &RunningConfig| RunningView::of(state, name, running);
         let accepted = seen.and_then(|seen| seen.accepted).map(|(accepted, _)| accepted);
         let is_past = accepted.is_some_and(|accepted| accepted.epoch < state.documents.trust().epoch());
         let text = |of: fn(&ReportedState) -> &String| seen.map(|seen| of(seen).clone());
         let last_seen_at = seen.map(|seen| time(seen.last_seen_ms));
         let stopped = seen.is_some_and(|seen| seen.stopped);
         let duplicate_identity = seen.is_some_and(|seen| seen.has_duplicate_identity(now_ms));
-        let key_conflict = state.keys.conflict(node).map(|s| KeyConflictView {
+        let key_conflict = state.keys.conflict(name).map(|s| KeyConflictView {
             key: s.key.id().to_string(),
             reports: s.reports,
             at: time(s.last_seen_ms),
         });
         Self {
-            node: node.as_str().to_owned(),
+            gateway: name.as_str().to_owned(),
             present: seen.is_some_and(|seen| seen.is_present(now_ms, present_ms)),
             standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
-            groups: state.members.groups(node).to_vec(),
+            groups: state.members.groups(name).to_vec(),
             labels: gateway.map(|gateway| gateway.profile.labels.clone()).unwrap_or_default(),
             join_token: gateway.and_then(|gateway| gateway.token.as_ref()).map(token_id),
             machines: MachineView::all(state, gateway, now_ms),
@@ -244,11 +244,11 @@ impl NodeView {
             uptime_s: seen.map(|seen| seen.uptime_s),
             heartbeat_interval_s: seen.map(|seen| seen.next_s).filter(|seconds| *seconds > 0),
             lanes: seen.map(|seen| seen.lanes.clone()).unwrap_or_default(),
-            problems: state.problems(node, now_ms, present_ms),
+            problems: state.problems(name, now_ms, present_ms),
             health: seen.and_then(|seen| seen.health.clone()),
             clock_offset_ms: seen.and_then(|seen| seen.clock_offset_ms),
-            lacks_device_lists: state.lacks_device_lists(node),
-            unknown_device_lists: state.unknown_device_lists(node).iter().map(ToString::to_string).collect(),
+            lacks_device_lists: state.lacks_device_lists(name),
+            unknown_device_lists: state.unknown_device_lists(name).iter().map(ToString::to_string).collect(),
             lacks_trust_bundle: seen.is_some_and(|seen| state.lacks_trust_bundle(seen)),
             committed: seen.map(|seen| running(&seen.committed)),
             trial: seen.and_then(|seen| seen.trial.as_ref()).map(running),
@@ -259,13 +259,13 @@ impl NodeView {
                 at: time(assigned.at_ms),
                 rollout: assigned.rollout.map(String::from),
                 document_rollout: assigned.document_rollout.map(String::from),
-                // After an epoch increase, the node must accept the assignment again.
-                outstanding: state.rollouts.is_outstanding(node) || is_past,
+                // After an epoch increase, the gateway must accept the assignment again.
+                outstanding: state.rollouts.is_outstanding(name) || is_past,
             }),
-            rollout: state.rollouts.rollout_of(node).cloned().map(String::from),
+            rollout: state.rollouts.rollout_of(name).cloned().map(String::from),
             previous: state
                 .history
-                .previous(node)
+                .previous(name)
                 .iter()
                 .map(|(layer, target)| LayerView::of(state, layer, *target))
                 .collect(),
@@ -275,31 +275,31 @@ impl NodeView {
                 reason: d.reason.clone(),
                 at: time(d.received_ms),
             }),
-            refused: current_rejection(state, node)
+            refused: current_rejection(state, name)
                 .map(|r| RejectionView { reason: r.reason.clone(), at: time(r.received_ms) }),
-            key: state.members.key(node).map(|key| key.id().to_string()),
+            key: state.members.key(name).map(|key| key.id().to_string()),
             last_seen_at,
             stopped,
             duplicate_identity,
             key_conflict,
             accepted,
-            ahead: state.is_ahead(node, now_ms),
-            needs_epoch: state.needs_epoch(node, now_ms),
+            ahead: state.is_ahead(name, now_ms),
+            needs_epoch: state.needs_epoch(name, now_ms),
         }
     }
 }
 
 /// Returns the last message that the gateway rejected, unless the gateway has been assigned a new configuration since
 /// then.
-pub(super) fn current_rejection<'s>(state: &'s ControlState, node: &NodeId) -> Option<&'s RejectedMessage> {
-    let since = state.rollouts.assignment(node).map_or(0, |assigned| assigned.at_ms);
-    state.fleet.get(node)?.rejected.as_ref().filter(|refused| refused.received_ms >= since)
+pub(super) fn current_rejection<'s>(state: &'s ControlState, gateway: &GatewayName) -> Option<&'s RejectedMessage> {
+    let since = state.rollouts.assignment(gateway).map_or(0, |assigned| assigned.at_ms);
+    state.fleet.get(gateway)?.rejected.as_ref().filter(|refused| refused.received_ms >= since)
 }
 
 impl ControlState {
-    /// Returns the problems that `node` reports while it is online, and those that only the cloud can see.
-    pub(super) fn problems(&self, node: &NodeId, now_ms: u64, present_ms: u64) -> Vec<Problem> {
-        let Some(seen) = self.fleet.get(node).filter(|seen| seen.is_present(now_ms, present_ms)) else {
+    /// Returns the problems that `gateway` reports while it is online, and those that only the cloud can see.
+    pub(super) fn problems(&self, gateway: &GatewayName, now_ms: u64, present_ms: u64) -> Vec<Problem> {
+        let Some(seen) = self.fleet.get(gateway).filter(|seen| seen.is_present(now_ms, present_ms)) else {
             return Vec::new();
         };
         let mut problems = seen.health.as_ref().map(|health| health.problems.clone()).unwrap_or_default();
@@ -307,17 +307,17 @@ impl ControlState {
             let detail = format!("It differs from the cloud's by {} s. Check its time server.", offset_ms / 1000);
             problems.push(Problem::warning("clock-wrong", "The clock is wrong", detail));
         }
-        if let Err(why) = self.layer_change(node) {
+        if let Err(why) = self.layer_change(gateway) {
             problems.push(Problem::warning(
                 "layer-blocked",
                 "Its configuration cannot follow its groups and labels",
                 why,
             ));
         }
-        if let Some(former) = self.abandoned_name(node, now_ms, present_ms) {
+        if let Some(former) = self.abandoned_name(gateway, now_ms, present_ms) {
             let detail = format!(
                 "It has lost the key of {former}. If nobody has rewritten its card, its data directory does not \
-                 survive a reboot. Otherwise run \"tidegate nodes replace {former} --with {node}\", or remove {former}."
+                 survive a reboot. Otherwise run \"tidegate gateways replace {former} --with {gateway}\", or remove {former}."
             );
             problems.push(Problem::warning(
                 "joined-again",
@@ -328,12 +328,12 @@ impl ControlState {
         problems
     }
 
-    /// Returns the name under which the machine of `node` had joined before, if that has been offline ever since. One
+    /// Returns the name under which the machine of `gateway` had joined before, if that has been offline ever since. One
     /// machine may also run two gateways side by side.
     ///
     /// Only the later gateway gets a problem, because anybody with a join token can claim any hardware ID.
-    fn abandoned_name(&self, node: &NodeId, now_ms: u64, present_ms: u64) -> Option<&NodeId> {
-        let registration = self.members.get(node)?.registration.as_ref()?;
+    fn abandoned_name(&self, gateway: &GatewayName, now_ms: u64, present_ms: u64) -> Option<&GatewayName> {
+        let registration = self.members.get(gateway)?.registration.as_ref()?;
         let (name, former) = self.members.former_gateway(registration)?;
         let is_abandoned = match self.fleet.get(name) {
             Some(seen) => !seen.is_present(now_ms, present_ms) && seen.last_seen_ms <= registration.joined_ms,
@@ -345,7 +345,7 @@ impl ControlState {
 
 /// What alerts need to know about a gateway.
 #[derive(Clone, Debug)]
-pub struct NodeCondition {
+pub struct GatewayCondition {
     pub is_online: bool,
     /// Whether it is online, and has neither an error nor a backlog.
     pub is_delivering: bool,
@@ -356,25 +356,25 @@ pub struct NodeCondition {
 
 impl Control {
     /// Returns the condition of each gateway that has reported, or `None` while this process does not get all reports.
-    pub fn conditions(&self) -> Option<BTreeMap<String, NodeCondition>> {
+    pub fn conditions(&self) -> Option<BTreeMap<String, GatewayCondition>> {
         /// Fewer waiting events may just be in flight.
         const BACKLOG_MIN: u64 = 64;
         let (now_ms, present_ms) = (self.now_ms(), self.present_ms());
         let shared = self.lock();
         shared.topics.iter().all(|topic| topic.is_read && topic.problem.is_none()).then_some(())?;
-        let condition = |(node, seen): (&NodeId, &ReportedState)| {
+        let condition = |(name, seen): (&GatewayName, &ReportedState)| {
             let (is_online, problems) =
-                (seen.is_present(now_ms, present_ms), shared.state.problems(node, now_ms, present_ms));
+                (seen.is_present(now_ms, present_ms), shared.state.problems(name, now_ms, present_ms));
             let is_delivering = is_online
                 && problems.iter().all(|problem| problem.severity != Severity::Error)
                 && seen.lanes.iter().all(|lane| lane.events < BACKLOG_MIN);
             let is_locked_out = shared
                 .state
                 .members
-                .get(node)
+                .get(name)
                 .is_some_and(|gateway| matches!(gateway.standing, Standing::Revoked | Standing::Reserved));
             let last_seen_ms = i64::try_from(seen.last_seen_ms).ok().filter(|_| !is_locked_out);
-            (node.to_string(), NodeCondition { is_online, is_delivering, last_seen_ms, problems })
+            (name.to_string(), GatewayCondition { is_online, is_delivering, last_seen_ms, problems })
         };
         Some(shared.state.fleet.after(None).map(condition).collect())
     }

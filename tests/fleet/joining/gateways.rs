@@ -16,7 +16,7 @@ use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::join::{Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind};
 use tidegate_pulsar::names;
 
-const PRESS: &str = "/v1/nodes/press-7";
+const PRESS: &str = "/v1/gateways/press-7";
 const DATA: &str = r#"{"posted":true}"#;
 
 fn machine(hardware: &str) -> GatewayBuilder {
@@ -49,24 +49,24 @@ fn copy(from: &Path, to: &Path) {
 impl Server {
     /// Pushes a document to the group `plant`, and waits until its gateways run it.
     fn push_to_plant(&mut self) {
-        self.wait_until(PRESS, |node| node["present"] == true);
+        self.wait_until(PRESS, |gateway| gateway["present"] == true);
         let file = self.path("press.toml");
         fs::write(&file, "[http]\nmax_batch = 5\n").unwrap();
         let file = file.to_str().unwrap();
         self.succeed(&["config", "push", file, "--group", "plant", "--waves", "100%", "--soak", "0s", "--wait"]);
     }
 
-    /// Returns the broker role of the gateway `node`.
-    fn role_of(&self, node: &str) -> String {
-        names::gateway_role(node, self.get(&format!("/v1/nodes/{node}")).unwrap()["key"].as_str().unwrap())
+    /// Returns the broker role of the gateway `gateway`.
+    fn role_of(&self, gateway: &str) -> String {
+        names::gateway_role(gateway, self.get(&format!("/v1/gateways/{gateway}")).unwrap()["key"].as_str().unwrap())
     }
 
-    fn has_permissions(&self, node: &str, role: &str) -> bool {
-        self.succeed(&["access", "grant", node, "--role", role, "--dry-run"]).contains("already has")
+    fn has_permissions(&self, gateway: &str, role: &str) -> bool {
+        self.succeed(&["access", "grant", gateway, "--role", role, "--dry-run"]).contains("already has")
     }
 
     /// Asks for credentials with the key number `key`, also in ways that no gateway would.
-    fn ask(&self, key: u8, node: &str, token: Option<&str>, granted: Option<&JoinReply>) -> JoinReply {
+    fn ask(&self, key: u8, gateway: &str, token: Option<&str>, granted: Option<&JoinReply>) -> JoinReply {
         let (url, key) = (format!("{}/v1/join", self.url()), SecretKey::from_seed(&[key; 32]).unwrap());
         let Greeting { challenge, .. } = self.agent().get(&url).call().unwrap().body_mut().read_json().unwrap();
         let secret = token.map(|token| JoinToken::parse(token, TokenKind::Gateway).unwrap().secret);
@@ -74,11 +74,11 @@ impl Server {
             JoinReply::Granted(credentials) => credentials.receipt.clone(),
             other => panic!("{other:?}"),
         });
-        let (node, hardware) = (node.to_owned(), "a".to_owned());
+        let (gateway, hardware) = (gateway.to_owned(), "a".to_owned());
         let request = JoinRequest {
             challenge,
             key: key.public().clone(),
-            node,
+            gateway,
             hardware,
             secret,
             receipt,
@@ -98,8 +98,8 @@ impl Server {
     }
 
     fn names(&self) -> Vec<String> {
-        let name = |line: &str| serde_json::from_str::<Value>(line).unwrap()["node"].as_str().unwrap().to_owned();
-        self.succeed(&["nodes", "--json"]).lines().map(name).collect()
+        let name = |line: &str| serde_json::from_str::<Value>(line).unwrap()["gateway"].as_str().unwrap().to_owned();
+        self.succeed(&["gateways", "--json"]).lines().map(name).collect()
     }
 
     /// Waits until exactly `posted` events are stored besides those of trials, and none is missing or set aside.
@@ -127,7 +127,7 @@ fn bad_tokens_and_taken_names_are_explained_and_change_nothing() {
     let tokens = server.succeed(&["join-token", "list"]);
 
     let (dir, config) = (server.path("second"), server.path("edge.toml"));
-    fs::write(&config, format!("[node]\ndata_dir = {dir:?}\n")).unwrap();
+    fs::write(&config, format!("[gateway]\ndata_dir = {dir:?}\n")).unwrap();
     for (token, name, problem) in [
         (&expired, "press-8", "has expired"),
         (&once, "press-8", "is used up"),
@@ -152,10 +152,10 @@ fn gateway_buffers_until_it_is_approved() {
     let mut gateway = machine("a").name("press-7").with_join_token(&token).start();
     post(&gateway, 3);
     wait_state(&mut gateway, "pending");
-    let listed = server.succeed(&["nodes"]);
-    assert!(["plant", "line=2", "tidegate nodes approve press-7"].iter().all(|part| listed.contains(part)), "{listed}");
+    let listed = server.succeed(&["gateways"]);
+    assert!(["plant", "line=2", "tidegate gateways approve press-7"].iter().all(|part| listed.contains(part)), "{listed}");
     assert!(!server.has_permissions("press-7", &server.role_of("press-7")));
-    server.succeed(&["nodes", "approve", "press-7"]);
+    server.succeed(&["gateways", "approve", "press-7"]);
     server.wait_exact(3);
 }
 
@@ -167,18 +167,18 @@ fn revoked_gateway_stays_out_after_its_replacement_got_its_document() {
     post(&stolen, 2);
     server.wait_exact(2);
     let old_role = server.role_of("press-7");
-    server.succeed(&["nodes", "revoke", "press-7"]);
+    server.succeed(&["gateways", "revoke", "press-7"]);
     // The broker has closed its connection, and the cloud refuses its renewal.
     wait_state(&mut stolen, "revoked");
     post(&stolen, 5);
     stolen.stop();
 
-    let replacement = start(machine("b").join(&server.succeed(&["nodes", "replace", "press-7"])));
+    let replacement = start(machine("b").join(&server.succeed(&["gateways", "replace", "press-7"])));
     let key = replacement.status()["membership"]["key"].clone();
-    let node = server.wait_until(PRESS, |node| node["committed"]["version"] == 1);
+    let gateway = server.wait_until(PRESS, |gateway| gateway["committed"]["version"] == 1);
     // A trial waits for devices that have sent events shortly before it.
     post(&replacement, 3);
-    assert_eq!((&node["groups"], &node["key"]), (&json!(["plant"]), &key));
+    assert_eq!((&gateway["groups"], &gateway["key"]), (&json!(["plant"]), &key));
 
     // As if a process had granted the role during the revocation, and had crashed.
     server.kill9();
@@ -206,11 +206,11 @@ fn spare_takes_the_name_and_document_of_the_gateway_that_it_replaces() {
     broken.kill9();
     let mut spare = start(machine("b").name("spare").join(&server.join_token(&[])));
     post(&spare, 2);
-    server.succeed(&["nodes", "replace", "press-7", "--with", "spare"]);
-    spare.wait_status("its new name", |status| status["node"] == "press-7");
-    let node = server.wait_until(PRESS, |node| node["committed"]["version"] == 1);
+    server.succeed(&["gateways", "replace", "press-7", "--with", "spare"]);
+    spare.wait_status("its new name", |status| status["gateway"] == "press-7");
+    let gateway = server.wait_until(PRESS, |gateway| gateway["committed"]["version"] == 1);
     post(&spare, 3);
-    assert_eq!((&node["groups"], &node["machines"][0]["hardware"]), (&json!(["plant"]), &json!("b")));
+    assert_eq!((&gateway["groups"], &gateway["machines"][0]["hardware"]), (&json!(["plant"]), &json!("b")));
     server.wait_exact(5);
     assert_eq!(server.names(), ["press-7"]);
 }
@@ -228,18 +228,18 @@ fn clone_delivers_beside_the_original_until_it_gets_its_own_name() {
     post(&original, 3);
     post(&clone, 4);
     server.wait_delivered(9);
-    server.wait_until(PRESS, |node| node["machines"][1]["hardware"] == "b");
-    let listed = server.succeed(&["nodes"]);
-    assert!(listed.contains("tidegate nodes approve press-7 --machine b --as NEW"), "{listed}");
+    server.wait_until(PRESS, |gateway| gateway["machines"][1]["hardware"] == "b");
+    let listed = server.succeed(&["gateways"]);
+    assert!(listed.contains("tidegate gateways approve press-7 --machine b --as NEW"), "{listed}");
 
-    server.succeed(&["nodes", "approve", "press-7", "--machine", "b", "--as", "press-8"]);
-    clone.wait_status("its new name", |status| status["node"] == "press-8");
+    server.succeed(&["gateways", "approve", "press-7", "--machine", "b", "--as", "press-8"]);
+    clone.wait_status("its new name", |status| status["gateway"] == "press-8");
     post(&original, 5);
     post(&clone, 6);
     server.wait_exact(20);
-    assert_eq!(server.get("/v1/audit?node=press-8").unwrap()["totals"]["delivered"], 6);
+    assert_eq!(server.get("/v1/audit?gateway=press-8").unwrap()["totals"]["delivered"], 6);
     let [first, second] =
-        [PRESS, "/v1/nodes/press-8"].map(|path| server.wait_until(path, |node| node["present"] == true));
+        [PRESS, "/v1/gateways/press-8"].map(|path| server.wait_until(path, |gateway| gateway["present"] == true));
     assert!(first["key"] != second["key"] && first["machines"][1].is_null(), "{first:#}{second:#}");
     assert_eq!(second["groups"], json!(["plant"]));
 }
@@ -258,10 +258,10 @@ fn card_restored_on_the_same_hardware_needs_no_operator() {
     gateway.start_again();
     post(&gateway, 3);
     server.wait_exact(5);
-    server.wait_until(PRESS, |node| {
-        node["present"] == true && node["health"]["restarts"] == 1 && node["problems"][0].is_null()
+    server.wait_until(PRESS, |name| {
+        name["present"] == true && name["health"]["restarts"] == 1 && name["problems"][0].is_null()
     });
-    let listed = server.succeed(&["nodes"]);
+    let listed = server.succeed(&["gateways"]);
     assert!(listed.lines().count() == 2 && listed.ends_with("ok\n"), "{listed}");
 }
 
@@ -278,14 +278,14 @@ fn restored_cloud_takes_back_later_gateways_unless_they_are_revoked_again() {
     server.stop();
     copy(&server.path("backup"), &server.path("data"));
     server.restart();
-    server.succeed(&["nodes", "revoke", "press-8"]);
+    server.succeed(&["gateways", "revoke", "press-8"]);
     stolen.start_again();
     wait_state(&mut stolen, "revoked");
     post(&stolen, 5);
     post(&honest, 3);
     server.wait_exact(3);
-    let node = server.get(PRESS).unwrap();
-    assert_eq!((&node["key"], &node["groups"]), (&key, &json!(["plant"])));
+    let gateway = server.get(PRESS).unwrap();
+    assert_eq!((&gateway["key"], &gateway["groups"]), (&key, &json!(["plant"])));
 }
 
 #[test]
@@ -296,13 +296,13 @@ fn receipt_neither_approves_another_name_nor_displaces_a_key_by_itself() {
     server.stop();
     copy(&server.path("data"), &server.path("backup"));
     server.restart();
-    let second = server.ask(2, "press-7", Some(&server.succeed(&["nodes", "replace", "press-7"])), None);
+    let second = server.ask(2, "press-7", Some(&server.succeed(&["gateways", "replace", "press-7"])), None);
     let stolen = server.ask(3, "press-8", Some(&token), None);
     server.stop();
     copy(&server.path("backup"), &server.path("data"));
     server.restart();
 
-    server.succeed(&["nodes", "revoke", "press-8"]);
+    server.succeed(&["gateways", "revoke", "press-8"]);
     let is_revoked = |reply| matches!(reply, JoinReply::Refused { reason: JoinRefusal::Revoked, .. });
     assert!(is_revoked(server.ask(3, "fresh", Some(&doubted), Some(&stolen))));
     for receipt in [None, Some(&stolen)] {
@@ -313,8 +313,8 @@ fn receipt_neither_approves_another_name_nor_displaces_a_key_by_itself() {
         assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Pending { .. }));
         assert!(matches!(server.ask(1, "press-7", None, Some(&first)), JoinReply::Granted(_)));
     }
-    assert!(server.succeed(&["nodes"]).contains("claims this name"));
-    server.succeed(&["nodes", "approve", "press-7"]);
+    assert!(server.succeed(&["gateways"]).contains("claims this name"));
+    server.succeed(&["gateways", "approve", "press-7"]);
     assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Granted(_)));
     assert!(is_revoked(server.ask(1, "press-7", None, Some(&first))));
 }
@@ -324,9 +324,9 @@ fn name_with_a_pushed_document_needs_approval() {
     let server = Server::init();
     let file = server.path("press.toml");
     fs::write(&file, "[http]\nmax_batch = 5\n").unwrap();
-    server.succeed(&["config", "push", file.to_str().unwrap(), "--node", "future"]);
+    server.succeed(&["config", "push", file.to_str().unwrap(), "--gateway", "future"]);
     assert!(matches!(server.ask(1, "future", Some(&server.join_token(&[])), None), JoinReply::Pending { .. }));
-    assert!(server.succeed(&["nodes"]).contains("tidegate nodes approve future"));
+    assert!(server.succeed(&["gateways"]).contains("tidegate gateways approve future"));
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn unreachable_cluster_delays_neither_joining_nor_revocation_at_the_other() {
     cluster.set("pulsar.tenant", "'second'");
     let role = server.role_of("press-7");
     assert!(cluster.has_permissions("press-7", &role));
-    assert!(server.cli(&["nodes", "revoke", "press-7"]).2.contains("keeps trying"));
+    assert!(server.cli(&["gateways", "revoke", "press-7"]).2.contains("keeps trying"));
     assert!(!cluster.has_permissions("press-7", &role));
     server.wait_until("/v1/status", |status| status.to_string().contains("cannot access cluster dead"));
     assert_eq!(server.cli(&["access", "grant", "press-8"]).0, 75);
@@ -362,13 +362,13 @@ fn removed_gateway_loses_topics_and_permissions_and_frees_its_name() {
         request.call().unwrap().body_mut().read_json::<Vec<String>>().unwrap().len()
     };
     assert_eq!((topics(&server), server.has_permissions("press-7", &role)), (2, true));
-    server.succeed(&["nodes", "remove", "press-7"]);
+    server.succeed(&["gateways", "remove", "press-7"]);
     wait_state(&mut gateway, "revoked");
     assert_eq!((topics(&server), server.has_permissions("press-7", &role), server.names()), (0, false, vec![]));
 
     let _next = start(machine("b").name("press-7").join(&server.join_token(&[])));
-    let node = server.wait_until(PRESS, |node| node["present"] == true);
-    assert_eq!((&node["groups"], &node["assignment"]), (&json!([]), &Value::Null));
+    let name = server.wait_until(PRESS, |name| name["present"] == true);
+    assert_eq!((&name["groups"], &name["assignment"]), (&json!([]), &Value::Null));
 }
 
 #[test]
@@ -377,11 +377,11 @@ fn card_restored_from_before_a_rename_takes_the_new_name_again() {
     let mut gateway = start(machine("a").name("spare").join(&server.join_token(&[])));
     gateway.stop();
     copy(&gateway.data_dir(), &gateway.path("backup"));
-    server.succeed(&["nodes", "approve", "spare", "--as", "press-7"]);
+    server.succeed(&["gateways", "approve", "spare", "--as", "press-7"]);
     for round in 1..=2 {
         copy(&gateway.path("backup"), &gateway.data_dir());
         gateway.start_again();
-        gateway.wait_status("its new name", |status| status["node"] == "press-7");
+        gateway.wait_status("its new name", |status| status["gateway"] == "press-7");
         post(&gateway, 1);
         server.wait_delivered(round);
         gateway.stop();
@@ -394,7 +394,7 @@ fn backlog_of_a_revoked_name_arrives_under_the_new_one() {
     let mut gateway = start(machine("a").name("press-7").join(&server.join_token(&[])));
     post(&gateway, 1);
     gateway.wait_drained(PATIENCE);
-    server.succeed(&["nodes", "revoke", "press-7"]);
+    server.succeed(&["gateways", "revoke", "press-7"]);
     wait_state(&mut gateway, "revoked");
     post(&gateway, 2);
     gateway.stop();
@@ -404,7 +404,7 @@ fn backlog_of_a_revoked_name_arrives_under_the_new_one() {
     gateway.start_again();
     let audit = server.wait_delivered(3);
     assert_eq!((&audit["totals"]["missing"], &audit["forged"]), (&0.into(), &serde_json::json!([])), "{audit}");
-    assert_eq!(server.get("/v1/audit?node=press-8").unwrap()["totals"]["delivered"], 2);
+    assert_eq!(server.get("/v1/audit?gateway=press-8").unwrap()["totals"]["delivered"], 2);
 }
 
 #[test]
