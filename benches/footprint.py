@@ -141,7 +141,7 @@ def draining(binary, events, directory):
         url, admin = (f"{scheme}://127.0.0.1:{ports[port]}" for scheme, port in (("pulsar", "--port"), ("http", "--web-port")))
         with open(f"{directory}/cloud.toml", "w") as file:
             file.write(f'[pulsar]\nservice = "{url}"\nadmin = "{admin}"\nclusters = ["footprint"]\n[[lane]]\nname = "telemetry"\n')
-        subprocess.run([binary, "provision", "--config", file.name], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([binary, "broker", "provision", "--config", file.name], check=True, stdout=subprocess.DEVNULL)
         begun = time.monotonic()
         edge = Edge(binary, directory, TIDEGATE_UPLINK_PULSAR=url, **room)
         seen = []

@@ -122,7 +122,7 @@ bad hangs 'exec sleep 1000'
 bad hangs-too 'exec sleep 1001'
 bad ends-later "timeout 1.2 $work/v1 \"\$@\"; exit 70"
 # shellcheck disable=SC2016
-printf '#!/bin/sh\ncase $1 in check) echo "edge.toml:1:1: no"; exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/picky"
+printf '#!/bin/sh\ncase $1 in doctor) echo "edge.toml:1:1: no"; exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/picky"
 { head -c 18 "$work/v1"; printf '\363\0'; tail -c +21 "$work/v1"; } >"$work/other-machine" # an ELF file for RISC-V
 
 # --- invalid invocations
@@ -156,7 +156,7 @@ same "$program" "$work/v1"
 [ "$(stat -c %a "$root/etc/tidegate" "$root/etc/tidegate/edge.toml" "$root/var/lib/tidegate" "$program" | xargs)" = "750 640 750 755" ] || no "permissions"
 grep -qx 'data_dir = "/var/lib/tidegate"' "$root/etc/tidegate/edge.toml" || no "data_dir"
 grep -qx 'ExecStart=/usr/local/bin/tidegate edge --config /etc/tidegate/edge.toml' "$root/etc/systemd/system/tidegate-edge.service" || no "unit"
-"$tidegate" check --edge "$root/etc/tidegate/edge.toml" >/dev/null || no "the configuration created from the example is invalid"
+"$tidegate" doctor config --edge "$root/etc/tidegate/edge.toml" >/dev/null || no "the configuration created from the example is invalid"
 ok "a staged installation has its files, permissions and configuration, and starts nothing"
 exits 0 --join - --binary "$work/v1" <<<"$token" && says 'joins at its next start'
 [ "$(cat "$root/var/lib/tidegate/join-token") $(stat -c %a "$root/var/lib/tidegate/join-token")" = "$token 600" ] || no "the stored token"

@@ -26,7 +26,7 @@ cc -static -s -o "$program" -x c - <<C
 #include <string.h>
 #include <unistd.h>
 int main(int count, char **words) {
-  if (count == 3 && !strcmp(words[1], "man")) return chdir(words[2]) || !fopen("tidegate.1", "w");
+  if (count == 3 && !strcmp(words[1], "--man")) return chdir(words[2]) || !fopen("tidegate.1", "w");
   return puts("tidegate $version") < 0;
 }
 C

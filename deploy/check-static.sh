@@ -102,7 +102,7 @@ while kill -0 "$pid" 2>/dev/null; do sleep 0.1; done
 ok "$EVENTS events by HTTP and $EVENTS by MQTT acknowledged; killed"
 
 deploy/pulsar/pulsar.sh start --wait 300 --name static --dir "$work/pulsar" --port "$port" --web-port "$web" --bookie-port "$bookie" >/dev/null
-"${run[@]}" "$binary" provision --config "$work/cloud.toml" >"$work/edge.log" 2>&1 || no "provision"
+"${run[@]}" "$binary" broker provision --config "$work/cloud.toml" >"$work/edge.log" 2>&1 || no "provision"
 start
 for _ in $(seq 300); do
   [ "$(backlog)" != 0 ] || break

@@ -146,19 +146,19 @@ publish() { # VERSION COMMAND
   center release publish "$1" "x86_64=dist/$1"
 }
 center() { tidegate "$@" --config /root/server/cloud.toml; }
-runs() { ready && center gateways press-7 --json | grep "\"software\": *\"$1\"" >/dev/null; }
+runs() { ready && center gateways show press-7 --json | grep "\"software\": *\"$1\"" >/dev/null; }
 
 upgrade_from_the_center() {
   TIDEGATE_PASSPHRASE=$(tidegate init --name 127.0.0.1 --dir /root/server | sed -n 's/^ *TIDEGATE_PASSPHRASE=//p')
   export TIDEGATE_PASSPHRASE
   center cloud 2>/root/server/log &
-  eventually center gateways
+  eventually center gateways list
   echo TIDEGATE_DOWNLINK_UPGRADE_TRIAL=30s >/etc/tidegate/edge.env
   systemctl restart tidegate-edge
-  tidegate join "$(center join-token create)" --id press-7
+  tidegate join "$(center gateways token create)" --id press-7
   before=$(pid)
   publish 9.0.1 'id -un >/var/lib/tidegate/who'
-  center upgrade 9.0.1 --gateway press-7 --wait
+  center release rollout 9.0.1 --gateway press-7 --wait
   [ "$(cat /var/lib/tidegate/who)" = tidegate ]
   [ "$(pid)" = "$before" ]
   systemctl reload tidegate-edge
@@ -166,7 +166,7 @@ upgrade_from_the_center() {
   runs 9.0.1
   ok "an upgrade from the center runs unprivileged, is committed, and outlasts a restart"
   publish 9.0.2 'echo broken >&2; exit 64'
-  center upgrade 9.0.2 --gateway press-7 --wait >/tmp/said 2>&1 || true
+  center release rollout 9.0.2 --gateway press-7 --wait >/tmp/said 2>&1 || true
   grep -q 'its last lines: broken' /tmp/said
   eventually runs 9.0.1
   center audit

@@ -26,7 +26,7 @@ Running it again changes only what differs. An existing configuration is never m
   --key FILE          the public key that must have signed the release (default: /etc/tidegate/release.pem, where the first
                       installation saves it; before that, release.pem beside the archive)
   --no-signature      check only the checksum, on a machine without openssl
-  --join TOKEN        join with a token from "tidegate join-token create"; - reads it from standard input. Implies --role edge.
+  --join TOKEN        join with a token from "tidegate gateways token create"; - reads it from standard input. Implies --role edge.
                       With --root, the token is stored, and each copy of the image joins at its first contact
   --init HOST [...]   run "tidegate init --name HOST" with all further options, so write it last. Implies --role cloud
   --root DIR          install under DIR, for packages and images; creates no user and starts nothing
@@ -44,7 +44,7 @@ code is 75. A cloud process that was not ready before the upgrade (Pulsar was do
 stays stopped. If an upgrade is interrupted, run it again to complete it or roll it back.
 
 After the first installation on a gateway, without --join:
-  nano /etc/tidegate/edge.toml && tidegate check /etc/tidegate/edge.toml && systemctl restart tidegate-edge
+  nano /etc/tidegate/edge.toml && tidegate doctor config /etc/tidegate/edge.toml && systemctl restart tidegate-edge
   curl -i -H 'content-type: application/json' -d '{"temperature":21.5}' http://127.0.0.1:8800/v1/devices/sensor-1/events
 
 Files                 edge                                     cloud
@@ -94,7 +94,7 @@ done
 if [ $joins = 1 ]; then
   [ "${role:=edge}-$action" = edge-install ] || refuse "--join installs a gateway; omit --role cloud, --rollback and --uninstall"
   [ "$token" != - ] || read -r token || :
-  case $token in tgjoin1.*@*) ;; *) refuse "--join needs a join token; \"tidegate join-token create\" prints one" ;; esac
+  case $token in tgjoin1.*@*) ;; *) refuse "--join needs a join token; \"tidegate gateways token create\" prints one" ;; esac
 fi
 if [ $inits = 1 ]; then
   [ "${role:=cloud}-$action-$root" = cloud-install- ] || refuse "--init sets up this machine as a server; omit --role edge, --root, --rollback and --uninstall"
@@ -212,7 +212,7 @@ with_variables() {
 }
 
 http_address() {
-  listen=$(with_variables "$program" check "--$role" "$config" 2>/dev/null | sed -n 's/^ *http\.listen = "\(.*\)"$/\1/p')
+  listen=$(with_variables "$program" doctor config "--$role" "$config" 2>/dev/null | sed -n 's/^ *http\.listen = "\(.*\)"$/\1/p')
   case ${listen:-$address} in
     0.0.0.0:*) echo "127.0.0.1:${listen##*:}" ;;
     '[::]:'*) echo "[::1]:${listen##*:}" ;;
@@ -318,12 +318,12 @@ make_config() {
 
 # Installs shell completions and man pages if this machine uses them. Both are optional.
 make_help() {
-  if [ -d "$root/usr/share/bash-completion" ] && "$program" completions bash >"$share/words.new" 2>/dev/null; then
+  if [ -d "$root/usr/share/bash-completion" ] && "$program" --completions bash >"$share/words.new" 2>/dev/null; then
     mkdir -p "$share/bash-completion/completions"
     mv "$share/words.new" "$share/bash-completion/completions/tidegate"
   fi
   rm -f "$share/words.new"
-  [ ! -d "$root/usr/share/man" ] || "$program" man "$share/man/man1" >/dev/null 2>&1 || :
+  [ ! -d "$root/usr/share/man" ] || "$program" --man "$share/man/man1" >/dev/null 2>&1 || :
 }
 
 # Installs the service file. Returns 0 if it changed.
@@ -358,7 +358,7 @@ try_program() {
   result=0 why=''
   why=$("$trial" --version 2>&1) || result=1
   if [ $result = 0 ] && [ -e "$config" ]; then
-    why=$(with_variables "$trial" check "--$role" "$config" 2>&1) || result=2
+    why=$(with_variables "$trial" doctor config "--$role" "$config" 2>&1) || result=2
   fi
   rm -f "$trial"
   case $result in

@@ -109,8 +109,8 @@ make_deb() {
   local built=$work/target/$2/release
   install -D "$3" "$built/tidegate"
   mkdir "$built/man" "$built/completions"
-  "$(runner "$1")" "$3" completions bash >"$built/completions/tidegate"
-  "$(runner "$1")" "$3" man "$built/man" >/dev/null
+  "$(runner "$1")" "$3" --completions bash >"$built/completions/tidegate"
+  "$(runner "$1")" "$3" --man "$built/man" >/dev/null
   gzip -9n "$built"/man/*.1
   CARGO_TARGET_DIR=$work/target cargo deb --quiet --locked --no-build --no-strip --variant static --target "$2" \
     --output "$work/out/" >/dev/null

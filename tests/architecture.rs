@@ -74,6 +74,36 @@ fn code(path: &Path) -> String {
 }
 
 #[test]
+fn gateway_is_never_called_a_node() {
+    /// Files in which it is the word of ONNX, Sparkplug, Node.js or QEMU, or that read old events.
+    const EXEMPT: [&str; 14] = [
+        "cloud/history/series.rs",
+        "cloud/store/sinks/clickhouse.rs",
+        "cloud/store/sinks/postgres/schema.rs",
+        "cloud/store/sinks/recovery.rs",
+        "cloud/store/stored.rs",
+        "edge/decode/payload",
+        "edge/inference/graph.rs",
+        "edge/inference/leaf_folding.rs",
+        "edge/inference/ml_operators.rs",
+        "edge/inference/model_file.rs",
+        "edge/inference/trees.rs",
+        "mqtt/broker",
+        "storage/outbox/runs.rs",
+        "storage/testing",
+    ];
+    let src = Path::new("src");
+    let has_word = |path: &PathBuf| {
+        let code = code(path);
+        let mut words = code.split(|c: char| !c.is_ascii_alphabetic());
+        words.any(|word| ["node", "nodes"].contains(&word.to_lowercase().as_str()) || word.contains("Node"))
+    };
+    let is_checked = |path: &PathBuf| !EXEMPT.iter().any(|exempt| path.starts_with(src.join(exempt)));
+    let wrong: Vec<PathBuf> = sources(src).into_iter().filter(is_checked).filter(has_word).collect();
+    assert!(wrong.is_empty(), "write \"gateway\" in {wrong:?}");
+}
+
+#[test]
 fn module_dependencies_point_one_way() {
     let mut wrong = Vec::new();
     for (module, forbidden) in MAY_NOT_USE {

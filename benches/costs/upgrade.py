@@ -78,9 +78,9 @@ def one_round(name, version, old_version):
     port, data = next(ports), at_exit.enter_context(tempfile.TemporaryDirectory(dir=WORK))
     variables = dict(GATEWAY_DATA_DIR=data, HTTP_LISTEN=f"127.0.0.1:{port}", MQTT_LISTEN="off", DOWNLINK_UPGRADE_TRIAL="3s")
     env = os.environ | {f"TIDEGATE_{key}": value for key, value in variables.items()}
-    run(OLD, "join", center("join-token", "create").strip(), "--id", name, "--store", env=env, stderr=subprocess.DEVNULL)
+    run(OLD, "join", center("gateways list", "token", "create").strip(), "--id", name, "--store", env=env, stderr=subprocess.DEVNULL)
     gateway = [start(name, OLD, "edge", env=env)]
-    eventually(lambda: (post(port), center("logs", "--gateway", name)))
+    eventually(lambda: (post(port), center("gateways list", "logs", "--gateway", name)))
 
     def restart():
         gateway[0].terminate()
@@ -88,8 +88,8 @@ def one_round(name, version, old_version):
         gateway[0] = start(name, OLD, "edge", env=env)
 
     def upgrade(to, *options):
-        center("upgrade", to, "--gateway", name, "--wait", *options)
-        assert json.loads(center("gateways", name, "--json"))["software"] == to
+        center("release", "rollout", to, "--gateway", name, "--wait", *options)
+        assert json.loads(center("gateways list", "show", name, "--json"))["software"] == to
 
     times = downtime(port, restart), downtime(port, lambda: upgrade(version))
     upgrade(old_version, "--rollback")
@@ -103,7 +103,7 @@ with sandbox():
     said = run(TIDEGATE, "init", "--name", "localhost", "--dir", "server", stderr=subprocess.DEVNULL)
     os.environ["TIDEGATE_PASSPHRASE"] = said.split("TIDEGATE_PASSPHRASE=")[1].split()[0]
     start("cloud", TIDEGATE, "cloud", "--config", "server/cloud.toml")
-    eventually(lambda: center("gateways"))
+    eventually(lambda: center("gateways", "list"))
     center("release", "publish", version, NEW, "--base", OLD)
     print(center("release", "list"))
     restarts, upgrades = zip(*(one_round(f"gw-{n}", version, old_version) for n in range(ROUNDS)))

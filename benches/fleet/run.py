@@ -146,7 +146,7 @@ class Site:
         first = brokers[0]
         run(self.tidegate, "init", "--name", "localhost", "--dir", self.dir, "--api-port", self.port, "--tenant", tenant,
             "--pulsar", first.url, "--admin", first.admin, "--token-file", "pulsar.token", "--token-key-file", "key")  # fmt: skip
-        self.cli("provision", "--gateways", options.gateways if tenant == TENANT else 2000)
+        self.cli("broker", "provision", "--gateways", options.gateways if tenant == TENANT else 2000)
         admin = lambda path, body=None: request(f"{first.admin}/admin/v2/{path}", token("admin"), body)
         # One broker must be able to hold all connections, and this process has up to two per gateway.
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -159,7 +159,7 @@ class Site:
         self.cloud = self.spawn("cloud", at_exit, self.tidegate, "cloud", "--config", f"{self.dir}/cloud.toml")
         wait("the cloud", lambda: self.get("/v1/status"), lambda status: status["ready"] and status["control"]["is_leader"])
         settings = {
-            "join_token": self.cli("join-token", "create").strip(),
+            "join_token": self.cli("gateways", "token", "create").strip(),
             "ca_file": f"{self.dir}/cloud/ca.pem",
             "api_port": self.port,
             "brokers": [broker.url for broker in brokers],

@@ -1,4 +1,4 @@
-//! The demo's broker: `tidegate broker` or Apache Pulsar. It is a process of its own, so that the demo can kill it.
+//! The demo's broker: `tidegate broker run` or Apache Pulsar. It is a process of its own, so that the demo can kill it.
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};

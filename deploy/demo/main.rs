@@ -158,13 +158,13 @@ fn start(options: &Options) -> Result<System, String> {
     );
     let provision = dir.join("provision.toml");
     std::fs::write(&provision, &cloud_toml).map_err(|e| e.to_string())?;
-    say("creating the tenant, namespaces, topics and subscription (tidegate provision)");
+    say("creating the tenant, namespaces, topics and subscription (tidegate broker provision)");
     let provision = provision.to_string_lossy().into_owned();
-    succeed(&options.tidegate, &["provision", "--config", &provision])?;
+    succeed(&options.tidegate, &["broker", "provision", "--config", &provision])?;
     say("starting the cloud process, and letting the edge join");
     let mut cloud = start_cloud(&options.tidegate, &dir, &cloud_toml)?;
     cloud.wait_ready(START_MAX);
-    let token = succeed(&options.tidegate, &["join-token", "create", "--config", cloud.config()])?;
+    let token = succeed(&options.tidegate, &["gateways", "token", "create", "--config", cloud.config()])?;
     let (edge_file, http) = Tidegate::write_config("edge", &dir, &edge_toml);
     succeed(&options.tidegate, &["join", token.trim(), "--config", &edge_file.to_string_lossy()])?;
     let mut edge = Tidegate::start_with_file(&options.tidegate, "edge", edge_file, http);

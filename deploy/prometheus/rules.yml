@@ -10,28 +10,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.gateway }} is offline"
-          description: Check its power and its link. Acknowledged events are safe on its disk. tidegate gateways {{ $labels.gateway }} shows its last report.
+          description: Check its power and its link. Acknowledged events are safe on its disk. tidegate gateways show {{ $labels.gateway }} shows its last report.
       - alert: TidegateGatewayFailing
         expr: max by (namespace, cluster, gateway, problem) (tidegate_cloud_gateway_problem{severity="error"}) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.gateway }} rejects, loses or cannot deliver events ({{ $labels.problem }})"
-          description: Run tidegate gateways {{ $labels.gateway }} for the cause, and tidegate doctor --gateway {{ $labels.gateway }} for the remedy.
+          description: Run tidegate gateways show {{ $labels.gateway }} for the cause, and tidegate doctor --gateway {{ $labels.gateway }} for the remedy.
       - alert: TidegateGatewayNeedsAttention
         expr: max by (namespace, cluster, gateway, problem) (tidegate_cloud_gateway_problem{severity="warning"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.gateway }} needs attention ({{ $labels.problem }})"
-          description: Run tidegate gateways {{ $labels.gateway }} for the cause.
+          description: Run tidegate gateways show {{ $labels.gateway }} for the cause.
       # A gateway in a crash loop reports between its restarts, so it does not count as offline. An upgrade takes two starts.
       - alert: TidegateGatewayRestarts
         expr: changes((max by (namespace, cluster, gateway) (tidegate_cloud_gateway_restarts))[1h:1m]) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.gateway }} keeps restarting"
-          description: Run tidegate logs --gateway {{ $labels.gateway }}. Acknowledged events are safe on its disk.
+          description: Run tidegate gateways logs {{ $labels.gateway }}. Acknowledged events are safe on its disk.
   - name: tidegate-cloud
     rules:
       - alert: TidegateCloudDown

@@ -16,7 +16,7 @@ tests:
           - exp_labels: {severity: warning, gateway: press-7}
             exp_annotations:
               summary: press-7 is offline
-              description: Check its power and its link. Acknowledged events are safe on its disk. tidegate gateways press-7 shows its last report.
+              description: Check its power and its link. Acknowledged events are safe on its disk. tidegate gateways show press-7 shows its last report.
   - name: an error that two processes export and that ends, and a warning that stays
     interval: 1m
     input_series:
@@ -30,13 +30,13 @@ tests:
           - exp_labels: {severity: critical, gateway: press-7, problem: uplink-down}
             exp_annotations:
               summary: press-7 rejects, loses or cannot deliver events (uplink-down)
-              description: Run tidegate gateways press-7 for the cause, and tidegate doctor --gateway press-7 for the remedy.
+              description: Run tidegate gateways show press-7 for the cause, and tidegate doctor --gateway press-7 for the remedy.
       - {alertname: TidegateGatewayFailing, eval_time: 25m, exp_alerts: []}
       - alertname: TidegateGatewayNeedsAttention
         eval_time: 18m
         exp_alerts:
           - exp_labels: {severity: warning, gateway: press-8, problem: disk-full}
-            exp_annotations: {summary: press-8 needs attention (disk-full), description: Run tidegate gateways press-8 for the cause.}
+            exp_annotations: {summary: press-8 needs attention (disk-full), description: Run tidegate gateways show press-8 for the cause.}
   - name: a gateway and a cloud process that crash every five minutes, and a gateway that was upgraded
     interval: 1m
     input_series:
@@ -51,7 +51,7 @@ tests:
           - exp_labels: {severity: warning, gateway: press-7}
             exp_annotations:
               summary: press-7 keeps restarting
-              description: Run tidegate logs --gateway press-7. Acknowledged events are safe on its disk.
+              description: Run tidegate gateways logs press-7. Acknowledged events are safe on its disk.
       - {alertname: TidegateGatewayRestarts, eval_time: 130m, exp_alerts: []}
       - alertname: TidegateCloudRestarts
         eval_time: 80m

@@ -344,7 +344,9 @@ impl Broker {
         let reason = match (names::gateway_of_role(role), name.split_once('.').map(|(gateway, _)| gateway)) {
             _ if self.is_admin(role, topic.path()) => None,
             (Some(own), gateway) => (gateway != Some(own)).then(|| format!("does not start with \"{own}.\"")),
-            (None, gateway) => gateway.filter(is_joined).map(|gateway| format!("belongs to the joined gateway {gateway}")),
+            (None, gateway) => {
+                gateway.filter(is_joined).map(|gateway| format!("belongs to the joined gateway {gateway}"))
+            }
         };
         reason.map_or(Ok(()), |reason| {
             let message = format!("the role {role} is not authorized to use the producer name {name}, which {reason}");

@@ -76,7 +76,9 @@ impl Dedup {
         let mut names: Vec<Name> = self.stored.drain().collect();
         names.sort_unstable_by_key(|(_, stored)| Reverse(stored.offset));
         // Gateways may share a role, and the names in the last segment have no owner after a restart.
-        take_turns(&mut names, |(name, stored)| (stored.owner, name.split_once('.').map(|(gateway, _)| gateway.to_owned())));
+        take_turns(&mut names, |(name, stored)| {
+            (stored.owner, name.split_once('.').map(|(gateway, _)| gateway.to_owned()))
+        });
         take_turns(&mut names, |(_, stored)| stored.owner);
         self.bytes = 0;
         for (name, stored) in names {

@@ -59,8 +59,8 @@ use tidegate_config::CloudConfig;
 /// Time limit at shutdown for closing the connections, and again for finishing the disk work.
 const STOP_MAX: Duration = Duration::from_secs(5);
 
-/// The file in `broker.dir` with which `tidegate migrate` closes the broker. Events that it accepted afterward would
-/// never reach the new cluster.
+/// The file in `broker.dir` with which `tidegate broker migrate` closes the broker. Events that it accepted afterward
+/// would never reach the new cluster.
 pub const MIGRATED_FILE: &str = "migrated";
 
 /// A broker that accepts connections until [`RunningBroker::stop`] is called.
@@ -87,15 +87,15 @@ pub async fn start_sharing(
 ) -> Result<RunningBroker, AppError> {
     if config.broker.dir.join(MIGRATED_FILE).exists() {
         return Err(setup(format!(
-            "the broker in {} is closed, because its data moves to a Pulsar cluster; run \"tidegate migrate\" again, \
-             which finishes the move and prints the new settings",
+            "the broker in {} is closed, because its data moves to a Pulsar cluster; run \"tidegate broker migrate\" \
+             again, which finishes the move and prints the new settings",
             config.broker.dir.display()
         )));
     }
     open(config, clock, shared).await
 }
 
-/// Like [`start`], for `tidegate migrate`, which only reads.
+/// Like [`start`], for `tidegate broker migrate`, which only reads.
 pub async fn start_even_if_migrated(config: &CloudConfig, clock: &Clock) -> Result<RunningBroker, AppError> {
     open(config, clock, None).await
 }

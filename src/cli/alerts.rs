@@ -78,7 +78,8 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
         None if args.json => format!("{}\n", args.at.client()?.get("/v1/alerts")?),
         None => list(&args.at.client()?.get("/v1/alerts")?),
         Some(AlertsCommand::Silence { rule, gateway, device, duration, reason, at }) => {
-            let request = json!({"rule": rule, "gateway": gateway, "device": device, "for": duration, "reason": reason});
+            let request =
+                json!({"rule": rule, "gateway": gateway, "device": device, "for": duration, "reason": reason});
             let silence = at.client()?.post_once("/v1/alerts/silences", &request.to_string())?;
             format!(
                 "silenced until {}; to end that: tidegate alerts unsilence {}\n",

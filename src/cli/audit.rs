@@ -111,7 +111,7 @@ fn verdict(totals: &Value) -> Result<(), CliError> {
     } else if waiting > 0 {
         (
             EXIT_WAITING,
-            format!("{waiting} events still wait on gateways; `tidegate gateways` shows whether they are online"),
+            format!("{waiting} events still wait on gateways; `tidegate gateways list` shows whether they are online"),
         )
     } else {
         return Ok(());
@@ -126,7 +126,8 @@ fn render(audit: &Value) -> String {
     let closed =
         count(&audit["totals"]["closed_streams"]).map(|closed| format!("{closed} closed stream(s) not shown\n"));
     if streams.is_empty() {
-        let hint = "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways`\n";
+        let hint =
+            "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways list`\n";
         return closed.unwrap_or_else(|| hint.to_owned());
     }
     let gaps = |run: &Value| {
@@ -191,7 +192,7 @@ mod tests {
         assert!(text.contains("3 more streams"), "{text}");
         assert_eq!(
             render(&json!({"streams": []})),
-            "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways`\n"
+            "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways list`\n"
         );
     }
 

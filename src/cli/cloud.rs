@@ -12,7 +12,7 @@ First steps (config/cloud.toml explains every key):
   tidegate tail --config server/cloud.toml            follows events as they arrive
 
 With service = \"embedded\" in [pulsar], it runs and provisions its own broker, and needs no Pulsar. For a
-Pulsar cluster in a cloud.toml of your own, run \"tidegate provision\" first.
+Pulsar cluster in a cloud.toml of your own, run \"tidegate broker provision\" first.
 
 Every key of a [section] can also be set as an environment variable, such as TIDEGATE_HTTP_LISTEN.
 

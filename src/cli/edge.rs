@@ -19,7 +19,7 @@ First steps, without a configuration file or a broker:
        http://127.0.0.1:8800/v1/devices/sensor-1/events
   tidegate outbox status              shows the events that wait for a broker
   tidegate doctor                     finds problems and suggests fixes
-  tidegate command send sensor-1 reboot --wait 30s
+  tidegate devices command send sensor-1 reboot --wait 30s
 
 To deliver to a server that was set up with \"tidegate init\":
   tidegate join TOKEN

@@ -1,9 +1,9 @@
-//! Generates `--help`, `tidegate completions` and `tidegate man` from the clap definitions.
+//! Generates `--help`, `tidegate --completions` and `tidegate --man` from the clap definitions.
 
 use std::path::PathBuf;
 
 use clap::{Args, CommandFactory as _, ValueEnum};
-use clap_complete::aot::{Bash, Fish, Zsh, generate};
+use clap_complete::aot::{self, Bash, Fish, Zsh};
 use clap_mangen::Man;
 
 use crate::Cli;
@@ -17,44 +17,12 @@ const COLUMNS_MAX: usize = 100;
 /// The commands in the order of `tidegate --help`, under their headings.
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Run", &["standalone", "edge", "cloud"]),
-    ("Look", &["doctor", "gateways", "alerts", "logs", "tail", "export", "audit"]),
-    ("Change", &["config", "model", "rollout", "command", "devices", "upgrade"]),
-    ("Set up", &["init", "join-token", "join", "login", "keys"]),
+    ("Look", &["doctor", "gateways", "alerts", "tail", "export", "audit", "outbox"]),
+    ("Change", &["config", "model", "release", "rollout", "devices"]),
+    ("Set up", &["init", "join", "operators", "keys", "broker"]),
 ];
 
-/// Commands that few people need. They are only named, so that the overview fits on one screen.
-const MORE: [&str; 15] = [
-    "check",
-    "outbox",
-    "modbus",
-    "replay",
-    "operators",
-    "operator-log",
-    "restart",
-    "release",
-    "broker",
-    "provision",
-    "migrate",
-    "access",
-    "support-bundle",
-    "completions",
-    "man",
-];
-
-const MORE_PER_LINE: usize = 8;
-
-pub const AFTER_COMPLETIONS: &str = "\
-Install for all users (as root; takes effect in new shells):
-  tidegate completions bash > /usr/share/bash-completion/completions/tidegate
-  tidegate completions zsh  > /usr/share/zsh/vendor-completions/_tidegate
-  tidegate completions fish > /usr/share/fish/vendor_completions.d/tidegate.fish
-
-Load into the current shell only:
-  source <(tidegate completions bash)";
-
-pub const AFTER_MAN: &str = "\
-  tidegate man | man -l -                    shows the main page
-  tidegate man /usr/local/share/man/man1     installs all pages (as root)";
+const OPTIONS: &str = "--version, --completions bash|zsh|fish, --man [DIR]";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Shell {
@@ -64,17 +32,13 @@ pub enum Shell {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(after_long_help = AFTER_COMPLETIONS)]
-pub struct CompletionsArgs {
-    /// Shell to generate the completion script for
-    shell: Shell,
-}
-
-#[derive(Args, Clone, Debug)]
-#[command(after_long_help = AFTER_MAN)]
-pub struct ManArgs {
-    /// Directory to write one page per command to; created if missing [default: print the main page]
-    dir: Option<PathBuf>,
+pub struct GenerateArgs {
+    /// Print a completion script; in bash, load it with `source <(tidegate --completions bash)`
+    #[arg(long, value_name = "SHELL", conflicts_with = "man")]
+    completions: Option<Shell>,
+    /// Write one manual page per command to this directory, or else print the main page
+    #[arg(long, value_name = "DIR", num_args = 0..=1)]
+    man: Option<Vec<PathBuf>>,
 }
 
 /// Returns the complete command tree, used for both parsing and help.
@@ -87,7 +51,7 @@ pub fn command() -> clap::Command {
 /// Renders the top-level help, because clap cannot group subcommands. Omits commands that a Cargo feature disables.
 fn overview(top: &clap::Command) -> String {
     let width = top.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let mut out = format!("{}\nUsage: {NAME} <COMMAND> [OPTIONS | --help], or {NAME} --version\n", summary(top));
+    let mut out = format!("{}\nUsage: {NAME} <COMMAND> [OPTIONS | --help]\n", summary(top));
     for (heading, names) in GROUPS {
         let commands = names.iter().filter_map(|name| top.find_subcommand(*name));
         let rows: Vec<String> =
@@ -96,9 +60,7 @@ fn overview(top: &clap::Command) -> String {
             out += &format!("{heading}:\n{}\n", rows.join("\n"));
         }
     }
-    let more: Vec<&str> = MORE.into_iter().filter(|name| top.find_subcommand(name).is_some()).collect();
-    let lines: Vec<String> = more.chunks(MORE_PER_LINE).map(|names| names.join(", ")).collect();
-    format!("{out}More: {}\n", lines.join(",\n      "))
+    format!("{out}Options: {OPTIONS}\n")
 }
 
 fn summary(command: &clap::Command) -> String {
@@ -132,19 +94,28 @@ fn paragraphs(text: &str) -> String {
     out
 }
 
-pub fn completions(args: &CompletionsArgs) {
+/// Prints the completion script, or writes the manual pages.
+pub fn generate(args: &GenerateArgs) -> Result<(), CliError> {
+    if let Some(shell) = args.completions {
+        completions(shell);
+        return Ok(());
+    }
+    man(args.man.iter().flatten().next())
+}
+
+fn completions(shell: Shell) {
     let (mut command, mut out) = (command(), Vec::new());
-    match args.shell {
-        Shell::Bash => generate(Bash, &mut command, NAME, &mut out),
-        Shell::Zsh => generate(Zsh, &mut command, NAME, &mut out),
-        Shell::Fish => generate(Fish, &mut command, NAME, &mut out),
+    match shell {
+        Shell::Bash => aot::generate(Bash, &mut command, NAME, &mut out),
+        Shell::Zsh => aot::generate(Zsh, &mut command, NAME, &mut out),
+        Shell::Fish => aot::generate(Fish, &mut command, NAME, &mut out),
     }
     print(&String::from_utf8_lossy(&out));
 }
 
-pub fn man(args: &ManArgs) -> Result<(), CliError> {
-    let command = command().disable_help_subcommand(true);
-    let Some(dir) = &args.dir else {
+fn man(dir: Option<&PathBuf>) -> Result<(), CliError> {
+    let command = command();
+    let Some(dir) = dir else {
         let mut out = Vec::new();
         Man::new(command).render(&mut out).map_err(CliError::internal)?;
         print(&String::from_utf8_lossy(&out));
@@ -168,9 +139,7 @@ mod tests {
         assert!(long.lines().all(|line| line.chars().count() <= 80), "{long}");
         for listed in command().get_subcommands() {
             let row = format!("  {} ", listed.get_name());
-            let is_named =
-                long.split("More:").last().unwrap().split([' ', ',', '\n']).any(|word| word == listed.get_name());
-            assert!(is_named || long.lines().any(|line| line.starts_with(&row)), "{row} is missing from:\n{long}");
+            assert!(long.lines().any(|line| line.starts_with(&row)), "{row} is missing from:\n{long}");
         }
         assert_eq!(long.contains("\n  edge "), cfg!(feature = "edge"));
         assert_eq!(long.contains("\n  cloud "), cfg!(feature = "cloud"));
@@ -179,7 +148,8 @@ mod tests {
     #[test]
     fn every_cli_command_has_one_group_and_short_summary() {
         let top = command();
-        let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).chain(MORE).collect();
+        assert!(top.get_subcommands().count() <= 20, "put a new command below an existing one");
+        let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         for command in top.get_subcommands() {
             let name = command.get_name();
             assert_eq!(grouped.iter().filter(|other| **other == name).count(), 1, "{name} must be in one group");
@@ -187,7 +157,7 @@ mod tests {
             assert!((1..=8).contains(&words), "the summary of {name} has {words} words");
         }
         for name in grouped {
-            let is_optional = ["standalone", "edge", "cloud", "broker", "migrate", "init", "operators"].contains(&name);
+            let is_optional = ["standalone", "edge", "cloud", "init", "join"].contains(&name);
             assert!(is_optional || top.find_subcommand(name).is_some(), "{name} is not a command");
         }
     }

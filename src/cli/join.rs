@@ -21,7 +21,7 @@ use tidegate_fleet::join::{JoinToken, TokenKind};
 use tidegate_membership::{JoinError, JoinOptions, JoinResult};
 
 pub const AFTER: &str = "\
-Get a token on the server with \"tidegate join-token create\". Then, on the gateway:
+Get a token on the server with \"tidegate gateways token create\". Then, on the gateway:
   sudo tidegate join TOKEN            an installed service, running or not
   tidegate join TOKEN --run           no service, as in a container
   sudo tidegate join TOKEN --store    an image: each copy joins at its first contact
@@ -63,7 +63,7 @@ pub struct JoinArgs {
     /// Join with a new key although this gateway has joined, or runs with an uplink of its own
     #[arg(long)]
     force: bool,
-    /// Refuse `tidegate upgrade` from the center
+    /// Refuse `tidegate release rollout` from the center
     #[arg(long)]
     no_upgrades: bool,
 }

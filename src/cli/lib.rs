@@ -7,15 +7,11 @@ macro_rules! eprintln {
     ($($argument:tt)+) => { $crate::shared::terminal::print_error(&(format!($($argument)+) + "\n")) };
 }
 
-mod access;
 mod alerts;
 mod audit;
-#[cfg(feature = "cloud")]
-mod broker;
-mod check;
+pub mod broker;
 #[cfg(feature = "cloud")]
 mod cloud;
-mod command;
 mod config;
 mod devices;
 #[cfg(feature = "edge")]
@@ -24,33 +20,21 @@ mod doctor;
 #[cfg(feature = "edge")]
 mod edge;
 mod export;
+mod gateways;
 mod help;
 #[cfg(feature = "cloud")]
 mod init;
 #[cfg(feature = "edge")]
 mod join;
-mod join_token;
 mod keys;
-mod login;
-mod logs;
-#[cfg(feature = "cloud")]
-mod migrate;
-mod modbus;
 mod model;
-mod gateways;
-mod operator_log;
-#[cfg(feature = "cloud")]
 mod operators;
 mod outbox;
-pub mod provision;
 mod release;
-mod replay;
-mod restart;
 mod rollout;
 mod shared;
 #[cfg(all(feature = "edge", feature = "cloud"))]
 mod standalone;
-mod support_bundle;
 mod tail;
 
 use std::process::ExitCode;
@@ -59,7 +43,7 @@ use clap::{FromArgMatches as _, Parser, Subcommand};
 
 #[cfg(feature = "cloud")]
 use crate::shared::args::ConfigArgs;
-use crate::shared::error::EXIT_USAGE;
+use crate::shared::error::{EXIT_USAGE, exit_code};
 use crate::shared::terminal::print;
 
 const ABOUT: &str = "Delivers device events to Apache Pulsar, once and in order";
@@ -77,9 +61,12 @@ Exit codes: 0 success; 64 invalid command line or configuration; 70 internal err
 
 #[derive(Parser)]
 #[command(name = "tidegate", version, about = ABOUT, long_about = LONG_ABOUT, after_long_help = AFTER)]
+#[command(arg_required_else_help = true, args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: Option<Command>,
+    #[command(flatten)]
+    generate: help::GenerateArgs,
 }
 
 // The first paragraph of each doc comment appears in `tidegate --help` and has at most eight words. A new command also
@@ -102,39 +89,15 @@ enum Command {
     #[cfg(feature = "cloud")]
     #[command(after_long_help = cloud::AFTER)]
     Cloud(ConfigArgs),
-    /// Run only the embedded Pulsar-compatible broker
-    #[cfg(feature = "cloud")]
-    #[command(after_long_help = broker::AFTER)]
-    Broker(ConfigArgs),
     /// Set up a server for production
     #[cfg(feature = "cloud")]
     #[command(after_long_help = init::AFTER)]
     Init(Box<init::InitArgs>),
-    /// Save an operator's address and token
-    #[command(after_long_help = login::AFTER)]
-    Login(login::LoginArgs),
-    /// Add or remove the people who manage gateways
-    #[cfg(feature = "cloud")]
-    #[command(subcommand)]
-    Operators(operators::OperatorsCommand),
-    /// Validate a configuration file and list all errors
-    Check(check::CheckArgs),
     /// Diagnose this gateway or cloud, and suggest fixes
     Doctor(doctor::DoctorArgs),
-    /// Collect diagnostics into one archive, without secrets
-    SupportBundle(support_bundle::SupportArgs),
-    /// Read a gateway's log from the center
-    #[command(after_long_help = logs::AFTER)]
-    Logs(logs::LogsArgs),
-    /// Restart gateways from the center
-    #[command(after_long_help = restart::AFTER)]
-    Restart(restart::RestartArgs),
-    /// Sign and list releases of Tidegate for gateways
+    /// Publish releases of Tidegate, and upgrade gateways
     #[command(subcommand)]
     Release(release::ReleaseCommand),
-    /// Roll a published release out to gateways
-    #[command(after_long_help = release::upgrade::AFTER)]
-    Upgrade(Box<release::upgrade::UpgradeArgs>),
     /// Sign, push and roll back gateway configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -144,43 +107,18 @@ enum Command {
     /// Show, pause, resume, approve or abort rollouts
     #[command(subcommand)]
     Rollout(rollout::RolloutCommand),
-    /// Create the tokens with which gateways join
-    #[command(subcommand)]
-    JoinToken(join_token::JoinTokenCommand),
-    /// List, approve, revoke or replace gateways
-    #[command(after_long_help = gateways::AFTER)]
-    Gateways(gateways::GatewaysArgs),
     /// Check that no acknowledged event is missing
     #[command(after_long_help = audit::AFTER)]
     Audit(audit::AuditArgs),
-    /// Show who changed what in the cloud
-    #[command(after_long_help = operator_log::AFTER)]
-    OperatorLog(operator_log::OperatorLogArgs),
-    /// Create the tenant, namespaces and topics in Pulsar
-    #[command(after_long_help = provision::AFTER)]
-    Provision(provision::ProvisionArgs),
-    /// Move from the embedded broker to Pulsar
-    #[cfg(feature = "cloud")]
-    #[command(after_long_help = migrate::AFTER)]
-    Migrate(migrate::MigrateArgs),
-    /// Grant or revoke a gateway's permissions in Pulsar
-    #[command(subcommand)]
-    Access(access::AccessCommand),
     /// Inspect, export or import a gateway's buffered events
     #[command(subcommand)]
     Outbox(outbox::OutboxCommand),
-    /// Manage devices and their credentials
+    /// Manage devices, and send them commands
     #[command(subcommand)]
     Devices(devices::DevicesCommand),
-    /// Read the registers of a Modbus device
-    #[command(subcommand)]
-    Modbus(modbus::ModbusCommand),
     /// Create TLS certificates, signing keys and encryption keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),
-    /// Send, list or cancel commands for devices
-    #[command(subcommand, name = "command")]
-    ToDevice(command::Action),
     /// Follow events as they arrive in the cloud
     #[command(after_long_help = tail::AFTER)]
     Tail(tail::TailArgs),
@@ -190,13 +128,15 @@ enum Command {
     /// List, silence and test alerts
     #[command(after_long_help = alerts::AFTER)]
     Alerts(alerts::AlertsArgs),
-    /// Print, count or copy events that Pulsar retains
+    /// List, admit, restart, revoke or replace gateways
     #[command(subcommand)]
-    Replay(replay::ReplayCommand),
-    /// Print a shell completion script
-    Completions(help::CompletionsArgs),
-    /// Print or install the manual pages
-    Man(help::ManArgs),
+    Gateways(gateways::GatewaysCommand),
+    /// Add operators, log in, read their log
+    #[command(subcommand)]
+    Operators(operators::OperatorsCommand),
+    /// Run, provision, replay or migrate the broker
+    #[command(subcommand)]
+    Broker(broker::BrokerCommand),
 }
 
 /// Parses the process's arguments, runs the command and returns its exit code.
@@ -215,7 +155,10 @@ pub fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
-    run(cli.command)
+    match cli.command {
+        Some(command) => run(command),
+        None => exit_code(help::generate(&cli.generate)),
+    }
 }
 
 fn run(command: Command) -> ExitCode {
@@ -229,52 +172,24 @@ fn run(command: Command) -> ExitCode {
         #[cfg(feature = "cloud")]
         Command::Cloud(args) => cloud::run(&args),
         #[cfg(feature = "cloud")]
-        Command::Broker(args) => broker::run(&args),
-        #[cfg(feature = "cloud")]
         Command::Init(args) => init::run(&args),
-        Command::Login(args) => login::run(&args),
-        #[cfg(feature = "cloud")]
-        Command::Operators(command) => operators::run(&command),
-        Command::Check(args) => return check::run(&args),
         Command::Doctor(args) => return doctor::run(&args),
-        Command::SupportBundle(args) => support_bundle::run(&args),
-        Command::Logs(args) => logs::run(&args),
-        Command::Restart(args) => restart::run(&args),
         Command::Release(command) => release::run(&command).map(|out| print(&out)),
-        Command::Upgrade(args) => release::upgrade::run(&args).map(|out| print(&out)),
         Command::Config(command) => config::run(&command),
         Command::Model(command) => model::run(&command),
         Command::Rollout(command) => rollout::run(&command).map(|out| print(&out)),
-        Command::JoinToken(command) => join_token::run(&command).map(|out| print(&out)),
-        Command::Gateways(args) => gateways::run(&args).map(|out| print(&out)),
         Command::Audit(args) => audit::run(&args),
-        Command::OperatorLog(args) => operator_log::run(&args).map(|out| print(&out)),
-        Command::Provision(args) => provision::load_and_run(&args),
-        #[cfg(feature = "cloud")]
-        Command::Migrate(args) => migrate::run(&args),
-        Command::Access(command) => access::run(&command),
         Command::Outbox(command) => outbox::run(&command),
-        Command::Devices(command) => devices::run(&command),
-        Command::Modbus(command) => modbus::run(&command),
+        Command::Devices(command) => return devices::run(&command),
         Command::Keys(command) => keys::run(&command),
-        Command::ToDevice(command) => return command::run(&command),
         Command::Tail(args) => tail::run(&args),
         Command::Export(args) => export::run(&args),
         Command::Alerts(args) => alerts::run(&args),
-        Command::Replay(command) => replay::run(&command),
-        Command::Completions(args) => {
-            help::completions(&args);
-            Ok(())
-        }
-        Command::Man(args) => help::man(&args),
+        Command::Gateways(command) => gateways::run(&command),
+        Command::Operators(command) => operators::run(&command),
+        Command::Broker(command) => broker::run(&command),
     };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(e) => {
-            eprintln!("tidegate: {}", e.message);
-            ExitCode::from(e.code)
-        }
-    }
+    exit_code(done)
 }
 
 /// Treats empty environment variables as unset, as the configuration does. `${CLOUD:-}` in a Compose file yields an
@@ -290,7 +205,7 @@ mod tests {
     use super::*;
 
     /// Commands that contact a running process but also need its files, so they work only on its machine.
-    const ON_THIS_MACHINE: [&str; 3] = ["doctor", "support-bundle", "model rollback"];
+    const ON_THIS_MACHINE: [&str; 2] = ["doctor support-bundle", "model rollback"];
 
     /// Commands that do not look for a running edge or cloud. An entry also covers its subcommands.
     const STANDALONE: &[&str] = &[
@@ -298,18 +213,22 @@ mod tests {
         "edge",
         "join",
         "cloud",
-        "broker",
         "init",
-        "login",
-        "operators",
-        "check",
-        "provision",
-        "migrate",
-        "access",
-        "devices",
         "keys",
-        "completions",
-        "man",
+        "broker run",
+        "broker provision",
+        "broker migrate",
+        "broker access",
+        "operators add",
+        "operators remove",
+        "operators login",
+        "doctor config",
+        "devices add",
+        "devices list",
+        "devices disable",
+        "devices enable",
+        "devices remove",
+        "devices rotate",
         "config check",
         "config diff",
         "config sign",

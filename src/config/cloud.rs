@@ -59,8 +59,8 @@ section! {
         /// Service URL of the Pulsar cluster, `pulsar://` or `pulsar+ssl://`. With "embedded", this process runs and
         /// provisions the broker of `[broker]` instead, and needs no Pulsar. See docs/how-to/standalone.md.
         service: String = "pulsar://127.0.0.1:6650".into(), key(ServiceOrEmbedded);
-        /// URL of Pulsar's admin API, `http://` or `https://`. Used by `tidegate provision`, and to read subscription
-        /// positions that a broker does not report over the binary protocol.
+        /// URL of Pulsar's admin API, `http://` or `https://`. Used by `tidegate broker provision`, and to read
+        /// subscription positions that a broker does not report over the binary protocol.
         admin: String = "http://127.0.0.1:8080".into(), key(ADMIN_URL);
         /// Pulsar tenant that holds all of Tidegate's namespaces and topics. Must match `uplink.tenant` on the
         /// gateways.

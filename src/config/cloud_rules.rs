@@ -183,7 +183,8 @@ fn clusters(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
         && let Some(name) = names.iter().find(|name| !is_known(name))
     {
         let text = format!(
-            "{name:?} has no [[cluster]] with its addresses; add one, or `tidegate provision` cannot register it with the other clusters"
+            "{name:?} has no [[cluster]] with its addresses; add one, or `tidegate broker provision` cannot register \
+             it with the other clusters"
         );
         reader.warn(key, text);
     }

@@ -178,7 +178,7 @@ fn mappings(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
 
 /// Warns if a mapping's subject can differ from the sender's name, because such a subject is stored with a prefix.
 ///
-/// `tidegate check` judges the subject `{device}`, which depends on the devices file.
+/// `tidegate doctor config` judges the subject `{device}`, which depends on the devices file.
 fn foreign_subject(mapping: &Mapping, index: usize, reader: &mut ConfigReader<'_>) {
     let key = |name| KeyPath::in_table::<Mapping>(index, name);
     let Some(subject) = mapping.subject.as_deref().filter(|_| mapping.upstream && mapping.preset.is_none()) else {

@@ -68,7 +68,8 @@ section! {
         max_queued_bytes: u64 = 8 * MIB, key(Size(KIB, GIB));
         /// Maximum size of the messages queued for all sessions together, in addition to 8 KiB guaranteed to each
         /// connection. On disk, the session store needs up to four times the sum of this value, those 8 KiB,
-        /// `max_retained_bytes`, `max_state_bytes` and 1 KiB per `max_sessions`. `tidegate check` prints the total.
+        /// `max_retained_bytes`, `max_state_bytes` and 1 KiB per `max_sessions`. `tidegate doctor config` prints the
+        /// total.
         max_total_bytes: u64 = 64 * MIB, key(Size(64 * KIB, 64 * GIB));
         /// Maximum memory for the remaining state of all sessions: subscriptions, wills, unfinished QoS 2 exchanges and
         /// topic aliases. Each session gets another 1 KiB. This is the only limit on subscriptions: 32 MiB holds about
@@ -255,7 +256,8 @@ section! {
     /// whose topic filter matches is used.
     "mapping" => Mapping {
         /// Name of a built-in list of mappings for a product's topics, used instead of `topic`. The other keys of this
-        /// table replace those of the preset. `tidegate check` prints the result. See docs/reference/presets.md.
+        /// table replace those of the preset. `tidegate doctor config` prints the result. See
+        /// docs/reference/presets.md.
         preset: Option<&'static str> = None, key(Optional(OneOf(super::presets::NAMES))).example("\"zigbee2mqtt\"");
         /// The first levels of the preset's topics, if the product is configured with other ones than its default.
         base_topic: Option<String> = None, key(Optional(TopicFilter)).example("\"plant-7/zigbee\"");

@@ -15,7 +15,7 @@ use super::link::{HoursOfDay, Rate};
 pub use super::log::{Log, LogFormat};
 pub use super::modbus::Modbus;
 pub use super::models::{Model, Models};
-use super::names::{HOST_NAME, LANE_NAME, GATEWAY_ID, PULSAR_NAME, TopicFilter, TypePattern};
+use super::names::{GATEWAY_ID, HOST_NAME, LANE_NAME, PULSAR_NAME, TopicFilter, TypePattern};
 use super::reader::ConfigReader;
 pub use super::secret::Secret;
 use super::standby::StandbyUrl;
@@ -382,7 +382,7 @@ section! {
     /// `[downlink]`: what the cloud may change on this gateway, and how a new configuration is tested before it is
     /// kept. Only a gateway that has joined takes instructions, and its trust bundle names the signing keys.
     "downlink" => Downlink {
-        /// Whether `tidegate upgrade` may replace the running program with a signed release.
+        /// Whether `tidegate release rollout` may replace the running program with a signed release.
         upgrades: bool = false, key(Flag).default_note("true after `tidegate join`, otherwise false").example("true");
         /// How long a new release must run, deliver an event and serve devices before the upgrade is committed.
         upgrade_trial: Duration = Duration::from_secs(600),

@@ -3,7 +3,7 @@
 use tidegate_common::event::pattern;
 
 use super::device_rules;
-use super::edge::{Downlink, EdgeConfig, Http, Lane, MATCHES_NOTHING, Mqtt, Gateway, Outbox, Uplink};
+use super::edge::{Downlink, EdgeConfig, Gateway, Http, Lane, MATCHES_NOTHING, Mqtt, Outbox, Uplink};
 use super::env::Env;
 use super::inference;
 use super::names::is_common_host_name;

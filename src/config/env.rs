@@ -184,8 +184,11 @@ mod tests {
         let path = dir.path().join("edge.env");
         let mut env = Env::of([("TIDEGATE_GATEWAY_ID", "ours")]);
         env.add_file(&path).unwrap();
-        std::fs::write(&path, "# a\nTIDEGATE_GATEWAY_ID=theirs\nTIDEGATE_UPLINK_TOKEN=\"a=b\"\nPATH=/bin\nTIDEGATE_X\n")
-            .unwrap();
+        std::fs::write(
+            &path,
+            "# a\nTIDEGATE_GATEWAY_ID=theirs\nTIDEGATE_UPLINK_TOKEN=\"a=b\"\nPATH=/bin\nTIDEGATE_X\n",
+        )
+        .unwrap();
         env.add_file(&path).unwrap();
         assert_eq!(
             (env.get("TIDEGATE_GATEWAY_ID"), env.get("TIDEGATE_UPLINK_TOKEN")),

@@ -77,7 +77,7 @@ fn head(what: &str, mode: &str) -> String {
 # Tidegate on {what}: tidegate {mode} --config {mode}.toml
 #
 # This file lists every key. A line \"#key = value\" shows the default, or an example if marked as one.
-# Remove the # to change a value. Unknown keys are errors; \"tidegate check {mode}.toml\" lists all problems.
+# Remove the # to change a value. Unknown keys are errors; \"tidegate doctor config {mode}.toml\" lists all problems.
 #
 # Sizes:      \"64KiB\" \"512MB\" \"2GiB\", or a plain number of bytes.
 # Durations:  \"500ms\" \"30s\" \"10min\" \"1h\" \"7d\".

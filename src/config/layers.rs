@@ -114,8 +114,8 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Checks that `gateway` may run the document among `layers` with `labels`. The error continues a sentence about the
-    /// document.
+    /// Checks that `gateway` may run the document among `layers` with `labels`. The error continues a sentence about
+    /// the document.
     pub fn check(&self, gateway: &str, layers: &[Layer], labels: &Labels) -> Result<(), String> {
         if self.layer == Layer::Gateway && !self.gateways.iter().any(|named| named == gateway) {
             return Err(format!("is for {}, not for {gateway}; push a document of its own", self.gateways.join(", ")));

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::cloud::{self, CloudConfig};
 use super::document::Document;
-use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping, Modbus, Gateway};
+use super::edge::{self, Bridge, EdgeConfig, Gateway, Inference, Lane, Mapping, Modbus};
 use super::env::{Env, with_cloud_prefix};
 use super::joined::{FILES, Joined, LocalNames};
 use super::overlay::{self, OverlaidConfig, PushedDocument};

@@ -457,8 +457,10 @@ pub(super) fn check(devices: &[Modbus], reader: &mut ConfigReader<'_>) {
             );
         }
         if device.values.is_empty() {
-            reader
-                .warn(key("values"), "is empty, so the device is not polled; `tidegate modbus read` can still ask it");
+            reader.warn(
+                key("values"),
+                "is empty, so the device is not polled; `tidegate devices modbus read` can still ask it",
+            );
         }
         if !device.on_change && device.values.iter().any(|value| value.deadband.is_some()) {
             reader.warn(key("values"), "has a deadband, which has no effect; set on_change = true");

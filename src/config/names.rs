@@ -37,7 +37,8 @@ pub(super) fn partition_mark(topic: &str) -> Option<&'static str> {
 
 /// Makes a gateway name of text that is not empty, by cutting it and replacing what is not allowed.
 pub fn to_gateway_name(text: &str) -> String {
-    let id: String = text.chars().take(GATEWAY_NAME_MAX).map(|c| if (GATEWAY_ID.allowed)(c) { c } else { '-' }).collect();
+    let id: String =
+        text.chars().take(GATEWAY_NAME_MAX).map(|c| if (GATEWAY_ID.allowed)(c) { c } else { '-' }).collect();
     if (GATEWAY_ID.reserved)(&id).is_some() { id.replace("partition-", "partition_") } else { id }
 }
 

@@ -89,7 +89,9 @@ fn config_errors_name_pushed_document_or_local_file_as_their_source() {
         ("[pulsar]\n", "pushed.toml:1:2: pulsar: belongs in cloud.toml; remove it from this file"),
         (
             "x = 1",
-            "pushed.toml:1:1: x: is outside of any section; put it below one of [gateway], [http], [mqtt], [tls], [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
+            "pushed.toml:1:1: x: is outside of any section; put it below one of [gateway], [http], [mqtt], [tls], \
+             [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], \
+             [downlink], [models], [model], [trace], [log]",
         ),
         (
             "[uplink]\nwindow = \"1KiB\"",

@@ -120,7 +120,7 @@ fn read(name: &'static str, base_topic: Option<&str>) -> Option<Vec<Mapping>> {
     })
 }
 
-/// Formats a mapping for the output of `tidegate check`.
+/// Formats a mapping for the output of `tidegate doctor config`.
 ///
 /// Mappings from a preset include their settings, which are not visible in the configuration file.
 pub(super) fn describe(mapping: &Mapping, only_lane: Option<&str>) -> String {

@@ -34,9 +34,9 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     ("[pulsar]\nservice = \"a\"", &["edge.toml:1:2: pulsar: belongs in cloud.toml; remove it from this file"]),
     (
         "tenant = \"a\"",
-        &[
-            "edge.toml:1:1: tenant: is outside of any section; put it below one of [gateway], [http], [mqtt], [tls], [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], [downlink], [models], [model], [trace], [log]",
-        ],
+        &["edge.toml:1:1: tenant: is outside of any section; put it below one of [gateway], [http], [mqtt], [tls], \
+             [identity], [mapping], [bridge], [modbus], [inference], [commands], [state], [outbox], [lane], [uplink], \
+             [downlink], [models], [model], [trace], [log]"],
     ),
     // Wrong table structure.
     ("[[http]]\nmax_batch = 1", &["edge.toml:1:1: http: is not an array of tables; write [http] with single brackets"]),
@@ -98,8 +98,10 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     (
         "[gateway]\nid = \"press.7\"\ndata_dir = \"~/data\"",
         &[
-            "edge.toml:2:6: gateway.id: \"press.7\" is not a valid name; write 1 to 64 letters, digits, - or _ (no dots)",
-            "edge.toml:3:12: gateway.data_dir: \"~/data\" starts with ~, which only a shell understands; write the full path",
+            "edge.toml:2:6: gateway.id: \"press.7\" is not a valid name; write 1 to 64 letters, digits, - or _ (no \
+             dots)",
+            "edge.toml:3:12: gateway.data_dir: \"~/data\" starts with ~, which only a shell understands; write the \
+             full path",
         ],
     ),
     (
@@ -379,7 +381,8 @@ fn gateway_and_cloud_use_default_settings_when_there_is_no_config_file() {
     let shared_name = EdgeConfig::load(None, &Env::empty().on_host("raspberrypi")).unwrap().1;
     assert_eq!(
         shared_name.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        ["defaults: gateway.id: is not set, and many hosts are called \"raspberrypi\"; write a name unique in the tenant"]
+        ["defaults: gateway.id: is not set, and many hosts are called \"raspberrypi\"; write a name unique in the \
+             tenant"]
     );
     let no_name = EdgeConfig::load(None, &Env::empty()).unwrap().1;
     assert_eq!(no_name[0].to_string(), "defaults: gateway.id: is not set and this host has no name; \"edge\" is used");

@@ -129,8 +129,8 @@ impl Release {
         match self.version >= running || may_go_back {
             true => Ok(()),
             false => Err(format!(
-                "version {0} is older than the running {running}; to go back, run \"tidegate upgrade {0} --rollback\" \
-                 with the release key",
+                "version {0} is older than the running {running}; to go back, run \"tidegate release rollout {0} \
+                 --rollback\" with the release key",
                 self.version
             )),
         }

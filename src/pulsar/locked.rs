@@ -112,7 +112,9 @@ impl std::fmt::Display for LockedTopic {
             Holder::Role(role) => {
                 return match names::gateway_of_role(role) {
                     Some(gateway) => write!(f, "the role {role} {locks}; run `tidegate gateways revoke {gateway}`"),
-                    None => write!(f, "the role {role} {locks}; run `tidegate access revoke NAME --role {role}`"),
+                    None => {
+                        write!(f, "the role {role} {locks}; run `tidegate broker access revoke NAME --role {role}`")
+                    }
                 };
             }
             Holder::Address(address) => {

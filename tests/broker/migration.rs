@@ -1,4 +1,5 @@
-//! Tests `tidegate migrate` from the embedded broker to a real Pulsar, with real gateways and devices that keep posting.
+//! Tests `tidegate broker migrate` from the embedded broker to a real Pulsar, with real gateways and devices that keep
+//! posting.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -87,11 +88,11 @@ fn server_moves(pulsar: &Broker) {
     gateway.kill9();
     gateway.restart();
     let (code, _, err) = run(binary(), &["cloud", "--config", &server.path("cloud.toml")]);
-    assert!(code == 64 && err.contains("tidegate migrate"), "the old broker must not start: {code} {err}");
+    assert!(code == 64 && err.contains("tidegate broker migrate"), "the old broker must not start: {code} {err}");
     let out = server.migrate(pulsar).unwrap();
     let pack = out.lines().rfind(|line| line.contains("pack-press-1")).unwrap();
     assert!(pack.contains("by an earlier run") && !pack.contains(": 0 entries"), "{out}");
-    assert!(out.contains("tidegate keys bundle") && out.contains("tidegate access grant"), "{out}");
+    assert!(out.contains("tidegate keys bundle") && out.contains("tidegate broker access grant"), "{out}");
     more_events(&devices);
 
     // The printed settings are used as they are.
@@ -198,7 +199,7 @@ impl Server {
         self.operate(&format!("config push {document} --sign {anna} --version 7 --all --waves 100% --soak 0s --wait"));
         self.operate(&format!("model publish press {model} --format opaque --sign {anna}"));
         self.operate("gateways set press-8 --group new");
-        self.operate("command send valve close --gateway press-8 --id before");
+        self.operate("devices command send valve close --gateway press-8 --id before");
         self.send_without_a_gateway(1);
         wait_json(&mut cloud, "/v1/audit?sink=late", |audit| audit["totals"]["without_stream"] == 1);
         assert_eq!(cloud.terminate(PATIENCE), Some(0));
@@ -284,7 +285,7 @@ fn wait_json(process: &mut Tidegate, path: &str, is_so: impl Fn(&Value) -> bool)
 
 fn migrate(pulsar: &Broker, source: &[&str]) -> Command {
     let mut command = Command::new(binary());
-    command.args(["migrate", "--to", &pulsar.service_url(), "--admin", &pulsar.admin_url()]).args(source);
+    command.args(["broker", "migrate", "--to", &pulsar.service_url(), "--admin", &pulsar.admin_url()]).args(source);
     command
 }
 

@@ -42,11 +42,12 @@ fn stored(broker: &Broker) -> Vec<u64> {
     all
 }
 
-/// Runs `tidegate provision --dry-run` for the lane "telemetry", and returns its exit code and output.
+/// Runs `tidegate broker provision --dry-run` for the lane "telemetry", and returns its exit code and output.
 fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
     let (file, toml) = (dir.join("dry-run.toml"), setup::cloud_toml(broker, &["telemetry"], PARTITIONS));
     std::fs::write(&file, toml.replace("[pulsar]\n", &format!("[pulsar]\ntenant = {tenant:?}\n"))).unwrap();
-    let (code, out, err) = run(Path::new(BINARY), &["provision", "--dry-run", "--config", &file.to_string_lossy()]);
+    let (code, out, err) =
+        run(Path::new(BINARY), &["broker", "provision", "--dry-run", "--config", &file.to_string_lossy()]);
     (code, out + &err)
 }
 

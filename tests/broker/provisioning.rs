@@ -1,4 +1,4 @@
-//! `tidegate provision` against a real broker.
+//! `tidegate broker provision` against a real broker.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::provision::{api, config_for, everything, failure, provision};
 use crate::support::pulsar_client::{client, receive, send};
-use tidegate_cli::provision::{ProvisionArgs, run};
+use tidegate_cli::broker::provision::{ProvisionArgs, run};
 use tidegate_config::cloud::{Cluster, Lane};
 use tidegate_pulsar::admin::{Change, Verb};
 

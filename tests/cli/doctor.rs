@@ -189,8 +189,8 @@ fn edge_and_check_commands_read_config_path_from_environment() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("edge.toml");
     std::fs::write(&file, "[uplnk]\n").unwrap();
-    for mode in ["edge", "check"] {
-        let ended = Command::new(BINARY).arg(mode).env("TIDEGATE_CONFIG", &file).output().unwrap();
+    for mode in ["edge", "doctor config"] {
+        let ended = Command::new(BINARY).args(mode.split(' ')).env("TIDEGATE_CONFIG", &file).output().unwrap();
         let err = String::from_utf8_lossy(&ended.stderr);
         assert!(ended.status.code() == Some(64) && err.contains("did you mean [uplink]?"), "{mode}: {ended:?}");
     }
@@ -206,8 +206,8 @@ fn cli_commands_read_the_service_environment_file() {
     std::fs::write(file("edge.toml"), "[gateway]\nid = \"press-7\"\n").unwrap();
     std::fs::write(file("edge.env"), format!("TIDEGATE_GATEWAY_DATA_DIR={data}\n")).unwrap();
     for (words, config, known) in [
-        (["provision", "--dry-run"].as_slice(), "cloud.toml", &broker),
-        (&["access", "grant", "press-7", "--dry-run"], "cloud.toml", &broker),
+        (["broker", "provision", "--dry-run"].as_slice(), "cloud.toml", &broker),
+        (&["broker", "access", "grant", "press-7", "--dry-run"], "cloud.toml", &broker),
         (&["outbox", "export"], "edge.toml", &data),
     ] {
         let config = file(config);

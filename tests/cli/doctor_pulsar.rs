@@ -61,7 +61,8 @@ impl SecuredBroker {
 
     /// Runs the doctor for the stopped gateway.
     fn look(&self) -> DoctorOutput {
-        let text = format!("{}[http]\nlisten = \"127.0.0.1:{}\"\n[mqtt]\nlisten = \"off\"\n", self.gateway(), free_port());
+        let text =
+            format!("{}[http]\nlisten = \"127.0.0.1:{}\"\n[mqtt]\nlisten = \"off\"\n", self.gateway(), free_port());
         examined(self.dir.path(), "stopped", &text)
     }
 }
@@ -91,7 +92,7 @@ fn nothing_is_provisioned_yet(secured: &SecuredBroker) {
     found.has("provisioned", "error", "create tenant tidegate");
     found.has("clock", "ok", "agrees with");
     let file = dir.path().join("cloud.toml");
-    let (code, out, err) = run(Path::new(BINARY), &["provision", "--config", file.to_str().unwrap()]);
+    let (code, out, err) = run(Path::new(BINARY), &["broker", "provision", "--config", file.to_str().unwrap()]);
     assert_eq!(code, 0, "{out}{err}");
     let found = examined(dir.path(), "cloud", &cloud);
     found.is_fine();

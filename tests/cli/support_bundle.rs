@@ -1,4 +1,4 @@
-//! Tests that `tidegate support-bundle` contains the diagnostic files but none of the planted secrets.
+//! Tests that `tidegate doctor support-bundle` contains the diagnostic files but none of the planted secrets.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -35,7 +35,7 @@ fn bundle(dir: &Path, config: &Path, name: &str) -> (i32, BTreeMap<String, Strin
     );
     std::fs::write(&log, line).unwrap();
     let run = Command::new(BINARY)
-        .args(["support-bundle", "--config", config.to_str().unwrap(), "--log", log.to_str().unwrap()])
+        .args(["doctor", "support-bundle", "--config", config.to_str().unwrap(), "--log", log.to_str().unwrap()])
         .args(["--out", out.to_str().unwrap()])
         .env("TIDEGATE_CLOUD_TOKEN", format!("{SECRET}-variable"))
         .output()

@@ -25,7 +25,7 @@ else
   cases+=(unsupported)
   web_port=$port
   start_broker() {
-    TIDEGATE_BROKER_LISTEN=127.0.0.1:$port TIDEGATE_BROKER_DIR=$work/broker "$tidegate" broker >>broker.log 2>&1 &
+    TIDEGATE_BROKER_LISTEN=127.0.0.1:$port TIDEGATE_BROKER_DIR=$work/broker "$tidegate" broker run >>broker.log 2>&1 &
     broker=$!
     wait_for 60 admin GET clusters
   }

@@ -26,7 +26,7 @@ partitions = 1
 kind = "files"
 dir = "$work/events"
 TOML
-"$tidegate" provision --config cloud.toml >provision.log 2>&1
+"$tidegate" broker provision --config cloud.toml >provision.log 2>&1
 "$tidegate" cloud --config cloud.toml >cloud.log 2>&1 &
 cloud=$!
 javac -proc:none -cp "$jars/*" -d . "$here/PulsarProducer.java"

@@ -293,7 +293,7 @@ async fn failing_cloud_lane_acknowledges_nothing_and_spares_other_lanes() {
         lane(s, "bad")["problems"]["topic"].is_object() && lane(s, "good")["ready"] == true
     });
     let text = lane(&status, "bad")["problems"]["topic"]["text"].to_string();
-    assert!(text.contains("tidegate provision"), "{text}");
+    assert!(text.contains("tidegate broker provision"), "{text}");
     broker.create_partitioned_topic(BAD, PARTITIONS);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
 

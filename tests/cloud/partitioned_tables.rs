@@ -161,8 +161,8 @@ fn failing_keep_for_shows_in_status_doctor_and_alert() {
     database.sql("create table notes as select gateway, run, lane, seq from events");
     database.sql("alter table notes add foreign key (gateway, run, lane, seq) references events");
     database.sql(
-        "insert into events (gateway, run, lane, seq, time, received_at) values ('a', 'b', 'c', 1, '2020-01-01', '2020-01-01'); \
-         insert into notes values ('a', 'b', 'c', 1)",
+        "insert into events (gateway, run, lane, seq, time, received_at) values ('a', 'b', 'c', 1, '2020-01-01', \
+         '2020-01-01'); insert into notes values ('a', 'b', 'c', 1)",
     );
     let names_cause = |value: &Value| value.to_string().contains("notes_gateway_run_lane_seq_fkey");
     let status = site.wait(0, "/v1/status", |status| names_cause(&status["lanes"][1]["problems"]));

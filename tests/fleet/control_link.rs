@@ -17,7 +17,7 @@ use tidegate_downlink::link::{COMMANDS_MAX, LinkEvent, Settings};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::Connector;
 
-/// Creates namespaces with automatic topic creation, as `tidegate provision` does.
+/// Creates namespaces with automatic topic creation, as `tidegate broker provision` does.
 fn create_namespace(broker: &Broker, tenant: &str) {
     // The broker fails one of two concurrent requests.
     static ONE: Mutex<()> = Mutex::new(());
@@ -322,7 +322,9 @@ async fn control_link_reconnects_after_network_faults_and_broker_kill_or_change(
     // A half-open connection is detected, and reconnects fail until traffic resumes.
     while gateway.heard.try_recv().is_ok() {}
     broker.proxy().silence(true);
-    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { why, .. } if why.contains("received nothing from")));
+    assert!(
+        matches!(gateway.next().await, LinkEvent::Disconnected { why, .. } if why.contains("received nothing from"))
+    );
     let refused = gateway.link.report(&crate::support::control_link::report("rough", 99)).await.unwrap_err();
     assert!(refused.to_string().starts_with("the control link is down: "), "{refused}");
     broker.proxy().silence(false);

@@ -26,7 +26,9 @@ async fn metered_gateway_stays_online_and_sends_lingering_events_for_a_trial_and
     let mut site = Site::with_cloud(broker, "metered", CloudOptions::default());
     site.wait_ready(0);
     site.add_gateway("press-7", "60s", "");
-    site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true && gateway["heartbeat_interval_s"] == 300);
+    site.wait(0, "/v1/gateways/press-7", |gateway| {
+        gateway["present"] == true && gateway["heartbeat_interval_s"] == 300
+    });
     let push = |site: &Site, text: &str| {
         let [file, key] = [site.file("pushed.toml", text), site.path("anna.key")].map(|p| p.display().to_string());
         let plan = ["--group", "plant-7", "--waves", "100%", "--soak", "0s", "--wait"];
@@ -34,7 +36,9 @@ async fn metered_gateway_stays_online_and_sends_lingering_events_for_a_trial_and
         assert_eq!(code, 0, "{out}{err}");
     };
     push(&site, METERED);
-    site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true && gateway["heartbeat_interval_s"] == 1800);
+    site.wait(0, "/v1/gateways/press-7", |gateway| {
+        gateway["present"] == true && gateway["heartbeat_interval_s"] == 1800
+    });
 
     // This document leaves the uplink running, and its trial adds no probe event to a lane with waiting events.
     post_lingering(&mut site.gateways[0], 3);

@@ -203,7 +203,7 @@ fn gateway_start_reports_config_error_with_its_line() {
     let file = dir.path().join("edge.toml");
     std::fs::write(&file, "[gateway]\nid = \"a.b\"\n\n[http]\nlisten = \"nonsense\"\nlissten = 1\n").unwrap();
     let path = file.to_string_lossy().into_owned();
-    for args in [vec!["edge", "--config", &path], vec!["check", &path]] {
+    for args in [vec!["edge", "--config", &path], vec!["doctor", "config", &path]] {
         let (code, out, err) = run(Path::new(BINARY), &args);
         assert_eq!(code, 64, "{out}{err}");
         let said = format!("{out}{err}");
@@ -220,8 +220,10 @@ fn gateway_start_reports_config_error_with_its_line() {
 fn empty_environment_variable_counts_as_unset() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
-    let names = ["TIDEGATE_CLOUD", "TIDEGATE_CLOUD_TOKEN_FILE", "TIDEGATE_CONFIG", "TIDEGATE_EDGE", "TIDEGATE_GATEWAY_ID"];
-    for words in [&["check"][..], &["command", "send", "d", "reboot", "--config", edge.config()]] {
+    let names =
+        ["TIDEGATE_CLOUD", "TIDEGATE_CLOUD_TOKEN_FILE", "TIDEGATE_CONFIG", "TIDEGATE_EDGE", "TIDEGATE_GATEWAY_ID"];
+    for words in [&["doctor", "config"][..], &["devices", "command", "send", "d", "reboot", "--config", edge.config()]]
+    {
         let out = Command::new(BINARY).args(words).envs(names.map(|name| (name, ""))).output().unwrap();
         assert!(out.status.success(), "{words:?}: {out:?}");
     }

@@ -17,7 +17,8 @@ const SOON: Duration = Duration::from_secs(30);
 /// An edge without a broker.
 fn edge(dir: &Path, more: &str) -> Tidegate {
     let data = dir.join("data");
-    let config = format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n{more}");
+    let config =
+        format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n{more}");
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir, &config);
     edge.wait_ready(SOON);
     edge
@@ -490,10 +491,11 @@ fn cli_sends_lists_and_cancels_commands() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let tidegate = |args: &[&str]| run(Path::new(BINARY), &[args, &["--config", edge.config()]].concat());
-    let (code, id, err) = tidegate(&["command", "send", "d", "open", "--data", "{\"valve\":3}", "--expires", "1h"]);
+    let (code, id, err) =
+        tidegate(&["devices", "command", "send", "d", "open", "--data", "{\"valve\":3}", "--expires", "1h"]);
     assert_eq!(code, 0, "{err}");
     let id = id.trim();
-    let (code, out, _) = tidegate(&["command", "list", "d"]);
+    let (code, out, _) = tidegate(&["devices", "command", "list", "d"]);
     assert!(code == 0 && out.contains(id) && out.contains("open"), "{out}");
     std::thread::scope(|scope| {
         let answering = scope.spawn(|| {
@@ -503,18 +505,19 @@ fn cli_sends_lists_and_cancels_commands() {
             let path = format!("/v1/devices/d/commands/{id}/result");
             assert_eq!(call(&edge, "POST", &path, &[], r#"{"status":"failed","detail":"stuck"}"#).status, 200);
         });
-        let (code, out, err) = tidegate(&["command", "send", "d", "open", "--data", "{\"valve\":4}", "--wait", "20s"]);
+        let (code, out, err) =
+            tidegate(&["devices", "command", "send", "d", "open", "--data", "{\"valve\":4}", "--wait", "20s"]);
         assert_eq!(code, 1, "{out}{err}");
         assert!(out.contains("\"detail\":\"stuck\"") && out.contains("failed"), "{out}");
         answering.join().unwrap();
     });
-    let (code, _, err) = tidegate(&["command", "send", "d", "open", "--wait", "100ms"]);
+    let (code, _, err) = tidegate(&["devices", "command", "send", "d", "open", "--wait", "100ms"]);
     assert!(code == 75 && err.contains("is still queued"), "{code} {err}");
-    assert_eq!(tidegate(&["command", "cancel", "d", id]).0, 0);
-    let (code, _, err) = tidegate(&["command", "cancel", "d", id]);
+    assert_eq!(tidegate(&["devices", "command", "cancel", "d", id]).0, 0);
+    let (code, _, err) = tidegate(&["devices", "command", "cancel", "d", id]);
     assert!(code == 64 && err.contains("already finished"), "{code} {err}");
-    let (code, _, err) = tidegate(&["command", "send", "d", "open", "--data", "{"]);
+    let (code, _, err) = tidegate(&["devices", "command", "send", "d", "open", "--data", "{"]);
     assert!(code == 64 && err.contains("--data"), "{code} {err}");
-    let (code, _, err) = run(Path::new(BINARY), &["command", "list", "d", "--url", "http://127.0.0.1:1"]);
+    let (code, _, err) = run(Path::new(BINARY), &["devices", "command", "list", "d", "--url", "http://127.0.0.1:1"]);
     assert!(code == 75 && err.contains("--url"), "{code} {err}");
 }

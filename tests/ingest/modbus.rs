@@ -36,7 +36,8 @@ fn wait_for_reads(gateway: &mut Gateway, device: &str, reads: u64) {
 }
 
 fn read_command(url: &str, words: &str) -> (i32, String) {
-    let words: Vec<_> = ["modbus", "read", url, "--reply-timeout", "20s"].into_iter().chain(words.split(' ')).collect();
+    let words: Vec<_> =
+        ["devices", "modbus", "read", url, "--reply-timeout", "20s"].into_iter().chain(words.split(' ')).collect();
     let (code, out, err) = run(Path::new(BINARY), &words);
     (code, out + &err)
 }
@@ -167,7 +168,7 @@ async fn unchanged_modbus_values_are_stored_only_at_heartbeats_and_never_after_t
 async fn command_for_a_modbus_device_is_refused_also_if_it_was_waiting() {
     let table = "[[modbus]]\nname = \"other\"\nurl = \"tcp://127.0.0.1:1\"\nvalues = []\n";
     let mut gateway = Gateway::builder().sections(table).start();
-    let send = |gateway: &Gateway, device| gateway.cli(&["command", "send", device, "stop"]);
+    let send = |gateway: &Gateway, device| gateway.cli(&["devices", "command", "send", device, "stop"]);
     let request = |gateway: &Gateway, method, path| {
         let url = format!("{}/v1/devices/press/{path}", gateway.url());
         operator_request(method, &url, &gateway.bearer(), "application/json", b"{}").0

@@ -86,7 +86,11 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     }
     let took = begun.elapsed().as_secs_f64();
     for gateway in &gateways {
-        assert!(fs::read(gateway.models_dir().join("anomaly/current/model")).unwrap() == model.file, "{}", gateway.name);
+        assert!(
+            fs::read(gateway.models_dir().join("anomaly/current/model")).unwrap() == model.file,
+            "{}",
+            gateway.name
+        );
     }
 
     let bytes = model.messages.iter().map(Vec::len).sum::<usize>() as u64;

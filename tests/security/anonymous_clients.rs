@@ -176,7 +176,7 @@ fn check_warns_about_network_reachable_cloud() {
     ] {
         let file = dir.path().join("cloud.toml");
         fs::write(&file, format!("[http]\nlisten = \"{listen}:8900\"\n{more}\n")).unwrap();
-        let (code, _, err) = run(Path::new(BINARY), &["check", "--cloud", file.to_str().unwrap()]);
+        let (code, _, err) = run(Path::new(BINARY), &["doctor", "config", "--cloud", file.to_str().unwrap()]);
         assert_eq!((code, warnings.map(|words| err.contains(words))), (0, expected), "{listen} {more}: {err}");
     }
 }
@@ -275,7 +275,7 @@ fn support_bundle_includes_protected_cloud_status_but_not_its_token() {
         fs::write(&token_file, "wall\n").unwrap();
         let program = std::env::var_os("TIDEGATE_TEST_BINARY").unwrap_or_else(|| BINARY.into());
         let mut command = Command::new(program);
-        command.args(["support-bundle", "--config", cloud.process.config(), "--out"]).arg(&out);
+        command.args(["doctor", "support-bundle", "--config", cloud.process.config(), "--out"]).arg(&out);
         assert!(command.env("TIDEGATE_CLOUD_TOKEN_FILE", &token_file).output().unwrap().status.success());
         let text = String::from_utf8(Command::new("tar").arg("xzOf").arg(&out).output().unwrap().stdout).unwrap();
         for words in ["\"lanes\":[", "tidegate_cloud_stored_total", "not ready: lane telemetry"] {

@@ -278,7 +278,7 @@ fn cli_follows_no_http_redirects() {
     let other = Server::start(NOT_FOUND);
     let redirect = format!("HTTP/1.1 302 Found\r\nlocation: http://{}/\r\ncontent-length: 0\r\n\r\n", other.address);
     let cloud = Server::start(redirect.as_bytes());
-    let (code, errors) = run_with(&[], &["gateways", "--cloud", &format!("http://{}", cloud.address)]);
+    let (code, errors) = run_with(&[], &["gateways", "list", "--cloud", &format!("http://{}", cloud.address)]);
     assert!(code != Some(0) && cloud.heard().starts_with("GET /v1/"), "{errors}");
     assert_eq!(other.heard(), "");
 }
@@ -288,7 +288,7 @@ fn cli_bypasses_proxy_when_sending_local_token() {
     let (proxy, cloud) = (Server::start(NOT_FOUND), Server::start(NOT_FOUND));
     let url = format!("http://{}", proxy.address);
     let variables = [("ALL_PROXY", url.as_str()), ("TIDEGATE_CLOUD_TOKEN", SECRET)];
-    let (_, errors) = run_with(&variables, &["gateways", "--cloud", &format!("http://{}", cloud.address)]);
+    let (_, errors) = run_with(&variables, &["gateways", "list", "--cloud", &format!("http://{}", cloud.address)]);
     assert_eq!(proxy.heard(), "");
     assert!(cloud.heard().contains(SECRET), "{errors}");
 }

@@ -32,9 +32,9 @@ fn subjects(mut gateway: Gateway) -> Vec<String> {
     lines.lines().map(subject).collect()
 }
 
-/// Returns the warnings of `tidegate check` that mention `verify_subject`.
+/// Returns the warnings of `tidegate doctor config` that mention `verify_subject`.
 fn warnings(gateway: &Gateway) -> Vec<String> {
-    let (code, _, err) = run(Path::new(BINARY), &["check", text(&gateway.path("edge.toml"))]);
+    let (code, _, err) = run(Path::new(BINARY), &["doctor", "config", text(&gateway.path("edge.toml"))]);
     assert_eq!(code, 0, "{err}");
     err.lines().filter(|line| line.contains("verify_subject = false")).map(str::to_owned).collect()
 }

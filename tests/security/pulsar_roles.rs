@@ -1,5 +1,5 @@
-//! Tests `tidegate access` on a broker with authentication and authorization. A gateway's role has only the permissions
-//! it needs, and revocation takes effect immediately, also on a client that has locked a lane.
+//! Tests `tidegate broker access` on a broker with authentication and authorization. A gateway's role has only the
+//! permissions it needs, and revocation takes effect immediately, also on a client that has locked a lane.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -102,18 +102,18 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
         assert_eq!(code, 0, "{words:?}: {out}{err}");
         out
     };
-    tidegate(&["provision"]);
+    tidegate(&["broker", "provision"]);
 
     let mut press = start(dir.path(), "press-7", broker);
     post(&press);
     press.wait_for("to be refused", WITHIN, is_refused);
     assert!(
-        tidegate(&["access", "grant", "press-7", "--dry-run"])
+        tidegate(&["broker", "access", "grant", "press-7", "--dry-run"])
             .contains("press-7 does not yet have permission to\n  produce telemetry/telemetry\n")
     );
     assert_eq!(press.backlog(), Some(1));
     assert!(
-        tidegate(&["access", "grant", "press-7"])
+        tidegate(&["broker", "access", "grant", "press-7"])
             .contains("press-7 now has permission to\n  produce telemetry/telemetry\n")
     );
     let is_whole = |edge: &Tidegate| {
@@ -122,7 +122,7 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
     };
     press.wait_for("to deliver, and to hear", WITHIN, is_whole);
     assert!(
-        tidegate(&["access", "grant", "press-7"])
+        tidegate(&["broker", "access", "grant", "press-7"])
             .contains("press-7 already had permission to\n  produce telemetry/telemetry\n")
     );
 
@@ -139,10 +139,10 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
     ];
     assert_eq!(may(broker, "press-7", &wishes), [true, true, true, false, false, false, false, false, false]);
 
-    tidegate(&["access", "grant", "press-8"]);
+    tidegate(&["broker", "access", "grant", "press-8"]);
     let mut other = start(dir.path(), "press-8", broker);
     other.wait_for("to be connected", WITHIN, is_whole);
-    let out = tidegate(&["access", "revoke", "press-7"]);
+    let out = tidegate(&["broker", "access", "revoke", "press-7"]);
     assert!(
         out.contains("press-7 no longer has permission to\n  produce telemetry/telemetry\n")
             && !out.contains("still has"),
@@ -154,9 +154,9 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
     post(&other);
     other.wait_for("to deliver, whatever the first may", WITHIN, is_whole);
     assert!(may(broker, "press-7", &wishes).iter().all(|may| !may));
-    assert!(tidegate(&["access", "revoke", "press-7"]).contains("press-7 had no permissions"));
+    assert!(tidegate(&["broker", "access", "revoke", "press-7"]).contains("press-7 had no permissions"));
 
-    tidegate(&["access", "grant", "press-7"]);
+    tidegate(&["broker", "access", "grant", "press-7"]);
     press.wait_for("to go on", WITHIN, is_whole);
 
     // A topic's permissions are deleted with it.
@@ -164,7 +164,7 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
     press.wait_for("to name the way back from a deleted topic", WITHIN, |edge| {
         let status = edge.get("/v1/status").unwrap_or_default();
         let error = status["lanes"][0]["link"]["last_error"].as_str().unwrap_or_default();
-        error.contains("the partitions of") && error.contains("`tidegate provision`")
+        error.contains("the partitions of") && error.contains("`tidegate broker provision`")
     });
 }
 
@@ -203,7 +203,7 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
     std::fs::write(&file, &config).unwrap();
     let tidegate =
         |line: &str| run(binary, &line.split(' ').chain(["--config", file.to_str().unwrap()]).collect::<Vec<_>>());
-    for line in ["provision", "access grant press-7", "access grant thief --role gw.thief.1"] {
+    for line in ["broker provision", "broker access grant press-7", "broker access grant thief --role gw.thief.1"] {
         assert_eq!(tidegate(line).0, 0, "{line}");
     }
     let keys = format!("token = \"{}\"\nbusy_timeout = \"1s\"\nretry_max = \"1s\"\n", token("press-7", 3600));
@@ -239,7 +239,7 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
     cloud.wait_ready(WITHIN);
     assert_eq!(edge.backlog(), Some(1));
 
-    assert_eq!(tidegate("access revoke thief --role gw.thief.1").0, 0);
+    assert_eq!(tidegate("broker access revoke thief --role gw.thief.1").0, 0);
     edge.wait_drained(WITHIN);
     assert!(!edge.log().contains("duplicate identity"), "{}", edge.log());
     cloud.wait_for("to see the end", WITHIN, |cloud| problems(cloud) == "[]");

@@ -104,7 +104,7 @@ fn cli_run_as_root_refuses_token_file_symlinked_to_root_only_secret() {
     // This gateway runs as root, so it accepts the secret if it gets it.
     machine.edge.restart();
     machine.edge.wait_ready(SOON);
-    let (code, out) = machine.run(&["command", "send", "sensor-1", "reboot"]);
+    let (code, out) = machine.run(&["devices", "command", "send", "sensor-1", "reboot"]);
     assert!(code != 0 && out.contains("Permission denied"), "{out}");
 }
 
@@ -117,7 +117,7 @@ fn support_bundle_does_not_follow_symlinks() {
     machine.link("data/edge.log", "private/notes");
     machine.link("data/more", "private");
     let (bundle, log) = (machine.path("bundle.tar.gz"), machine.path("data/edge.log"));
-    assert_eq!(machine.run(&["support-bundle", "--out", text(&bundle), "--log", text(&log)]).0, 0);
+    assert_eq!(machine.run(&["doctor", "support-bundle", "--out", text(&bundle), "--log", text(&log)]).0, 0);
     let all = Command::new("tar").args(["xzOf", text(&bundle)]).output().unwrap().stdout;
     let all = String::from_utf8(all).unwrap();
     assert!(all.contains("data/outbox") && !all.contains("only for root") && !all.contains("plans"), "{all}");
@@ -160,7 +160,8 @@ fn docker_example_requires_token_and_tls() {
     for line in file.lines().filter_map(|line| line.strip_prefix("#   docker run ")) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let image = words.iter().rposition(|word| word.starts_with("tidegate:")).unwrap();
-        let arguments = if words[image + 1] == "edge" { &["check", "--edge"][..] } else { &words[image + 1..] };
+        let arguments =
+            if words[image + 1] == "edge" { &["doctor", "config", "--edge"][..] } else { &words[image + 1..] };
         let variables = words.iter().filter_map(|word| word.split_once('='));
         let out = Command::new(BINARY).args(arguments).envs(variables).current_dir(&volume).output().unwrap();
         assert!(out.status.success(), "{line}: {out:?}");
@@ -178,7 +179,7 @@ fn check_warns_about_credentials_without_tls() {
         let listeners =
             format!("[http]\nlisten = \"{address}:1\"\n[mqtt]\nlisten = \"{address}:2\"\nws_listen = \"{address}:3\"");
         fs::write(&config, format!("{listeners}\n[identity]\n{identity}\n")).unwrap();
-        let (code, _, err) = run(Path::new(BINARY), &["check", text(&config)]);
+        let (code, _, err) = run(Path::new(BINARY), &["doctor", "config", text(&config)]);
         assert_eq!(code, 0, "{err}");
         ["http.listen", "mqtt.listen", "mqtt.ws_listen"]
             .map(|key| err.lines().any(|line| line.contains(&format!(" {key}: ")) && line.contains("unencrypted")))

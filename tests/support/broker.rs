@@ -1,4 +1,4 @@
-//! Runs a broker with its own ports and directory, until dropped: `tidegate broker`, or a standalone Pulsar if
+//! Runs a broker with its own ports and directory, until dropped: `tidegate broker run`, or a standalone Pulsar if
 //! `TIDEGATE_TEST_BROKER=pulsar` is set or the test asks for one.
 
 mod embedded;

@@ -142,7 +142,8 @@ impl FakeCloud {
         (number, version): (u64, u64),
         alive: impl FnMut() -> String,
     ) -> (ModelOutcome, String) {
-        let last = || self.model(gateway, number, version).pop().filter(|(outcome, _)| *outcome != ModelOutcome::Fetched);
+        let last =
+            || self.model(gateway, number, version).pop().filter(|(outcome, _)| *outcome != ModelOutcome::Fetched);
         self.wait(&format!("what becomes of version {version} by assignment {number}"), alive, last).await
     }
 

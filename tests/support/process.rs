@@ -123,7 +123,9 @@ impl Tidegate {
         assert!(self.child.is_none(), "{} still runs", self.mode);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("log file");
         let child = Command::new(&self.binary)
-            .args([self.mode, "--config"])
+            .arg(self.mode)
+            .args((self.mode == "broker").then_some("run"))
+            .arg("--config")
             .arg(&self.config)
             .args(arguments)
             .envs(self.env.iter().copied())

@@ -1,7 +1,7 @@
 //! Runs provisioning in-process and takes snapshots of the cluster state that it can change.
 
 use serde_json::{Value, json};
-use tidegate_cli::provision::{ProvisionArgs, RunError, run};
+use tidegate_cli::broker::provision::{ProvisionArgs, RunError, run};
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::credentials::Credentials;
@@ -22,7 +22,7 @@ pub fn api(broker: &Broker) -> Admin {
     Admin::new(&broker.admin_url(), &Credentials::None, None).unwrap()
 }
 
-/// Runs `tidegate provision` and returns what it printed.
+/// Runs `tidegate broker provision` and returns what it printed.
 pub fn provision(config: &CloudConfig, dry_run: bool) -> Result<String, RunError> {
     let mut out = Vec::new();
     run(&ProvisionArgs { config: None, gateways: None, dry_run, wait: 0 }, config, &mut out)?;

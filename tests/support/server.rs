@@ -86,7 +86,7 @@ impl Server {
 
     /// Like [`Self::on_pulsar`], with the embedded broker of `cluster` in place of Pulsar.
     pub fn on_broker_of(cluster: &Self, keys: &[(&str, &str)]) -> Self {
-        fs::write(cluster.path("superuser.token"), cluster.succeed(&["access", "token", "admin"])).unwrap();
+        fs::write(cluster.path("superuser.token"), cluster.succeed(&["broker", "access", "token", "admin"])).unwrap();
         let (dir, address) = (cluster.dir().display(), format!("{HOST}:{}", cluster.port));
         let options = format!(
             "--pulsar pulsar+ssl://{address} --admin https://{address} --tenant second --ca-file {dir}/cloud/ca.pem \
@@ -158,7 +158,7 @@ impl Server {
         format!("https://{HOST}:{}", self.api_port)
     }
 
-    /// Returns the first administrator's token, for `tidegate login` and as a bearer token.
+    /// Returns the first administrator's token, for `tidegate operators login` and as a bearer token.
     pub fn token(&self) -> String {
         fs::read_to_string(self.path("admin.token")).unwrap().trim().to_owned()
     }
@@ -190,9 +190,9 @@ impl Server {
         out
     }
 
-    /// Runs `tidegate join-token create` with `args`, and returns the token.
+    /// Runs `tidegate gateways token create` with `args`, and returns the token.
     pub fn join_token(&self, args: &[&str]) -> String {
-        self.succeed(&[&["join-token", "create"], args].concat()).trim().to_owned()
+        self.succeed(&[&["gateways", "token", "create"], args].concat()).trim().to_owned()
     }
 
     /// Returns a client that trusts the server's CA, and returns error statuses as responses.

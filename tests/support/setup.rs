@@ -5,12 +5,12 @@ use std::path::Path;
 use super::broker::Broker;
 use super::process::run;
 
-/// `tidegate provision` for one lane, "telemetry".
+/// `tidegate broker provision` for one lane, "telemetry".
 pub fn provision(binary: &Path, dir: &Path, broker: &Broker, partitions: u32) {
     provision_lanes(binary, dir, broker, &["telemetry"], partitions);
 }
 
-/// `tidegate provision` for several lanes.
+/// `tidegate broker provision` for several lanes.
 pub fn provision_lanes(binary: &Path, dir: &Path, broker: &Broker, lanes: &[&str], partitions: u32) {
     provision_as(binary, dir, &cloud_toml(broker, lanes, partitions));
 }
@@ -31,8 +31,8 @@ pub fn provision_replicated(binary: &Path, dir: &Path, clusters: [&Broker; 2], p
 fn provision_as(binary: &Path, dir: &Path, toml: &str) {
     let file = dir.join("provision.toml");
     std::fs::write(&file, toml).expect("write the configuration");
-    let (code, out, err) = run(binary, &["provision", "--config", &file.to_string_lossy()]);
-    assert_eq!(code, 0, "tidegate provision: {out}{err}");
+    let (code, out, err) = run(binary, &["broker", "provision", "--config", &file.to_string_lossy()]);
+    assert_eq!(code, 0, "tidegate broker provision: {out}{err}");
 }
 
 /// A cloud's configuration without its `[http]` and `[[sink]]` sections.

@@ -37,7 +37,7 @@ async fn uplink_warns_about_namespace_without_deduplication() {
     edge.append(100, 9, 100).await;
     let warned = |w: &Option<String>| w.as_deref().is_some_and(|w| w.contains("deduplication is OFF"));
     let warning = eventually("a warning", WITHIN, || edge.link().warning, warned).await.unwrap();
-    assert!(warning.contains("nodedup/telemetry") && warning.contains("tidegate provision"), "{warning}");
+    assert!(warning.contains("nodedup/telemetry") && warning.contains("tidegate broker provision"), "{warning}");
     edge.append(100, 9, 100).await;
     delivers(&edge).await;
     edge.disconnect().await;
@@ -56,7 +56,7 @@ async fn uplink_suggests_provisioning_for_missing_topic_and_recovers() {
     broker.create_namespace("notopic/telemetry");
     let mut edge = InProcessUplink::start(config(&broker.service_url(), "notopic"));
     edge.append(10, 3, 100).await;
-    says(&edge, "run `tidegate provision`").await;
+    says(&edge, "run `tidegate broker provision`").await;
     broker.create_partitioned_topic("notopic/telemetry/telemetry", 3);
     delivers(&edge).await;
     edge.disconnect().await;

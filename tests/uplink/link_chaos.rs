@@ -165,10 +165,10 @@ impl FaultInjector {
         }
     }
 
-    /// Runs `tidegate access` for the gateway.
+    /// Runs `tidegate broker access` for the gateway.
     fn access(&self, what: &str) {
         let (code, _, error) =
-            run(Path::new(BINARY), &["access", what, "edge-1", "--config", &self.cloud.to_string_lossy()]);
+            run(Path::new(BINARY), &["broker", "access", what, "edge-1", "--config", &self.cloud.to_string_lossy()]);
         assert_eq!(code, 0, "{what}: {error}");
     }
 

@@ -37,7 +37,7 @@ edge:
   httpListen: ""
   tlsSecret: tidegate-tls # tls.crt, tls.key: tidegate keys server
   devicesSecret: tidegate-devices # devices.toml: tidegate devices add
-  # token: tidegate join-token create. Without this Secret, add an [uplink] section to the configuration.
+  # token: tidegate gateways token create. Without this Secret, add an [uplink] section to the configuration.
   joinSecret: tidegate-join
   # The host directory for events. It must exist and be owned by 10001: install -d -o 10001 -g 10001 -m 750 /var/lib/tidegate
   hostPath: /var/lib/tidegate
@@ -50,7 +50,7 @@ edge:
   priorityClassName: ""
   resources:
     requests: {cpu: 50m, memory: 64Mi, ephemeral-storage: 16Mi}
-    # "tidegate check" prints the most memory that clients can use: 668 MiB with the [mqtt] defaults.
+    # "tidegate doctor config" prints the most memory that clients can use: 668 MiB with the [mqtt] defaults.
     limits: {memory: 1Gi, ephemeral-storage: 64Mi}
   metrics:
     serviceMonitor: false # needs the Prometheus operator

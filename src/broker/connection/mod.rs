@@ -106,7 +106,7 @@ fn admit(broker: &Broker, client: &Client, connect: &CommandConnect) -> Result<A
     if free.is_none() && (peer.account.is_some() || instance.is_some()) {
         refusals::report(Limit::BrokerConnections, client.address.ip());
         let message = format!(
-            "the embedded broker is full: it serves at most {} gateways; move to Pulsar with `tidegate migrate`",
+            "the embedded broker is full: it serves at most {} gateways; move to Pulsar with `tidegate broker migrate`",
             client.capacity.shared
         );
         return Err(Refusal::new(ServerError::TooManyRequests, message));

@@ -39,7 +39,8 @@ impl Session<'_> {
         let name: Arc<str> = match command.producer_name() {
             // Random, because deduplication remembers the names of earlier runs.
             "" => {
-                let gateway = names::gateway_of_role(&self.peer.role).map(|gateway| format!("{gateway}.")).unwrap_or_default();
+                let gateway =
+                    names::gateway_of_role(&self.peer.role).map(|gateway| format!("{gateway}.")).unwrap_or_default();
                 format!("{gateway}{}-{}", self.broker.cluster, random::hex16()).into()
             }
             name => name.into(),

@@ -119,7 +119,7 @@ impl Topic {
         let state = &mut *self.lock();
         let Some(Producer { name, link, .. }) = state.producers.get(key).cloned() else { return };
         let metadata = metadata.and_then(|(metadata, written_by)| {
-            // Deduplication ignores this name, but consumers see it, and `tidegate migrate` produces under it.
+            // Deduplication ignores this name, but consumers see it, and `tidegate broker migrate` produces under it.
             if link.peer.account.is_some() && written_by != name.as_bytes() {
                 return Err(Refusal::not_allowed(format!("the message's producer name is not {name}")));
             }

@@ -70,8 +70,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     gateways.retain(|gateway| !gateway["last_seen_at"].is_null() && gateway["standing"] != "revoked");
     let files = read_files(&args.dir, &gateways)?;
     gateways.iter().try_for_each(|gateway| check_result(&files, gateway))?;
-    let assigned =
-        gateways.iter().flat_map(|gateway| layers_of(gateway).into_iter().map(move |(layer, _)| place_of(gateway, layer)));
+    let assigned = gateways
+        .iter()
+        .flat_map(|gateway| layers_of(gateway).into_iter().map(move |(layer, _)| place_of(gateway, layer)));
     let removed: BTreeSet<Place> = assigned.filter(|place| !files.contains_key(place)).collect();
     // A layer comes after those that it needs, and goes before them.
     let all =
@@ -131,7 +132,9 @@ fn read_files(dir: &Path, gateways: &[Value]) -> Result<BTreeMap<Place, LayerFil
     }
     if paths.is_empty() {
         let dir = dir.display();
-        return Err(CliError::usage(format!("{dir} has no fleet.toml, groups/*.toml or gateways/*.toml; check the path")));
+        return Err(CliError::usage(format!(
+            "{dir} has no fleet.toml, groups/*.toml or gateways/*.toml; check the path"
+        )));
     }
     let mut files = BTreeMap::new();
     for (place, path) in &paths {
@@ -227,8 +230,13 @@ fn roll_out(
     let signed = file.map(|file| push::complete(cloud, file.header.clone(), &file.name, &file.text)).transpose()?;
     let stored = signed.map(|envelope| push::store(cloud, &envelope.signed_by(key))).transpose()?;
     let (to, id) = (targets(place), format!("apply-{}", &tidegate_common::sys::random::hex16()[..8]));
-    let request =
-        RolloutRequest { id: &id, to: &to, plan: &args.how.plan(to.gateway.is_empty())?, how: &args.how, rollback: false };
+    let request = RolloutRequest {
+        id: &id,
+        to: &to,
+        plan: &args.how.plan(to.gateway.is_empty())?,
+        how: &args.how,
+        rollback: false,
+    };
     request.send(cloud, "/v1/rollouts", &[("document", stored.unwrap_or_default().1), ("layer", json!(place.0))])?;
     eprintln!("rollout {id}: {} layer {}", place.0, place.1);
     if !is_online {

@@ -29,7 +29,7 @@ To push a configuration document to gateways:
   tidegate config check press.toml --policy config/policy.rego
   tidegate config sign press.toml --key anna.key --version 1 --out press.signed
   tidegate config verify press.signed --config edge.toml
-  tidegate gateways                      lists the gateways and what each one runs
+  tidegate gateways list                      lists the gateways and what each one runs
   tidegate config push press.signed --group plant-7 --wait
   tidegate config show --gateway press-7
   tidegate config history --gateway press-7";

@@ -115,8 +115,9 @@ fn scope(cloud: &CloudClient, to: &TargetArgs) -> Result<Header, CliError> {
     let is_needed = |gateway: &Value, own: &Layer| {
         *own == Layer::Fleet || layer == Layer::Gateway && *own < layer && is_within(gateway, own)
     };
-    let below =
-        |gateway: &Value| layers_of(gateway).into_iter().map(|(own, _)| own).filter(|own| is_needed(gateway, own)).collect();
+    let below = |gateway: &Value| {
+        layers_of(gateway).into_iter().map(|(own, _)| own).filter(|own| is_needed(gateway, own)).collect()
+    };
     let common = gateways.iter().map(below).reduce(|all: BTreeSet<Layer>, own| &all & &own);
     let needs = common.iter().flatten().map(Layer::to_string).collect();
     Ok(Header { group: to.group.first().cloned(), gateways: to.gateway.clone(), needs, ..Header::default() })
@@ -210,7 +211,8 @@ mod tests {
         order(&mut state, EventKind::Enrolled { rollout: id.clone(), gateways });
         let given = order(&mut state, EventKind::Started { rollout: id });
         let number = state.index();
-        let fails = |gateway| GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, reason: String::new() };
+        let fails =
+            |gateway| GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, reason: String::new() };
         let reports = given.into_iter().take(failed).map(fails).collect();
         order(&mut state, EventKind::Reported { reports });
         state.decide(0).is_empty()

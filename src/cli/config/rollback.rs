@@ -141,11 +141,12 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
             || to.gateway.iter().any(|name| gateway["gateway"] == **name)
             || to.group.iter().any(|group| groups.iter().any(|of| of == group.as_str()))
     };
-    let gateways: Vec<Value> = cloud.get_all("/v1/gateways", "")?.into_iter().filter(|gateway| is_meant(gateway)).collect();
+    let gateways: Vec<Value> =
+        cloud.get_all("/v1/gateways", "")?.into_iter().filter(|gateway| is_meant(gateway)).collect();
     let name = |gateway: &Value| gateway["gateway"].as_str().unwrap_or_default().to_owned();
     if let Some(missing) = to.gateway.iter().find(|wanted| !gateways.iter().any(|gateway| name(gateway) == **wanted)) {
         return Err(CliError::usage(format!(
-            "the gateway {missing:?} has never reported to the cloud; `tidegate gateways` lists the known gateways"
+            "the gateway {missing:?} has never reported to the cloud; `tidegate gateways list` lists the known gateways"
         )));
     }
     if let Some(gateway) = gateways.iter().find(|gateway| gateway["rollout"].is_string()) {

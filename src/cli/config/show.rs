@@ -40,8 +40,9 @@ pub struct Args {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let (cloud, name) = (args.at.client()?, &args.gateway);
     let gateway = cloud.gateways(std::slice::from_ref(name), &[], false)?.pop().unwrap_or_default();
-    let mut request =
-        (gateway["present"] == true).then(|| remote::Request::send(&cloud, name, &Action::Configuration)).transpose()?;
+    let mut request = (gateway["present"] == true)
+        .then(|| remote::Request::send(&cloud, name, &Action::Configuration))
+        .transpose()?;
     let answer = request.as_mut().map(|request| request.wait(&cloud, ANSWER_WAIT_MAX)).transpose()?.flatten();
     let mut rows: Vec<[String; 3]> = match answer {
         Some(json) => {

@@ -69,8 +69,10 @@ impl CentralList {
     /// Returns this list, and before it those of a gateway's groups.
     pub fn with_groups(self) -> Result<Vec<Self>, CliError> {
         let gateways = if matches!(self.owner, ListOwner::Gateway(_)) { self.gateways()? } else { Vec::new() };
-        let groups =
-            gateways.iter().flat_map(|gateway| gateway["groups"].as_array().into_iter().flatten()).filter_map(Value::as_str);
+        let groups = gateways
+            .iter()
+            .flat_map(|gateway| gateway["groups"].as_array().into_iter().flatten())
+            .filter_map(Value::as_str);
         let owners = groups.map(|group| ListOwner::Group(group.to_owned())).chain([self.owner.clone()]);
         Ok(owners.map(|owner| Self { owner, ..self.clone() }).collect())
     }
@@ -110,8 +112,9 @@ impl CentralList {
         };
         let old = self.fetch()?.map(verify).transpose()?.unwrap_or_else(|| DeviceList::empty(self.owner.clone()));
         let epoch = self.cloud.get("/v1/status")?["control"]["bundle_epoch"].as_u64().unwrap_or(0);
-        let is_replaced =
-            |gateway: &Value| self.is_unknown_on(gateway) && self.version_on(gateway).is_some_and(|has| has.epoch < epoch);
+        let is_replaced = |gateway: &Value| {
+            self.is_unknown_on(gateway) && self.version_on(gateway).is_some_and(|has| has.epoch < epoch)
+        };
         let replaced = names(&self.gateways()?, is_replaced);
         let list = DeviceList { devices: change(&old.devices)?, ..old.next(epoch) };
         self.cloud.post("/v1/device-lists", &list.to_envelope().signed_by(&key).encode())?;
@@ -165,7 +168,7 @@ impl CentralList {
         }
         if self.args.wait && !late.is_empty() {
             return Err(CliError::temporary(format!(
-                "{late} did not confirm the list; `tidegate logs --gateway` says why"
+                "{late} did not confirm the list; `tidegate gateways logs NAME` says why"
             )));
         }
         Ok(())
@@ -197,5 +200,10 @@ fn unverified(envelope: &Envelope) -> Option<DeviceList> {
 }
 
 fn names(gateways: &[Value], which: impl Fn(&Value) -> bool) -> String {
-    gateways.iter().filter(|gateway| which(gateway)).map(|gateway| text(gateway, "gateway")).collect::<Vec<_>>().join(", ")
+    gateways
+        .iter()
+        .filter(|gateway| which(gateway))
+        .map(|gateway| text(gateway, "gateway"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }

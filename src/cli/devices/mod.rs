@@ -3,17 +3,20 @@
 //! A running gateway reloads the file within seconds.
 
 mod central;
+mod command;
 mod edit;
+mod modbus;
 
 use std::fmt;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
 use edit::{DevicesText, EditError, hashes, quoted};
 
 use self::central::{CentralArgs, CentralList};
-use crate::shared::error::CliError;
+use crate::shared::error::{CliError, exit_code};
 use crate::shared::service::{load_error, service_env};
 use crate::shared::standalone_files::given_or_found;
 use crate::shared::terminal::{print, print_warnings};
@@ -48,9 +51,21 @@ costs the gateway about 30 ms and 7 MiB.
 
 Exit codes: 0 success; 64 invalid command line or file; 70 internal error; 75 temporary failure.";
 
-#[derive(Subcommand, Clone, Debug)]
+#[derive(Subcommand)]
 #[command(after_long_help = AFTER)]
 pub enum DevicesCommand {
+    #[command(flatten)]
+    Credentials(CredentialCommand),
+    /// Send, list or cancel commands for devices
+    #[command(subcommand)]
+    Command(command::Action),
+    /// Read the registers of a Modbus device
+    #[command(subcommand)]
+    Modbus(modbus::ModbusCommand),
+}
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum CredentialCommand {
     /// Add a device and print its token or password, which is shown only once
     Add(AddArgs),
     /// List the devices, without secrets
@@ -153,26 +168,34 @@ impl From<NoRandomness> for CliError {
     }
 }
 
-pub fn run(command: &DevicesCommand) -> Result<(), CliError> {
+pub fn run(command: &DevicesCommand) -> ExitCode {
+    match command {
+        DevicesCommand::Credentials(command) => exit_code(manage_credentials(command)),
+        DevicesCommand::Command(action) => command::run(action),
+        DevicesCommand::Modbus(command) => exit_code(modbus::run(command)),
+    }
+}
+
+fn manage_credentials(command: &CredentialCommand) -> Result<(), CliError> {
     let which = match command {
-        DevicesCommand::List(which) => return list_all(which),
-        DevicesCommand::Add(AddArgs { which, .. })
-        | DevicesCommand::Rotate(RotateArgs { which, .. })
-        | DevicesCommand::Disable(NameArgs { which, .. })
-        | DevicesCommand::Enable(NameArgs { which, .. })
-        | DevicesCommand::Remove(NameArgs { which, .. }) => which,
+        CredentialCommand::List(which) => return list_all(which),
+        CredentialCommand::Add(AddArgs { which, .. })
+        | CredentialCommand::Rotate(RotateArgs { which, .. })
+        | CredentialCommand::Disable(NameArgs { which, .. })
+        | CredentialCommand::Enable(NameArgs { which, .. })
+        | CredentialCommand::Remove(NameArgs { which, .. }) => which,
     };
     change(command)?;
     which.central.list(which.config.as_deref())?.map_or(Ok(()), |list| list.report_delivery())
 }
 
-fn change(command: &DevicesCommand) -> Result<(), CliError> {
+fn change(command: &CredentialCommand) -> Result<(), CliError> {
     match command {
-        DevicesCommand::Add(args) => add(args),
-        DevicesCommand::List(_) => Ok(()),
-        DevicesCommand::Disable(args) => disable(args, true),
-        DevicesCommand::Enable(args) => disable(args, false),
-        DevicesCommand::Remove(args) => {
+        CredentialCommand::Add(args) => add(args),
+        CredentialCommand::List(_) => Ok(()),
+        CredentialCommand::Disable(args) => disable(args, true),
+        CredentialCommand::Enable(args) => disable(args, false),
+        CredentialCommand::Remove(args) => {
             let file = args.which.find()?;
             file.edit(|text| file.with_entry(text, &args.name, |text| text.remove(&args.name)))?;
             let (name, path) = (&args.name, &file);
@@ -186,7 +209,7 @@ fn change(command: &DevicesCommand) -> Result<(), CliError> {
             ));
             Ok(())
         }
-        DevicesCommand::Rotate(args) => rotate(args),
+        CredentialCommand::Rotate(args) => rotate(args),
     }
 }
 

@@ -25,7 +25,7 @@ pub fn devices(config: &EdgeConfig, clock: &Clock) -> Vec<Finding> {
     }
     let why = "devices cannot connect as configured";
     let mut findings: Vec<Finding> =
-        files.errors.iter().map(|wrong| Finding::from_error(name, wrong, why, "tidegate check FILE")).collect();
+        files.errors.iter().map(|wrong| Finding::from_error(name, wrong, why, "tidegate doctor config FILE")).collect();
     findings.extend(files.warnings.iter().map(|text| {
         let (what, remedy) = text.split_once("; ").unwrap_or((text, ""));
         Finding::warning(name, what, "no device can authenticate", remedy)

@@ -233,7 +233,8 @@ fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
     locked.iter().map(|topic| Finding::from_error("topics", topic, why, "")).collect()
 }
 
-/// Reports what `tidegate provision --dry-run` finds missing: deduplication, retention, topics and subscriptions.
+/// Reports what `tidegate broker provision --dry-run` finds missing: deduplication, retention, topics and
+/// subscriptions.
 fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
@@ -252,7 +253,12 @@ fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
         }
         Ok(summary) if summary.steps > STEPS_MAX => {
             let what = format!("{} more provisioning steps are missing in Pulsar", summary.steps - STEPS_MAX);
-            seen.findings.push(Finding::error("provisioned", what, why, format!("tidegate provision --config {file}")));
+            seen.findings.push(Finding::error(
+                "provisioned",
+                what,
+                why,
+                format!("tidegate broker provision --config {file}"),
+            ));
             seen.findings
         }
         Ok(_) if seen.findings.is_empty() => {
@@ -272,7 +278,7 @@ impl Progress for PlanCollector {
         let why = "events from gateways may be lost or stored twice";
         self.findings.extend(plan.steps.iter().take(STEPS_MAX).map(|step| {
             let what = format!("{}: missing step: {}", clusters[step.cluster_index].name, step.description);
-            Finding::error("provisioned", what, why, format!("tidegate provision --config {}", self.file))
+            Finding::error("provisioned", what, why, format!("tidegate broker provision --config {}", self.file))
         }));
         self.findings.extend(plan.warnings.iter().map(|remark| {
             let parts = remark.text.split_once("; ").or_else(|| remark.text.split_once(": "));

@@ -39,7 +39,9 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
     findings.extend(notes.into_iter().map(|note| Finding::ok("configuration", note)));
     let why = "the gateway does not run the configuration that the cloud assigned";
     findings.extend(
-        warnings.iter().map(|warning| Finding::from_error("configuration", warning, why, "tidegate gateways").downgrade()),
+        warnings
+            .iter()
+            .map(|warning| Finding::from_error("configuration", warning, why, "tidegate gateways list").downgrade()),
     );
     let data = config.gateway.data_dir.clone();
     let run_state = RunState::of(&data);

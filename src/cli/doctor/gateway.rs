@@ -84,7 +84,7 @@ fn status_findings(status: &Value, pid: Option<u32>) -> Vec<Finding> {
     let hours = status["uptime_seconds"].as_u64().unwrap_or_default() / 3600;
     let process = pid.map_or_else(String::new, |pid| format!(", process {pid}"));
     let mut findings = vec![Finding::ok(NAME, format!("version {version}, running for {hours} h{process}"))];
-    // A newer one comes from `tidegate upgrade`.
+    // A newer one comes from `tidegate release rollout`.
     if Version::parse(&version).ok() < Some(Version::own()) {
         let what = format!("version {version} is running, but this binary is version {}", env!("CARGO_PKG_VERSION"));
         findings = vec![Finding::warning(

@@ -112,14 +112,16 @@ impl PulsarEndpoint {
 
     async fn lane(&self, url: &str, lane: &LaneTarget) -> Vec<Finding> {
         let topic = lane.topic.trim_start_matches("persistent://");
-        let missing = "tidegate provision --config cloud.toml";
+        let missing = "tidegate broker provision --config cloud.toml";
         let why = "this lane's events wait on disk";
-        let to = Destination { connector: &self.connector, url, topic: &lane.topic, gateway: &lane.gateway, is_bulk: false };
+        let to =
+            Destination { connector: &self.connector, url, topic: &lane.topic, gateway: &lane.gateway, is_bulk: false };
         match to.connect(&mut Route::default()).await {
             Err(error) => return vec![self.error_finding("topics", &error, why)],
             Ok((_, partition)) if partition == lane.topic => {
-                let what =
-                    format!("{topic} has no partitions: it does not exist, or was not created by tidegate provision");
+                let what = format!(
+                    "{topic} has no partitions: it does not exist, or was not created by tidegate broker provision"
+                );
                 let why = "Pulsar may discard events sent to this topic, because provisioning sets up its retention and \
                      the cloud's subscription";
                 return vec![Finding::warning("topics", what, why, missing)];
@@ -183,7 +185,7 @@ fn dedup_finding(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
             let what = format!("{topic}: deduplication is off, or the broker has lost this gateway's producer state");
             let why = "events may be stored twice after a connection failure";
             let remedy =
-                format!("tidegate provision, or pulsar-admin namespaces set-deduplication {namespace} --enable");
+                format!("tidegate broker provision, or pulsar-admin namespaces set-deduplication {namespace} --enable");
             Finding::error("topics", what, why, remedy)
         }
     }

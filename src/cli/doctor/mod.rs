@@ -10,6 +10,7 @@ mod check;
 mod clock;
 #[cfg(feature = "cloud")]
 mod cloud;
+mod config;
 mod disk;
 mod edge;
 mod finding;
@@ -22,6 +23,7 @@ mod membership;
 mod permissions;
 #[cfg(feature = "cloud")]
 mod server_keys;
+mod support_bundle;
 
 use std::process::ExitCode;
 
@@ -31,7 +33,7 @@ use serde_json::json;
 use self::check::Check;
 use self::finding::{Finding, Level};
 use crate::shared::args::{ConfigArgs, ModeArgs};
-use crate::shared::error::CliError;
+use crate::shared::error::{CliError, exit_code};
 use crate::shared::remote::RemoteArgs;
 use crate::shared::service::act_as_service;
 use crate::shared::standalone_files;
@@ -64,8 +66,10 @@ Exit codes: 0 no errors (there may be warnings); 1 errors were found; 64 invalid
 const EXIT_UNHEALTHY: u8 = 1;
 
 #[derive(Args, Clone, Debug)]
-#[command(after_long_help = AFTER)]
+#[command(after_long_help = AFTER, args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub struct DoctorArgs {
+    #[command(subcommand)]
+    command: Option<DoctorCommand>,
     #[command(flatten)]
     config: ConfigArgs,
     #[command(flatten)]
@@ -75,6 +79,14 @@ pub struct DoctorArgs {
     json: bool,
     #[command(flatten)]
     remote: RemoteArgs,
+}
+
+#[derive(clap::Subcommand, Clone, Debug)]
+enum DoctorCommand {
+    /// Validate a local configuration file, and list all errors
+    Config(config::CheckArgs),
+    /// Collect diagnostics into one archive, without secrets
+    SupportBundle(Box<support_bundle::SupportArgs>),
 }
 
 pub struct Report {
@@ -96,11 +108,13 @@ impl Report {
 }
 
 pub fn run(args: &DoctorArgs) -> ExitCode {
+    match &args.command {
+        Some(DoctorCommand::Config(args)) => return config::run(args),
+        Some(DoctorCommand::SupportBundle(args)) => return exit_code(support_bundle::run(args)),
+        None => {}
+    }
     if args.remote.is_given() {
-        return ask_gateways(args).unwrap_or_else(|e| {
-            eprintln!("tidegate: {}", e.message);
-            ExitCode::from(e.code)
-        });
+        return ask_gateways(args).unwrap_or_else(|error| exit_code(Err(error)));
     }
     let (file, mode) = (args.config.config.as_deref(), args.mode.given());
     let of_standalone =
@@ -196,7 +210,7 @@ fn run_checks(target: &Target) -> Report {
         Err(errors) => {
             let why = "the process cannot start with this configuration; a running gateway keeps its previous one";
             findings.extend(errors.problems().iter().map(|problem| {
-                let remedy = format!("fix the error, then run: tidegate check {name}");
+                let remedy = format!("fix the error, then run: tidegate doctor config {name}");
                 Finding::error("configuration", problem.to_string(), why, remedy)
             }));
             return Report { heading: name, findings };

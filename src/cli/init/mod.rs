@@ -258,9 +258,9 @@ fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, is_started: bool) 
     format!(
         "Created {config} and its keys.\n\
          Gateways connect to {gateways}. The console is at https://{api}/.\n{}\n\
-         Next:\n{start}  {sudo}tidegate join-token create{option}\n\n\
+         Next:\n{start}  {sudo}tidegate gateways token create{option}\n\n\
          To manage the fleet from another machine, run this there. The token is secret, and also opens the console:\n  \
-         tidegate login {login}\n\n\
+         tidegate operators login {login}\n\n\
          Copy {offline} to your own machine. As long as its {ARTIFACT_KEY} is also here, pushes\n\
          from this server need no --sign, and a thief of the server can push too.\n\n\
          Save the following two secrets now, and not on this server. They are never shown again.\n\n\

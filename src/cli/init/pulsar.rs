@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{InitArgs, cloud_toml};
-use crate::provision::{self, ProvisionArgs};
+use crate::broker::provision::{self, ProvisionArgs};
 use crate::shared::error::CliError;
 use crate::shared::files::{read, replace};
 use tidegate_common::sys::clock::Clock;

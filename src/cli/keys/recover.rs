@@ -115,6 +115,8 @@ fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[S
         let names = former_operators.join(", ");
         steps.push(format!("Give these operators new tokens with \"tidegate operators add\": {names}."));
     }
-    steps.push("Check \"tidegate gateways\". Approve the keys of your later gateways, and remove strangers.".to_owned());
+    steps.push(
+        "Check \"tidegate gateways list\". Approve the keys of your later gateways, and remove strangers.".to_owned(),
+    );
     steps
 }

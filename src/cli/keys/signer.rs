@@ -144,7 +144,7 @@ impl Signer {
         self.trusted = Some(new.clone());
         bundle::problems(&self.config).iter().for_each(|problem| eprintln!("tidegate: warning: {problem}"));
         Ok(format!(
-            "Signed trust bundle {}. \"tidegate gateways\" shows which gateways still lack it.\n{}",
+            "Signed trust bundle {}. \"tidegate gateways list\" shows which gateways still lack it.\n{}",
             new.full_version(),
             describe(new)
         ))

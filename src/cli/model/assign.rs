@@ -19,7 +19,7 @@ unhealthy, the gateway reverts on its own and reports that.
   tidegate model assign press-anomaly --version 6 --all --reason \"7 misses too much\"
   tidegate model assign press-anomaly --off --gateway press-9
 
-Assign a lower version to roll back. Assigning an active version ends any shadow version. \"tidegate gateways --json\" shows
+Assign a lower version to roll back. Assigning an active version ends any shadow version. \"tidegate gateways list --json\" shows
 each gateway's outcome under \"models\". Gateways in an unfinished rollout are skipped with a warning. Gateways that join
 later do not receive the version; assign it again for them.
 
@@ -69,6 +69,6 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let (name, version) = (&args.name, &answer["version"]);
     // The gateways report the outcome later.
     Ok(format!(
-        "model {name} version {version} is assigned ({mode}) to {gateways}; see the outcome with `tidegate gateways GATEWAY --json`\n"
+        "model {name} version {version} is assigned ({mode}) to {gateways}; see the outcome with `tidegate gateways show GATEWAY --json`\n"
     ))
 }

@@ -85,7 +85,8 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
         out += &format!("version {version} is being published: {at} of {of} messages\n");
     }
     if args.gateways {
-        let rows: Vec<_> = cloud.get_all("/v1/gateways", "")?.iter().flat_map(|gateway| scores(gateway, &args.name)).collect();
+        let rows: Vec<_> =
+            cloud.get_all("/v1/gateways", "")?.iter().flat_map(|gateway| scores(gateway, &args.name)).collect();
         out += &match rows.is_empty() {
             true => "no gateway has reported this model\n".to_owned(),
             false => {

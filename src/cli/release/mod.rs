@@ -1,8 +1,8 @@
-//! `tidegate release` and `tidegate upgrade`: sign the programs of a release, and roll them out.
+//! `tidegate release`: signs the programs of a release, and rolls them out.
 
 mod catalog;
 mod publish;
-pub mod upgrade;
+mod rollout;
 
 use self::catalog::Catalog;
 use crate::shared::cloud_client::CloudArgs;
@@ -14,6 +14,9 @@ pub enum ReleaseCommand {
     /// Sign the programs of a release and upload them
     #[command(after_long_help = publish::AFTER)]
     Publish(publish::Args),
+    /// Upgrade gateways to a published release
+    #[command(after_long_help = rollout::AFTER)]
+    Rollout(Box<rollout::UpgradeArgs>),
     /// List the published releases and their downloads
     List(CloudArgs),
 }
@@ -21,6 +24,7 @@ pub enum ReleaseCommand {
 pub fn run(command: &ReleaseCommand) -> Result<String, CliError> {
     match command {
         ReleaseCommand::Publish(args) => publish::run(args),
+        ReleaseCommand::Rollout(args) => rollout::run(args),
         ReleaseCommand::List(at) => Ok(list(&Catalog::fetch(at.client()?)?)),
     }
 }

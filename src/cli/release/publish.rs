@@ -14,13 +14,13 @@ use tidegate_fleet::release::{self, PROGRAM_BYTES_MAX, Program, Version};
 
 pub(super) const AFTER: &str = "\
 Give one file per processor: a tidegate program, or a .tar.gz archive of a release. Each is signed on this machine with
-a release key, which nothing else needs. \"tidegate upgrade\" then rolls the release out.
+a release key, which nothing else needs. \"tidegate release rollout\" then rolls the release out.
 
 With --base, gateways that run that earlier program download only a patch.
 
   tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz --base old/tidegate
   tidegate release publish 0.3.1 target/dist/tidegate --sign release.key
-  tidegate upgrade 0.3.1 --group plant-7
+  tidegate release rollout 0.3.1 --group plant-7
 
 A published program cannot be replaced. Repeating the command adds the processors and patches that are new.
 
@@ -81,7 +81,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         }
     }
     catalog.add_release(version, None, &key)?;
-    Ok(format!("{out}published {version}; roll it out with: tidegate upgrade {version} --group GROUP\n"))
+    Ok(format!("{out}published {version}; roll it out with: tidegate release rollout {version} --group GROUP\n"))
 }
 
 /// Reads `FILE` or `PROCESSOR=FILE`.

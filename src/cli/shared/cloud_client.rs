@@ -46,7 +46,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Options that select the cloud's address and the operator's credentials.
 #[derive(Args, Clone, Debug)]
 pub struct CloudArgs {
-    /// URL of the cloud's API [default: from the configuration, or from `tidegate login`]
+    /// URL of the cloud's API [default: from the configuration, or from `tidegate operators login`]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
     /// Cloud configuration file that provides the address, the token and the CA [default: the installed one]
@@ -88,7 +88,7 @@ pub fn read_token(path: &Path) -> Result<String, CliError> {
 pub fn error_text(error: &ureq::Error, url: &str) -> String {
     match error {
         ureq::Error::Protocol(_) if url.starts_with("http://") => {
-            format!("{error} (if the server uses TLS, use an https:// URL, sudo or `tidegate login`)")
+            format!("{error} (if the server uses TLS, use an https:// URL, sudo or `tidegate operators login`)")
         }
         _ => error.to_string(),
     }
@@ -193,7 +193,8 @@ impl CloudArgs {
 /// [`CloudArgs`] for a command that has a `--config` of its own.
 #[derive(Args, Clone, Debug)]
 pub struct CloudAddressArgs {
-    /// With --gateway or --group: URL of the cloud's API [default: from the configuration, or from `tidegate login`]
+    /// With --gateway or --group: URL of the cloud's API [default: from the configuration, or from `tidegate operators
+    /// login`]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
     #[command(flatten)]
@@ -375,14 +376,15 @@ impl CloudClient {
     pub fn gateways(&self, names: &[String], groups: &[String], all: bool) -> Result<Vec<Value>, CliError> {
         let mut found = if all { self.get_all("/v1/gateways", "")? } else { Vec::new() };
         for name in names {
-            let unknown = || CliError::usage(format!("there is no gateway {name}; `tidegate gateways` lists them"));
+            let unknown =
+                || CliError::usage(format!("there is no gateway {name}; `tidegate gateways list` lists them"));
             found.push(self.find(&format!("/v1/gateways/{}", encode(name)))?.ok_or_else(unknown)?);
         }
         for group in groups {
             let members = self.get_all("/v1/gateways", &format!("&group={}", encode(group)))?;
             if members.is_empty() {
                 return Err(CliError::usage(format!(
-                    "the group {group} has no gateways; `tidegate gateways` shows the groups"
+                    "the group {group} has no gateways; `tidegate gateways list` shows the groups"
                 )));
             }
             found.extend(members);
@@ -441,7 +443,10 @@ impl CloudClient {
         let message = match (status, &self.token) {
             (401, Err(why)) => format!("the cloud requires a token (401): {why}"),
             (401, Ok(_)) => {
-                format!("the cloud responded with 401: {detail}; pass your token with --token-file or `tidegate login`")
+                format!(
+                    "the cloud responded with 401: {detail}; pass your token with --token-file or `tidegate operators \
+                     login`"
+                )
             }
             _ => format!("the cloud responded with {status}: {detail}"),
         };
@@ -473,7 +478,12 @@ mod tests {
 
     #[test]
     fn cloud_url_without_scheme_is_rejected_with_hint() {
-        for command in ["gateways --cloud", "tail --cloud", "command list press-7 --url", "command send a b --cloud"] {
+        for command in [
+            "gateways list --cloud",
+            "tail --cloud",
+            "devices command list press-7 --url",
+            "devices command send a b --cloud",
+        ] {
             let with = |url| format!("tidegate {command} {url}");
             let parsed = |line: String| crate::help::command().try_get_matches_from(line.split(' '));
             let error = parsed(with("gw.example:8800")).unwrap_err().to_string();

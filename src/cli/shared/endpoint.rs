@@ -132,8 +132,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (file, data_dir) = (dir.path().join("edge.toml"), dir.path().join("data"));
         let write = |more: &str| {
-            fs::write(&file, format!("[http]\nlisten = \"127.0.0.1:8811\"\n[gateway]\ndata_dir = {data_dir:?}\n{more}"))
-                .unwrap();
+            fs::write(
+                &file,
+                format!("[http]\nlisten = \"127.0.0.1:8811\"\n[gateway]\ndata_dir = {data_dir:?}\n{more}"),
+            )
+            .unwrap();
         };
         let of = |url: &str| token(url, Some(&file), Mode::Edge);
         write("");

@@ -1,6 +1,7 @@
 //! The error of a failed command, and the exit codes.
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use tidegate_common::sys::run::AppError;
 use tidegate_config::ConfigErrors;
@@ -27,6 +28,17 @@ pub struct CliError {
     pub code: u8,
     /// Text for stderr, with the cause of the failure and its remedy.
     pub message: String,
+}
+
+/// Prints the error of a command that has failed, and returns its exit code.
+pub fn exit_code(result: Result<(), CliError>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("tidegate: {}", error.message);
+            ExitCode::from(error.code)
+        }
+    }
 }
 
 impl CliError {

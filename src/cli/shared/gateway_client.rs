@@ -13,7 +13,8 @@ use super::error::CliError;
 use super::{endpoint, http_agent};
 use tidegate_config::Mode;
 
-/// Timeout of one request to the gateway, including the connection. Longer than a long poll of `tidegate command`.
+/// Timeout of one request to the gateway, including the connection. Longer than a long poll of `tidegate devices
+/// command`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Maximum size of a response, in bytes. A single device command can be 4 MiB before Base64 encoding.
@@ -35,7 +36,7 @@ pub struct GatewayArgs {
     pub token_file: Option<PathBuf>,
 }
 
-/// Fetches `/v1/status` from the gateway at `url`, with the same credentials as `tidegate command`.
+/// Fetches `/v1/status` from the gateway at `url`, with the same credentials as `tidegate devices command`.
 pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Result<Value, CliError> {
     GatewayClient::new(&GatewayArgs { url: Some(url), config, token_file })?.call("GET", "/v1/status", None)
 }

@@ -1,4 +1,4 @@
-//! The address, token and CAs that `tidegate login` saves for an operator.
+//! The address, token and CAs that `tidegate operators login` saves for an operator.
 
 use std::io;
 use std::path::PathBuf;
@@ -55,7 +55,7 @@ impl Login {
         let login = serde_json::from_slice::<Self>(&bytes).ok().filter(|login| login.format == FORMAT);
         login.map(Some).ok_or_else(|| {
             CliError::usage(format!(
-                "{} is not a valid login; run `tidegate login` again, or delete it",
+                "{} is not a valid login; run `tidegate operators login` again, or delete it",
                 file.display()
             ))
         })

@@ -12,6 +12,7 @@ pub mod endpoint;
 pub mod error;
 pub mod files;
 pub mod gateway_client;
+pub mod gateway_state;
 pub mod http_agent;
 pub mod identity_files;
 pub mod installed;
@@ -20,7 +21,6 @@ pub mod local_process;
 pub mod login;
 #[cfg(feature = "cloud")]
 pub mod new_key;
-pub mod gateway_state;
 #[cfg(feature = "cloud")]
 pub mod operators;
 #[cfg(feature = "cloud")]

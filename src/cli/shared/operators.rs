@@ -4,7 +4,8 @@ use super::bundle::{SignedBundle, port_of};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::join::{Fingerprint, JoinToken, SharedSecret, TokenKind};
 
-/// Returns a token for `tidegate login` at the API on `api_port`. The whole text is the operator's bearer token.
+/// Returns a token for `tidegate operators login` at the API on `api_port`. The whole text is the operator's bearer
+/// token.
 pub fn login_token(
     SignedBundle { bundle, signer }: &SignedBundle,
     api_port: u16,

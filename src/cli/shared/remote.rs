@@ -96,15 +96,16 @@ impl Request {
     }
 
     pub fn send(cloud: &CloudClient, gateway: &str, action: &Action) -> Result<Self, CliError> {
-        let sent =
-            cloud.post(&format!("/v1/gateways/{}/requests", encode(gateway)), &json!({ "action": action }).to_string())?;
+        let sent = cloud
+            .post(&format!("/v1/gateways/{}/requests", encode(gateway)), &json!({ "action": action }).to_string())?;
         Ok(Self::new(gateway, &text(&sent, "id")))
     }
 
     /// Fetches the parts that have arrived, and returns whether the answer is complete.
     pub fn poll(&mut self, cloud: &CloudClient) -> Result<bool, CliError> {
         std::thread::sleep(POLL_PAUSE);
-        let path = format!("/v1/gateways/{}/requests/{}?offset={}", encode(&self.gateway), encode(&self.id), self.next_part);
+        let path =
+            format!("/v1/gateways/{}/requests/{}?offset={}", encode(&self.gateway), encode(&self.id), self.next_part);
         let mut found = match cloud.get(&path) {
             Err(e) if e.code == EXIT_TEMPORARY => return Ok(false),
             found => found?,

@@ -37,7 +37,7 @@ Run the other commands from the same directory:
   tidegate audit                      checks that no event is missing
   tidegate config push FILE --all     changes the running gateway's configuration
   tidegate doctor                     finds problems and suggests fixes
-  tidegate access token admin         prints a token for your own Pulsar client
+  tidegate broker access token admin         prints a token for your own Pulsar client
 
 TIDEGATE_* variables override both files. A variable that both have, such as TIDEGATE_HTTP_LISTEN, sets the gateway's
 key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the cloud's. See docs/how-to/standalone.md.
@@ -230,12 +230,13 @@ fn create_missing_secret(cloud: &CloudConfig, cloud_file: &Path) -> Result<(), C
 fn token_line(cloud: &CloudConfig, cloud_file: &Path) -> Option<String> {
     let role = cloud.broker.superusers.first().filter(|_| cloud.is_embedded && cloud.broker.secret_file.is_some())?;
     let (file, broker) = (cloud_file.display(), &cloud.pulsar.service);
-    Some(format!("Token: tidegate access token {role} --config {file}  # for your own clients of {broker}\n"))
+    Some(format!("Token: tidegate broker access token {role} --config {file}  # for your own clients of {broker}\n"))
 }
 
 fn first_edge_toml() -> String {
     // The name is written down, because the audit needs it to stay the same when the host is renamed.
-    let id = EdgeConfig::load(None, &Env::of_process()).map_or_else(|_| "standalone".into(), |(edge, _)| edge.gateway.id);
+    let id =
+        EdgeConfig::load(None, &Env::of_process()).map_or_else(|_| "standalone".into(), |(edge, _)| edge.gateway.id);
     format!(
         "# The gateway of \"tidegate standalone\". Tidegate's config/edge.toml explains every key.\n\
          # Without uplink.pulsar, the gateway delivers to the broker of cloud.toml.\n\

@@ -12,7 +12,7 @@ use warp::reply::Response;
 use super::response::{Problem, Query, json_with_summary};
 use super::{ApiContext, lane_exists};
 use crate::audit::{AuditAction, OTHERS, RunSummary, Summary, gateway_of};
-use crate::store::lane_monitor::{LaneMonitor, GatewayPattern};
+use crate::store::lane_monitor::{GatewayPattern, LaneMonitor};
 use tidegate_common::event::Timestamp;
 
 /// Maximum number of streams listed in one response. The totals always cover all streams.
@@ -56,8 +56,8 @@ struct Totals {
     closed_streams: usize,
     #[serde(flatten)]
     counters: Counters,
-    /// Number of stored events without a gateway sequence number. `None` when filtering by gateway, because they belong to
-    /// no gateway.
+    /// Number of stored events without a gateway sequence number. `None` when filtering by gateway, because they belong
+    /// to no gateway.
     without_stream: Option<u64>,
 }
 
@@ -120,7 +120,8 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
                 forged.push(ForgedEvents { gateway, lane, reason: reason.code(), advice: reason.advice(), events });
             }
         }
-        let (mut found, without_stream) = monitor.audit(|name| gateways.as_ref().is_none_or(|n| n.matches(gateway_of(name))));
+        let (mut found, without_stream) =
+            monitor.audit(|name| gateways.as_ref().is_none_or(|n| n.matches(gateway_of(name))));
         if gateways.is_none() {
             *totals.without_stream.get_or_insert(0) += without_stream;
         } else if found.is_empty() {
@@ -160,7 +161,8 @@ pub async fn handle_action(shared: &ApiContext, action: AuditAction, body: &[u8]
     }
     let (mut streams, mut events) = (0, 0_u64);
     for monitor in monitors {
-        let result = tokio::time::timeout(ACTION_TIMEOUT, monitor.request(action, GatewayPattern(gateway.clone()))).await;
+        let result =
+            tokio::time::timeout(ACTION_TIMEOUT, monitor.request(action, GatewayPattern(gateway.clone()))).await;
         let Ok(Ok(result)) = result else {
             let text = format!("sink {sink} has not stored the change for lane {}; try again", monitor.lane());
             return Err(Problem::unavailable(text));

@@ -110,7 +110,14 @@ fn selection(query: &Query, needs_device: bool) -> Result<Selection, Problem> {
     }
     let [from_ms, to_ms] = time_range(query)?.map(|time| time.map(Timestamp::unix_ms));
     let [gateway, device, name] = ["gateway", "device", "name"].map(|name| query.get(name).map(str::to_owned));
-    Ok(Selection { gateway, device: device.unwrap_or_default(), name: name.unwrap_or_default(), offset, from_ms, to_ms })
+    Ok(Selection {
+        gateway,
+        device: device.unwrap_or_default(),
+        name: name.unwrap_or_default(),
+        offset,
+        from_ms,
+        to_ms,
+    })
 }
 
 fn export(exports: &Exports, query: &Query) -> Result<Response, Problem> {

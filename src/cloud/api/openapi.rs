@@ -14,13 +14,13 @@ use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use super::{Status, operator_log};
 use crate::alerts::AlertsView;
 use crate::fleet::commands::{ActionOrder, CommandRequest};
+use crate::fleet::gateway_requests::{
+    ApproveRequest, GatewayChange, JoinTokenRequest, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
+};
+use crate::fleet::gateway_view::GatewayView;
 use crate::fleet::joining::approval::UnknownKeyList;
 use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
-use crate::fleet::gateway_requests::{
-    ApproveRequest, JoinTokenRequest, GatewayChange, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
-};
-use crate::fleet::gateway_view::GatewayView;
 use crate::fleet::operator_requests::{RolloutActionRequest, RolloutRequest};
 use crate::fleet::views::{DocumentView, HistoryView, RolloutView};
 use crate::history::query::{Chart, DevicePage, EventPage};
@@ -79,7 +79,12 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
     ("GET /v1/gateways", "Lists the gateways, ordered by name", "", "200 GatewayPage"),
     ("GET /v1/gateways/{gateway}", "Returns a gateway's reported state and assignment", "", "200 Gateway"),
-    ("DELETE /v1/gateways/{gateway}", "Locks a gateway out, deletes its topics and frees its name", "", "200 GatewayChange"),
+    (
+        "DELETE /v1/gateways/{gateway}",
+        "Locks a gateway out, deletes its topics and frees its name",
+        "",
+        "200 GatewayChange",
+    ),
     (
         "POST /v1/gateways/{gateway}/approve",
         "Lets a pending gateway in, or decides about a clone",
@@ -139,7 +144,12 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "",
         "200 AnswerText",
     ),
-    ("GET /v1/device-lists/{owner}", "Returns the signed device list of group:NAME or gateway:NAME", "", "200 Envelope"),
+    (
+        "GET /v1/device-lists/{owner}",
+        "Returns the signed device list of group:NAME or gateway:NAME",
+        "",
+        "200 Envelope",
+    ),
     (
         "POST /v1/device-lists",
         "Stores a signed device list, and sends it to its gateways",

@@ -258,7 +258,8 @@ impl LaneAudit {
         (streams, events)
     }
 
-    /// Returns the index of the stream and the run's ID for `gateway.run.lane`, adding the stream if the limits allow it.
+    /// Returns the index of the stream and the run's ID for `gateway.run.lane`, adding the stream if the limits allow
+    /// it.
     fn locate<'r>(&mut self, run: &'r str) -> Option<(usize, &'r str)> {
         let (gateway, rest) = run.split_once('.').filter(|_| run.len() <= STREAM_BYTES_MAX)?;
         let (id, lane) = rest.split_once('.')?;

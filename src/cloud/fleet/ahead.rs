@@ -22,7 +22,8 @@ impl ControlState {
         let health = self.fleet.get(gateway).and_then(|seen| seen.health.as_ref());
         let lists = self.unknown_device_lists(gateway);
         let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
-        self.has_unknown_assignment(gateway, now_ms) || versions.any(|list| list.epoch >= self.documents.trust().epoch())
+        self.has_unknown_assignment(gateway, now_ms)
+            || versions.any(|list| list.epoch >= self.documents.trust().epoch())
     }
 
     /// Returns the problem and its remedy if any of `gateways` is ahead.

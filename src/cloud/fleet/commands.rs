@@ -107,7 +107,12 @@ impl Control {
     }
 
     /// Signs an operator's request and publishes it to the gateway's command topic. Returns its ID and expiry time.
-    pub async fn request(&self, gateway: &str, order: ActionOrder, by: &str) -> Result<(String, Timestamp), RequestError> {
+    pub async fn request(
+        &self,
+        gateway: &str,
+        order: ActionOrder,
+        by: &str,
+    ) -> Result<(String, Timestamp), RequestError> {
         if matches!(order.action, Action::DeviceLists { .. }) {
             return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
         }
@@ -152,9 +157,9 @@ impl Control {
         self.require_read(REPORTS, "the reports topic")?;
         let name = GatewayName::from(gateway_name);
         match self.with(|state| (state.is_known(&name), state.members.get(&name).map(|gateway| gateway.standing))) {
-            (false, _) => {
-                Err(RequestError::NotFound(format!("there is no gateway {gateway_name}; \"tidegate gateways\" lists them")))
-            }
+            (false, _) => Err(RequestError::NotFound(format!(
+                "there is no gateway {gateway_name}; \"tidegate gateways list\" lists them"
+            ))),
             (_, Some(Standing::Revoked)) => Err(RequestError::Conflict(format!(
                 "{gateway_name} is revoked and receives nothing; run \"tidegate gateways replace {gateway_name}\" first"
             ))),

@@ -10,8 +10,8 @@ use super::gate_monitor::GateMonitor;
 use super::layers::{self, LayerChange};
 use super::registry::{NEXT_S_MAX, ReportedState};
 use super::rollout::{
-    Assignment, Author, BATCH_MAX, EventKind, EventRejection, GatewayName, GatewayVerdict, RolloutId, Stack, UnixMs, Verdict,
-    VerdictModel,
+    Assignment, Author, BATCH_MAX, EventKind, EventRejection, GatewayName, GatewayVerdict, RolloutId, Stack, UnixMs,
+    Verdict, VerdictModel,
 };
 use super::state::{ControlState, artifact};
 use super::{AppendError, Control, DOCUMENTS, LOG, LeaderTerm, REPORTS, SharedState};
@@ -316,7 +316,12 @@ struct MissingAssignments {
 }
 
 impl MissingAssignments {
-    fn check(&mut self, state: &ControlState, watch: &mut ControllerMemory, (gateway, seen): (&GatewayName, &ReportedState)) {
+    fn check(
+        &mut self,
+        state: &ControlState,
+        watch: &mut ControllerMemory,
+        (gateway, seen): (&GatewayName, &ReportedState),
+    ) {
         match state.layer_change(gateway) {
             Ok(Some(LayerChange::Join(rollout, labels))) => {
                 if watch.tried.insert((gateway.clone(), rollout.clone(), seen.first_seen_ms)) {
@@ -339,7 +344,8 @@ impl MissingAssignments {
     }
 
     fn into_events(self) -> impl Iterator<Item = EventKind> {
-        let chunks = |gateways: Vec<GatewayName>| gateways.chunks(BATCH_MAX).map(<[GatewayName]>::to_vec).collect::<Vec<_>>();
+        let chunks =
+            |gateways: Vec<GatewayName>| gateways.chunks(BATCH_MAX).map(<[GatewayName]>::to_vec).collect::<Vec<_>>();
         let joins = self.joins.into_iter().flat_map(move |(rollout, gateways)| {
             chunks(gateways).into_iter().map(move |gateways| EventKind::Enrolled { rollout: rollout.clone(), gateways })
         });
@@ -404,7 +410,8 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeo
             }
             false => drop(watch.rejections.remove(&gateway)),
         }
-        // A trust bundle with a higher epoch invalidates the gateway's assignment, even one that it has already decided on.
+        // A trust bundle with a higher epoch invalidates the gateway's assignment, even one that it has already decided
+        // on.
         let is_past = seen.accepted.is_some_and(|(accepted, _)| accepted.epoch < epoch);
         let is_outstanding = state.rollouts.is_outstanding(&gateway);
         if seen.number() < at {
@@ -436,8 +443,8 @@ struct AbsenceThresholds {
 /// A gateway qualifies if it was already offline when its update was sent. It must also not have reported within
 /// `control.absent_after`.
 ///
-/// A gateway that went silent after its assignment may have been broken by it. The rollout waits for such a gateway until an
-/// operator promotes the wave.
+/// A gateway that went silent after its assignment may have been broken by it. The rollout waits for such a gateway
+/// until an operator promotes the wave.
 fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind> {
     let was_away = |gateway: &GatewayName, at_ms: UnixMs| match state.fleet.get(gateway) {
         Some(seen) => seen.last_seen_ms < at_ms && !seen.is_present(at_ms, times.present_ms),
@@ -453,7 +460,8 @@ fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind> {
     for id in state.rollouts.ids() {
         let gone: Vec<GatewayName> = state.rollouts.pending_gateways(id).filter(is_gone).cloned().collect();
         due.extend(
-            gone.chunks(BATCH_MAX).map(|gateways| EventKind::Absent { rollout: id.clone(), gateways: gateways.to_vec() }),
+            gone.chunks(BATCH_MAX)
+                .map(|gateways| EventKind::Absent { rollout: id.clone(), gateways: gateways.to_vec() }),
         );
     }
     due

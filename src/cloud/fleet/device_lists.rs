@@ -125,7 +125,9 @@ pub async fn run(control: Control, stop: CancellationToken) {
                     return is_leader;
                 }
                 let is_present = state.fleet.get(gateway).is_some_and(|seen| seen.is_present(now_ms, present_ms));
-                let Some(shortfall) = state.shortfall(gateway).filter(|_| is_leader && is_present) else { return false };
+                let Some(shortfall) = state.shortfall(gateway).filter(|_| is_leader && is_present) else {
+                    return false;
+                };
                 let is_on_its_way = attempt.sent.as_ref().is_some_and(|sent| {
                     sent.owners == shortfall.owners
                         && sent.lacks_bundle == shortfall.lacks_bundle
@@ -139,7 +141,8 @@ pub async fn run(control: Control, stop: CancellationToken) {
                 true
             });
         }
-        let sends: Vec<_> = due.into_iter().map(|(gateway, lacking)| control.send_device_lists(gateway, lacking)).collect();
+        let sends: Vec<_> =
+            due.into_iter().map(|(gateway, lacking)| control.send_device_lists(gateway, lacking)).collect();
         stop.run_until_cancelled(futures_util::stream::iter(sends).buffer_unordered(WINDOW).count()).await;
     }
 }

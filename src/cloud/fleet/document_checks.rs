@@ -60,7 +60,8 @@ impl Control {
         (layer, document): (Option<Layer>, Option<TargetDigest>),
         by: &str,
     ) -> Result<(), RequestError> {
-        let (mut stacks, mut labels, mut failures) = (BTreeMap::<Stack, Vec<GatewayName>>::new(), Vec::new(), Vec::new());
+        let (mut stacks, mut labels, mut failures) =
+            (BTreeMap::<Stack, Vec<GatewayName>>::new(), Vec::new(), Vec::new());
         for gateway in gateways {
             match self.with(|state| state.stack_after(gateway, layer.as_ref(), document)) {
                 Ok((stack, has_new_labels)) => {
@@ -149,7 +150,8 @@ fn check_result(text: &str, policy: Option<&DocumentPolicy>) -> Result<(), Strin
 }
 
 fn describe(failures: &[(GatewayName, String)], count: usize) -> String {
-    let shown: Vec<_> = failures.iter().take(FAILURES_SHOWN).map(|(gateway, why)| format!("{gateway}: {why}")).collect();
+    let shown: Vec<_> =
+        failures.iter().take(FAILURES_SHOWN).map(|(gateway, why)| format!("{gateway}: {why}")).collect();
     format!(
         "nothing was rolled out, because {} of {count} gateways could not run the result\n{}",
         failures.len(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::registry::ReportedState;
-use super::rollout::{GateResult, Gates, Measurements, GatewayName, GatewayVerdict, Rollouts, Verdict, VerdictModel};
+use super::rollout::{GateResult, Gates, GatewayName, GatewayVerdict, Measurements, Rollouts, Verdict, VerdictModel};
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::ModelScores;
 
@@ -27,7 +27,12 @@ impl GateMonitor {
     /// Checks a gateway's new model version against the rollout's health thresholds.
     ///
     /// Turns a success into a failure if a threshold is violated. Returns `None` until there is enough data.
-    pub fn apply_gates(&mut self, rollouts: &Rollouts, seen: &ReportedState, said: GatewayVerdict) -> Option<GatewayVerdict> {
+    pub fn apply_gates(
+        &mut self,
+        rollouts: &Rollouts,
+        seen: &ReportedState,
+        said: GatewayVerdict,
+    ) -> Option<GatewayVerdict> {
         let Some((model, gates)) = rollouts.gates_of(&said.gateway) else {
             self.0.remove(&said.gateway);
             return Some(said);

@@ -214,7 +214,12 @@ impl Control {
         Ok(TokenRevocation { gateways, warnings: self.wait_for_cleanup().await })
     }
 
-    pub async fn set_gateway(&self, gateway: &GatewayName, request: SetRequest, by: &str) -> Result<GatewayChange, RequestError> {
+    pub async fn set_gateway(
+        &self,
+        gateway: &GatewayName,
+        request: SetRequest,
+        by: &str,
+    ) -> Result<GatewayChange, RequestError> {
         let SetRequest { groups, labels } = request;
         Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::Invalid)?;
         self.catch_up_with_keys().await?;
@@ -225,7 +230,12 @@ impl Control {
         Ok(GatewayChange::of(gateway, warnings))
     }
 
-    pub async fn approve(&self, name: &GatewayName, request: &ApproveRequest, by: &str) -> Result<GatewayChange, RequestError> {
+    pub async fn approve(
+        &self,
+        name: &GatewayName,
+        request: &ApproveRequest,
+        by: &str,
+    ) -> Result<GatewayChange, RequestError> {
         self.catch_up_with_keys().await?;
         if let Some(id) = &request.key {
             if request.machine.is_some() || request.new_name.is_some() {
@@ -258,8 +268,9 @@ impl Control {
             && request.machine.is_none()
             && (request.new_name.is_some() || gateway.standing == Standing::Joined)
         {
-            let text =
-                format!("{name} has several machines; choose one with --machine (see \"tidegate gateways {name}\")");
+            let text = format!(
+                "{name} has several machines; choose one with --machine (see \"tidegate gateways show {name}\")"
+            );
             return Err(RequestError::Conflict(text));
         }
         let Some(new_name) = &request.new_name else {
@@ -297,7 +308,12 @@ impl Control {
         Ok(change)
     }
 
-    pub async fn replace(&self, gateway: &GatewayName, request: &ReplaceRequest, by: &str) -> Result<GatewayChange, RequestError> {
+    pub async fn replace(
+        &self,
+        gateway: &GatewayName,
+        request: &ReplaceRequest,
+        by: &str,
+    ) -> Result<GatewayChange, RequestError> {
         self.catch_up_with_keys().await?;
         if let Some(other) = &request.with {
             let other = GatewayName::from(gateway_name(other).map_err(RequestError::Invalid)?);
@@ -327,7 +343,12 @@ impl Control {
         self.append_as_operator(by, EventKind::Assigned { gateways: vec![gateway.clone()], target }).await.map(drop)
     }
 
-    async fn exclude(&self, gateway: &GatewayName, kind: ExclusionKind, by: &str) -> Result<GatewayChange, RequestError> {
+    async fn exclude(
+        &self,
+        gateway: &GatewayName,
+        kind: ExclusionKind,
+        by: &str,
+    ) -> Result<GatewayChange, RequestError> {
         let mut warnings = self.unknown_name_warning(gateway);
         let exclusion = Exclusion { gateway: gateway.clone(), kind, cut: self.cut().await? };
         self.change(by, Change::Excluded(Box::new(exclusion))).await?;
@@ -378,14 +399,14 @@ impl Control {
     fn registered(&self, name: &GatewayName) -> Result<(Gateway, Registration), RequestError> {
         let known = self.with(|state| state.members.get(name).cloned());
         known.and_then(|mut gateway| gateway.registration.take().map(|own| (gateway, own))).ok_or_else(|| {
-            let unknown = format!("no gateway has joined as {name}; \"tidegate gateways\" lists the gateways");
+            let unknown = format!("no gateway has joined as {name}; \"tidegate gateways list\" lists the gateways");
             RequestError::NotFound(self.revoked_key_hint(name).unwrap_or(unknown))
         })
     }
 
     fn token(&self, id: &str) -> Result<Token, RequestError> {
         // The text does not quote `id`, which may be a whole token.
-        let unknown = "there is no join token with this ID; \"tidegate join-token list\" shows the IDs";
+        let unknown = "there is no join token with this ID; \"tidegate gateways token list\" shows the IDs";
         let known = self.with(|state| state.members.tokens().find(|token| token.spec.id() == id).cloned());
         known.ok_or_else(|| RequestError::NotFound(unknown.to_owned()))
     }

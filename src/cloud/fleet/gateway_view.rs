@@ -317,7 +317,8 @@ impl ControlState {
         if let Some(former) = self.abandoned_name(gateway, now_ms, present_ms) {
             let detail = format!(
                 "It has lost the key of {former}. If nobody has rewritten its card, its data directory does not \
-                 survive a reboot. Otherwise run \"tidegate gateways replace {former} --with {gateway}\", or remove {former}."
+                 survive a reboot. Otherwise run \"tidegate gateways replace {former} --with {gateway}\", or remove \
+                 {former}."
             );
             problems.push(Problem::warning(
                 "joined-again",
@@ -328,8 +329,8 @@ impl ControlState {
         problems
     }
 
-    /// Returns the name under which the machine of `gateway` had joined before, if that has been offline ever since. One
-    /// machine may also run two gateways side by side.
+    /// Returns the name under which the machine of `gateway` had joined before, if that has been offline ever since.
+    /// One machine may also run two gateways side by side.
     ///
     /// Only the later gateway gets a problem, because anybody with a join token can claim any hardware ID.
     fn abandoned_name(&self, gateway: &GatewayName, now_ms: u64, present_ms: u64) -> Option<&GatewayName> {

@@ -1,5 +1,5 @@
-//! Keeps the newest rollout log events and each gateway's newest assignments, so that operators can see who changed what
-//! and when. [pure]
+//! Keeps the newest rollout log events and each gateway's newest assignments, so that operators can see who changed
+//! what and when. [pure]
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::rollout::{
-    Assignment, Author, Event, EventKind, EventRejection, GatewayName, RolloutId, Rollouts, Stack, TargetDigest, UnixMs,
-    Verdict,
+    Assignment, Author, Event, EventKind, EventRejection, GatewayName, RolloutId, Rollouts, Stack, TargetDigest,
+    UnixMs, Verdict,
 };
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
@@ -95,7 +95,9 @@ impl History {
                 return;
             }
             (EventKind::Labeled { .. }, _) => return,
-            (EventKind::Departed { gateways }, Ok(_)) => gateways.iter().for_each(|gateway| _ = self.gateways.remove(gateway)),
+            (EventKind::Departed { gateways }, Ok(_)) => {
+                gateways.iter().for_each(|gateway| _ = self.gateways.remove(gateway))
+            }
             (EventKind::Aborted { rollout, .. }, Ok(changed)) => {
                 // Aborting a model rollout leaves the document in place.
                 let is_document = rollouts.created(rollout).is_some_and(|created| created.model.is_none());
@@ -137,7 +139,9 @@ impl History {
         let gateway = gateway.cloned();
         self.lines.iter().rev().filter(move |line| match &gateway {
             None => true,
-            Some(gateway) => line.named.contains(gateway) || line.rollout.as_ref().is_some_and(|id| rollouts.contains(&id)),
+            Some(gateway) => {
+                line.named.contains(gateway) || line.rollout.as_ref().is_some_and(|id| rollouts.contains(&id))
+            }
         })
     }
 
@@ -150,8 +154,8 @@ impl History {
         self.gateways.get(gateway).into_iter().flat_map(|changes| changes.known.iter().rev())
     }
 
-    /// Returns, for each layer, the last document that the gateway ran successfully before its current one. `None` means
-    /// that it had no such layer. The layer that has changed last comes first.
+    /// Returns, for each layer, the last document that the gateway ran successfully before its current one. `None`
+    /// means that it had no such layer. The layer that has changed last comes first.
     pub fn previous(&self, gateway: &GatewayName) -> Vec<(Layer, Option<TargetDigest>)> {
         let changes: Vec<&Change> = self.changes(gateway).collect();
         let Some((now, earlier)) = changes.split_first() else { return Vec::new() };

@@ -38,8 +38,8 @@ pub struct InboxRetryQueue {
 }
 
 impl InboxRetryQueue {
-    /// Schedules a retry of a failed write to the Pulsar topic of `gateway`. `alone` is `true` if the error affects only
-    /// this topic, not the whole broker.
+    /// Schedules a retry of a failed write to the Pulsar topic of `gateway`. `alone` is `true` if the error affects
+    /// only this topic, not the whole broker.
     pub fn failed(&mut self, gateway: GatewayName, alone: bool, now: Instant) {
         if self.gateways.len() >= GATEWAYS_MAX && !self.gateways.contains_key(&gateway) {
             return;

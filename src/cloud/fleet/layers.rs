@@ -78,6 +78,9 @@ pub fn labeled(gateways: impl IntoIterator<Item = (GatewayName, Labels)>) -> Vec
     for (gateway, labels) in gateways {
         alike.entry(labels).or_default().push(gateway);
     }
-    let batches = alike.iter().flat_map(|(labels, gateways)| gateways.chunks(BATCH_MAX).map(move |gateways| (labels, gateways)));
-    batches.map(|(labels, gateways)| EventKind::Labeled { gateways: gateways.to_vec(), labels: labels.clone() }).collect()
+    let batches =
+        alike.iter().flat_map(|(labels, gateways)| gateways.chunks(BATCH_MAX).map(move |gateways| (labels, gateways)));
+    batches
+        .map(|(labels, gateways)| EventKind::Labeled { gateways: gateways.to_vec(), labels: labels.clone() })
+        .collect()
 }

@@ -151,7 +151,6 @@ impl Collector for GatewayCollector {
         let (online, problems, gauges) =
             (Gauges::default(), Gauges::default(), GATEWAY_GAUGES.map(|_| Gauges::default()));
         self.0.with(|state| {
-            // Service discovery on Kubernetes would overwrite a label called "gateway".
             let of = |gateway: &GatewayName| vec![("gateway", gateway.to_string())];
             for (gateway, seen) in state.fleet.after(None).take(SERIES_MAX) {
                 online.get_or_create(&of(gateway)).set(seen.is_present(now_ms, present_ms).into());

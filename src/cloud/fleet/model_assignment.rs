@@ -114,7 +114,8 @@ impl Control {
         let is_free = |gateway: &GatewayName| self.with(|state| state.rollouts.rollout_of(gateway).is_none());
         let has = |gateway: &GatewayName| self.with(|state| is_assigned(state, gateway, &model));
         let has_failed = |gateway: &GatewayName| self.with(|state| has_failed(state, gateway, &model));
-        let (had, lacking): (Vec<GatewayName>, Vec<GatewayName>) = selected.into_iter().partition(|n| has(n) && !has_failed(n));
+        let (had, lacking): (Vec<GatewayName>, Vec<GatewayName>) =
+            selected.into_iter().partition(|n| has(n) && !has_failed(n));
         let (free, busy): (Vec<GatewayName>, Vec<GatewayName>) = lacking.into_iter().partition(is_free);
         for gateways in free.chunks(BATCH_MAX) {
             let (model, reason) = (model.clone(), request.reason.clone());
@@ -156,7 +157,7 @@ impl Control {
         (!unknown.is_empty()).then(|| {
             format!(
                 "{} of the gateways have never reported: {shown}{more}; they get the model when they connect, so \
-                 check their names (\"tidegate gateways\" lists the known ones)",
+                 check their names (\"tidegate gateways list\" lists the known ones)",
                 unknown.len()
             )
         })
@@ -181,7 +182,7 @@ impl Control {
         });
         if selected.is_empty() {
             let text = "the request selects no gateway; specify gateways, groups with known gateways, or all (\"tidegate \
-                 gateways\" lists them)";
+                 gateways list\" lists them)";
             return Err(RequestError::Invalid(text.to_owned()));
         }
         Ok(selected)

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, GatewayName, RolloutId, RolloutPlan, Stage};
+use super::rollout::{
+    Audience, Author, BATCH_MAX, EventKind, EventRejection, GatewayName, RolloutId, RolloutPlan, Stage,
+};
 use super::state::{is_gateway, target};
 use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::topics::OutgoingMessage;
@@ -264,13 +266,19 @@ impl Control {
     }
 
     /// Enrolls gateways in a draft or running rollout, and starts it if requested.
-    async fn enroll_and_start(&self, request: &RolloutRequest, gateways: &[GatewayName], by: &str) -> Result<(), RequestError> {
+    async fn enroll_and_start(
+        &self,
+        request: &RolloutRequest,
+        gateways: &[GatewayName],
+        by: &str,
+    ) -> Result<(), RequestError> {
         let id = request.id();
         let is_in = |gateway: &GatewayName| self.with(|state| state.rollouts.rollout_of(gateway) == Some(&id));
         let gateways: Vec<GatewayName> = gateways.iter().filter(|gateway| !is_in(gateway)).cloned().collect();
         for gateways in gateways.chunks(BATCH_MAX) {
-            let enrolled =
-                self.append_as_operator(by, EventKind::Enrolled { rollout: id.clone(), gateways: gateways.to_vec() }).await?;
+            let enrolled = self
+                .append_as_operator(by, EventKind::Enrolled { rollout: id.clone(), gateways: gateways.to_vec() })
+                .await?;
             enrolled.map_err(rejection_error)?;
         }
         if request.start { self.act(&request.id, "start", &RolloutActionRequest::default(), by).await } else { Ok(()) }
@@ -340,7 +348,7 @@ impl Control {
             }
             if request.start && gateways.is_empty() {
                 let none = "the rollout has no gateways, because none of the selected ones has reported yet; \"tidegate \
-                     gateways\" lists the known ones";
+                     gateways list\" lists the known ones";
                 let why = if busy.is_empty() { none.to_owned() } else { warnings.join("\n") };
                 return Err(RequestError::Conflict(why));
             }

@@ -261,7 +261,8 @@ impl Control {
             Err(PermissionError::Admin(e)) if !permissions.is_granting && e.class() != ErrorClass::Retry => {
                 tracing::warn!(reason = %e, "left a gateway's permissions or topics in Pulsar");
                 Some(format!(
-                    "the cloud may not change Pulsar, so run \"tidegate access revoke\" as its administrator: {e}"
+                    "the cloud may not change Pulsar, so run \"tidegate broker access revoke\" as its administrator: \
+                     {e}"
                 ))
             }
             Err(e) => return Err(e),

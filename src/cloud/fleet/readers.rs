@@ -159,7 +159,7 @@ impl Control {
         } else if is_headless && !was_read {
             tracing::warn!(
                 "the oldest events of the rollout log are missing, possibly deleted by Pulsar's retention; gateways may \
-                 reject new configurations as outdated, so check them with `tidegate gateways`"
+                 reject new configurations as outdated, so check them with `tidegate gateways list`"
             );
         }
     }

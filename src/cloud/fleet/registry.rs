@@ -22,8 +22,8 @@ use tidegate_fleet::report::{
 /// Maximum number of gateways whose reported state is kept, at about 1 KB each. Rollouts have the same limit.
 pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
 
-/// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical gateways several
-/// times over.
+/// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical gateways
+/// several times over.
 pub const BYTES_MAX: usize = 256 << 20;
 
 /// Time after which a gateway that has stopped reporting is removed from the fleet.
@@ -170,8 +170,8 @@ impl Fleet {
         {
             return Err(ReportRejection::Ahead { number, index: log.index });
         }
-        // Anyone who can write reports can invent gateways. A gateway with an assignment is admitted even if the table is
-        // full, or its rollout would proceed without it. The log has at most `GATEWAYS_MAX` such gateways.
+        // Anyone who can write reports can invent gateways. A gateway with an assignment is admitted even if the table
+        // is full, or its rollout would proceed without it. The log has at most `GATEWAYS_MAX` such gateways.
         let is_full = self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX;
         if is_full && log.assigned.is_none() && !self.gateways.contains_key(&gateway) {
             return Err(ReportRejection::Full);
@@ -210,7 +210,8 @@ impl Fleet {
                 seen.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
             }
             ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
-                // The first report from a new trial record. The gateway retries whatever its previous record had decided.
+                // The first report from a new trial record. The gateway retries whatever its previous record had
+                // decided.
                 if seq == 1 && outcome != Outcome::Committed && seen.committed.sha256.is_none() && !seen.lost_record {
                     (seen.lost_record, seen.decided) = (true, None);
                 }
@@ -419,8 +420,13 @@ impl ReportedState {
     ///
     /// Only the trust bundle's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
     pub fn verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> + use<> {
-        let report =
-            |number, verdict, reason| rollout::GatewayVerdict { gateway: gateway.clone(), number, model: None, verdict, reason };
+        let report = |number, verdict, reason| rollout::GatewayVerdict {
+            gateway: gateway.clone(),
+            number,
+            model: None,
+            verdict,
+            reason,
+        };
         let of_epoch = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
         let decided = of_epoch.and_then(|decided| {
             let verdict = verdict(decided.outcome)?;

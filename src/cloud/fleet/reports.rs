@@ -22,7 +22,8 @@ pub enum ReportRejection {
     #[error("the gateway or its key was revoked, replaced or removed; check the permissions of its role in the broker")]
     Revoked,
     #[error(
-        "the gateway has not joined, or waits for approval; run \"tidegate join\" on it, or see \"tidegate gateways\""
+        "the gateway has not joined, or waits for approval; run \"tidegate join\" on it, or see \"tidegate gateways \
+         list\""
     )]
     NotJoined,
     #[error(
@@ -35,7 +36,9 @@ pub enum ReportRejection {
         /// Length of the rollout log, which is also the highest serial number that an update can have.
         index: u64,
     },
-    #[error("the fleet has reached the maximum number of gateways; remove decommissioned ones (tidegate gateways remove)")]
+    #[error(
+        "the fleet has reached the maximum number of gateways; remove decommissioned ones (tidegate gateways remove)"
+    )]
     Full,
 }
 

@@ -84,7 +84,9 @@ impl Sender {
         }
         let waiting = &mut shared.state.to_send;
         let fresh = loop {
-            let Some(gateway) = waiting.iter().find(|gateway| !self.in_flight.contains(*gateway)).cloned() else { break None };
+            let Some(gateway) = waiting.iter().find(|gateway| !self.in_flight.contains(*gateway)).cloned() else {
+                break None;
+            };
             waiting.remove(&gateway);
             if !self.retries.is_scheduled(&gateway) {
                 break Some(gateway);

@@ -76,7 +76,9 @@ impl ControlState {
         let result = self.rollouts.apply(&event);
         self.history.apply(&event, &result, &self.rollouts);
         match (&event.by, &event.what, &result) {
-            (_, EventKind::Departed { gateways }, Ok(_)) => gateways.iter().for_each(|gateway| self.fleet.forget(gateway)),
+            (_, EventKind::Departed { gateways }, Ok(_)) => {
+                gateways.iter().for_each(|gateway| self.fleet.forget(gateway))
+            }
             (Author::Controller { .. }, EventKind::Aborted { .. }, Ok(reverted)) if !reverted.is_empty() => {
                 self.aborted_ms = event.at_ms;
             }
@@ -113,7 +115,9 @@ impl ControlState {
             DocumentUpdate::NewSignatures(sha256) => {
                 let (rollouts, given) = (&self.rollouts, target(sha256));
                 let has = |gateway: &&GatewayName| {
-                    rollouts.assignment(gateway).is_some_and(|assigned| assigned.stack.documents().any(|own| own == given))
+                    rollouts
+                        .assignment(gateway)
+                        .is_some_and(|assigned| assigned.stack.documents().any(|own| own == given))
                 };
                 self.to_send.extend(rollouts.assigned().filter(has).cloned());
             }
@@ -158,7 +162,10 @@ impl ControlState {
 
     /// Returns the gateways in `audience` that have reported.
     pub fn audience(&self, audience: &Audience) -> impl Iterator<Item = &GatewayName> {
-        self.fleet.after(None).map(|(gateway, _)| gateway).filter(|gateway| audience.includes(self.members.groups(gateway)))
+        self.fleet
+            .after(None)
+            .map(|(gateway, _)| gateway)
+            .filter(|gateway| audience.includes(self.members.groups(gateway)))
     }
 
     /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.
@@ -216,7 +223,8 @@ impl ControlState {
     /// were removed.
     pub fn forget_silent(&mut self, now_ms: u64) -> usize {
         let rollouts = &self.rollouts;
-        let is_needed = |gateway: &GatewayName| rollouts.assignment(gateway).is_some() || rollouts.rollout_of(gateway).is_some();
+        let is_needed =
+            |gateway: &GatewayName| rollouts.assignment(gateway).is_some() || rollouts.rollout_of(gateway).is_some();
         let gone = self.fleet.forget_silent(now_ms, is_needed);
         gone.iter().for_each(|gateway| self.keys.forget(gateway));
         gone.len()

@@ -179,7 +179,8 @@ mod tests {
     fn trust_check_accepts_cosigned_document_and_flags_expired_one() {
         let (state, _) = assigned("expires = \"2027-01-01T00:00:00Z\"\n", &[1, 2]);
         let newer = TrustStore::of_bundle(&bundle(&[2], &[1]));
-        let at = |text: &str| state.rejection_warnings(state.gateway_documents(), &newer, Timestamp::parse(text).unwrap());
+        let at =
+            |text: &str| state.rejection_warnings(state.gateway_documents(), &newer, Timestamp::parse(text).unwrap());
         assert_eq!(at("2026-12-31T23:59:59Z"), [""; 0]);
         assert!(at("2027-01-01T00:00:00Z")[0].contains("expired at 2027-01-01"));
     }

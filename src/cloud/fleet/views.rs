@@ -5,9 +5,9 @@ use serde::Serialize;
 use super::Control;
 use super::documents::DocumentInfo;
 use super::gate_monitor::measurements;
-use super::history::{Change, HistoryEntry};
 use super::gateway_filter::GatewayFilter;
 use super::gateway_view::{GatewayView, current_rejection};
+use super::history::{Change, HistoryEntry};
 use super::registry::{ReportedModel, ReportedState};
 use super::rollout::{Audience, GatewayName, Progress, RolloutId, RolloutPlan, Stack, TargetDigest as Target, Verdict};
 use super::state::{ControlState, artifact};
@@ -17,7 +17,8 @@ use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::report::ModelOutcome;
 
-/// Maximum in-memory size of one page of gateways, in bytes. Its JSON is at most twice as large, and clients accept 10 MB.
+/// Maximum in-memory size of one page of gateways, in bytes. Its JSON is at most twice as large, and clients accept 10
+/// MB.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Estimated size of a gateway's view without its reported state, in bytes.
@@ -284,7 +285,9 @@ impl Control {
     pub fn gateway(&self, name: &str) -> Option<GatewayView> {
         self.follow_bundle();
         let gateway = GatewayName::from(name);
-        self.with(|state| state.is_known(&gateway).then(|| GatewayView::of(state, &gateway, self.now_ms(), self.present_ms())))
+        self.with(|state| {
+            state.is_known(&gateway).then(|| GatewayView::of(state, &gateway, self.now_ms(), self.present_ms()))
+        })
     }
 
     /// Returns a page of documents, newest first.

@@ -112,12 +112,14 @@ impl History {
     pub fn devices(&self, Selection { gateway, name, offset, .. }: &Selection) -> Result<DevicePage, HistoryError> {
         let of_gateway = if gateway.is_some() { "gateway = ?1" } else { "?1 is null" };
         let matching = format!(
-            "from devices where {of_gateway} and (?2 = '' or instr(lower(name), lower(?2)) or instr(lower(gateway), lower(?2)))"
+            "from devices where {of_gateway} and (?2 = '' or instr(lower(name), lower(?2)) or instr(lower(gateway), \
+             lower(?2)))"
         );
         self.with(|database| {
-            let total = database
-                .sql
-                .query_row(&format!("select count(*) {matching}"), params![gateway, name], |row| row.get(0))?;
+            let total =
+                database
+                    .sql
+                    .query_row(&format!("select count(*) {matching}"), params![gateway, name], |row| row.get(0))?;
             let page = format!("select * {matching} order by name, gateway limit ?3 offset ?4");
             let mut items = Vec::new();
             for row in database.rows::<DeviceRow>(&page, params![gateway, name, DEVICES, offset])? {

@@ -183,8 +183,9 @@ impl Walk<'_, '_> {
     /// Takes the scores of models. Returns `false` for an alarm, whose data only repeats its score.
     fn scores(&mut self, event: &StoredEvent<'_>) -> bool {
         let own = &event.extensions;
-        let is_alarm =
-            own.tgmodel.is_some() && event.source().starts_with("/gateways/") && event.source().contains("/models/");
+        // The second prefix is that of events from before 0.3.0.
+        let is_from_gateway = ["/gateways/", "/nodes/"].iter().any(|prefix| event.source().starts_with(prefix));
+        let is_alarm = own.tgmodel.is_some() && is_from_gateway && event.source().contains("/models/");
         let active = (if is_alarm { ALARM } else { "score." }, &own.tgmodel, &own.tgscore);
         for (start, model, score) in [active, ("shadow-score.", &own.tgshadowmodel, &own.tgshadowscore)] {
             if let Some(Text(score)) = score {

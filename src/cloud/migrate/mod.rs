@@ -1,4 +1,4 @@
-//! Copies a tenant from a broker that nobody else uses anymore to another cluster, for `tidegate migrate`.
+//! Copies a tenant from a broker that nobody else uses anymore to another cluster, for `tidegate broker migrate`.
 //!
 //! Entries keep their bytes, order and publish time, but get new message IDs. Nothing that is signed or logged contains
 //! a message ID: assignments are numbered by their place in the rollout log, and packs number their own messages.

@@ -306,7 +306,9 @@ async fn partition_count_after(lane: partition_consumer::LaneContext, wait: Dura
     let answer = async { Cluster::of(&lane.pulsar)?.partitions(&lane.topic).await };
     // Subscribing to a missing topic could auto-create it without partitions, which would make provisioning fail.
     match answer.await {
-        Ok(0) => Err(format!("topic {} does not exist or has no partitions; run `tidegate provision`", lane.topic)),
+        Ok(0) => {
+            Err(format!("topic {} does not exist or has no partitions; run `tidegate broker provision`", lane.topic))
+        }
         Ok(partitions) => Ok(partitions),
         Err(e @ TopicError::Link(LinkError::Refused { .. })) => {
             Err(format!("cannot look up topic {}: {e}", lane.topic))

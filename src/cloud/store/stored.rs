@@ -24,6 +24,7 @@ pub struct Text<'l>(#[serde(borrow)] pub Cow<'l, str>);
 #[derive(Debug, Deserialize)]
 #[serde(bound(deserialize = "'de: 'l"))]
 pub struct StoredEvent<'l> {
+    #[serde(alias = "node")] // in files from before 0.3.0
     gateway: Option<Text<'l>>,
     lane: Option<Text<'l>>,
     source: Option<Text<'l>>,

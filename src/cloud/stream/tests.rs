@@ -8,7 +8,13 @@ use super::*;
 
 fn event(gateway: &str, n: usize) -> LiveEvent {
     let line = Bytes::from(format!("{{\"n\":{n}}}"));
-    LiveEvent { lane: "telemetry".into(), gateway: Some(gateway.into()), device: None, ty: Some("reading".into()), line }
+    LiveEvent {
+        lane: "telemetry".into(),
+        gateway: Some(gateway.into()),
+        device: None,
+        ty: Some("reading".into()),
+        line,
+    }
 }
 
 fn of(gateway: &str) -> Filter {

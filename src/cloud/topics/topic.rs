@@ -28,7 +28,7 @@ pub enum TopicError {
     /// Control topics must not be partitioned, because their messages need a total order.
     #[error(
         "topic {topic} has {partitions} partitions but must not be partitioned; delete it and run `tidegate \
-         provision`"
+         broker provision`"
     )]
     Partitioned { topic: String, partitions: u32 },
     #[error(

@@ -16,7 +16,8 @@ use super::devices_file::{self, DEVICES_MAX, Device, DevicesError};
 use tidegate_common::sys::{files, quarantine};
 use tidegate_mqtt::permissions::is_valid_name;
 
-/// Name of the file in `gateway.data_dir` that remembers which devices have been listed, so that removals can be detected.
+/// Name of the file in `gateway.data_dir` that remembers which devices have been listed, so that removals can be
+/// detected.
 ///
 /// It holds the devices file's path, then one name per line.
 const NAME: &str = "devices-file";

@@ -92,8 +92,8 @@ struct InferenceInner {
 }
 
 impl Inference {
-    /// Creates an instance without models; [`Inference::configure`] adds them. The gateway name, model directory and event
-    /// size limit are read from `config` only once.
+    /// Creates an instance without models; [`Inference::configure`] adds them. The gateway name, model directory and
+    /// event size limit are read from `config` only once.
     pub fn new(config: &EdgeConfig, metrics: &Metrics) -> Self {
         Self::with(engine::BUILT_IN, config, metrics)
     }

@@ -117,7 +117,11 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
             store.publish(&state)?;
             store::remove_used_tokens(&config.gateway, &state);
             let is_joined = state.standing == Standing::Joined;
-            return Ok(if is_joined { JoinResult::Joined { gateway: gateway_name } } else { JoinResult::Pending { gateway: gateway_name } });
+            return Ok(if is_joined {
+                JoinResult::Joined { gateway: gateway_name }
+            } else {
+                JoinResult::Pending { gateway: gateway_name }
+            });
         }
     };
     before.map_or_else(|| store.remove_state(), |before| store.save(&before))?;
@@ -144,8 +148,8 @@ fn already_joined(state: &State, token: &JoinToken) -> Result<JoinResult, JoinEr
     }
     let address = state.addresses().into_iter().next().unwrap_or_default();
     Err(JoinError::Refused(format!(
-        "this gateway has already joined {address} as {gateway}; to join again with a new key, revoke it there first or \
-         add --force"
+        "this gateway has already joined {address} as {gateway}; to join again with a new key, revoke it there first \
+         or add --force"
     )))
 }
 

@@ -283,7 +283,9 @@ impl State {
             let mut fallbacks = without_repeats(earlier.filter(|address| !bundle.addresses.contains(address)));
             fallbacks.truncate(FALLBACKS_MAX);
             let fleet = Fleet { bundle, fallbacks };
-            Joined { gateway: self.identity.gateway.clone(), ..fleet.settings() }.check().map_err(BundleError::Unusable)?;
+            Joined { gateway: self.identity.gateway.clone(), ..fleet.settings() }
+                .check()
+                .map_err(BundleError::Unusable)?;
             self.fleet = Some(fleet);
         }
         rejection.map_or(Ok(()), |why| Err(why.into()))
@@ -332,7 +334,8 @@ impl State {
         let cas = self.fleet.iter().flat_map(|fleet| &fleet.bundle.cas).map(CaCertificate::fingerprint).collect();
         let tag_generation = self.lanes_generation.clone();
         let public = key.public().clone();
-        Ok(JoinRequest { challenge, key: public, gateway, hardware, secret, receipt, cas, tag_generation }.signed_by(&key))
+        Ok(JoinRequest { challenge, key: public, gateway, hardware, secret, receipt, cas, tag_generation }
+            .signed_by(&key))
     }
 
     /// Handles the reply to [`Self::request`]. Returns `None` if another request must follow at once.
@@ -360,8 +363,17 @@ impl State {
     }
 
     fn granted(&mut self, credentials: Credentials) -> Outcome {
-        let Credentials { gateway, token, tag_secret, tag_generation, receipt, renew_in_s, is_clone, shard, retry_min_ms } =
-            credentials;
+        let Credentials {
+            gateway,
+            token,
+            tag_secret,
+            tag_generation,
+            receipt,
+            renew_in_s,
+            is_clone,
+            shard,
+            retry_min_ms,
+        } = credentials;
         // The cloud may not know the tags of a key that it has refused, or of a name that came without a rename. The
         // outbox gives such events the new name.
         if self.is_refused() {
@@ -476,9 +488,10 @@ impl State {
         let (state, problem) = match &self.standing {
             Standing::Joining => ("joining", failure),
             Standing::Joined => ("joined", failure),
-            Standing::Pending => {
-                ("pending", failure.or(Some(format!("{gateway} waits for approval; run: tidegate gateways approve {gateway}"))))
-            }
+            Standing::Pending => (
+                "pending",
+                failure.or(Some(format!("{gateway} waits for approval; run: tidegate gateways approve {gateway}"))),
+            ),
             Standing::Refused { reason: JoinRefusal::Revoked, detail } => ("revoked", Some(detail.clone())),
             Standing::Refused { detail, .. } => ("refused", Some(detail.clone())),
         };

@@ -147,7 +147,11 @@ pub fn join_tokens(gateway: &Gateway) -> Vec<(PathBuf, Result<JoinToken, String>
         };
         Some((path, token))
     };
-    [gateway.data_dir.join(JOIN_TOKEN_FILE)].into_iter().chain(gateway.join_token_file.clone()).filter_map(read).collect()
+    [gateway.data_dir.join(JOIN_TOKEN_FILE)]
+        .into_iter()
+        .chain(gateway.join_token_file.clone())
+        .filter_map(read)
+        .collect()
 }
 
 /// Deletes the token files that `state`, which must be on disk, no longer needs.

@@ -292,7 +292,10 @@ impl Task {
                 false => tracing::info!(gateway, key = status.key, "joined the fleet"),
             }
             if status.is_clone && !before.is_clone {
-                tracing::warn!(gateway, "this machine is a clone; give it a name of its own with tidegate gateways approve");
+                tracing::warn!(
+                    gateway,
+                    "this machine is a clone; give it a name of its own with tidegate gateways approve"
+                );
             }
             self.log_throttle.reset();
             net::announce_change();

@@ -137,7 +137,10 @@ fn taken_name_is_replaced_only_if_nobody_chose_it() {
     let mut preferred = apply(None, &token(1), NameChoice::Preferred("pi".to_owned()));
     let key = request(&preferred).key;
     assert_eq!(preferred.handle(refused(JoinRefusal::NameTaken), new_key()), None);
-    assert_eq!((request(&preferred).gateway, request(&preferred).key), (format!("pi-{:.8}", key.id().to_string()), key));
+    assert_eq!(
+        (request(&preferred).gateway, request(&preferred).key),
+        (format!("pi-{:.8}", key.id().to_string()), key)
+    );
 }
 
 #[test]

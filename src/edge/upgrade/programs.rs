@@ -112,7 +112,7 @@ impl Programs {
         let committed = state.committed.filter(|own| own.version != running_version() && state.on_trial().is_none())?;
         Some(format!(
             "version {0} is damaged or failed to start, its release key is revoked, or downlink.upgrades is off; run \
-             \"tidegate upgrade {0}\" again, with a release of a trusted key",
+             \"tidegate release rollout {0}\" again, with a release of a trusted key",
             committed.version
         ))
     }

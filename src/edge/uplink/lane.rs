@@ -66,7 +66,7 @@ const MIGRATED: &str = "the configured cluster has migrated";
 
 /// Warning shown after the lane has left its producer name to another running gateway.
 const DUPLICATE_IDENTITY: &str = "duplicate identity: another machine delivers under this gateway's name, so this one continues under a new \
-     producer name and nothing is lost; `tidegate gateways` on the server shows how to rename one of them";
+     producer name and nothing is lost; `tidegate gateways list` on the server shows how to rename one of them";
 
 /// Time for which [`DUPLICATE_IDENTITY`] is shown. After that, the cloud tells the machines apart by their reports.
 const DUPLICATE_IDENTITY_SHOWN: Duration = Duration::from_secs(300);
@@ -454,7 +454,7 @@ impl LaneTask {
             let namespace = self.topic.rsplit_once('/').map_or("", |(n, _)| n).trim_start_matches("persistent://");
             format!(
                 "deduplication is OFF for namespace {namespace}, so Pulsar stores events twice after a disruption; \
-                 run `tidegate provision`, or pulsar-admin namespaces set-deduplication {namespace} --enable"
+                 run `tidegate broker provision`, or pulsar-admin namespaces set-deduplication {namespace} --enable"
             )
         });
         if let Some(warning) = &warning {

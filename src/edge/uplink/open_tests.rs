@@ -115,7 +115,8 @@ fn found(kind: LookupType, url: &str) -> CommandLookupTopicResponse {
 
 /// Opens the producer of a gateway whose name selects `partition`.
 async fn opened(url: &str, partition: u32, brokers: Vec<BoxFuture<'static, ()>>) -> Result<Producer, LinkError> {
-    let gateway = (0..).map(|n| format!("n{n}")).find(|gateway| Route::default().partition(gateway, 2) == partition).unwrap();
+    let gateway =
+        (0..).map(|n| format!("n{n}")).find(|gateway| Route::default().partition(gateway, 2) == partition).unwrap();
     let (connector, mut route, has_brokers) = (Connector::default(), Route::default(), !brokers.is_empty());
     let to = Destination { connector: &connector, url, topic: "persistent://t/n/l", gateway: &gateway, is_bulk: false };
     tokio::select! {

@@ -54,8 +54,8 @@ impl Command {
         verified.parse(PayloadKind::Command, COMMAND_BYTES_MAX, Self::validate)
     }
 
-    /// Checks that the command is for `gateway`, and returns the time left until it expires. Returns the full lifetime if
-    /// `now` is `None` (clock not trusted).
+    /// Checks that the command is for `gateway`, and returns the time left until it expires. Returns the full lifetime
+    /// if `now` is `None` (clock not trusted).
     pub fn remaining_lifetime(&self, gateway: &str, now: Option<Timestamp>) -> Result<Duration, Rejection> {
         if self.gateway != gateway {
             let (for_gateway, this_gateway) = (self.gateway.clone(), gateway.to_owned());

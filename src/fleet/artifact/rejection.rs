@@ -41,8 +41,8 @@ pub enum Rejection {
     )]
     BadSignature { what: PayloadKind, key: KeyId },
     #[error(
-        "the {what} is for gateway {for_gateway:?}, but this gateway is {this_gateway:?}; check for two gateways with the same \
-         name"
+        "the {what} is for gateway {for_gateway:?}, but this gateway is {this_gateway:?}; check for two gateways with \
+         the same name"
     )]
     ForeignGateway { what: PayloadKind, for_gateway: String, this_gateway: String },
     #[error("configuration assignment {number} was already accepted; no action is needed")]

@@ -139,7 +139,9 @@ impl GatewayRequest {
         let request = verified.parse(what, DOCUMENT_BYTES_MAX, check)?;
         match request.gateway == gateway {
             true => Ok(request),
-            false => Err(Rejection::ForeignGateway { what, for_gateway: request.gateway, this_gateway: gateway.to_owned() }),
+            false => {
+                Err(Rejection::ForeignGateway { what, for_gateway: request.gateway, this_gateway: gateway.to_owned() })
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::artifact::{BundleChain, Fingerprint, Rejection};
 pub enum TokenKind {
     /// For `tidegate join`.
     Gateway,
-    /// For `tidegate login`.
+    /// For `tidegate operators login`.
     Operator,
 }
 
@@ -69,7 +69,8 @@ impl JoinToken {
 
     fn decode(text: &str, kind: TokenKind) -> Option<Self> {
         let (data, place) = text.split_once('@')?;
-        let (address, gateway) = place.split_once('/').map_or((place, None), |(address, gateway)| (address, Some(gateway)));
+        let (address, gateway) =
+            place.split_once('/').map_or((place, None), |(address, gateway)| (address, Some(gateway)));
         split_address(address)?;
         let data = URL_SAFE_NO_PAD.decode(data).ok()?;
         let (ca, data) = data.split_first_chunk()?;
@@ -86,7 +87,8 @@ impl JoinToken {
 
     /// Returns the token as text, including its secret.
     pub fn reveal(&self) -> String {
-        let place = self.gateway.as_ref().map_or_else(|| self.address.clone(), |gateway| format!("{}/{gateway}", self.address));
+        let place =
+            self.gateway.as_ref().map_or_else(|| self.address.clone(), |gateway| format!("{}/{gateway}", self.address));
         let mut data = [&self.ca.0[..], &self.root.0, &self.secret.0].concat();
         data.extend(crc32fast::hash(&[&data, place.as_bytes()].concat()).to_be_bytes());
         format!("{}{}@{place}", self.kind.prefix(), URL_SAFE_NO_PAD.encode(data))
@@ -134,7 +136,7 @@ impl TokenKind {
 
     fn source(self) -> &'static str {
         match self {
-            Self::Gateway => "\"tidegate join-token create\"",
+            Self::Gateway => "\"tidegate gateways token create\"",
             Self::Operator => "\"tidegate init\"",
         }
     }
@@ -142,7 +144,7 @@ impl TokenKind {
     fn command(self) -> &'static str {
         match self {
             Self::Gateway => "\"tidegate join\"",
-            Self::Operator => "\"tidegate login\"",
+            Self::Operator => "\"tidegate operators login\"",
         }
     }
 }

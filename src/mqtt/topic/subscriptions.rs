@@ -1,20 +1,20 @@
 //! The subscription tree, which finds the subscribers of a topic. [pure]
 //!
-//! The tree has one node per filter level, and is no deeper than `TOPIC_LEVELS_MAX`. Matching allocates nothing, and
-//! visits only nodes whose path matches a prefix of the topic, each at most once.
+//! The tree has one branch per filter level, and is no deeper than `TOPIC_LEVELS_MAX`. Matching allocates nothing, and
+//! visits only branches whose path matches a prefix of the topic, each at most once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::Filter;
 
-/// Maximum number of child nodes kept in a list before switching to a hash map.
+/// Maximum number of child branches kept in a list before switching to a hash map.
 const FEW_MAX: usize = 8;
 
 /// The subscriptions of all clients. `K` identifies a subscriber, and `V` holds the options of one subscription.
 #[derive(Debug)]
 pub struct Subscriptions<K, V> {
-    root: Node<K, V>,
+    root: Branch<K, V>,
     all: usize,
     shared: usize,
 }
@@ -35,28 +35,28 @@ pub enum Match<'a, K, V> {
 }
 
 #[derive(Debug)]
-struct Node<K, V> {
+struct Branch<K, V> {
     here: Option<Box<Slot<K, V>>>,
     below: Option<Box<Children<K, V>>>,
 }
 
-/// The children of a node. They are boxed separately, because most nodes are leaves.
+/// The children of a branch. They are boxed separately, because most branches are leaves.
 #[derive(Debug)]
 struct Children<K, V> {
     named: NamedChildren<K, V>,
-    plus: Option<Box<Node<K, V>>>,
+    plus: Option<Box<Branch<K, V>>>,
     hash: Option<Box<Slot<K, V>>>,
 }
 
-/// The child nodes for literal level names. Most nodes have few, and a list is then as fast as a map in a third of the
-/// memory.
+/// The child branches for literal level names. Most branches have few, and a list is then as fast as a map in a third
+/// of the memory.
 #[derive(Debug)]
 enum NamedChildren<K, V> {
-    Few(Vec<(Box<str>, Node<K, V>)>),
-    /// A hash map for nodes with many children. It uses the standard keyed hasher, because clients choose the topic
+    Few(Vec<(Box<str>, Branch<K, V>)>),
+    /// A hash map for branches with many children. It uses the standard keyed hasher, because clients choose the topic
     /// names and could provoke collisions.
     #[allow(clippy::box_collection)] // an inline map would double the size of the common list variant
-    Many(Box<HashMap<Box<str>, Node<K, V>>>),
+    Many(Box<HashMap<Box<str>, Branch<K, V>>>),
 }
 
 /// All subscriptions with the same pattern, both individual and shared.
@@ -92,7 +92,7 @@ struct Members<K, V>(Vec<(K, V)>);
 
 impl<K: Copy + Ord, V> Subscriptions<K, V> {
     pub fn new() -> Self {
-        Self { root: Node::empty(), all: 0, shared: 0 }
+        Self { root: Branch::empty(), all: 0, shared: 0 }
     }
 
     /// Returns the number of subscriptions, including shared ones.
@@ -145,8 +145,8 @@ impl<K: Copy + Ord, V> Subscriptions<K, V> {
         if topic.starts_with('$') {
             // A wildcard in the first level never matches a `$` topic [MQTT-4.7.2-1].
             let (level, rest) = first(topic);
-            if let Some(node) = below.named.get(level) {
-                node.matches(rest, &mut visit);
+            if let Some(branch) = below.named.get(level) {
+                branch.matches(rest, &mut visit);
             }
         } else {
             self.root.matches(Some(topic), &mut visit);
@@ -154,7 +154,7 @@ impl<K: Copy + Ord, V> Subscriptions<K, V> {
     }
 
     #[cfg(test)]
-    pub(super) fn has_no_nodes(&self) -> bool {
+    pub(super) fn has_no_branches(&self) -> bool {
         self.root.is_empty()
     }
 }
@@ -173,7 +173,7 @@ fn first(topic: &str) -> (&str, Option<&str>) {
     }
 }
 
-impl<K: Copy + Ord, V> Node<K, V> {
+impl<K: Copy + Ord, V> Branch<K, V> {
     fn empty() -> Self {
         Self { here: None, below: None }
     }
@@ -182,34 +182,34 @@ impl<K: Copy + Ord, V> Node<K, V> {
         self.here.is_none() && self.below.is_none()
     }
 
-    /// Returns the subscriber lists for a topic filter pattern, creating tree nodes as needed.
+    /// Returns the subscriber lists for a topic filter pattern, creating tree branches as needed.
     fn slot(&mut self, pattern: &str) -> &mut Slot<K, V> {
-        let mut node = self;
+        let mut branch = self;
         for level in pattern.split('/') {
-            let below = node.below.get_or_insert_with(Box::default);
-            node = match level {
+            let below = branch.below.get_or_insert_with(Box::default);
+            branch = match level {
                 "#" => return below.hash.get_or_insert_with(Box::default),
-                "+" => below.plus.get_or_insert_with(|| Box::new(Node::empty())),
+                "+" => below.plus.get_or_insert_with(|| Box::new(Branch::empty())),
                 _ => below.named.get_or_insert(level),
             };
         }
-        node.here.get_or_insert_with(Box::default)
+        branch.here.get_or_insert_with(Box::default)
     }
 
     fn find(&self, pattern: &str) -> Option<&Slot<K, V>> {
-        let mut node = self;
+        let mut branch = self;
         for level in pattern.split('/') {
-            let below = node.below.as_deref()?;
-            node = match level {
+            let below = branch.below.as_deref()?;
+            branch = match level {
                 "#" => return below.hash.as_deref(),
                 "+" => below.plus.as_deref()?,
                 _ => below.named.get(level)?,
             };
         }
-        node.here.as_deref()
+        branch.here.as_deref()
     }
 
-    /// Removes a subscription from this subtree, and prunes nodes that become empty.
+    /// Removes a subscription from this subtree, and prunes branches that become empty.
     fn remove(&mut self, rest: Option<&str>, group: Option<&str>, key: K) -> Option<V> {
         let Some(rest) = rest else { return Slot::remove(&mut self.here, group, key) };
         let below = self.below.as_mut()?;
@@ -217,17 +217,17 @@ impl<K: Copy + Ord, V> Node<K, V> {
         let old = match level {
             "#" => Slot::remove(&mut below.hash, group, key)?,
             "+" => {
-                let node = below.plus.as_mut()?;
-                let old = node.remove(rest, group, key)?;
-                if node.is_empty() {
+                let branch = below.plus.as_mut()?;
+                let old = branch.remove(rest, group, key)?;
+                if branch.is_empty() {
                     below.plus = None;
                 }
                 old
             }
             _ => {
-                let node = below.named.get_mut(level)?;
-                let old = node.remove(rest, group, key)?;
-                if node.is_empty() {
+                let branch = below.named.get_mut(level)?;
+                let old = branch.remove(rest, group, key)?;
+                if branch.is_empty() {
                     below.named.remove(level);
                 }
                 old
@@ -241,15 +241,15 @@ impl<K: Copy + Ord, V> Node<K, V> {
 
     /// Visits the matches in this subtree. `rest` holds the remaining topic levels, or `None` if the topic ends here.
     fn matches<'a>(&'a self, mut rest: Option<&str>, visit: &mut impl FnMut(Match<'a, K, V>)) {
-        let mut node = self;
+        let mut branch = self;
         loop {
-            let below = node.below.as_deref();
+            let below = branch.below.as_deref();
             // Checked even if the topic ends here, since `a/#` matches `a`.
             if let Some(slot) = below.and_then(|below| below.hash.as_deref()) {
                 slot.visit(visit);
             }
             let Some(levels) = rest else {
-                if let Some(slot) = &node.here {
+                if let Some(slot) = &branch.here {
                     slot.visit(visit);
                 }
                 return;
@@ -260,7 +260,7 @@ impl<K: Copy + Ord, V> Node<K, V> {
                 plus.matches(next, visit);
             }
             match below.named.get(level) {
-                Some(named) => (node, rest) = (named, next),
+                Some(named) => (branch, rest) = (named, next),
                 None => return,
             }
         }
@@ -281,21 +281,21 @@ impl<K, V> NamedChildren<K, V> {
         }
     }
 
-    fn get(&self, name: &str) -> Option<&Node<K, V>> {
+    fn get(&self, name: &str) -> Option<&Branch<K, V>> {
         match self {
-            Self::Few(list) => list.iter().find(|(known, _)| **known == *name).map(|(_, node)| node),
+            Self::Few(list) => list.iter().find(|(known, _)| **known == *name).map(|(_, branch)| branch),
             Self::Many(map) => map.get(name),
         }
     }
 
-    fn get_mut(&mut self, name: &str) -> Option<&mut Node<K, V>> {
+    fn get_mut(&mut self, name: &str) -> Option<&mut Branch<K, V>> {
         match self {
-            Self::Few(list) => list.iter_mut().find(|(known, _)| **known == *name).map(|(_, node)| node),
+            Self::Few(list) => list.iter_mut().find(|(known, _)| **known == *name).map(|(_, branch)| branch),
             Self::Many(map) => map.get_mut(name),
         }
     }
 
-    fn get_or_insert(&mut self, name: &str) -> &mut Node<K, V> {
+    fn get_or_insert(&mut self, name: &str) -> &mut Branch<K, V> {
         if let Self::Few(list) = self
             && list.len() == FEW_MAX
             && list.iter().all(|(known, _)| **known != *name)
@@ -306,15 +306,15 @@ impl<K, V> NamedChildren<K, V> {
             Self::Few(list) => {
                 let at = list.iter().position(|(known, _)| **known == *name).unwrap_or_else(|| {
                     if list.len() == list.capacity() {
-                        // Most nodes have one child, but a vector would start with room for four.
+                        // Most branches have one child, but a vector would start with room for four.
                         list.reserve_exact(list.len().max(1));
                     }
-                    list.push((name.into(), Node { here: None, below: None }));
+                    list.push((name.into(), Branch { here: None, below: None }));
                     list.len() - 1
                 });
                 &mut list[at].1
             }
-            Self::Many(map) => map.entry(name.into()).or_insert_with(|| Node { here: None, below: None }),
+            Self::Many(map) => map.entry(name.into()).or_insert_with(|| Branch { here: None, below: None }),
         }
     }
 
@@ -468,7 +468,7 @@ mod tests {
             // A topic that is deeper than any filter.
             assert_eq!(keys(&tree, &"a/".repeat(60_000)), []);
             assert_eq!(tree.remove(filter(&text), 1), Some('x'));
-            assert!(tree.has_no_nodes());
+            assert!(tree.has_no_branches());
             tree.insert(filter(&text), 1, 'x');
             drop(tree);
         };
@@ -495,15 +495,15 @@ mod tests {
     }
 
     /// Returns the bytes requested from the allocator. For the test above a counting allocator gave the same figure when all levels were maps.
-    impl<K, V> Node<K, V> {
+    impl<K, V> Branch<K, V> {
         fn heap_bytes(&self) -> usize {
             let here = self.here.as_ref().map_or(0, |slot| slot.heap_bytes());
             let Some(below) = &self.below else { return here };
             let mut bytes = here + size_of::<Children<K, V>>();
-            let one = |name: &str, node: &Self| name.len() + node.heap_bytes();
+            let one = |name: &str, branch: &Self| name.len() + branch.heap_bytes();
             bytes += match &below.named {
                 NamedChildren::Few(list) => {
-                    let names = list.iter().map(|(name, node)| one(name, node)).sum::<usize>();
+                    let names = list.iter().map(|(name, branch)| one(name, branch)).sum::<usize>();
                     list.capacity() * size_of::<(Box<str>, Self)>() + names
                 }
                 NamedChildren::Many(map) => {
@@ -511,10 +511,10 @@ mod tests {
                     // plus 16 extra.
                     let buckets = (map.capacity() * 8 / 7).next_power_of_two();
                     let table = size_of_val(&**map) + buckets * (size_of::<(Box<str>, Self)>() + 1) + 16;
-                    table + map.iter().map(|(name, node)| one(name, node)).sum::<usize>()
+                    table + map.iter().map(|(name, branch)| one(name, branch)).sum::<usize>()
                 }
             };
-            bytes += below.plus.as_ref().map_or(0, |node| size_of::<Self>() + node.heap_bytes());
+            bytes += below.plus.as_ref().map_or(0, |branch| size_of::<Self>() + branch.heap_bytes());
             bytes + below.hash.as_ref().map_or(0, |slot| slot.heap_bytes())
         }
     }

@@ -127,7 +127,7 @@ proptest! {
         for (text, key) in list.keys() {
             prop_assert!(tree.remove(filter(text), *key).is_some());
         }
-        prop_assert!(tree.has_no_nodes(), "empty nodes are removed");
+        prop_assert!(tree.has_no_branches(), "empty branches are removed");
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub fn warnings(desired: &DesiredSetup, observed: &Observed) -> Vec<String> {
     let mut all = Vec::new();
     if is_near(present, max) {
         all.push(format!(
-            "the fleet has {present} gateways, and joining slows down beyond {max}; run \"tidegate provision \
+            "the fleet has {present} gateways, and joining slows down beyond {max}; run \"tidegate broker provision \
              --gateways {}\"",
             (2 * present).next_multiple_of(GATEWAYS_MAX)
         ));

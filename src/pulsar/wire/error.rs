@@ -146,7 +146,7 @@ fn advice(code: ServerError, words: &str) -> &'static str {
         E::IncompatibleSchema => {
             "; events have no schema, so run `pulsar-admin namespaces set-schema-validation-enforce --disable`"
         }
-        E::TopicNotFound | E::MetadataError => "; if the topic does not exist, run `tidegate provision`",
+        E::TopicNotFound | E::MetadataError => "; if the topic does not exist, run `tidegate broker provision`",
         E::AuthenticationError => {
             "; a joined gateway renews its token by itself. Otherwise check uplink.token, uplink.token_file or \
              uplink.certificate_file: the credentials are missing, expired or for another cluster"
@@ -155,7 +155,7 @@ fn advice(code: ServerError, words: &str) -> &'static str {
         E::AuthorizationError => {
             "; a joined gateway gets its permissions by itself, unless it is revoked. Otherwise grant the missing \
              permission to the token's role (docs/reference/security.md). If the topic was deleted, so were its \
-             permissions: run `tidegate provision` and `tidegate access grant`"
+             permissions: run `tidegate broker provision` and `tidegate broker access grant`"
         }
         E::ProducerBusy => {
             "; another process uses this gateway's identity (a copied disk?), or the broker has not dropped our \
@@ -177,8 +177,9 @@ fn advice(code: ServerError, words: &str) -> &'static str {
         }
         E::NotAllowedError => "; see the policies of the topic and its namespace (maxMessageSize)",
         E::TopicTerminatedError => {
-            "; the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate provision`. \
-             Pulsar 5 also terminates a topic that it turns into a scalable topic, which Tidegate cannot use"
+            "; the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate broker \
+             provision`. Pulsar 5 also terminates a topic that it turns into a scalable topic, which Tidegate cannot \
+             use"
         }
         E::TooManyRequests if words.contains("its share") => "; too many gateways use this role: give each its own",
         E::TooManyRequests => "; the broker is overloaded, which is usually temporary",
@@ -288,7 +289,7 @@ mod tests {
             (E::NotAllowedError, "Reached the maximum number of connections", "brokerMaxConnections"),
             (E::NotAllowedError, "Exceed maximum message size", "maxMessageSize"),
             (E::MetadataError, "Encryption is required in persistent://t/n/l", "set-encryption-required"),
-            (E::MetadataError, "Failed to get partition metadata", "tidegate provision"),
+            (E::MetadataError, "Failed to get partition metadata", "tidegate broker provision"),
             (E::TopicTerminatedError, "Topic was already terminated", "once the cloud has read it to its end"),
         ] {
             let (broker, what) = ("b:6650".to_owned(), "a producer".to_owned());

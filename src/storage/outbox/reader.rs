@@ -58,8 +58,8 @@ impl OutboxReader {
         self.lane.runs.clone()
     }
 
-    /// Returns whether an event on disk may have the gateway name `gateway`. Confirmed ones count, since a rewind resends
-    /// them.
+    /// Returns whether an event on disk may have the gateway name `gateway`. Confirmed ones count, since a rewind
+    /// resends them.
     pub fn has_events_of(&self, gateway: &str) -> bool {
         let state = self.lane.state();
         self.lane.runs.has_name_from(gateway, state.segments.front().map_or(state.last + 1, |oldest| oldest.first))

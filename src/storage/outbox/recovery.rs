@@ -108,7 +108,8 @@ fn start_run(settings: &Settings, state: &LaneState) -> io::Result<Runs> {
         };
         segments.extend(head.map(|head| (segment.first, head.run.unwrap_or(settings.unnamed_run))));
     }
-    let mut runs = Runs::start(read_runs(&settings.dir), &segments, state.last, RunId(random::bits()), &settings.gateway);
+    let mut runs =
+        Runs::start(read_runs(&settings.dir), &segments, state.last, RunId(random::bits()), &settings.gateway);
     if let Some(names) = &settings.tagged_names {
         runs.adopt(state.cursor.confirmed() + 1, names);
     }

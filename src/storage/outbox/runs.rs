@@ -31,6 +31,7 @@ impl fmt::Display for RunId {
 pub struct Run {
     pub id: RunId,
     /// The gateway's name during the run. The events keep it, so that copies with other names deliver the same events.
+    #[serde(alias = "node")] // in outboxes from before 0.3.0
     pub gateway: String,
     /// Sequence number of the run's first event.
     pub first: Seq,

@@ -131,11 +131,11 @@ fn cli_commands_work_against_running_standalone_without_any_options() {
     assert_eq!(read_events(&workspace.path("tidegate-data/events")).unwrap().len(), 1);
 
     workspace.succeed("audit");
-    workspace.wait("the gateway's report", |workspace| workspace.succeed("gateways").contains(" local "));
+    workspace.wait("the gateway's report", |workspace| workspace.succeed("gateways list").contains(" local "));
     assert!(workspace.succeed("outbox status").contains("running"));
-    let id = workspace.succeed("command send sensor-1 reboot");
-    assert!(workspace.succeed("command list sensor-1").contains(id.lines().next().unwrap()));
-    assert!(workspace.succeed("provision").contains("nothing to do"));
+    let id = workspace.succeed("devices command send sensor-1 reboot");
+    assert!(workspace.succeed("devices command list sensor-1").contains(id.lines().next().unwrap()));
+    assert!(workspace.succeed("broker provision").contains("nothing to do"));
     // Other findings depend on the machine.
     let (_, doctor) = workspace.run("doctor");
     assert!(doctor.contains("cloud: deduplication, retention, topics and subscriptions are set up"), "{doctor}");
@@ -146,7 +146,7 @@ fn cli_commands_work_against_running_standalone_without_any_options() {
         "Post:  curl -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' \
          http://127.0.0.1:{http}/v1/devices/sensor-1/events\n\
          Look:  http://127.0.0.1:{console}/#/devices\nData:  ./tidegate-data\n\
-         Token: tidegate access token admin --config ./tidegate-data/cloud.toml  \
+         Token: tidegate broker access token admin --config ./tidegate-data/cloud.toml  \
          # for your own clients of pulsar://127.0.0.1:{broker}\nStop:  Ctrl-C\n"
     );
     assert_eq!((workspace.read("out"), workspace.read("err")), (lines, String::new()));
@@ -165,7 +165,7 @@ fn standalone_accepts_pushes_models_and_commands_without_any_setup() {
     workspace.env.push(("TIDEGATE_GATEWAY_ID", "press-7".into()));
     fs::write(workspace.path("push.toml"), "[log]\nlevel = \"error\"\n").unwrap();
     workspace.start("standalone");
-    workspace.wait("the gateway's report", |workspace| workspace.succeed("gateways").contains(" local "));
+    workspace.wait("the gateway's report", |workspace| workspace.succeed("gateways list").contains(" local "));
     workspace.succeed("config push push.toml --gateway press-7 --wait --timeout 60s");
 
     workspace.stop("-INT");
@@ -177,12 +177,12 @@ fn standalone_accepts_pushes_models_and_commands_without_any_setup() {
     workspace.env.extend(LISTEN.into_iter().zip(workspace.ports.map(|port| format!("127.0.0.1:{port}"))));
     workspace.start("standalone");
     assert_eq!(files(&workspace), before);
-    workspace.wait("the fleet's state", |workspace| workspace.run("gateways").1.contains("version 1"));
+    workspace.wait("the fleet's state", |workspace| workspace.run("gateways list").1.contains("version 1"));
     let status = format!("http://127.0.0.1:{}/v1/status", workspace.ports[0]);
     workspace.wait("the renewal", |_| get(&status)["membership"]["state"] == "joined");
     workspace.succeed("model publish anomaly push.toml");
-    workspace.succeed("command send sensor-1 reboot --gateway press-7");
-    workspace.wait("the command", |workspace| workspace.succeed("command list sensor-1").contains("reboot"));
+    workspace.succeed("devices command send sensor-1 reboot --gateway press-7");
+    workspace.wait("the command", |workspace| workspace.succeed("devices command list sensor-1").contains("reboot"));
 }
 
 #[test]

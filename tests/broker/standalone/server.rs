@@ -42,8 +42,8 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
     };
     let send = |edge: &Tidegate| post(&format!("{}/v1/devices/sensor-1/events", edge.url()), json!({ "level": 3 }));
 
-    tidegate(&format!("access grant press-7 {config}"));
-    let edge = start_gateway("press-7", &tidegate(&format!("access token press-7 --expires 1h {config}")));
+    tidegate(&format!("broker access grant press-7 {config}"));
+    let edge = start_gateway("press-7", &tidegate(&format!("broker access token press-7 --expires 1h {config}")));
     let last = send(&edge)["last"].as_u64().unwrap();
     let is_stored = |cloud: &Tidegate| cloud.get("/v1/audit").is_some_and(|a| a["streams"][0]["delivered"] == last);
     cloud.wait_for("to store the event", PATIENCE, is_stored);
@@ -52,10 +52,10 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
     assert_eq!(cloud.get("/v1/gateways/press-7"), None);
 
     // One token has a role without permissions, and the other is signed with another secret.
-    let ungranted = tidegate(&format!("access token press-8 {config}"));
-    tidegate(&format!("access grant press-9 {config}"));
+    let ungranted = tidegate(&format!("broker access token press-8 {config}"));
+    tidegate(&format!("broker access grant press-9 {config}"));
     fs::write(format!("{dir}/secret"), [8; 32]).unwrap();
-    let forged = tidegate(&format!("access token press-9 {config}"));
+    let forged = tidegate(&format!("broker access token press-9 {config}"));
     for (name, token, reason) in [("press-8", ungranted, "not authorized"), ("press-9", forged, "another key")] {
         let mut edge = start_gateway(name, &token);
         send(&edge);

@@ -47,7 +47,7 @@ fn operator_can_clear_audit_failures_caused_by_forged_events() {
     assert_eq!(tidegate(&site, &["audit", "press"]).0, 0);
     assert_eq!(tidegate(&site, &["audit", "invented-*", "--close", "--reason", "not ours"]).0, 0);
     wait_until(|| {
-        let (_, log) = tidegate(&site, &["operator-log"]);
+        let (_, log) = tidegate(&site, &["operators", "log"]);
         require(log.contains("a forged number") && log.contains("not ours"), || log)
     });
 

@@ -30,7 +30,8 @@ fn copy_stopped_gateway(site: &mut AuditedSite) -> PathBuf {
     copy
 }
 
-/// Waits until the gateway's row in `tidegate gateways` ends with `state`. Makes the gateways report every few seconds.
+/// Waits until the gateway's row in `tidegate gateways list` ends with `state`. Makes the gateways report every few
+/// seconds.
 #[track_caller]
 fn wait_state(site: &AuditedSite, state: &str) {
     let mut reconnected = Instant::now();

@@ -17,9 +17,9 @@ use tidegate_cloud::topics::{Cluster, OutgoingMessage, PipelinedWriter};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 
-/// Exit code and output of `tidegate replay`.
+/// Exit code and output of `tidegate broker replay`.
 fn replay(cloud: &Cloud, args: &[&str]) -> (i32, String) {
-    let args = [&["replay"], args, &["--config", cloud.config()]].concat();
+    let args = [&["broker", "replay"], args, &["--config", cloud.config()]].concat();
     let (code, out, errors) = process::run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &args);
     (code, out + &errors)
 }

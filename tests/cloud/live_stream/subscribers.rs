@@ -45,7 +45,8 @@ async fn live_subscriber_gets_filtered_events_and_resumes_at_its_position() {
     let url = |query: &str| format!("ws://{address}/v1/stream?{query}");
     let connect =
         async |request| tokio_tungstenite::client_async(request, TcpStream::connect(address).await.unwrap()).await;
-    let (mut client, _) = connect(url("gateway=oven&lane=telemetry&$.n=3").into_client_request().unwrap()).await.unwrap();
+    let (mut client, _) =
+        connect(url("gateway=oven&lane=telemetry&$.n=3").into_client_request().unwrap()).await.unwrap();
     let mut next =
         async || serde_json::from_str::<Value>(client.next().await.unwrap().unwrap().to_text().unwrap()).unwrap();
     assert_eq!(next().await["event"], "listening");

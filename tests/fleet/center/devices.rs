@@ -50,16 +50,20 @@ fn only_a_list_with_a_trusted_signature_is_stored_or_signed_again() {
 #[test]
 fn commands_are_sent_listed_and_cancelled_through_the_cloud() {
     let mut site = Site::start(1, "");
-    site.fails("command send pump stop --gateway nobody", 64, "there is no gateway nobody");
-    site.fails("command send pump stop --gateway gw-0 --id first --wait 1s", 75, "command cancel pump first --gateway gw-0");
-    assert!(site.ok("command list pump --gateway gw-0").starts_with("first "));
-    site.ok("command cancel pump first --gateway gw-0");
-    site.fails("command cancel pump other --gateway gw-0", 64, "has no command");
-    assert_eq!(site.ok("command list pump --gateway gw-0"), "");
+    site.fails("devices command send pump stop --gateway nobody", 64, "there is no gateway nobody");
+    site.fails(
+        "devices command send pump stop --gateway gw-0 --id first --wait 1s",
+        75,
+        "command cancel pump first --gateway gw-0",
+    );
+    assert!(site.ok("devices command list pump --gateway gw-0").starts_with("first "));
+    site.ok("devices command cancel pump first --gateway gw-0");
+    site.fails("devices command cancel pump other --gateway gw-0", 64, "has no command");
+    assert_eq!(site.ok("devices command list pump --gateway gw-0"), "");
 
     let url = format!("{}/v1/devices/pump/commands/second/result", site.gateways[0].url());
     let result = std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| site.ok("command send pump stop --gateway gw-0 --id second --wait 60s"));
+        let waiting = scope.spawn(|| site.ok("devices command send pump stop --gateway gw-0 --id second --wait 60s"));
         while !waiting.is_finished() && ureq::post(&url).send("{\"detail\":7}").is_err() {
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
@@ -74,15 +78,15 @@ fn commands_are_sent_listed_and_cancelled_through_the_cloud() {
 fn commands_that_a_replaced_gateway_never_got_reach_its_replacement_or_end_with_a_result() {
     let mut site = Site::start(1, "");
     site.gateways[0].stop();
-    site.ok("command send pump stop --gateway gw-0 --id late --expires 1s");
-    site.ok("command send pump stop --gateway gw-0 --id kept");
+    site.ok("devices command send pump stop --gateway gw-0 --id late --expires 1s");
+    site.ok("devices command send pump stop --gateway gw-0 --id kept");
     let token = site.ok("gateways replace gw-0");
     std::thread::sleep(std::time::Duration::from_secs(1));
     let mut new = Gateway::builder().hardware("spare").join(&token).start();
     new.wait_joined();
     new.wait_for("to report the expired command", PATIENCE, |own| own.log().contains("\\\"late\\\""));
-    assert!(site.ok("command list pump --gateway gw-0").starts_with("kept "));
+    assert!(site.ok("devices command list pump --gateway gw-0").starts_with("kept "));
     site.server.wait_delivered(1);
-    let stored = site.ok("replay read");
+    let stored = site.ok("broker replay read");
     assert!(stored.contains("late:expired"), "{stored}");
 }

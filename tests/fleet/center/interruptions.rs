@@ -20,7 +20,7 @@ fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) 
         releases += 1;
         let version = format!("9.0.{releases}");
         site.publish(&version, [script(&version, "").into_bytes(), noise(releases, 2 << 20)].concat(), "");
-        site.ok(&format!("upgrade {version} --gateway gw-0 {options}"));
+        site.ok(&format!("release rollout {version} --gateway gw-0 {options}"));
     };
     let acknowledged = std::thread::scope(|scope| {
         let load = scope.spawn(|| {
@@ -48,7 +48,7 @@ fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) 
     });
     site.gateways[0].wait_drained(PATIENCE);
     site.server.wait_delivered(site.gateways[0].stored());
-    let stored = site.ok("replay read");
+    let stored = site.ok("broker replay read");
     let numbers = stored
         .lines()
         .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap()["data"]["n"].as_u64());

@@ -21,7 +21,8 @@ impl Site {
     fn wait_layers(&mut self, gateway: &str, wanted: &[&str]) {
         self.wait_gateway(gateway, |gateway| {
             let layers = gateway["committed"]["layers"].as_array().into_iter().flatten();
-            let is_settled = gateway["assignment"]["sha256"] == gateway["committed"]["sha256"] && gateway["rollout"].is_null();
+            let is_settled =
+                gateway["assignment"]["sha256"] == gateway["committed"]["sha256"] && gateway["rollout"].is_null();
             is_settled && layers.map(|layer| layer["layer"].as_str().unwrap()).eq(wanted.iter().copied())
         });
     }

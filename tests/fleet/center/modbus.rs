@@ -7,7 +7,7 @@ use crate::support::modbus::ModbusDevice;
 #[ignore = "needs pymodbus"]
 fn pushed_modbus_device_is_committed_only_after_a_read() {
     let (site, device) = (Site::start(1, "trial_timeout = \"20s\""), ModbusDevice::start("pymodbus", "tcp", &[]));
-    let read = format!("modbus read {} 300 --gateway gw-0", device.url);
+    let read = format!("devices modbus read {} 300 --gateway gw-0", device.url);
     site.fails(&read, 1, "no [[modbus]] has the name or url");
     let push = |address: u16| {
         site.push_line(
@@ -19,7 +19,7 @@ fn pushed_modbus_device_is_committed_only_after_a_read() {
     assert!(site.gateways[0].status()["modbus"].is_null());
     site.ok(&push(7));
     assert!(site.ok(&read).contains("21.7"));
-    assert!(site.ok("modbus read meter 3 --table input --json --gateway gw-0").contains("[1003,1004]"));
+    assert!(site.ok("devices modbus read meter 3 --table input --json --gateway gw-0").contains("[1003,1004]"));
 
     let serial = "[[modbus]]\nname = \"modem\"\nurl = \"rtu:///dev/ttyUSB2\"\nvalues = []";
     site.fails(&site.push_line(serial, "--gateway gw-0"), 1, "allowed_files");
@@ -29,8 +29,10 @@ fn pushed_modbus_device_is_committed_only_after_a_read() {
 #[ignore = "needs pymodbus"]
 fn modbus_device_refuses_commands_and_has_its_unit_in_charts() {
     let (mut site, device) = (Site::start(1, "trial_timeout = \"10s\""), ModbusDevice::with_quirk("tcp", "none"));
-    let send = |site: &Site, name: &str, id: &str| site.gateways[0].cli(&["command", "send", name, "stop", "--id", id]);
-    let waiting = |site: &Site| site.ok("command list meter --gateway gw-0");
+    let send = |site: &Site, name: &str, id: &str| {
+        site.gateways[0].cli(&["devices", "command", "send", name, "stop", "--id", id])
+    };
+    let waiting = |site: &Site| site.ok("devices command list meter --gateway gw-0");
     assert_eq!(send(&site, "meter", "early").0, 0);
 
     // A document that is reverted costs no command.
@@ -44,8 +46,8 @@ fn modbus_device_refuses_commands_and_has_its_unit_in_charts() {
     let chart = site.server.wait_until("/v1/series?device=meter&name=p", |chart| chart["series"][0].is_object());
     assert_eq!(chart["series"][0]["unit"], "W", "{chart}");
     assert_eq!(waiting(&site), "");
-    site.fails("command send meter stop --gateway gw-0 --wait 60s", 1, "never writes to a machine");
-    site.fails("command send meter stop --gateway gw-0 --id early --wait 60s", 1, "never writes to a machine");
+    site.fails("devices command send meter stop --gateway gw-0 --wait 60s", 1, "never writes to a machine");
+    site.fails("devices command send meter stop --gateway gw-0 --id early --wait 60s", 1, "never writes to a machine");
     assert_eq!(send(&site, "meter-writer", "other").0, 0);
 }
 

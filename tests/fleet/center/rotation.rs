@@ -135,7 +135,7 @@ fn interrupted_rotation_goes_on_with_the_same_key() {
 fn gateway_that_was_away_keeps_its_release_when_the_release_key_is_rotated() {
     let mut site = Site::start(1, "upgrade_trial = \"1s\"");
     site.publish("9.0.1", script("9.0.1", ""), "");
-    site.ok("upgrade 9.0.1 --gateway gw-0 --wait");
+    site.ok("release rollout 9.0.1 --gateway gw-0 --wait");
     site.gateways[0].stop();
     let list = site.fails("keys rotate release", 64, "program of 9.0.1");
     let old_id = list.split("This revokes the key ").nth(1).unwrap()[..16].to_owned();
@@ -145,10 +145,10 @@ fn gateway_that_was_away_keeps_its_release_when_the_release_key_is_rotated() {
     site.gateways[0].start_again();
     site.wait_has_bundle("gw-0");
     site.gateways[0].kill_and_restart();
-    assert!(site.ok("logs --gateway gw-0").contains("started"));
+    assert!(site.ok("gateways logs gw-0").contains("started"));
     assert!(!site.gateways[0].log().contains("is revoked") && !site.gateways[0].log().contains("no longer trusted"));
     site.add(Gateway::builder(), "", "upgrade_trial = \"1s\"");
-    site.ok("upgrade 9.0.1 --gateway gw-1 --wait");
+    site.ok("release rollout 9.0.1 --gateway gw-1 --wait");
     site.wait_version("gw-0", "9.0.1");
     // The same passphrase opens the new key.
     site.publish("9.0.2", script("9.0.2", ""), "");

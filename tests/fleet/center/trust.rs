@@ -39,7 +39,7 @@ impl Site {
     }
 
     fn state_of(&self, name: &str) -> String {
-        self.ok("gateways").lines().find(|line| line.starts_with(name)).unwrap().to_owned()
+        self.ok("gateways list").lines().find(|line| line.starts_with(name)).unwrap().to_owned()
     }
 }
 
@@ -61,12 +61,12 @@ fn new_controller_key_reaches_an_idle_gateway_and_the_list_shows_who_lacks_it() 
 
     site.gateways[1].signal("CONT");
     site.wait_gateway("gw-1", |gateway| gateway["lacks_trust_bundle"] == false);
-    assert!(site.ok("logs --gateway gw-1").contains("applied the trusted signing keys"));
+    assert!(site.ok("gateways logs gw-1").contains("applied the trusted signing keys"));
 
     site.server.stop();
     fs::write(&controller, old).unwrap();
     site.server.restart();
-    site.fails("logs --gateway gw-0", 75, "restart it with the new key");
+    site.fails("gateways logs gw-0", 75, "restart it with the new key");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn gateway_leaves_a_stolen_server_when_it_next_asks_the_old_address() {
     drop(old_address);
     site.server.restart();
     wait_for_event(&site.gateways[0], &site.server);
-    assert!(site.ok("logs --gateway gw-0").contains("renewed the credentials"));
+    assert!(site.ok("gateways logs gw-0").contains("renewed the credentials"));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn program_of_a_revoked_release_key_never_starts() {
     let starts = site.server.path("starts");
     let count = || fs::read_to_string(&starts).unwrap().lines().count();
     site.publish("9.0.1", script("9.0.1", &format!("echo >> {}", starts.display())), "");
-    site.ok("upgrade 9.0.1 --gateway gw-0 --wait");
+    site.ok("release rollout 9.0.1 --gateway gw-0 --wait");
 
     site.gateways[0].stop();
     let before = count();
@@ -184,7 +184,7 @@ fn program_of_a_revoked_release_key_never_starts() {
     site.wait_trusts(0, "release_keys", NEW_RELEASE);
     // The version of the revoked program keeps no lower one out.
     site.publish("8.0.0", script("8.0.0", ""), &format!("--sign {}", site.key_file(NEW_RELEASE)));
-    site.ok("upgrade 8.0.0 --gateway gw-0 --wait");
+    site.ok("release rollout 8.0.0 --gateway gw-0 --wait");
     site.wait_version("gw-0", "8.0.0");
     assert_eq!(count(), before + 1, "the gateway has not fetched it again");
 }

@@ -32,7 +32,7 @@ impl Site {
 
     /// Rolls `version` out to the group, and checks that it fails with `reason` on one gateway, and reaches no other.
     fn expect_failure(&mut self, version: &str, reason: &str) -> String {
-        let said = self.fails(&format!("upgrade {version} --group plant --wait {WAVES}"), 1, reason);
+        let said = self.fails(&format!("release rollout {version} --group plant --wait {WAVES}"), 1, reason);
         assert!(said.contains(&format!("1 of {} gateways received it, 1 failed", self.gateways.len())), "{said}");
         for at in 0..self.gateways.len() {
             self.wait_version(&format!("gw-{at}"), INSTALLED);
@@ -64,18 +64,18 @@ fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
     let padding: String = crate::support::models::noise(1, 200_000).iter().map(|byte| format!("{byte:02x}")).collect();
     let first = script("9.0.1", "") + &padding;
     site.publish("9.0.1", &first, "");
-    site.ok(&format!("upgrade 9.0.1 --all --wait {WAVES}"));
+    site.ok(&format!("release rollout 9.0.1 --all --wait {WAVES}"));
     site.wait_version("gw-0", "9.0.1");
     site.wait_version("gw-1", "9.0.1");
 
     let base = format!("--base {}={}", tidegate_fleet::release::processor(), site.file("base", first));
     site.publish("9.0.2", script("9.0.2", "") + &padding, &base);
-    site.ok("upgrade 9.0.2 --gateway gw-0 --wait");
+    site.ok("release rollout 9.0.2 --gateway gw-0 --wait");
     site.gateways[0].kill_and_restart();
     site.wait_gateway("gw-0", |gateway| gateway["health"]["restarts"] == 3 && gateway["software"] == "9.0.2");
     assert!(site.ok("release list").contains("0.00 MB"), "the patch is tiny");
 
-    site.fails("upgrade 9.0.1 --gateway gw-0", 64, "--rollback");
+    site.fails("release rollout 9.0.1 --gateway gw-0", 64, "--rollback");
     // A cloud can assign any release that was ever signed.
     let url = format!("{}/v1/models/tidegate/assign", site.server.url());
     let request = site.server.agent().post(url).header("authorization", site.server.bearer());
@@ -85,10 +85,10 @@ fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
     });
 
     let artifact = site.server.path("offline-keys/artifact.key").display().to_string();
-    site.fails(&format!("upgrade 9.0.1 --gateway gw-0 --rollback --sign {artifact}"), 64, "release_keys");
-    site.ok("upgrade 9.0.1 --gateway gw-0 --rollback --wait");
+    site.fails(&format!("release rollout 9.0.1 --gateway gw-0 --rollback --sign {artifact}"), 64, "release_keys");
+    site.ok("release rollout 9.0.1 --gateway gw-0 --rollback --wait");
     site.wait_version("gw-0", "9.0.1");
-    site.ok(&format!("upgrade {INSTALLED} --all --rollback --wait"));
+    site.ok(&format!("release rollout {INSTALLED} --all --rollback --wait"));
     site.wait_version("gw-0", INSTALLED);
     site.wait_version("gw-1", INSTALLED);
     site.gateways[0].stop();
@@ -98,9 +98,9 @@ fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
 fn aborted_rollback_does_not_bring_the_newer_release_back() {
     let mut site = Site::start(2, SHORT_TRIAL);
     site.publish("9.0.1", script("9.0.1", ""), "");
-    site.ok("upgrade 9.0.1 --all --wait --waves 100% --soak 0s");
+    site.ok("release rollout 9.0.1 --all --wait --waves 100% --soak 0s");
     site.gateways[1].kill9();
-    site.ok(&format!("upgrade {INSTALLED} --all --rollback --waves 100%"));
+    site.ok(&format!("release rollout {INSTALLED} --all --rollback --waves 100%"));
     let reported = |gateway: &serde_json::Value, outcome| {
         gateway["models"]["reported"][0]["version"] == 2 && gateway["models"]["reported"][0]["outcome"] == outcome
     };
@@ -155,31 +155,35 @@ fn an_upgrade_during_an_outage_is_tried_again() {
     let (once, pid) = (site.server.path("once").display().to_string(), site.server.pid().unwrap());
     site.publish("9.0.1", script("9.0.1", &format!("mkdir {once} && kill -STOP {pid}")), "");
     // The server may stop before it answers.
-    let line = ["upgrade", "9.0.1", "--gateway", "gw-0", "--config", site.server.config()];
+    let line = ["release", "rollout", "9.0.1", "--gateway", "gw-0", "--config", site.server.config()];
     let _command = crate::support::process::Running(std::process::Command::new(BINARY).args(line).spawn().unwrap());
     site.gateways[0].wait_for("to give up for now", PATIENCE, |own| own.log().contains("tried again once it can"));
     site.server.signal("CONT");
-    site.wait_gateway("gw-0", |gateway| gateway["software"] == "9.0.1" && gateway["models"]["reported"][0]["outcome"] == "active");
+    site.wait_gateway("gw-0", |gateway| {
+        gateway["software"] == "9.0.1" && gateway["models"]["reported"][0]["outcome"] == "active"
+    });
 }
 
 #[test]
 fn an_aborted_trial_ends_and_a_damaged_release_gives_way_to_the_installed_program() {
     let mut site = Site::start(1, "upgrade_trial = \"1h\"");
     site.publish("9.0.1", script("9.0.1", ""), "");
-    site.ok("upgrade 9.0.1 --gateway gw-0 --id first");
+    site.ok("release rollout 9.0.1 --gateway gw-0 --id first");
     site.wait_version("gw-0", "9.0.1");
-    assert!(site.ok("gateways").contains("upgrade on trial"));
+    assert!(site.ok("gateways list").contains("upgrade on trial"));
     site.ok("rollout abort first");
     site.wait_version("gw-0", INSTALLED);
 
     site.gateways[0].edit_config("1h", "1s");
-    site.ok("upgrade 9.0.1 --gateway gw-0 --wait");
+    site.ok("release rollout 9.0.1 --gateway gw-0 --wait");
     site.gateways[0].stop();
     let files = fs::read_dir(site.gateways[0].data_dir().join("programs")).unwrap().flatten();
     files.filter(|file| file.file_name() != "state").for_each(|file| fs::write(file.path(), "#!/bin/sh\n").unwrap());
     site.gateways[0].start_again();
-    site.wait_gateway("gw-0", |gateway| gateway["software"] == INSTALLED && gateway["problems"][0]["code"] == "upgrade-fallback");
-    site.ok("upgrade 9.0.1 --gateway gw-0 --wait");
+    site.wait_gateway("gw-0", |gateway| {
+        gateway["software"] == INSTALLED && gateway["problems"][0]["code"] == "upgrade-fallback"
+    });
+    site.ok("release rollout 9.0.1 --gateway gw-0 --wait");
     site.wait_version("gw-0", "9.0.1");
 }
 
@@ -193,11 +197,11 @@ fn a_gateway_that_joined_without_upgrades_or_runs_in_a_container_refuses() {
         run(Path::new(BINARY), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
     assert_eq!(code, 0, "{said}");
     site.wait_version("gw-0", INSTALLED);
-    site.fails("upgrade 9.0.1 --gateway gw-0 --wait", 1, "downlink.upgrades = true");
+    site.fails("release rollout 9.0.1 --gateway gw-0 --wait", 1, "downlink.upgrades = true");
 
     site.gateways[0].stop();
     let mut command = std::process::Command::new(BINARY);
     command.args(["edge", "--config", site.gateways[0].config()]).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
     let _pod = crate::support::process::Running(command.spawn().unwrap());
-    site.fails("upgrade 9.0.1 --gateway gw-0 --wait", 1, "runs in a container");
+    site.fails("release rollout 9.0.1 --gateway gw-0 --wait", 1, "runs in a container");
 }

@@ -36,7 +36,9 @@ fn gateway_that_reports_the_last_list_version_affects_only_itself() {
     lists["group:plant"]["version"] = json!(VERSION_MAX - 1);
     fs::write(&file, lists.to_string()).unwrap();
     site.gateways[1].start_again();
-    site.wait_gateway("gw-1", |gateway| gateway["health"]["device_lists"].to_string().contains(&(VERSION_MAX - 1).to_string()));
+    site.wait_gateway("gw-1", |gateway| {
+        gateway["health"]["device_lists"].to_string().contains(&(VERSION_MAX - 1).to_string())
+    });
 
     site.fails("devices disable pump --group plant", 0, "does not reach gw-1,");
     site.fails("devices enable pump --group plant --wait", 75, NEW_EPOCH);
@@ -68,8 +70,10 @@ fn restored_server_undoes_nothing_until_a_new_epoch() {
     fs::remove_dir_all(&data).unwrap();
     copy(&backup, &data);
     site.server.restart();
-    site.wait_gateway("gw-0", |gateway| gateway["ahead"] == true && gateway["unknown_device_lists"][0] == "group:plant");
-    assert!(site.ok("gateways").contains(NEW_EPOCH));
+    site.wait_gateway("gw-0", |gateway| {
+        gateway["ahead"] == true && gateway["unknown_device_lists"][0] == "group:plant"
+    });
+    assert!(site.ok("gateways list").contains(NEW_EPOCH));
     // The first change has the version of the gateway's list, and the second a higher one.
     for device in ["valve", "fan"] {
         site.fails(&format!("devices add {device} --group plant --wait"), 75, NEW_EPOCH);
@@ -79,7 +83,7 @@ fn restored_server_undoes_nothing_until_a_new_epoch() {
     site.start_epoch();
     // Another epoch would not help, and the gateway is not "ok".
     site.wait_gateway("gw-0", |gateway| gateway["needs_epoch"] == false);
-    let listed = site.ok("gateways");
+    let listed = site.ok("gateways list");
     assert!(listed.contains("push a document or change a device") && !listed.contains(NEW_EPOCH), "{listed}");
     site.ok(&site.push_line(&format!("{REQUIRED}[http]\nmax_batch = 7\n"), "--gateway gw-0"));
     site.fails("devices remove pump --group plant --wait", 0, "repeat the changes that were lost");
@@ -105,7 +109,9 @@ fn recovery_replaces_a_thiefs_document_or_says_that_it_still_runs() {
     site.server.restart();
     site.gateways.iter().for_each(|gateway| gateway.signal("HUP"));
     // The restored reports name this document too, but in the old epoch.
-    site.wait_gateway("gw-0", |name| name["accepted"]["epoch"].as_u64() > Some(0) && name["committed"]["sha256"] == own);
+    site.wait_gateway("gw-0", |name| {
+        name["accepted"]["epoch"].as_u64() > Some(0) && name["committed"]["sha256"] == own
+    });
     site.wait_gateway("gw-1", |name| name["ahead"] == true && name["needs_epoch"] == false);
     site.ok("config rollback --gateway gw-1 --to local --wait");
     site.wait_gateway("gw-1", |name| name["ahead"] == false && name["committed"]["sha256"].is_null());

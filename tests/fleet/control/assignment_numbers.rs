@@ -72,7 +72,7 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     let text = problem(&site, NEW_EPOCH);
     assert!(text.contains("gateway press-7 reports an assignment"), "{text}");
     site.clouds[0].wait_for("the warning", STOP, |cloud| cloud.log().contains(NEW_EPOCH));
-    let (_, out, _) = site.cli(0, &["gateways"]);
+    let (_, out, _) = site.cli(0, &["gateways", "list"]);
     assert!(out.contains(NEW_EPOCH), "{out}");
     let gateway = site.get(0, "/v1/gateways/press-7");
     assert_eq!((&gateway["ahead"], &gateway["committed"]["version"]), (&json!(true), &json!(2)), "{gateway:#}");

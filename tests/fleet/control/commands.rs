@@ -50,10 +50,10 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     let done = push(&path("bad.toml", &document(3, BAD)), &["--gateway", "press-2"]);
     told(&done, 1, &["aborted", "1 failed", "failed: press-2: not-connected"]);
     site.wait(0, "/v1/gateways/press-2", |gateway| gateway["assignment"]["outstanding"] == false);
-    let gateways = site.cli(0, &["gateways", "--group", "plant-7"]);
+    let gateways = site.cli(0, &["gateways", "list", "--group", "plant-7"]);
     told(&gateways, 0, &["press-1", "group:plant-7 1 + gateway 2", "ok"]);
     assert_eq!(gateways.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", gateways.1);
-    told(&site.cli(0, &["gateways", "press-9"]), 64, &["press-9", "never reported"]);
+    told(&site.cli(0, &["gateways", "show", "press-9"]), 64, &["press-9", "never reported"]);
 
     let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["first", "created version 1", "aborted", "(unverified)", "controller"]);
@@ -85,7 +85,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(&site.cli(0, &["rollout", "show", "slower"]), 64, &["no rollout"]);
     let nobody = crate::support::process::run(
         std::path::Path::new(env!("CARGO_BIN_EXE_tidegate")),
-        &["gateways", "--cloud", "http://127.0.0.1:1"],
+        &["gateways", "list", "--cloud", "http://127.0.0.1:1"],
     );
     told(&nobody, 75, &["cannot reach the cloud"]);
 }
@@ -94,8 +94,9 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
 async fn device_command_is_signed_and_written_to_gateway_topic() {
     let site = start_site("devices", 1, "");
     site.wait_ready(0);
-    let send =
-        |more: &[&str]| site.cli(0, &[&["command", "send", "sensor-3", "reboot", "--gateway", "press-7"], more].concat());
+    let send = |more: &[&str]| {
+        site.cli(0, &[&["devices", "command", "send", "sensor-3", "reboot", "--gateway", "press-7"], more].concat())
+    };
     told(&send(&[]), 64, &["there is no gateway press-7"]);
     told(&site.cli(0, &["gateways", "set", "press-7", "--group", "new"]), 0, &[]);
     told(&send(&["--id", "c1", "--data", "{\"in\":1.0}", "--expires", "1h"]), 0, &["c1"]);
@@ -148,7 +149,7 @@ async fn operator_log_names_operator_identified_by_token() {
     let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["anna"]);
     assert!(!done.1.contains("unverified"), "{}", done.1);
-    let orders = site.cli(0, &["operator-log"]);
+    let orders = site.cli(0, &["operators", "log"]);
     told(&orders, 0, &["anna", "POST /v1/rollouts", "rollout one", "POST /v1/documents"]);
     // A viewer's change is denied and does not appear in the operator log.
     let (viewer, hash) = (dir.path().join("viewer"), super::site::sha256("ben-s3cret"));
@@ -156,7 +157,7 @@ async fn operator_log_names_operator_identified_by_token() {
     std::fs::write(&operators, format!("ben = {{ role = \"viewer\", token = \"{hash}\" }}\n")).unwrap();
     let viewer = viewer.display().to_string();
     told(&site.cli(0, &["rollout", "abort", "one", "--token-file", &viewer]), 64, &["403", "viewer", "operator"]);
-    assert_eq!(site.cli(0, &["operator-log"]), orders);
+    assert_eq!(site.cli(0, &["operators", "log"]), orders);
     // An operator removed from the file loses access.
     std::fs::write(&operators, "").unwrap();
     let abort = ["rollout", "abort", "one", "--token-file", &token];

@@ -85,7 +85,7 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
     let gateway = site.get(0, "/v1/gateways/press-7");
     assert_eq!((&gateway["decided"], &gateway["software"]), (&json!(null), &json!("test")), "{gateway:#}");
     assert_eq!(gateway["key_conflict"]["reports"], 3, "{gateway:#}");
-    let (code, out, err) = site.cli(0, &["gateways", "press-7"]);
+    let (code, out, err) = site.cli(0, &["gateways", "show", "press-7"]);
     assert!(code == 0 && out.contains("tidegate gateways replace press-7"), "{out}{err}");
 
     // A validly signed number that was never assigned: the gateway belonged to another cloud or is compromised.
@@ -159,7 +159,7 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
     let shown = page["items"].as_array().unwrap().len();
     assert!(shown < TALKERS && page["next"].is_string(), "{shown}");
     assert!(page.to_string().len() < 9 << 20, "{}", page.to_string().len());
-    let (code, out, err) = site.cli(0, &["gateways", "--json"]);
+    let (code, out, err) = site.cli(0, &["gateways", "list", "--json"]);
     assert_eq!((code, out.lines().count()), (0, TALKERS), "{err}");
     tasks.stop(Duration::from_secs(5)).await;
 }

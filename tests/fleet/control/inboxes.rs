@@ -44,8 +44,9 @@ async fn terminated_inbox_topic_does_not_block_cloud_messages_to_other_gateways(
     let tasks = Tasks::new();
     let inboxes = FanoutWriter::new(&tasks, cluster.clone(), Clock::system());
     let messages = |round: usize| {
-        let message =
-            move |n| (names::Shard::FIRST.inbox_topic("many", &format!("gateway-{n}")), message(&format!("{round}-{n}")));
+        let message = move |n| {
+            (names::Shard::FIRST.inbox_topic("many", &format!("gateway-{n}")), message(&format!("{round}-{n}")))
+        };
         (0..gateways).map(message).collect::<Vec<_>>()
     };
     for round in 0..3 {

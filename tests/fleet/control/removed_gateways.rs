@@ -49,11 +49,17 @@ async fn replaced_key_stays_out_after_a_cloud_restart() {
     site.replace_key(0, "press-7");
 
     let gateway = restart(&mut site);
-    assert!(gateway["key"] == id(true) && gateway["last_seen_at"].is_null() && gateway["key_conflict"].is_null(), "{gateway:#}");
+    assert!(
+        gateway["key"] == id(true) && gateway["last_seen_at"].is_null() && gateway["key_conflict"].is_null(),
+        "{gateway:#}"
+    );
     report(&site, "press-7", true).await;
     site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);
     let gateway = restart(&mut site);
-    assert!(gateway["key"] == id(true) && gateway["present"] == true && gateway["key_conflict"].is_null(), "{gateway:#}");
+    assert!(
+        gateway["key"] == id(true) && gateway["present"] == true && gateway["key_conflict"].is_null(),
+        "{gateway:#}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -54,7 +54,8 @@ async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
         gateways["items"].as_array().unwrap().iter().all(|n| n["assignment"]["outstanding"] == false)
     });
     let gateway = site.get(0, "/v1/gateways");
-    let gateway = gateway["items"].as_array().unwrap().iter().find(|n| n["assignment"]["rollout"] == "two").unwrap().clone();
+    let gateway =
+        gateway["items"].as_array().unwrap().iter().find(|n| n["assignment"]["rollout"] == "two").unwrap().clone();
     assert_eq!(gateway["assignment"]["version"], 1, "{gateway:#}");
     let history = site.get(0, &format!("/v1/history?gateway={}", gateway["gateway"].as_str().unwrap()));
     let outcomes: Vec<_> = history["assignments"].as_array().unwrap().iter().map(|a| a["outcome"].clone()).collect();
@@ -69,7 +70,9 @@ async fn rollout_completes_although_leader_is_killed_in_every_wave() {
     fleet.install(names(10), "plant-7");
     for n in 0..2 {
         site.wait_ready(n);
-        site.wait(n, "/v1/gateways?state=present", |gateways| gateways["items"].as_array().is_some_and(|n| n.len() == 10));
+        site.wait(n, "/v1/gateways?state=present", |gateways| {
+            gateways["items"].as_array().is_some_and(|n| n.len() == 10)
+        });
     }
     let first = site.store(0, &document(1, "max_batch = 5"));
     let waves = [10, 30, 60, 100];

@@ -551,7 +551,11 @@ fn bundle_by_a_stranger(m: &Maker<'_>) -> String {
 /// Assignments for another gateway, or with a stale number or time.
 fn numbers() -> Vec<Entry> {
     vec![
-        message("for-another-gateway", |m| m.assigning(|a| a.gateway = "another".into()), Becomes::Refused("foreign-gateway")),
+        message(
+            "for-another-gateway",
+            |m| m.assigning(|a| a.gateway = "another".into()),
+            Becomes::Refused("foreign-gateway"),
+        ),
         message("taken-before", |m| m.last.to_owned(), Becomes::Nothing),
         message("older", |m| m.assigning(|a| a.number = m.last_number - 1), Becomes::Refused("older")),
         message(

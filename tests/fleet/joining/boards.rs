@@ -91,7 +91,7 @@ fn machine_that_joins_again_without_its_key_is_not_ok() {
     server.wait_delivered(2);
     let gateway = server.wait_until("/v1/gateways/second", |gateway| gateway["present"] == true);
     assert!(problems(&gateway).contains(&"joined-again"), "{gateway:#}");
-    let listed = server.succeed(&["gateways"]);
+    let listed = server.succeed(&["gateways", "list"]);
     assert!(listed.contains("This machine has joined before, as first"), "{listed}");
 
     server.succeed(&["gateways", "remove", "first"]);

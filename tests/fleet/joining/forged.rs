@@ -61,7 +61,8 @@ impl Loot {
 
 /// Returns the forged events that the audit lists, as `gateway reason events`.
 pub fn forged(audit: &Value) -> Vec<String> {
-    let line = |f: &Value| format!("{} {} {}", f["gateway"].as_str().unwrap(), f["reason"].as_str().unwrap(), f["events"]);
+    let line =
+        |f: &Value| format!("{} {} {}", f["gateway"].as_str().unwrap(), f["reason"].as_str().unwrap(), f["events"]);
     audit["forged"].as_array().into_iter().flatten().map(line).collect()
 }
 
@@ -97,7 +98,7 @@ pub async fn check_forged_events(server: &mut Server, tenant: &str) {
     assert!(said.contains("100 event(s) of lane telemetry in the name of victim were dead-lettered"), "{said}");
 
     // A replay checks the tags again, and still accepts what was sent before a revocation.
-    let count = |what: &[&str]| server.succeed(&[&["replay", "count"], what].concat());
+    let count = |what: &[&str]| server.succeed(&[&["broker", "replay", "count"], what].concat());
     assert!(count(&["--lane", "telemetry", "--gateway", "victim"]).starts_with("101 of"));
     assert!(count(&["--lane", "telemetry", "--gateway", "revoked"]).starts_with("1 of"));
     let dead = format!("{tenant}/telemetry/telemetry-dead");

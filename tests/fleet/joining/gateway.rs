@@ -65,7 +65,7 @@ fn gateway_with_a_token_in_its_image_buffers_then_joins_and_shows_no_secret() {
     let key = state["settings"]["key"].as_str().unwrap();
     let tag_secret = state["settings"]["tag_secrets"][&gateway.name].as_str().unwrap();
     let bundle = gateway.path("bundle.tar.gz");
-    assert_eq!(gateway.cli(&["support-bundle", "--out", bundle.to_str().unwrap()]).0, 0);
+    assert_eq!(gateway.cli(&["doctor", "support-bundle", "--out", bundle.to_str().unwrap()]).0, 0);
     let bundle = String::from_utf8(Command::new("tar").arg("-xzOf").arg(bundle).output().unwrap().stdout).unwrap();
     assert!(bundle.contains(&format!("joined as {}", gateway.name)), "{bundle}");
     let shown = [gateway.log(), server.log(), gateway.status().to_string(), gateway.metrics(), bundle].concat();
@@ -114,7 +114,8 @@ fn spare_with_a_newer_assignment_runs_the_document_of_the_gateway_that_it_replac
         gateway
     });
     server.succeed(&["gateways", "replace", "press-7", "--with", "spare"]);
-    spare.wait_status("to run it", |status| status["gateway"] == "press-7" && status["limits"]["batch_events_max"] == 5);
+    spare
+        .wait_status("to run it", |status| status["gateway"] == "press-7" && status["limits"]["batch_events_max"] == 5);
 }
 
 /// Waiting for the device's next event would take over a minute, and `--timeout` would end the push.
@@ -220,8 +221,8 @@ fn gateway_delivers_with_its_key_after_all_but_one_of_its_files_are_damaged() {
 fn gateway_on_its_own_delivers_beside_a_useless_token_and_joins_without_a_loss() {
     let mut server = Server::init_with(&[("join.required", "false")]);
     let (expired, valid, file) = (server.join_token(&["--expires", "1ms"]), server.join_token(&[]), server.path("own"));
-    server.succeed(&["access", "grant", "press-7"]);
-    fs::write(&file, server.succeed(&["access", "token", "press-7"])).unwrap();
+    server.succeed(&["broker", "access", "grant", "press-7"]);
+    fs::write(&file, server.succeed(&["broker", "access", "token", "press-7"])).unwrap();
     let builder =
         Gateway::builder().name("press-7").uplink(&format!("pulsar+ssl://localhost:{}", server.port), "tidegate");
     let mut gateway = builder.sections(&format!("token_file = {file:?}\nca_file = {:?}", server.ca_file())).start();
@@ -243,6 +244,6 @@ fn gateway_on_its_own_delivers_beside_a_useless_token_and_joins_without_a_loss()
     gateway.wait_joined();
     assert_eq!(server.wait_delivered(posted)["forged"], serde_json::json!([]));
     // A replay checks the tags again, and the first events have none.
-    let replayed = server.succeed(&["replay", "count", "--lane", "telemetry", "--gateway", "press-7"]);
+    let replayed = server.succeed(&["broker", "replay", "count", "--lane", "telemetry", "--gateway", "press-7"]);
     assert!(replayed.starts_with(&format!("{posted} of")), "{replayed}");
 }

@@ -62,7 +62,7 @@ impl Server {
     }
 
     fn has_permissions(&self, gateway: &str, role: &str) -> bool {
-        self.succeed(&["access", "grant", gateway, "--role", role, "--dry-run"]).contains("already has")
+        self.succeed(&["broker", "access", "grant", gateway, "--role", role, "--dry-run"]).contains("already has")
     }
 
     /// Asks for credentials with the key number `key`, also in ways that no gateway would.
@@ -99,7 +99,7 @@ impl Server {
 
     fn names(&self) -> Vec<String> {
         let name = |line: &str| serde_json::from_str::<Value>(line).unwrap()["gateway"].as_str().unwrap().to_owned();
-        self.succeed(&["gateways", "--json"]).lines().map(name).collect()
+        self.succeed(&["gateways", "list", "--json"]).lines().map(name).collect()
     }
 
     /// Waits until exactly `posted` events are stored besides those of trials, and none is missing or set aside.
@@ -121,10 +121,10 @@ fn bad_tokens_and_taken_names_are_explained_and_change_nothing() {
     let [expired, once, revoked, valid] =
         [&["--expires", "1ms"][..], &["--uses", "1"], &[], &[]].map(|options| server.join_token(options));
     let parsed = JoinToken::parse(&revoked, TokenKind::Gateway).unwrap();
-    server.succeed(&["join-token", "revoke", &parsed.secret.digest().to_string()[..12]]);
+    server.succeed(&["gateways", "token", "revoke", &parsed.secret.digest().to_string()[..12]]);
     let unknown = JoinToken { secret: SharedSecret::new([7; 32]), ..parsed.clone() }.reveal();
     let _first = start(machine("a").name("press-7").join(&once));
-    let tokens = server.succeed(&["join-token", "list"]);
+    let tokens = server.succeed(&["gateways", "token", "list"]);
 
     let (dir, config) = (server.path("second"), server.path("edge.toml"));
     fs::write(&config, format!("[gateway]\ndata_dir = {dir:?}\n")).unwrap();
@@ -139,7 +139,7 @@ fn bad_tokens_and_taken_names_are_explained_and_change_nothing() {
             run(Path::new(BINARY), &["join", token, "--id", name, "--config", config.to_str().unwrap()]);
         assert!(code == 64 && err.contains(problem), "{problem}: {code} {err}");
     }
-    assert_eq!((server.names(), server.succeed(&["join-token", "list"])), (vec!["press-7".to_owned()], tokens));
+    assert_eq!((server.names(), server.succeed(&["gateways", "token", "list"])), (vec!["press-7".to_owned()], tokens));
     let log = server.wait_until("/v1/operator-log", |log| log["items"].as_array().is_some_and(|all| all.len() == 5));
     let texts = log.to_string() + &server.log();
     assert!(!texts.contains(TokenKind::Gateway.prefix()) && !texts.contains(&parsed.secret.reveal()), "{texts}");
@@ -152,8 +152,11 @@ fn gateway_buffers_until_it_is_approved() {
     let mut gateway = machine("a").name("press-7").with_join_token(&token).start();
     post(&gateway, 3);
     wait_state(&mut gateway, "pending");
-    let listed = server.succeed(&["gateways"]);
-    assert!(["plant", "line=2", "tidegate gateways approve press-7"].iter().all(|part| listed.contains(part)), "{listed}");
+    let listed = server.succeed(&["gateways", "list"]);
+    assert!(
+        ["plant", "line=2", "tidegate gateways approve press-7"].iter().all(|part| listed.contains(part)),
+        "{listed}"
+    );
     assert!(!server.has_permissions("press-7", &server.role_of("press-7")));
     server.succeed(&["gateways", "approve", "press-7"]);
     server.wait_exact(3);
@@ -184,7 +187,9 @@ fn revoked_gateway_stays_out_after_its_replacement_got_its_document() {
     server.kill9();
     let address = ([127, 0, 0, 1], server.local_port).into();
     let mut broker = Tidegate::start_with_file(Path::new(BINARY), "broker", server.config().into(), address);
-    broker.wait_for("to grant", PATIENCE, |_| server.cli(&["access", "grant", "press-7", "--role", &old_role]).0 == 0);
+    broker.wait_for("to grant", PATIENCE, |_| {
+        server.cli(&["broker", "access", "grant", "press-7", "--role", &old_role]).0 == 0
+    });
     broker.kill9();
     server.restart();
     server.process.wait_for("to withdraw the role", PATIENCE, |cloud| cloud.log().contains("withdrew"));
@@ -229,7 +234,7 @@ fn clone_delivers_beside_the_original_until_it_gets_its_own_name() {
     post(&clone, 4);
     server.wait_delivered(9);
     server.wait_until(PRESS, |gateway| gateway["machines"][1]["hardware"] == "b");
-    let listed = server.succeed(&["gateways"]);
+    let listed = server.succeed(&["gateways", "list"]);
     assert!(listed.contains("tidegate gateways approve press-7 --machine b --as NEW"), "{listed}");
 
     server.succeed(&["gateways", "approve", "press-7", "--machine", "b", "--as", "press-8"]);
@@ -261,7 +266,7 @@ fn card_restored_on_the_same_hardware_needs_no_operator() {
     server.wait_until(PRESS, |name| {
         name["present"] == true && name["health"]["restarts"] == 1 && name["problems"][0].is_null()
     });
-    let listed = server.succeed(&["gateways"]);
+    let listed = server.succeed(&["gateways", "list"]);
     assert!(listed.lines().count() == 2 && listed.ends_with("ok\n"), "{listed}");
 }
 
@@ -313,7 +318,7 @@ fn receipt_neither_approves_another_name_nor_displaces_a_key_by_itself() {
         assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Pending { .. }));
         assert!(matches!(server.ask(1, "press-7", None, Some(&first)), JoinReply::Granted(_)));
     }
-    assert!(server.succeed(&["gateways"]).contains("claims this name"));
+    assert!(server.succeed(&["gateways", "list"]).contains("claims this name"));
     server.succeed(&["gateways", "approve", "press-7"]);
     assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Granted(_)));
     assert!(is_revoked(server.ask(1, "press-7", None, Some(&first))));
@@ -326,7 +331,7 @@ fn name_with_a_pushed_document_needs_approval() {
     fs::write(&file, "[http]\nmax_batch = 5\n").unwrap();
     server.succeed(&["config", "push", file.to_str().unwrap(), "--gateway", "future"]);
     assert!(matches!(server.ask(1, "future", Some(&server.join_token(&[])), None), JoinReply::Pending { .. }));
-    assert!(server.succeed(&["gateways"]).contains("tidegate gateways approve future"));
+    assert!(server.succeed(&["gateways", "list"]).contains("tidegate gateways approve future"));
 }
 
 #[test]
@@ -346,7 +351,7 @@ fn unreachable_cluster_delays_neither_joining_nor_revocation_at_the_other() {
     assert!(server.cli(&["gateways", "revoke", "press-7"]).2.contains("keeps trying"));
     assert!(!cluster.has_permissions("press-7", &role));
     server.wait_until("/v1/status", |status| status.to_string().contains("cannot access cluster dead"));
-    assert_eq!(server.cli(&["access", "grant", "press-8"]).0, 75);
+    assert_eq!(server.cli(&["broker", "access", "grant", "press-8"]).0, 75);
     assert!(cluster.has_permissions("press-8", "press-8"));
 }
 
@@ -355,7 +360,7 @@ fn removed_gateway_loses_topics_and_permissions_and_frees_its_name() {
     let mut server = Server::init();
     let mut gateway = start(machine("a").name("press-7").join(&server.join_token(&["--group", "plant"])));
     server.push_to_plant();
-    let (role, superuser) = (server.role_of("press-7"), server.succeed(&["access", "token", "admin"]));
+    let (role, superuser) = (server.role_of("press-7"), server.succeed(&["broker", "access", "token", "admin"]));
     let topics = |server: &Server| {
         let url = format!("http://127.0.0.1:{}/admin/v2/persistent/tidegate/control", server.local_port);
         let request = ureq::get(url).header("authorization", format!("Bearer {}", superuser.trim()));

@@ -103,7 +103,7 @@ fn gateways_from_one_image_join_once_each_despite_kills() {
 
     let audit = server.wait_delivered((count + count / 2) as u64);
     assert_eq!((&audit["totals"]["streams"], &audit["totals"]["missing"]), (&count.into(), &0.into()), "{audit}");
-    let listed = server.succeed(&["gateways", "--json"]);
+    let listed = server.succeed(&["gateways", "list", "--json"]);
     let listed: Vec<serde_json::Value> = listed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(listed.iter().all(|name| name["machines"].as_array().unwrap().len() == 1), "{listed:#?}");
     let names: BTreeSet<&str> = listed.iter().map(|name| name["gateway"].as_str().unwrap()).collect();

@@ -3,8 +3,8 @@
 mod boards;
 mod forged;
 mod gateway;
-mod kill_nine;
 mod gateways;
+mod kill_nine;
 mod pulsar;
 mod recovery;
 mod server;

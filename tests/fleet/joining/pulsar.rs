@@ -59,8 +59,8 @@ async fn joined_gateways_deliver_renew_and_cannot_forge_on_pulsar() {
 
     // Each gateway has also sent one event for the document's trial.
     for (gateway_name, events) in [("a", sent + 1), ("b", 21), ("c", 11)] {
-        let audit =
-            server.wait_until(&format!("/v1/audit?gateway={gateway_name}"), |audit| audit["totals"]["delivered"] == events);
+        let audit = server
+            .wait_until(&format!("/v1/audit?gateway={gateway_name}"), |audit| audit["totals"]["delivered"] == events);
         assert_eq!(audit["totals"]["missing"], 0, "{audit}");
     }
     server.succeed(&["gateways", "remove", "c"]);
@@ -79,8 +79,10 @@ fn check_large_fleet(pulsar: &SecuredPulsar) {
     let join = |name| Gateway::builder().name(name).join(&token).start();
     let mut early = join("early");
     server.wait_until("/v1/gateways/early", |gateway_name| gateway_name["present"] == true);
-    assert!(server.succeed(&["provision", "--gateways", "1100"]).contains("create namespace large/control-22"));
-    assert!(server.succeed(&["provision"]).contains("nothing to do"));
+    assert!(
+        server.succeed(&["broker", "provision", "--gateways", "1100"]).contains("create namespace large/control-22")
+    );
+    assert!(server.succeed(&["broker", "provision"]).contains("nothing to do"));
     server.stop();
     server.restart();
     let [mut late, mut stolen] = ["late", "stolen"].map(join);
@@ -89,13 +91,13 @@ fn check_large_fleet(pulsar: &SecuredPulsar) {
     server.wait_until("/v1/status", |status| status["control"]["present"] == 3);
     let push = ["config", "push", document.to_str().unwrap(), "--all", "--waves", "100%", "--soak", "0s", "--wait"];
     server.succeed(&push);
-    server.succeed(&["logs", "--gateway", "late"]);
+    server.succeed(&["gateways", "logs", "late"]);
     let sharded = || (1..=22).map(|shard| admin(&format!("persistent/large/control-{shard}"))).collect::<String>();
     assert!(sharded().contains("inbox-late") && !sharded().contains("early"), "{}", sharded());
     let roles = admin("persistent/large/telemetry/telemetry/permissions");
     assert!(roles.contains("gw.*") && roles.contains("gw.early.") && !roles.contains("gw.late."), "{roles}");
 
-    let missing = server.succeed(&["access", "grant", "late", "--role", "other", "--dry-run"]);
+    let missing = server.succeed(&["broker", "access", "grant", "late", "--role", "other", "--dry-run"]);
     assert!(missing.contains("reports/gateways-1") && !missing.contains("control/"), "{missing}");
 
     // The lanes still accept a revoked gateway, so it learns from the loss of its inbox.
@@ -112,7 +114,9 @@ fn check_large_fleet(pulsar: &SecuredPulsar) {
     }
     server.restart();
     for gateway_name in ["early", "late"] {
-        server.wait_until(&format!("/v1/gateways/{gateway_name}"), |gateway_name| gateway_name["committed"]["version"].is_number());
+        server.wait_until(&format!("/v1/gateways/{gateway_name}"), |gateway_name| {
+            gateway_name["committed"]["version"].is_number()
+        });
         server.wait_until(&format!("/v1/audit?gateway={gateway_name}"), |audit| audit["totals"]["delivered"] == 11);
     }
     let streams = server.get("/v1/audit").unwrap()["streams"].to_string();

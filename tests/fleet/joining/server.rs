@@ -63,7 +63,9 @@ fn four_commands_give_a_fleet_with_a_pushed_document_and_an_exact_audit() {
     let token = server.join_token(&["--group", "plant-7"]);
     let gateways = ["press-1", "press-2", "press-3"].map(|name| Gateway::builder().name(name).join(&token).start());
     let has_reported = |gateway_name: &&serde_json::Value| gateway_name["present"] == true;
-    server.wait_until("/v1/gateways", |names| names["items"].as_array().unwrap().iter().filter(has_reported).count() == 3);
+    server.wait_until("/v1/gateways", |names| {
+        names["items"].as_array().unwrap().iter().filter(has_reported).count() == 3
+    });
 
     let push = format!("config push {} --group plant-7 --waves 100% --soak 0s --wait --timeout 60s", document(&server));
     assert!(server.succeed(&words(&push)).contains("3 of 3 gateways"));
@@ -110,22 +112,22 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
     server.wait_until("/v1/gateways/press-7", |name| name["present"] == true);
     let (file, archive) = (document(&server), server.path("support.tar.gz").display().to_string());
     for (line, shows) in [
-        ("check", "join.required = true"),
-        ("gateways", "press-7"),
+        ("doctor config", "join.required = true"),
+        ("gateways list", "press-7"),
         ("audit", "press-7"),
-        ("replay count", "1 of 1 events"),
-        ("join-token list", "admin"),
-        ("provision", "nothing to do"),
-        ("access grant press-8", "now has permission"),
-        ("access token press-8", "."),
-        ("command send sensor-1 reboot --gateway press-7", "-"),
+        ("broker replay count", "1 of 1 events"),
+        ("gateways token list", "admin"),
+        ("broker provision", "nothing to do"),
+        ("broker access grant press-8", "now has permission"),
+        ("broker access token press-8", "."),
+        ("devices command send sensor-1 reboot --gateway press-7", "-"),
         (&format!("model publish anomaly {file}"), "is published"),
         ("model list", "anomaly"),
         ("keys bundle", "Signed trust bundle"),
         ("rollout list", ""),
         ("config history", ""),
-        ("operator-log", "POST /v1/join-tokens"),
-        (&format!("support-bundle --out {archive}"), "metrics.txt"),
+        ("operators log", "POST /v1/join-tokens"),
+        (&format!("doctor support-bundle --out {archive}"), "metrics.txt"),
     ] {
         let out = server.succeed(&words(line));
         assert!(out.contains(shows), "{line}: {out}");
@@ -166,39 +168,39 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
 fn login_token_is_all_that_an_operator_needs_on_another_machine() {
     let (server, other, laptop) = (Server::init(), Server::init(), Laptop::new());
     let saved = laptop.0.path().join("tidegate/login.json");
-    laptop.fail(&format!("login {}", server.join_token(&[])), "this is a join token");
-    laptop.fail(&format!("login {} --cloud {}", server.token(), other.url()), "does not have the root key");
+    laptop.fail(&format!("operators login {}", server.join_token(&[])), "this is a join token");
+    laptop.fail(&format!("operators login {} --cloud {}", server.token(), other.url()), "does not have the root key");
     assert!(!saved.exists());
 
-    let printed = server.said.lines().find_map(|line| line.strip_prefix("  tidegate login ")).unwrap();
-    assert!(laptop.succeed(&format!("login {printed}")).contains("as admin (admin)"));
+    let printed = server.said.lines().find_map(|line| line.strip_prefix("  tidegate operators login ")).unwrap();
+    assert!(laptop.succeed(&format!("operators login {printed}")).contains("as admin (admin)"));
     assert_eq!(fs::metadata(&saved).unwrap().mode() & 0o077, 0);
-    assert!(laptop.succeed("operator-log").contains("POST /v1/join-tokens"));
-    assert!(!laptop.succeed(&format!("operator-log --config {}", other.config())).contains("POST"));
-    laptop.fail(&format!("operator-log --cloud {}", server.url()), "certificate");
+    assert!(laptop.succeed("operators log").contains("POST /v1/join-tokens"));
+    assert!(!laptop.succeed(&format!("operators log --config {}", other.config())).contains("POST"));
+    laptop.fail(&format!("operators log --cloud {}", server.url()), "certificate");
 
     let token = server.succeed(&words("operators add wall --role viewer"));
-    assert!(laptop.succeed(&format!("login {}", token.trim())).contains("as wall (viewer)"));
-    laptop.fail("join-token create", "403");
+    assert!(laptop.succeed(&format!("operators login {}", token.trim())).contains("as wall (viewer)"));
+    laptop.fail("gateways token create", "403");
     server.succeed(&words("operators remove wall"));
-    laptop.fail("gateways", "401");
-    laptop.fail(&format!("login {}", token.trim()), "401");
+    laptop.fail("gateways list", "401");
+    laptop.fail(&format!("operators login {}", token.trim()), "401");
 
     // As on a server that was set up by hand.
     let (operators, file) = (server.path("operators.toml"), laptop.0.path().join("anna.token"));
     let (_, token, _) = run(Path::new(BINARY), &words(&format!("operators add anna --file {}", operators.display())));
     fs::write(&file, token).unwrap();
-    let login = format!("login --cloud {} --token-file {} --ca-file", server.url(), file.display());
+    let login = format!("operators login --cloud {} --token-file {} --ca-file", server.url(), file.display());
     laptop.fail(&format!("{login} {}", other.ca_file().display()), "certificate");
     assert!(laptop.succeed(&format!("{login} {}", server.ca_file().display())).contains("as anna (operator)"));
-    laptop.succeed("gateways");
+    laptop.succeed("gateways list");
 }
 
 #[test]
 fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     let (mut server, laptop) = (Server::init(), Laptop::new());
     let token = server.join_token(&[]);
-    laptop.succeed(&format!("login {}", server.token()));
+    laptop.succeed(&format!("operators login {}", server.token()));
     let [online, mut off] = ["online", "off"].map(|name| Gateway::builder().name(name).join(&token).start());
     off.stop();
     let (old_ca, old_key) = (server.path("old-ca.pem"), fs::read(server.path("cloud/server.key")).unwrap());
@@ -214,7 +216,7 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     }
     assert!(server::agent(&old_ca).get(format!("{}/healthz", server.url())).call().is_err());
     assert_ne!(fs::read(server.path("cloud/server.key")).unwrap(), old_key);
-    assert_eq!(server.cli(&["check"]).2, "");
+    assert_eq!(server.cli(&["doctor", "config"]).2, "");
     post(&online, 1);
     server.wait_delivered(1);
 
@@ -228,12 +230,14 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     // The gateway that was online may first have got a bundle with two CAs.
     let newest = server.get("/v1/status").unwrap()["control"]["bundle"].take();
     for gateway in [&online, &off, &late] {
-        server.wait_until(&format!("/v1/gateways/{}", gateway.name), |gateway_name| gateway_name["health"]["bundle"] == newest);
+        server.wait_until(&format!("/v1/gateways/{}", gateway.name), |gateway_name| {
+            gateway_name["health"]["bundle"] == newest
+        });
         let trusted = fs::read_to_string(gateway.data_dir().join("broker-ca.pem")).unwrap();
         assert_eq!(trusted, fs::read_to_string(server.ca_file()).unwrap(), "{}", gateway.name);
     }
-    assert!(laptop.succeed("gateways").contains("late"));
-    Laptop::new().succeed(&format!("login {}", server.token()));
+    assert!(laptop.succeed("gateways list").contains("late"));
+    Laptop::new().succeed(&format!("operators login {}", server.token()));
 }
 
 #[test]
@@ -317,14 +321,14 @@ fn server_renews_its_certificate_at_its_start_and_while_it_runs() {
     );
     assert_ne!(fs::read_to_string(server.path("cloud/server.pem")).unwrap(), expired);
     Gateway::builder().name("press-8").join(&token).start().wait_joined();
-    server.succeed(&["gateways"]);
+    server.succeed(&["gateways", "list"]);
 }
 
 /// Another server's embedded broker stands in for the cluster.
 #[test]
 fn init_rejects_a_token_key_that_the_cluster_does_not_use() {
     let (cluster, laptop) = (Server::init(), Laptop::new());
-    fs::write(cluster.path("superuser.token"), cluster.succeed(&words("access token admin"))).unwrap();
+    fs::write(cluster.path("superuser.token"), cluster.succeed(&words("broker access token admin"))).unwrap();
     let (dir, of_cluster, address) = (laptop.0.path(), cluster.dir().display(), format!("{HOST}:{}", cluster.port));
     let init = format!(
         "init --name {HOST} --dir {} --tenant second --pulsar pulsar+ssl://{address} --admin https://{address} \
@@ -334,5 +338,7 @@ fn init_rejects_a_token_key_that_the_cluster_does_not_use() {
     laptop.fail(&format!("{init}/cloud/join.secret"), "rejects a token signed with --token-key-file");
     assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
     assert!(laptop.succeed(&format!("{init}/cloud/broker.secret")).contains("can also make superuser tokens"));
-    assert!(laptop.succeed(&format!("provision --config {}/cloud.toml", dir.display())).contains("nothing to do"));
+    assert!(
+        laptop.succeed(&format!("broker provision --config {}/cloud.toml", dir.display())).contains("nothing to do")
+    );
 }

@@ -26,15 +26,15 @@ fn gateways_name_their_token_and_one_command_revokes_them_all() {
     let (leaked, other) = (server.join_token(&[]), server.join_token(&[]));
     let [honest, mut first, mut second] = [("honest", &other), ("first", &leaked), ("second", &leaked)]
         .map(|(name, token)| Gateway::builder().name(name).join(token).start());
-    let listed = server.succeed(&["gateways"]);
+    let listed = server.succeed(&["gateways", "list"]);
     let names = listed.lines().filter(|row| row.contains(&id_of(&leaked))).filter_map(|row| row.split(' ').next());
     assert_eq!(names.collect::<Vec<_>>(), ["first", "second"], "{listed}");
     server.succeed(&["gateways", "approve", "second", "--as", "renamed"]);
     wait_membership(&mut second, "renamed", "joined");
 
-    assert!(server.succeed(&["join-token", "revoke", &id_of(&leaked)]).contains("--gateways"));
+    assert!(server.succeed(&["gateways", "token", "revoke", &id_of(&leaked)]).contains("--gateways"));
     assert_eq!(server.get("/v1/gateways/first").unwrap()["standing"], "joined");
-    server.succeed(&["join-token", "revoke", &id_of(&leaked), "--gateways"]);
+    server.succeed(&["gateways", "token", "revoke", &id_of(&leaked), "--gateways"]);
     wait_membership(&mut first, "first", "revoked");
     wait_membership(&mut second, "renamed", "revoked");
     post(&honest, 1);
@@ -95,7 +95,7 @@ fn key_that_the_server_does_not_know_is_listed_and_can_be_approved() {
     });
     wait_membership(&mut gateway, "loot", "refused");
     let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
-    let listed = server.succeed(&["gateways"]);
+    let listed = server.succeed(&["gateways", "list"]);
     assert!(listed.lines().any(|row| row.starts_with(&key) && row.contains("loot")), "{listed}");
     assert_eq!(server.get("/v1/gateways").unwrap()["items"].as_array().unwrap().len(), 1, "it is no gateway yet");
 
@@ -103,7 +103,7 @@ fn key_that_the_server_does_not_know_is_listed_and_can_be_approved() {
     server.succeed(&["gateways", "approve", "press-7", "--key", &key]);
     gateway.signal("HUP");
     assert_delivers_as(&mut server, &mut gateway, "press-7");
-    let listed = server.succeed(&["gateways"]);
+    let listed = server.succeed(&["gateways", "list"]);
     assert!(listed.contains("plant") && !listed.contains("UNKNOWN KEY"), "{listed}");
 }
 
@@ -112,12 +112,15 @@ fn mistaken_revocation_or_removal_is_undone_at_the_center() {
     for mistake in ["revoke", "remove"] {
         let mut server = Server::init();
         let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
-        server.succeed(&["gateways", mistake, "press-7"]);
+        server.succeed(&["gateways", "show", mistake, "press-7"]);
         gateway.signal("HUP");
         wait_membership(&mut gateway, "press-7", "revoked");
         post(&gateway, 3);
         let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
-        assert!(!server.succeed(&["gateways"]).contains("UNKNOWN KEY"), "a stolen gateway asks in the same way");
+        assert!(
+            !server.succeed(&["gateways", "list"]).contains("UNKNOWN KEY"),
+            "a stolen gateway asks in the same way"
+        );
         let (code, _, text) = server.cli(&["gateways", "approve", "press-7"]);
         assert!(code != 0 && text.contains(&format!("approve press-7 --key {key}")), "{text}");
 
@@ -131,7 +134,7 @@ fn mistaken_revocation_or_removal_is_undone_at_the_center() {
 fn image_whose_token_was_revoked_is_listed_and_can_be_approved() {
     let mut server = Server::init();
     let token = server.join_token(&[]);
-    server.succeed(&["join-token", "revoke", &id_of(&token)]);
+    server.succeed(&["gateways", "token", "revoke", &id_of(&token)]);
     let mut gateway = Gateway::builder().name("press-7").start();
     assert_eq!(gateway.cli(&["join", &token, "--store"]).0, 0);
     gateway.stop();
@@ -139,7 +142,7 @@ fn image_whose_token_was_revoked_is_listed_and_can_be_approved() {
     wait_membership(&mut gateway, "press-7", "refused");
     post(&gateway, 3);
     let key = gateway.status()["membership"]["key"].as_str().unwrap().to_owned();
-    assert!(server.succeed(&["gateways"]).lines().any(|row| row.starts_with(&key)));
+    assert!(server.succeed(&["gateways", "list"]).lines().any(|row| row.starts_with(&key)));
     server.succeed(&["gateways", "approve", "press-7", "--key", &key]);
     gateway.signal("HUP");
     assert_delivers_as(&mut server, &mut gateway, "press-7");

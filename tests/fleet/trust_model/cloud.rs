@@ -128,7 +128,7 @@ impl Server {
         }
     }
 
-    /// `tidegate join-token create`, or `tidegate gateways replace` for a `gateway`.
+    /// `tidegate gateways token create`, or `tidegate gateways replace` for a `gateway`.
     pub fn create_token(&mut self, secret: SharedSecret, gateway: Option<&str>, needs_approval: bool) -> JoinToken {
         let expires_ms = Some(self.now_ms + JOIN_TOKEN_MS);
         let spec = TokenSpec { expires_ms, needs_approval, ..token_spec(&secret, gateway) };

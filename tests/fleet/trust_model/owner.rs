@@ -179,7 +179,7 @@ impl Owner {
         self.repeat_revocations();
     }
 
-    /// `tidegate join-token revoke --gateways`, which also hits the honest gateways that came with the token.
+    /// `tidegate gateways token revoke --gateways`, which also hits the honest gateways that came with the token.
     pub fn revoke_token(&mut self, token: Sha256Digest) {
         self.server.record(Change::GatewaysRevoked { token, cut: Cut::default() });
     }

@@ -140,7 +140,7 @@ fn failed_modbus_read_names_its_cause_and_the_key_that_helps() {
                 .all(|text| text.to_string().contains(cause))
         });
         // On a busy machine, the short timeout can hide the cause.
-        let words = ["modbus", "read", &device.url, "0", "--count", "8", "--reply-timeout"];
+        let words = ["devices", "modbus", "read", &device.url, "0", "--count", "8", "--reply-timeout"];
         let names_cause = |timeout| run(Path::new(BINARY), &[&words[..], &[timeout]].concat()).2.contains(cause);
         assert!(["300ms", "2s", "10s"].into_iter().any(names_cause), "{transport} {quirk}");
     }

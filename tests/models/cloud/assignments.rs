@@ -68,7 +68,10 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
     wait(&site, "press-7", &[("press", 2, "active"), ("saw", 1, "off")]);
 
     let gateway = site.clouds[0].get("/v1/gateways/press-7").unwrap();
-    assert_eq!(gateway["models"]["assigned"][0], json!({"name":"press","version":2,"digest":digest(2),"mode":"active"}));
+    assert_eq!(
+        gateway["models"]["assigned"][0],
+        json!({"name":"press","version":2,"digest":digest(2),"mode":"active"})
+    );
     let lines = site.clouds[0].get("/v1/history?gateway=press-7").unwrap()["lines"].clone();
     let reasons: Vec<&str> = lines.as_array().unwrap().iter().filter_map(|line| line["reason"].as_str()).collect();
     assert!(reasons.contains(&"saw version 1 active: a test"), "{reasons:?}");

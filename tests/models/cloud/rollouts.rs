@@ -205,7 +205,8 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
             let same = ["3", "--shadow", "--gate-disagreement", "0%", "--gate-errors", "0%", "--id", "same"];
             let (code, said) = rollouts.roll_out(&[&same[..], &waves].concat());
             assert!(code == 0 && said.contains("completed: 3 of 3"), "{code} {said}");
-            let scored = |gateway: &Value| gateway["models"]["present"][0]["scores"]["active"]["scored"].as_u64() > Some(100);
+            let scored =
+                |gateway: &Value| gateway["models"]["present"][0]["scores"]["active"]["scored"].as_u64() > Some(100);
             (0..3).for_each(|n| rollouts.wait(n, "scores of more events", scored));
         }));
         stop.store(true, Ordering::Relaxed);

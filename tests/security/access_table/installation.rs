@@ -89,7 +89,7 @@ impl Installation {
         let dir = tempfile::tempdir().unwrap();
         let [http, mqtt, api] = free_ports();
         let (gateway, cloud) = install(dir.path(), broker, [http, mqtt, api]);
-        tidegate(&["provision", "--config", text(&cloud.join("cloud.toml"))]);
+        tidegate(&["broker", "provision", "--config", text(&cloud.join("cloud.toml"))]);
         let cloud = Machine::start("cloud", cloud, vec![(api, false)], Vec::new());
         join(&gateway.join("edge.toml"), &Admission::of(&cloud.process).token(&[]));
         let gateway = Machine::start("edge", gateway, vec![(http, false)], vec![(mqtt, false)]);
@@ -120,7 +120,7 @@ impl Installation {
         let mut cloud = Machine::start("cloud", cloud, vec![(api, true)], Vec::new());
         let (agent, ready) = (server::agent(&cloud.ca_file()), format!("https://{HOST}:{api}/readyz"));
         cloud.process.wait_for("to be ready", SOON, |_| agent.get(&ready).call().is_ok_and(|r| r.status() == 200));
-        let token = tidegate(&["join-token", "create", "--config", text(&config)]);
+        let token = tidegate(&["gateways", "token", "create", "--config", text(&config)]);
         fs::write(cloud.dir.join("join.token"), &token).unwrap();
         for name in ["press-8", "press-9"] {
             let file = dir.path().join(format!("{name}.toml"));

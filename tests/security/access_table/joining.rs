@@ -70,13 +70,15 @@ pub async fn renew(installation: &Installation, actor: &Actor) -> bool {
     granted(installation, actor, (&key, gateway), None).await.is_some()
 }
 
-/// Asks for the name `gateway` with a new key, and with the key on the actor's card. An actor without a token guesses one.
+/// Asks for the name `gateway` with a new key, and with the key on the actor's card. An actor without a token guesses
+/// one.
 pub async fn join(installation: &Installation, actor: &Actor, gateway: &str) -> bool {
     let token = actor.join_token.as_ref().map(|text| JoinToken::parse(text, TokenKind::Gateway).unwrap());
     let secret = token.map_or(SharedSecret::new([9; 32]), |token| token.secret);
     let new = SecretKey::from_seed(&tidegate_common::sys::random::bytes()).unwrap();
     for key in [new].into_iter().chain(actor.card.as_ref().map(Card::key)) {
-        if granted(installation, actor, (&key, gateway), Some(secret.clone())).await.is_some_and(|name| name == gateway) {
+        if granted(installation, actor, (&key, gateway), Some(secret.clone())).await.is_some_and(|name| name == gateway)
+        {
             return true;
         }
     }

@@ -141,7 +141,9 @@ pub async fn forge_report(installation: &Installation, actor: &Actor) -> bool {
     let is_believed = |gateway: &str| json(gateway)["software"] == "forged";
     let before = dropped(&installation.wait(Side::Cloud, PATH, |_| true).await);
     send_report(installation, actor, "press-7").await
-        && is_believed(&installation.wait(Side::Cloud, PATH, |gateway| dropped(gateway) > before || is_believed(gateway)).await)
+        && is_believed(
+            &installation.wait(Side::Cloud, PATH, |gateway| dropped(gateway) > before || is_believed(gateway)).await,
+        )
 }
 
 pub async fn forge_assignment(installation: &Installation, actor: &Actor) -> bool {

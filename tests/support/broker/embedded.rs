@@ -1,4 +1,4 @@
-//! Runs `tidegate broker`, with the tests' settings for Pulsar translated to its keys.
+//! Runs `tidegate broker run`, with the tests' settings for Pulsar translated to its keys.
 
 use std::net::SocketAddr;
 use std::path::Path;

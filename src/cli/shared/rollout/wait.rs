@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::status::{describe, describe_pending, incomplete_count, progress_line, stage};
 use crate::shared::cloud_client::{CloudClient, encode};
 use crate::shared::error::{CliError, EXIT_FAILED, EXIT_TEMPORARY};
-use crate::shared::interrupt::{self, Outcome};
 use crate::shared::gateway_state::state as gateway_state;
+use crate::shared::interrupt::{self, Outcome};
 use crate::shared::text::text;
 use tidegate_config::units::parse_duration;
 

@@ -41,8 +41,10 @@ impl Rig {
     fn observe_lines(&mut self, now: i64, device: &str, events: impl Iterator<Item = (i64, String)>) {
         let mut batch = Batch::default();
         for (at, rest) in events {
-            let line =
-                format!(r#"{{"gateway":"g","subject":"{device}","time":"{}",{rest}}}"#, Timestamp::from_unix_ms(ms(at)));
+            let line = format!(
+                r#"{{"gateway":"g","subject":"{device}","time":"{}",{rest}}}"#,
+                Timestamp::from_unix_ms(ms(at))
+            );
             let (event, time) = StoredEvent::parse(line.as_bytes()).unwrap();
             batch.add(&event, time, ms(now));
         }
@@ -124,7 +126,8 @@ fn silenced_alert_is_sent_when_the_silence_ends() {
 #[test]
 fn alarm_of_a_model_ends_after_a_time_without_another() {
     let mut rig = Rig::new(AlertRule { name: "model".into(), when: Some(When::Alarm), ..AlertRule::default() });
-    let alarm = r#""source":"/gateways/g/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"data":{"score":0.9}"#;
+    let alarm =
+        r#""source":"/gateways/g/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"data":{"score":0.9}"#;
     rig.observe_lines(200, "d", [0, 200].into_iter().map(|at| (at, alarm.to_owned())));
     rig.observe(499, &[]);
     assert_eq!(rig.deliver(), [State::Firing]);

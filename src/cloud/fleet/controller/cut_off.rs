@@ -120,7 +120,8 @@ async fn stale_report_read_after_outage_does_not_mark_gateway_present() {
             payload: Some(said.message(Some(&SecretKey::from_seed(&[1; 32]).unwrap()))),
         };
         let present_ms = control.present_ms();
-        let is_there = || control.with(|state| state.fleet.get(&gateway).unwrap().is_present(NOW_MS as u64, present_ms));
+        let is_there =
+            || control.with(|state| state.fleet.get(&gateway).unwrap().is_present(NOW_MS as u64, present_ms));
         control.handle_report(0, entry.clone());
         assert!(!is_there(), "it was an hour ago");
         control.caught_up(REPORTS);

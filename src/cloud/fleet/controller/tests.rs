@@ -41,7 +41,13 @@ impl TestLeader {
     }
 
     /// Creates and starts a rollout of the given document or model.
-    fn bring(&mut self, at_ms: UnixMs, gateways: &[&str], target: Option<TargetDigest>, model: Option<ModelAssignment>) {
+    fn bring(
+        &mut self,
+        at_ms: UnixMs,
+        gateways: &[&str],
+        target: Option<TargetDigest>,
+        model: Option<ModelAssignment>,
+    ) {
         let waves = vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }];
         let rollout = RolloutId::from("r");
         let created = EventKind::Created {
@@ -218,7 +224,10 @@ fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
 #[test]
 fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() {
     let away = |lead: &mut TestLeader, document| {
-        lead.order(1, EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(document).into() });
+        lead.order(
+            1,
+            EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(document).into() },
+        );
     };
     let (first, second, third) = (TargetDigest([1; 32]), TargetDigest([2; 32]), TargetDigest([3; 32]));
     let mut lead = TestLeader::new();
@@ -261,7 +270,10 @@ fn model_storage_failure_fails_only_the_affected_model() {
         lead.hear("press-7", 1, OWN, told);
         number
     };
-    lead.order(1, EventKind::ModelAssigned { gateways: vec![press.clone()], model: model("old"), reason: String::new() });
+    lead.order(
+        1,
+        EventKind::ModelAssigned { gateways: vec![press.clone()], model: model("old"), reason: String::new() },
+    );
     say(&mut lead, "old", ModelOutcome::Active, "");
     lead.due().into_iter().for_each(|reported| lead.decide(reported));
     lead.bring(1, &["press-7"], None, Some(model("new")));

@@ -64,11 +64,14 @@ impl Control {
     }
 
     /// Returns the change that gives the name `gateway` to the unknown or revoked key with the ID `id`.
-    pub(in crate::fleet) async fn approval_of_key(&self, gateway: &GatewayName, id: &str) -> Result<Change, RequestError> {
+    pub(in crate::fleet) async fn approval_of_key(
+        &self,
+        gateway: &GatewayName,
+        id: &str,
+    ) -> Result<Change, RequestError> {
         let unknown = self.unregistered_keys().into_iter().find(|unknown| unknown.key.id().to_string() == id);
         let Some(UnknownKey { key, hardware, .. }) = unknown else {
-            let text =
-                "no such key has asked this cloud process since its start; \"tidegate gateways\" lists those that have";
+            let text = "no such key has asked this cloud process since its start; \"tidegate gateways list\" lists those that have";
             return Err(RequestError::NotFound(text.to_owned()));
         };
         let (cut, shard) = (self.cut().await?, self.choose_shard().await?);
@@ -88,7 +91,8 @@ impl Control {
     /// Returns how to undo a revocation, if a revoked key still asks for the name `gateway`.
     pub(in crate::fleet) fn revoked_key_hint(&self, gateway: &GatewayName) -> Option<String> {
         let is_revoked = |own: &UnknownKey| self.with(|state| state.members.is_revoked(&own.key));
-        let asker = self.unregistered_keys().into_iter().find(|own| own.gateway == gateway.as_str() && is_revoked(own))?;
+        let asker =
+            self.unregistered_keys().into_iter().find(|own| own.gateway == gateway.as_str() && is_revoked(own))?;
         let id = asker.key.id();
         Some(format!(
             "the revoked key {id} asks for the name {gateway} from {}; if nobody has stolen it, let it in again with \

@@ -23,9 +23,9 @@ pub(super) use self::bundle_file::SignedBundle;
 use self::rate_limits::{Client, RateLimits};
 use self::seal::{Receipt, Seal};
 use self::unknown_keys::UnknownKeys;
+use super::gateway_requests::name_token;
 use super::membership::record::{Change, Generation, Join, Permit};
 use super::membership::{Refused, Standing};
-use super::gateway_requests::name_token;
 use super::operator_requests::RequestError;
 use super::permissions::GrantFailure;
 use super::rollout::GatewayName;
@@ -289,7 +289,8 @@ impl Control {
 
     /// Returns whether a gateway on its own may have delivered under the name. Joining must not make those events forged.
     pub(super) fn may_have_untagged_events(&self, gateway: &GatewayName) -> bool {
-        !self.0.is_join_required && self.with(|state| state.members.get(gateway).is_none_or(|known| !known.has_joined()))
+        !self.0.is_join_required
+            && self.with(|state| state.members.get(gateway).is_none_or(|known| !known.has_joined()))
     }
 
     async fn choose_shard(&self) -> Result<Shard, RequestError> {
@@ -346,7 +347,8 @@ impl Control {
             }
             None => None,
         };
-        let (shard, gateways) = self.with(|state| (state.members.shard(&receipt.gateway).0, state.members.registered()));
+        let (shard, gateways) =
+            self.with(|state| (state.members.shard(&receipt.gateway).0, state.members.registered()));
         Ok(JoinReply::Granted(Credentials {
             shard,
             retry_min_ms: retry_min_ms(gateways),
@@ -378,7 +380,8 @@ pub fn admit(
     }
     let join = |gateway: GatewayName, hardware: &str, permit| {
         let tag_secret = receipt.map_or_else(|| SharedSecret::new(random::bytes()), |own| own.tag_secret.clone());
-        let is_assigned = state.rollouts.assignment(&gateway).is_some() || state.rollouts.rollout_of(&gateway).is_some();
+        let is_assigned =
+            state.rollouts.assignment(&gateway).is_some() || state.rollouts.rollout_of(&gateway).is_some();
         let (key, hardware, shard) = (key.clone(), hardware.to_owned(), Default::default());
         let join = Join { gateway, key, hardware, tag_secret, permit, cut: None, is_assigned, shard };
         members.check_join(&join, now_ms).map(|()| join)
@@ -393,7 +396,8 @@ pub fn admit(
             join(request.gateway.as_str().into(), &request.hardware, Permit::Token(secret.digest())).map(Some)
         }
         (None, None) => {
-            let text = "this cloud does not know the gateway's key; approve the key that \"tidegate gateways\" lists";
+            let text =
+                "this cloud does not know the gateway's key; approve the key that \"tidegate gateways list\" lists";
             Err(Refused::new(JoinRefusal::UnknownKey, text))
         }
     }

@@ -1,7 +1,7 @@
 //! Decides whether a record of the keys topic takes effect. [pure]
 
 use super::record::{Change, Cleanup, ExclusionKind, Join, Permit, Profile, TokenSpec};
-use super::{Gateway, Members, GATEWAYS_MAX, PENDING_MAX, Registration, Standing, TOKENS_MAX, TokenState};
+use super::{GATEWAYS_MAX, Gateway, Members, PENDING_MAX, Registration, Standing, TOKENS_MAX, TokenState};
 use crate::fleet::rollout::GatewayName;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::JoinRefusal;
@@ -54,7 +54,9 @@ impl Members {
             Change::ClaimApproved { gateway: name, key, .. } => {
                 match self.claim(name, key).is_some() && !self.is_revoked(key) && !self.names.contains_key(key) {
                     true => Ok(()),
-                    false => Err(Refused::other(format!("that key no longer claims {name}; see \"tidegate gateways\""))),
+                    false => {
+                        Err(Refused::other(format!("that key no longer claims {name}; see \"tidegate gateways list\"")))
+                    }
                 }
             }
             Change::KeyApproved { join, .. } => self.check_approved_key(join),
@@ -118,7 +120,7 @@ impl Members {
 
     fn valid_token(&self, digest: &Sha256Digest, gateway: &GatewayName, at_ms: u64) -> Result<&TokenSpec, Refused> {
         let refused = |what: &str| {
-            let text = format!("the join token {what}; create a new one with \"tidegate join-token create\"");
+            let text = format!("the join token {what}; create a new one with \"tidegate gateways token create\"");
             Err(Refused::new(JoinRefusal::Token, text))
         };
         let Some(token) = self.tokens.get(digest) else { return refused("is unknown to this cloud") };
@@ -133,7 +135,7 @@ impl Members {
 
     fn check_approved_key(&self, Join { gateway, key, .. }: &Join) -> Result<(), Refused> {
         if self.names.contains_key(key) {
-            return Err(Refused::other("that key has joined meanwhile; see \"tidegate gateways\""));
+            return Err(Refused::other("that key has joined meanwhile; see \"tidegate gateways list\""));
         }
         if self.is_being_removed(gateway) {
             return Err(Refused::other(format!("the topics of {gateway} are being deleted; try again in a minute")));
@@ -168,7 +170,7 @@ impl Members {
         let text = if spec.gateway.as_ref() == Some(from) {
             format!("{from} cannot take its own name; name another gateway")
         } else if mover.hardware.is_none() && registration.machines.len() > 1 {
-            format!("{from} has several machines; give each its own name first (\"tidegate gateways {from}\")")
+            format!("{from} has several machines; give each its own name first (\"tidegate gateways show {from}\")")
         } else if let Some((to, _)) =
             renames.find(|(_, other)| other.hardware.is_none() || other.hardware == mover.hardware)
         {
@@ -182,10 +184,14 @@ impl Members {
     fn check_machine(&self, key: &PublicKey, hardware: Option<&str>) -> Result<(&Gateway, &Registration), Refused> {
         let known = self.of_key(key).filter(|(_, gateway, _)| gateway.standing != Standing::Retired);
         let Some((name, gateway, registration)) = known else {
-            return Err(Refused::other("the gateway no longer has this name; \"tidegate gateways\" shows its state"));
+            return Err(Refused::other(
+                "the gateway no longer has this name; \"tidegate gateways list\" shows its state",
+            ));
         };
         match hardware.is_some_and(|hardware| registration.machine(hardware).is_none()) {
-            true => Err(Refused::other(format!("{name} has no such machine; \"tidegate gateways {name}\" lists them"))),
+            true => {
+                Err(Refused::other(format!("{name} has no such machine; \"tidegate gateways show {name}\" lists them")))
+            }
             false => Ok((gateway, registration)),
         }
     }

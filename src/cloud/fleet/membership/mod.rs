@@ -208,7 +208,12 @@ impl Members {
 
     /// Returns the new name of the machine `hardware`, if an operator has given it one. Once a clone has taken its
     /// name, the old key on that hardware is a new clone.
-    pub fn rename_of(&self, registration: &Registration, hardware: &str, now_ms: u64) -> Option<(&GatewayName, &Mover)> {
+    pub fn rename_of(
+        &self,
+        registration: &Registration,
+        hardware: &str,
+        now_ms: u64,
+    ) -> Option<(&GatewayName, &Mover)> {
         let is_open = |to| self.get(to).is_some_and(|gateway| gateway.standing == Standing::Reserved);
         let mut renames = self.renames(registration, now_ms);
         renames.find(|&(to, mover)| mover.hardware.as_ref().is_none_or(|own| own == hardware && is_open(to)))
@@ -342,7 +347,8 @@ impl Members {
         };
         self.pending_keys.insert(key.clone());
         self.names.insert(key.clone(), gateway_name.clone());
-        let former_name = if hardware.is_empty() { None } else { self.machines.insert(hardware.clone(), gateway_name.clone()) };
+        let former_name =
+            if hardware.is_empty() { None } else { self.machines.insert(hardware.clone(), gateway_name.clone()) };
         let gateway = self.edit(&gateway_name);
         if let Some(profile) = profile {
             gateway.profile = profile;
@@ -394,7 +400,11 @@ impl Members {
         self.leaked_tokens.insert(token);
         self.revoke_tokens(|spec| spec.digest == token);
         for name in self.of_token(&token) {
-            self.exclude(Exclusion { gateway: name, kind: ExclusionKind::Revoke, cut: cut.clone() }, by.to_owned(), at_ms);
+            self.exclude(
+                Exclusion { gateway: name, kind: ExclusionKind::Revoke, cut: cut.clone() },
+                by.to_owned(),
+                at_ms,
+            );
         }
         for gateway in self.gateways.values_mut() {
             gateway

@@ -37,7 +37,8 @@ fn token_for(n: u8, gateway: &str) -> TokenSpec {
 }
 
 fn token_to_move(n: u8, (from, key_seed, hardware): (&str, u8, Option<&str>), to: &str) -> TokenSpec {
-    let mover = Mover { gateway: from.into(), key: key(key_seed), hardware: hardware.map(Into::into), nonce: "n".into() };
+    let mover =
+        Mover { gateway: from.into(), key: key(key_seed), hardware: hardware.map(Into::into), nonce: "n".into() };
     TokenSpec { mover: Some(mover), ..token_for(n, to) }
 }
 
@@ -297,7 +298,10 @@ fn removed_name_is_free_once_its_topics_are_deleted() {
     log.exclude(PRESS, ExclusionKind::Remove);
     assert_eq!((log.get(PRESS).is_listed(), log.join(PRESS, 2, 0)), (false, Err(JoinRefusal::NameTaken)));
     let gateway = || GatewayName::from(PRESS);
-    assert_eq!(log.clean_up(), [withdrawal(PRESS, 1), Cleanup::LeaveRollouts(gateway()), Cleanup::DeleteTopics(gateway())]);
+    assert_eq!(
+        log.clean_up(),
+        [withdrawal(PRESS, 1), Cleanup::LeaveRollouts(gateway()), Cleanup::DeleteTopics(gateway())]
+    );
     assert_eq!((log.join(PRESS, 1, 0), log.join(PRESS, 2, 0)), (Err(JoinRefusal::Revoked), Ok(())));
 }
 

@@ -24,7 +24,7 @@ impl Models {
     ) -> Result<ModelAssignment, RequestError> {
         let trust = self.0.control.trust();
         if name == release::FILES || name == release::NAME && mode != Mode::Active {
-            return Err(RequestError::Invalid(format!("{name} holds releases; use \"tidegate upgrade\"")));
+            return Err(RequestError::Invalid(format!("{name} holds releases; use \"tidegate release rollout\"")));
         }
         let shared = self.lock();
         let none = || {

@@ -258,8 +258,8 @@ pub enum EventKind {
     Assigned { gateways: Vec<GatewayName>, target: Stack },
     /// Sets the labels with which gateways get the document of their next rollout. Changes no assignment.
     Labeled { gateways: Vec<GatewayName>, labels: Labels },
-    /// Assigns a model version outside of any rollout, keeping the gateways' other models. Skips gateways that are in an
-    /// active rollout or at their model limit.
+    /// Assigns a model version outside of any rollout, keeping the gateways' other models. Skips gateways that are in
+    /// an active rollout or at their model limit.
     ModelAssigned {
         gateways: Vec<GatewayName>,
         model: ModelAssignment,

@@ -11,7 +11,9 @@ use super::gateway::{Gateway, GatewayTarget};
 use super::progress::Stage;
 use super::query::TargetSlot;
 use super::waves::{Rollout, RolloutTarget};
-use super::{ACTIVE_MAX, DRAFTS_MAX, MEMBERS_MAX, GATEWAYS_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, STANDING_MAX, Stack, UnixMs};
+use super::{
+    ACTIVE_MAX, DRAFTS_MAX, GATEWAYS_MAX, MEMBERS_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, STANDING_MAX, Stack, UnixMs,
+};
 use tidegate_config::layers::Labels;
 use tidegate_fleet::artifact::ModelAssignment;
 
@@ -367,8 +369,8 @@ impl Rollouts {
             let Some(gateway) = self.gateways.get_mut(&report.gateway) else { continue };
             gateway.record(report);
             if report.model.is_some() {
-                // A model verdict does not affect `outstanding`: only the verdict on the document shows that the gateway
-                // has processed the assignment.
+                // A model verdict does not affect `outstanding`: only the verdict on the document shows that the
+                // gateway has processed the assignment.
             } else if report.number == gateway.number {
                 self.outstanding.remove(&report.gateway);
             } else if report.number < gateway.number {

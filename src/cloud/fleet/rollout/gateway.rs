@@ -235,15 +235,15 @@ impl Gateway {
         others.map(|(_, model)| model.history.target.all().count()).sum()
     }
 
-    /// Marks the current document as failed, even if the gateway reported success, and returns the document to roll back
-    /// to.
+    /// Marks the current document as failed, even if the gateway reported success, and returns the document to roll
+    /// back to.
     pub fn revert_document(&mut self) -> GatewayTarget {
         self.document.verdict = Some(Verdict::Failure);
         GatewayTarget::Stack(self.document.fallback())
     }
 
-    /// Marks a model's current version as failed and returns the versions to roll back to, or `None` if the gateway lacks
-    /// that model.
+    /// Marks a model's current version as failed and returns the versions to roll back to, or `None` if the gateway
+    /// lacks that model.
     pub fn revert_model(&mut self, name: &ModelName) -> Option<GatewayTarget> {
         let capacity = MODELS_MAX.saturating_sub(self.others(name));
         let history = &mut self.models.get_mut(name)?.history;

@@ -36,23 +36,24 @@
 //! **Fencing.** [`EventKind::Claimed`] takes leadership with a higher term (`epoch`). From then on, decisions of other
 //! controllers are rejected. Reports and operator requests need no leader.
 //!
-//! **Waves.** Gateways are ordered by the BLAKE3 hash of the rollout ID and the gateway name. The order is the same in every
-//! process and different for every rollout. A wave exposes the first `ceil(share × members)` gateways, at least one. A
-//! late joiner takes its place in that order, and is exposed immediately if the wave allows one more. The exposed
-//! fraction never exceeds the wave's share.
+//! **Waves.** Gateways are ordered by the BLAKE3 hash of the rollout ID and the gateway name. The order is the same in
+//! every process and different for every rollout. A wave exposes the first `ceil(share × members)` gateways, at least
+//! one. A late joiner takes its place in that order, and is exposed immediately if the wave allows one more. The
+//! exposed fraction never exceeds the wave's share.
 //!
 //! **Advancing.** A rollout advances when `max(1, successes_share_min × (exposed − absent))` gateways have succeeded
 //! continuously for `soak_ms`, the next wave has any required approval, and failures are within the threshold. Counts
-//! cover the whole rollout. A gateway that succeeds and later fails counts as failed. Reports may repeat and arrive in any
-//! order. A gateway that was offline when exposed and stays offline is [`EventKind::Absent`] until it reports, and finds
-//! its assignment in its inbox even weeks later. A gateway that goes silent after its exposure is waited for, because the
-//! assignment may be the cause. If it does not return, an operator can promote the wave ([`EventKind::Passed`]).
+//! cover the whole rollout. A gateway that succeeds and later fails counts as failed. Reports may repeat and arrive in
+//! any order. A gateway that was offline when exposed and stays offline is [`EventKind::Absent`] until it reports, and
+//! finds its assignment in its inbox even weeks later. A gateway that goes silent after its exposure is waited for,
+//! because the assignment may be the cause. If it does not return, an operator can promote the wave
+//! ([`EventKind::Passed`]).
 //!
-//! **Stopping.** A rollout stops when more than `failures_max` gateways or more than `failures_share_max` of the exposed
-//! gateways have failed, or when too few remain to succeed. The plan says whether it aborts or pauses. Resuming accepts
-//! the failures so far. An abort gives every exposed gateway a higher number with its previous target: the last one that
-//! succeeded or has no verdict yet, never one that failed there. If a gateway kept its last good document after a failure
-//! and then loses it with its disk, the leader assigns it again ([`EventKind::Assigned`]).
+//! **Stopping.** A rollout stops when more than `failures_max` gateways or more than `failures_share_max` of the
+//! exposed gateways have failed, or when too few remain to succeed. The plan says whether it aborts or pauses. Resuming
+//! accepts the failures so far. An abort gives every exposed gateway a higher number with its previous target: the last
+//! one that succeeded or has no verdict yet, never one that failed there. If a gateway kept its last good document
+//! after a failure and then loses it with its disk, the leader assigns it again ([`EventKind::Assigned`]).
 //!
 //! **Layers.** A gateway's "document" is a [`Stack`] with one document per layer, which succeeds or fails as a whole. A
 //! rollout changes one layer of the last stack that did not fail. The log does not know what a document says, so the
@@ -65,9 +66,9 @@
 //! accepting the assignment is not yet a success. [`Gates`] evaluate the gateways' measurements. The leader appends the
 //! results as [`EventKind::Reported`], so that thresholds and reverts work as for documents.
 //!
-//! **Overlap.** A gateway is in at most one active rollout. A second rollout skips and counts it ([`Progress::held`]), and
-//! can enroll it once the first has ended. To supersede a rollout, abort it first. A completed rollout stays in effect:
-//! a gateway enrolled later gets its target immediately, unless it has a newer one of the same kind.
+//! **Overlap.** A gateway is in at most one active rollout. A second rollout skips and counts it ([`Progress::held`]),
+//! and can enroll it once the first has ended. To supersede a rollout, abort it first. A completed rollout stays in
+//! effect: a gateway enrolled later gets its target immediately, unless it has a newer one of the same kind.
 //!
 //! **Limits.** Up to [`DRAFTS_MAX`] drafts exist, each for at most a day, and they do not count as running. Up to
 //! [`ACTIVE_MAX`] rollouts run concurrently, plus [`ROLLBACKS_MAX`] rollbacks, so that stuck rollouts never prevent a

@@ -54,8 +54,8 @@ pub struct RolloutSpec<'r> {
     pub rollback: bool,
 }
 
-/// The part of a gateway's assignment that a rollout replaces: one or all layers, or the primary or shadow version of one
-/// model.
+/// The part of a gateway's assignment that a rollout replaces: one or all layers, or the primary or shadow version of
+/// one model.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TargetSlot<'r> {
     Document(Option<&'r Layer>),
@@ -135,9 +135,9 @@ impl Rollouts {
     /// Returns the next rollout that a new gateway should join, based on its groups.
     ///
     /// Returns `None` if the gateway is already in an active rollout. Only the newest running or completed rollout per
-    /// `TargetSlot` counts, and a newer primary version cancels a shadow version. The gateway must not have that rollout's
-    /// document or model yet, nor anything newer in its place. Completed rollouts come first, and
-    /// a layer comes after those below it, because it may need them.
+    /// `TargetSlot` counts, and a newer primary version cancels a shadow version. The gateway must not have that
+    /// rollout's document or model yet, nor anything newer in its place. Completed rollouts come first, and a layer
+    /// comes after those below it, because it may need them.
     pub fn to_join(&self, gateway: &GatewayName, groups: &[String]) -> Option<&RolloutId> {
         let known = self.gateways.get(gateway);
         if known.is_some_and(|gateway| gateway.rollout.is_some()) {
@@ -170,7 +170,11 @@ impl Rollouts {
 
     /// Returns the members of an active rollout.
     pub fn members(&self, id: &RolloutId) -> Vec<GatewayName> {
-        self.gateways.iter().filter(|(_, gateway)| gateway.rollout.as_ref() == Some(id)).map(|(name, _)| name.clone()).collect()
+        self.gateways
+            .iter()
+            .filter(|(_, gateway)| gateway.rollout.as_ref() == Some(id))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Returns the gateways that have not reported the result of their latest update. A new leader resends these

@@ -213,7 +213,8 @@ impl Rollout {
         share_of(share, self.member_count).max(1)
     }
 
-    /// Counts the success or failure that a gateway reported. Ignores results for other assignments, documents or models.
+    /// Counts the success or failure that a gateway reported. Ignores results for other assignments, documents or
+    /// models.
     pub fn report(&mut self, report: &GatewayVerdict) {
         let position = self.position(&report.gateway);
         let Some(member) = self.members.get_mut(&position) else { return };

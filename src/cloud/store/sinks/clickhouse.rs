@@ -50,11 +50,12 @@ const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_field
 /// Statements that create the tables, with `{}` for the table name. `non_replicated_deduplication_window` is the number
 /// of insert tokens that the server remembers.
 const TABLES: [&str; 3] = [
-    "create table if not exists {} (gateway LowCardinality(String), run LowCardinality(String), lane LowCardinality(String), \
-       seq UInt64, subject String, device String alias subject, type LowCardinality(String), time DateTime64(3, 'UTC'), late Bool, \
-       id String, source String, data String, data_base64 String, datacontenttype LowCardinality(String), dataschema String, \
-       extensions String, properties String, place String, received_at DateTime64(3, 'UTC') default now64(3)) \
-     engine = ReplacingMergeTree order by (lane, subject, time, place) settings non_replicated_deduplication_window = 1000",
+    "create table if not exists {} (gateway LowCardinality(String), run LowCardinality(String), lane \
+     LowCardinality(String), seq UInt64, subject String, device String alias subject, type LowCardinality(String), \
+     time DateTime64(3, 'UTC'), late Bool, id String, source String, data String, data_base64 String, datacontenttype \
+     LowCardinality(String), dataschema String, extensions String, properties String, place String, received_at \
+     DateTime64(3, 'UTC') default now64(3)) engine = ReplacingMergeTree order by (lane, subject, time, place) settings \
+     non_replicated_deduplication_window = 1000",
     "create table if not exists {}_rejected (lane LowCardinality(String), line String, reason String, place String, \
        received_at DateTime64(3, 'UTC') default now64(3)) engine = ReplacingMergeTree order by (lane, place)",
     "create table if not exists {}_streams (subscription String, lane String, stream String, delivered UInt64, missing UInt64, \
@@ -169,8 +170,10 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str, clock: &Clo
         server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
     }
     // Inserts skip unknown fields, so they would not notice.
-    let no_run = "cannot read the column run (rename the column incarnation of an earlier version to run)";
-    server.query(&format!("select run from {} limit 0", config.table), b"").map_err(server.failed(no_run))?;
+    let old_names = "cannot read the columns gateway and run (if the table is from an earlier version, rename the \
+                     column node to gateway, and the column incarnation to run)";
+    let select = format!("select gateway, run from {} limit 0", config.table);
+    server.query(&select, b"").map_err(server.failed(old_names))?;
     let select = format!(
         "select partition_key from system.tables where database = currentDatabase() and name = '{}'",
         config.table

@@ -36,6 +36,7 @@ struct EventFile {
 /// The fields of a line that identify its event.
 #[derive(Deserialize)]
 struct Identity {
+    #[serde(alias = "node")] // in files from before 0.3.0
     gateway: Option<String>,
     run: Option<String>,
     /// Marks a line in an unsupported format. A duplicate of its event would not be detected.

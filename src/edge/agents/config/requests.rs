@@ -36,7 +36,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 pub trait Diagnostics: Send + Sync {
     /// Returns the JSON of `tidegate doctor`, without secrets.
     fn doctor(&self, running: &EdgeConfig) -> Result<Vec<u8>, String>;
-    /// Returns the archive of `tidegate support-bundle`, within [`ANSWER_BYTES_MAX`].
+    /// Returns the archive of `tidegate doctor support-bundle`, within [`ANSWER_BYTES_MAX`].
     fn support_bundle(&self, running: &EdgeConfig) -> Result<Vec<u8>, String>;
     /// Removes the secrets of `running`, and whatever looks like one, from `text`.
     fn redact(&self, running: &EdgeConfig, text: &str) -> String;

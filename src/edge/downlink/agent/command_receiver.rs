@@ -209,7 +209,10 @@ impl CommandReceiver {
         let trust = self.trust.borrow().clone();
         if envelope.kind() == Some(PayloadKind::Request) {
             let verified = trust.verify(envelope, PayloadKind::Request);
-            return verified.and_then(|v| GatewayRequest::of(&v, &self.gateway)).map(Message::Request).map_err(describe);
+            return verified
+                .and_then(|v| GatewayRequest::of(&v, &self.gateway))
+                .map(Message::Request)
+                .map_err(describe);
         }
         let command = trust.verify(envelope, PayloadKind::Command).and_then(|v| Command::of(&v)).map_err(describe)?;
         self.clock.observe_signed(command.issued_at.unix_ms());

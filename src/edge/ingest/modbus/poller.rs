@@ -227,7 +227,10 @@ impl Poller {
         let event = Event {
             id: random::uuid_v7(),
             id_is_ours: true,
-            source: format!("/gateways/{gateway}/modbus/{}", percent_encoding::utf8_percent_encode(&config.name, SEGMENT)),
+            source: format!(
+                "/gateways/{gateway}/modbus/{}",
+                percent_encoding::utf8_percent_encode(&config.name, SEGMENT)
+            ),
             ty: config.r#type.clone(),
             subject: Some(config.name.clone()),
             time: Timestamp::from_unix_ms(time_ms),

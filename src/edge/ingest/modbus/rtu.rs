@@ -213,7 +213,8 @@ fn open_serial(path: &Path, device: &Modbus) -> Result<File, ReadError> {
         let port = File::from(rustix::fs::open(path, flags, Mode::empty())?);
         port.try_lock().map_err(|_| {
             io::Error::other(
-                "it is in use, by another program or under another name; to ask through a running gateway, use --gateway",
+                "it is in use, by another program or under another name; to ask through a running gateway, use \
+                 --gateway",
             )
         })?;
         let mut settings = termios::tcgetattr(&port).map_err(|_| io::Error::other("it is not a serial port"))?;

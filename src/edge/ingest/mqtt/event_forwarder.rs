@@ -428,7 +428,16 @@ impl ForwardingRules {
     ) -> Self {
         let mapper = Mapper::new(&config.mappings, &config.lanes, config.mqtt.unmapped);
         let (lanes, device_activity) = (router.table(), router.device_activity().clone());
-        Self { mapper, lanes, gateway: config.gateway.id.clone(), clock, scoring, device_activity, last_values, decoders }
+        Self {
+            mapper,
+            lanes,
+            gateway: config.gateway.id.clone(),
+            clock,
+            scoring,
+            device_activity,
+            last_values,
+            decoders,
+        }
     }
 
     pub fn mapper(&self) -> &Mapper {

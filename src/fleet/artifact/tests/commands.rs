@@ -44,8 +44,9 @@ fn signed_command_requires_a_controller_key() {
 
 #[test]
 fn signed_command_lifetime_is_capped_by_its_expiry() {
-    let waits =
-        |gateway: &str, second: Option<i64>| command().remaining_lifetime(gateway, second.map(at)).map_err(|e| e.code());
+    let waits = |gateway: &str, second: Option<i64>| {
+        command().remaining_lifetime(gateway, second.map(at)).map_err(|e| e.code())
+    };
     assert_eq!(waits("press-7", Some(1_800_000_020)), Ok(Duration::from_secs(40)));
     assert_eq!(waits("press-7", Some(1_800_000_060)), Err("expired"));
     assert_eq!(waits("press-8", Some(1_800_000_020)), Err("foreign-gateway"));

@@ -2,8 +2,9 @@
 
 use super::world::{gateway, rollout, target};
 use crate::fleet::rollout::{
-    ACTIVE_MAX, Audience, Author, BATCH_MAX, DRAFT_MS_MAX, DRAFTS_MAX, Event, EventKind, EventRejection, GatewayVerdict,
-    OnFailure, PlanError, Progress, ROLLBACKS_MAX, ROLLOUTS_MAX, RolloutPlan, Rollouts, Stage, Verdict, Wave,
+    ACTIVE_MAX, Audience, Author, BATCH_MAX, DRAFT_MS_MAX, DRAFTS_MAX, Event, EventKind, EventRejection,
+    GatewayVerdict, OnFailure, PlanError, Progress, ROLLBACKS_MAX, ROLLOUTS_MAX, RolloutPlan, Rollouts, Stage, Verdict,
+    Wave,
 };
 
 const MINUTE: u64 = 60_000;
@@ -525,7 +526,8 @@ fn rollout_counts_gateway_reporting_both_success_and_failure_as_failed() {
         let gateway = state.outstanding().next().unwrap().clone();
         let number = state.assignment(&gateway).unwrap().number;
         let say = |state: &mut Rollouts, number, verdict| {
-            let report = GatewayVerdict { gateway: gateway.clone(), number, model: None, verdict, reason: String::new() };
+            let report =
+                GatewayVerdict { gateway: gateway.clone(), number, model: None, verdict, reason: String::new() };
             lead(state, 0, EventKind::Reported { reports: vec![report] }).unwrap()
         };
         assert_eq!(say(&mut state, number - 1, Verdict::Failure), 1, "it is sent the newer one again");

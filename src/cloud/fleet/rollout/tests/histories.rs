@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::world::{World, model, model_works, gateway, rollout, target, works};
+use super::world::{World, gateway, model, model_works, rollout, target, works};
 use crate::fleet::rollout::{ALL_PPM, EventKind, Gates, OnFailure, RolloutPlan, Rollouts, Stage, Wave};
 use tidegate_common::sys::proptest_runs::{cases, count, count_case};
 use tidegate_fleet::artifact::Mode;
@@ -121,7 +121,9 @@ fn play(world: &mut World, step: &Step) {
         Step::Create(r, t, plan) => {
             world.create(*r, (*t > 0).then(|| target([0, 0, 0, 3, 8][usize::from(*t)], *t)), plan.clone())
         }
-        Step::Enrol(r, first, count) => world.enrol(*r, (*first..first.saturating_add(*count)).filter(|n| *n < GATEWAYS)),
+        Step::Enrol(r, first, count) => {
+            world.enrol(*r, (*first..first.saturating_add(*count)).filter(|n| *n < GATEWAYS))
+        }
         Step::Start(r) => world.operator(EventKind::Started { rollout: id(r) }),
         Step::Approve(r, wave) => world.operator(EventKind::Approved { rollout: id(r), wave: *wave }),
         Step::Pass(r, wave) => world.operator(EventKind::Passed { rollout: id(r), wave: *wave }),
@@ -320,8 +322,8 @@ proptest! {
         world.read(0, usize::MAX);
         world.resend(0);
         (0..4).for_each(|n| world.deliver(&gateway(n)));
-        // One of the two gateways reports. An operator removes the other, so the wave has enough successes at a time from
-        // the operator's clock.
+        // One of the two gateways reports. An operator removes the other, so the wave has enough successes at a time
+        // from the operator's clock.
         world.take_report(0, 0, true);
         match resumed {
             true => (0..4).map(gateway).filter(|n| world.truth.is_outstanding(n)).collect::<Vec<_>>().into_iter()

@@ -1,9 +1,9 @@
 //! Tests individual scenarios of model rollouts.
 
-use super::world::{model, gateway, rollout, target};
+use super::world::{gateway, model, rollout, target};
 use crate::fleet::rollout::{
-    Audience, Author, Event, EventKind, EventRejection, Gates, GatewayName, GatewayVerdict, RolloutPlan, Rollouts, Stage,
-    Verdict, VerdictModel, Wave,
+    Audience, Author, Event, EventKind, EventRejection, Gates, GatewayName, GatewayVerdict, RolloutPlan, Rollouts,
+    Stage, Verdict, VerdictModel, Wave,
 };
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
@@ -53,7 +53,8 @@ fn complete(state: &mut Rollouts, n: u8) {
 }
 
 fn give(state: &mut Rollouts, gateway: &GatewayName, model: ModelAssignment) {
-    operator(state, EventKind::ModelAssigned { gateways: vec![gateway.clone()], model, reason: String::new() }).unwrap();
+    operator(state, EventKind::ModelAssigned { gateways: vec![gateway.clone()], model, reason: String::new() })
+        .unwrap();
 }
 
 /// Reports `verdict` for `model` in the gateway's current assignment, or for its document if `model` is `None`.
@@ -62,7 +63,8 @@ fn says(state: &mut Rollouts, gateway: &GatewayName, model: Option<&ModelAssignm
     let mode = |model: &ModelAssignment| (verdict == Verdict::Success).then_some(model.mode);
     let said =
         |model: &ModelAssignment| VerdictModel { name: model.name.clone(), version: model.version, mode: mode(model) };
-    let report = GatewayVerdict { gateway: gateway.clone(), number, model: model.map(said), verdict, reason: String::new() };
+    let report =
+        GatewayVerdict { gateway: gateway.clone(), number, model: model.map(said), verdict, reason: String::new() };
     assert!(state.is_changed_by(&report), "{report:?}");
     lead(state, EventKind::Reported { reports: vec![report.clone()] }).unwrap();
     assert!(!state.is_changed_by(&report));
@@ -88,7 +90,10 @@ fn model_rollout_does_not_count_document_success_report_as_model_success() {
     assert!(exposed.iter().eq([&one]));
     let succeeded = |state: &Rollouts| state.progress(&rollout(0)).unwrap().succeeded;
     says(&mut state, &one, None, Verdict::Success);
-    assert_eq!((succeeded(&state), state.outstanding().count(), state.pending_gateways(&rollout(0)).count()), (0, 0, 1));
+    assert_eq!(
+        (succeeded(&state), state.outstanding().count(), state.pending_gateways(&rollout(0)).count()),
+        (0, 0, 1)
+    );
     // Reports about the already active version, or about the shadow version in another mode, do not count either.
     let number = state.assignment(&one).unwrap().number;
     for (version, mode) in [(1, Some(Mode::Active)), (2, Some(Mode::Active)), (3, Some(Mode::Shadow)), (1, None)] {
@@ -106,7 +111,8 @@ fn model_rollout_does_not_count_document_success_report_as_model_success() {
 #[test]
 fn model_rollout_abort_reverts_only_that_model() {
     let (mut state, one, two) = (begun(), gateway(1), gateway(2));
-    operator(&mut state, EventKind::Assigned { gateways: vec![one.clone()], target: Some(target(0, 9)).into() }).unwrap();
+    operator(&mut state, EventKind::Assigned { gateways: vec![one.clone()], target: Some(target(0, 9)).into() })
+        .unwrap();
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(1, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
@@ -181,8 +187,8 @@ fn new_gateway_joins_newest_completed_rollout_of_document_and_of_each_model() {
         assert!(!joined.contains(&id), "{id} twice");
         joined.push(id);
     }
-    // The gateway joins the newest rollout of each kind. A shadow that ended when another version was activated does not
-    // return.
+    // The gateway joins the newest rollout of each kind. A shadow that ended when another version was activated does
+    // not return.
     assert_eq!(joined, [rollout(0), rollout(1), rollout(4), rollout(5)]);
     assert_eq!(
         has(&state, &two),

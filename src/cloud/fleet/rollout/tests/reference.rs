@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::reference_assignments::ModelsHad;
 use crate::fleet::rollout::{
-    ALL_PPM, Assignment, Author, Event, EventKind, EventRejection, GatewayName, GatewayVerdict, RolloutId, Rollouts, Stage,
-    TargetDigest, Verdict,
+    ALL_PPM, Assignment, Author, Event, EventKind, EventRejection, GatewayName, GatewayVerdict, RolloutId, Rollouts,
+    Stage, TargetDigest, Verdict,
 };
 use tidegate_fleet::artifact::ModelAssignment;
 

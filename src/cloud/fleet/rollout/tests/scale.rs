@@ -1,10 +1,11 @@
-//! Tests a rollout to 100,000 gateways. `cargo test --lib rollout::tests::scale -- --nocapture` prints the measurements.
+//! Tests a rollout to 100,000 gateways. `cargo test --lib rollout::tests::scale -- --nocapture` prints the
+//! measurements.
 
 use std::time::{Duration, Instant};
 
 use crate::fleet::rollout::{
-    Audience, Author, BATCH_MAX, Event, EventKind, MEMBERS_MAX, GatewayName, GatewayVerdict, RolloutId, RolloutPlan, Rollouts,
-    Stage, Verdict,
+    Audience, Author, BATCH_MAX, Event, EventKind, GatewayName, GatewayVerdict, MEMBERS_MAX, RolloutId, RolloutPlan,
+    Rollouts, Stage, Verdict,
 };
 
 fn apply(state: &mut Rollouts, now: u64, what: EventKind) -> (Vec<GatewayName>, Duration) {
@@ -58,7 +59,8 @@ fn rollout_scales_to_a_hundred_thousand_gateways() {
     loop {
         for gateway in exposed {
             let number = state.assignment(&gateway).unwrap().number;
-            let report = GatewayVerdict { gateway, number, model: None, verdict: Verdict::Success, reason: String::new() };
+            let report =
+                GatewayVerdict { gateway, number, model: None, verdict: Verdict::Success, reason: String::new() };
             let took = apply(&mut state, now, EventKind::Reported { reports: vec![report] }).1;
             (reporting, slowest, reports) = (reporting + took, slowest.max(took), reports + 1);
         }
@@ -69,8 +71,8 @@ fn rollout_scales_to_a_hundred_thousand_gateways() {
         let (next, took) = apply(&mut state, now, what);
         if is_last {
             println!(
-                "100,000 gateways: enrolled in {enrolling:?}; waves {exposing:?}; a report takes {:?}, the slowest {slowest:?}; \
-                 completed in {took:?}; {} MB, the test's names included",
+                "100,000 gateways: enrolled in {enrolling:?}; waves {exposing:?}; a report takes {:?}, the slowest \
+                 {slowest:?}; completed in {took:?}; {} MB, the test's names included",
                 reporting / reports,
                 memory >> 20
             );

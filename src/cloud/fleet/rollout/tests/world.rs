@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use super::reference::Model;
 use crate::fleet::rollout::{
-    Assignment, Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId, RolloutPlan, Rollouts, Stage,
-    TargetDigest, Verdict, VerdictModel,
+    Assignment, Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId, RolloutPlan, Rollouts,
+    Stage, TargetDigest, Verdict, VerdictModel,
 };
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{self, Mode, ModelAssignment};

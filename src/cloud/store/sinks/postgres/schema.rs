@@ -16,20 +16,20 @@ const MIGRATION_LOCK: i64 = 0x7469_6465_6761_7465;
 
 /// Schema migrations, one per version, with `{}` for the name of the events table. A released migration must never
 /// change.
-const MIGRATIONS: [&str; 3] = [
+const MIGRATIONS: [&str; 4] = [
     r#"
 create table "{}" (
-  gateway text not null, run text not null, lane text not null, seq bigint not null,
+  node text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
   id text, source text, data jsonb, bytes bytea, attributes jsonb,
-  primary key (gateway, run, lane, seq));
+  primary key (node, run, lane, seq));
 create index "{}_device_time" on "{}" (device, time);
 create index "{}_time" on "{}" using brin (time);
 create table "{}_rejected" (
-  gateway text not null, run text not null, lane text not null, seq bigint not null,
+  node text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
   id text, source text, data bytea, bytes bytea, attributes text, reason text not null,
-  primary key (gateway, run, lane, seq));
+  primary key (node, run, lane, seq));
 create table "{}_streams" (
   subscription text not null, lane text not null, stream text not null,
   delivered bigint not null, missing bigint not null, first_seq bigint not null, last_seq bigint not null,
@@ -44,6 +44,10 @@ delete from "{}_streams" where stream = '';
 create table "{}_leases" (
   subscription text not null, lane text not null, service text not null, expires_at timestamptz not null,
   primary key (subscription, lane));
+"#,
+    r#"
+alter table "{}" rename column node to gateway;
+alter table "{}_rejected" rename column node to gateway;
 "#,
 ];
 

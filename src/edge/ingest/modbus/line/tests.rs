@@ -183,7 +183,7 @@ async fn run_history(seed: u64) -> u64 {
         let address = bridge.below(4) as u16;
         match bridge.below(600) {
             0 => bridge.wrap_around(&ids),
-            // A restart, or `tidegate modbus read`.
+            // A restart, or `tidegate devices modbus read`.
             1..20 => {
                 ids = bridge.start_process(bridge.below(1 << 31));
                 lines = two_lines(&ids);

@@ -22,7 +22,7 @@ enum Entry {
 }
 
 #[derive(Clone, Debug)]
-enum Node {
+enum Object {
     File { now: Vec<u8>, durable: Vec<u8>, pending: Vec<Write>, since_ms: i64 },
     Dir { now: BTreeMap<String, usize>, durable: BTreeMap<String, usize>, pending: Vec<Entry> },
     Link(String),
@@ -49,7 +49,7 @@ pub enum Planted {
 #[derive(Default)]
 struct SimState {
     planted: Option<Planted>,
-    nodes: Vec<Node>,
+    objects: Vec<Object>,
     fault: Option<(u64, InjectedFault)>,
     stopped: bool,
     changes: u64,
@@ -62,7 +62,7 @@ pub struct Sim(Arc<Mutex<SimState>>);
 impl Sim {
     pub fn new() -> Self {
         let sim = Self::default();
-        sim.lock().nodes.push(empty_dir());
+        sim.lock().objects.push(empty_dir());
         sim
     }
 
@@ -91,7 +91,7 @@ impl Sim {
         let mut state = self.lock();
         (state.fault, state.stopped) = (None, false);
         if power_cut {
-            state.nodes.iter_mut().for_each(|node| cut(node, luck));
+            state.objects.iter_mut().for_each(|object| cut(object, luck));
         }
     }
 
@@ -99,11 +99,11 @@ impl Sim {
     pub fn bytes(&self) -> u64 {
         let state = self.lock();
         let (mut bytes, mut open) = (0, vec![0]);
-        while let Some(node) = open.pop() {
-            match &state.nodes[node] {
-                Node::File { now, .. } => bytes += now.len() as u64,
-                Node::Dir { now, .. } => open.extend(now.values()),
-                Node::Link(_) => {}
+        while let Some(object) = open.pop() {
+            match &state.objects[object] {
+                Object::File { now, .. } => bytes += now.len() as u64,
+                Object::Dir { now, .. } => open.extend(now.values()),
+                Object::Link(_) => {}
             }
         }
         bytes
@@ -112,8 +112,8 @@ impl Sim {
     /// Flips a stored bit, as a failing disk does.
     pub fn damage(&self, path: &Path, at: usize) {
         let mut state = self.lock();
-        let node = find(&state, path).unwrap();
-        let Node::File { now, durable, .. } = &mut state.nodes[node] else { panic!("a file") };
+        let object = find(&state, path).unwrap();
+        let Object::File { now, durable, .. } = &mut state.objects[object] else { panic!("a file") };
         for bytes in [now, durable] {
             let at = at % bytes.len().max(1);
             bytes[at] ^= 4;
@@ -123,7 +123,7 @@ impl Sim {
     /// Reads a file and follows symlinks, as any program would.
     pub fn look(&self, path: &Path) -> io::Result<Vec<u8>> {
         let state = self.lock();
-        let Node::File { now, .. } = &state.nodes[find(&state, path)?] else {
+        let Object::File { now, .. } = &state.objects[find(&state, path)?] else {
             return Err(ErrorKind::IsADirectory.into());
         };
         Ok(now.clone())
@@ -153,7 +153,7 @@ impl Sim {
         let name = name(path);
         let entry = entry(&mut state, &name)?;
         let parent = find(&state, path.parent().unwrap())?;
-        let Node::Dir { now, pending, .. } = &mut state.nodes[parent] else {
+        let Object::Dir { now, pending, .. } = &mut state.objects[parent] else {
             return Err(ErrorKind::NotADirectory.into());
         };
         apply_entry(now, &entry);
@@ -162,15 +162,15 @@ impl Sim {
     }
 }
 
-fn empty_dir() -> Node {
-    Node::Dir { now: BTreeMap::new(), durable: BTreeMap::new(), pending: Vec::new() }
+fn empty_dir() -> Object {
+    Object::Dir { now: BTreeMap::new(), durable: BTreeMap::new(), pending: Vec::new() }
 }
 
 fn name(path: &Path) -> String {
     path.file_name().unwrap().to_str().unwrap().to_owned()
 }
 
-/// Resolves a path to its node, following symlinks except in the last component.
+/// Resolves a path to its object, following symlinks except in the last component.
 fn find_last(state: &SimState, path: &Path) -> io::Result<usize> {
     let mut at = 0;
     let parts = path.components().filter_map(|part| match part {
@@ -179,7 +179,7 @@ fn find_last(state: &SimState, path: &Path) -> io::Result<usize> {
     });
     let mut parent = 0;
     for part in parts {
-        if let Node::Link(target) = &state.nodes[at] {
+        if let Object::Link(target) = &state.objects[at] {
             at = child(state, parent, target)?;
         }
         (parent, at) = (at, child(state, at, part)?);
@@ -189,26 +189,26 @@ fn find_last(state: &SimState, path: &Path) -> io::Result<usize> {
 
 fn find(state: &SimState, path: &Path) -> io::Result<usize> {
     let found = find_last(state, path)?;
-    match &state.nodes[found] {
-        Node::Link(_) => Err(ErrorKind::NotFound.into()),
+    match &state.objects[found] {
+        Object::Link(_) => Err(ErrorKind::NotFound.into()),
         _ => Ok(found),
     }
 }
 
 fn child(state: &SimState, dir: usize, name: &str) -> io::Result<usize> {
-    match &state.nodes[dir] {
-        Node::Dir { now, .. } => now.get(name).copied().ok_or(ErrorKind::NotFound.into()),
+    match &state.objects[dir] {
+        Object::Dir { now, .. } => now.get(name).copied().ok_or(ErrorKind::NotFound.into()),
         _ => Err(ErrorKind::NotADirectory.into()),
     }
 }
 
 fn apply_entry(names: &mut BTreeMap<String, usize>, entry: &Entry) {
     match entry {
-        Entry::Put(name, node) => drop(names.insert(name.clone(), *node)),
+        Entry::Put(name, object) => drop(names.insert(name.clone(), *object)),
         Entry::Gone(name) => drop(names.remove(name)),
         Entry::Renamed(from, to) => {
-            if let Some(node) = names.remove(from) {
-                names.insert(to.clone(), node);
+            if let Some(object) = names.remove(from) {
+                names.insert(to.clone(), object);
             }
         }
     }
@@ -227,10 +227,10 @@ fn apply_write(bytes: &mut Vec<u8>, write: &Write) {
     }
 }
 
-/// Applies a power loss to `node`.
-fn cut(node: &mut Node, luck: &mut dyn FnMut() -> u64) {
-    match node {
-        Node::File { now, durable, pending, .. } => {
+/// Applies a power loss to `object`.
+fn cut(object: &mut Object, luck: &mut dyn FnMut() -> u64) {
+    match object {
+        Object::File { now, durable, pending, .. } => {
             if !luck().is_multiple_of(4) {
                 // Writes land in any order, each complete, torn or lost.
                 let mut writes = std::mem::take(pending);
@@ -250,7 +250,7 @@ fn cut(node: &mut Node, luck: &mut dyn FnMut() -> u64) {
             pending.clear();
             now.clone_from(durable);
         }
-        Node::Dir { now, durable, pending } => {
+        Object::Dir { now, durable, pending } => {
             let all = luck() % 3;
             for entry in std::mem::take(pending) {
                 if all == 0 || (all == 1 && luck().is_multiple_of(2)) {
@@ -259,7 +259,7 @@ fn cut(node: &mut Node, luck: &mut dyn FnMut() -> u64) {
             }
             now.clone_from(durable);
         }
-        Node::Link(_) => {}
+        Object::Link(_) => {}
     }
 }
 
@@ -268,8 +268,8 @@ impl Disk for Sim {
 
     fn names(&self, dir: &Path) -> io::Result<Vec<String>> {
         let state = self.lock();
-        match &state.nodes[find(&state, dir)?] {
-            Node::Dir { now, .. } => Ok(now.keys().cloned().collect()),
+        match &state.objects[find(&state, dir)?] {
+            Object::Dir { now, .. } => Ok(now.keys().cloned().collect()),
             _ => Err(ErrorKind::NotADirectory.into()),
         }
     }
@@ -279,8 +279,8 @@ impl Disk for Sim {
             return Ok(());
         }
         self.change_dir(dir, |state, name| {
-            state.nodes.push(empty_dir());
-            Ok(Entry::Put(name.to_owned(), state.nodes.len() - 1))
+            state.objects.push(empty_dir());
+            Ok(Entry::Put(name.to_owned(), state.objects.len() - 1))
         })
     }
 
@@ -289,8 +289,8 @@ impl Disk for Sim {
         if state.planted == Some(Planted::NoDirSync) {
             return Ok(());
         }
-        let node = find(&state, dir)?;
-        let Node::Dir { durable, pending, .. } = &mut state.nodes[node] else {
+        let object = find(&state, dir)?;
+        let Object::Dir { durable, pending, .. } = &mut state.objects[object] else {
             return Err(ErrorKind::NotADirectory.into());
         };
         std::mem::take(pending).iter().for_each(|entry| apply_entry(durable, entry));
@@ -300,9 +300,9 @@ impl Disk for Sim {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         assert_eq!(from.parent(), to.parent(), "names move within a directory only");
         self.change_dir(to, |state, name| {
-            let node = find_last(state, from)?;
-            if let (Node::Dir { .. }, Ok(there)) = (&state.nodes[node], find(state, to))
-                && let Node::Dir { now, .. } = &state.nodes[there]
+            let object = find_last(state, from)?;
+            if let (Object::Dir { .. }, Ok(there)) = (&state.objects[object], find(state, to))
+                && let Object::Dir { now, .. } = &state.objects[there]
                 && !now.is_empty()
             {
                 return Err(ErrorKind::DirectoryNotEmpty.into());
@@ -319,8 +319,8 @@ impl Disk for Sim {
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        self.change_dir(dir, |state, name| match &state.nodes[find(state, dir)?] {
-            Node::Dir { now, .. } if now.is_empty() => Ok(Entry::Gone(name.to_owned())),
+        self.change_dir(dir, |state, name| match &state.objects[find(state, dir)?] {
+            Object::Dir { now, .. } if now.is_empty() => Ok(Entry::Gone(name.to_owned())),
             _ => Err(ErrorKind::DirectoryNotEmpty.into()),
         })
     }
@@ -330,15 +330,15 @@ impl Disk for Sim {
             if find_last(state, link).is_ok() {
                 return Err(ErrorKind::AlreadyExists.into());
             }
-            state.nodes.push(Node::Link(target.to_owned()));
-            Ok(Entry::Put(name.to_owned(), state.nodes.len() - 1))
+            state.objects.push(Object::Link(target.to_owned()));
+            Ok(Entry::Put(name.to_owned(), state.objects.len() - 1))
         })
     }
 
     fn read_link(&self, link: &Path) -> io::Result<String> {
         let state = self.lock();
-        match &state.nodes[find_last(&state, link)?] {
-            Node::Link(target) => Ok(target.clone()),
+        match &state.objects[find_last(&state, link)?] {
+            Object::Link(target) => Ok(target.clone()),
             _ => Err(ErrorKind::InvalidInput.into()),
         }
     }
@@ -348,8 +348,8 @@ impl Disk for Sim {
         self.change_dir(path, |state, name| {
             // Replace the old file immediately, which is the worst ordering of truncation and directory update.
             let since_ms = state.changes as i64;
-            state.nodes.push(Node::File { now: Vec::new(), durable: Vec::new(), pending: Vec::new(), since_ms });
-            made = state.nodes.len() - 1;
+            state.objects.push(Object::File { now: Vec::new(), durable: Vec::new(), pending: Vec::new(), since_ms });
+            made = state.objects.len() - 1;
             Ok(Entry::Put(name.to_owned(), made))
         })?;
         Ok(made)
@@ -365,8 +365,8 @@ impl Disk for Sim {
     }
 
     fn length(&self, file: &usize) -> io::Result<u64> {
-        match &self.lock().nodes[*file] {
-            Node::File { now, .. } => Ok(now.len() as u64),
+        match &self.lock().objects[*file] {
+            Object::File { now, .. } => Ok(now.len() as u64),
             _ => Ok(0),
         }
     }
@@ -377,7 +377,7 @@ impl Disk for Sim {
 
     fn read_at(&self, file: &usize, offset: u64, to: &mut [u8]) -> io::Result<()> {
         let state = self.lock();
-        let Node::File { now, .. } = &state.nodes[*file] else { return Err(ErrorKind::IsADirectory.into()) };
+        let Object::File { now, .. } = &state.objects[*file] else { return Err(ErrorKind::IsADirectory.into()) };
         let from = now.get(offset as usize..).and_then(|rest| rest.get(..to.len()));
         to.copy_from_slice(from.ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -395,13 +395,13 @@ impl Disk for Sim {
                 let mut state = self.lock();
                 if !state.stopped {
                     state.refused_sync = true;
-                    let Node::File { pending, .. } = &mut state.nodes[*file] else { return Err(e) };
+                    let Object::File { pending, .. } = &mut state.objects[*file] else { return Err(e) };
                     pending.clear();
                 }
                 return Err(e);
             }
         };
-        let Node::File { durable, pending, .. } = &mut state.nodes[*file] else {
+        let Object::File { durable, pending, .. } = &mut state.objects[*file] else {
             return Err(ErrorKind::InvalidInput.into());
         };
         std::mem::take(pending).iter().for_each(|write| apply_write(durable, write));
@@ -411,7 +411,7 @@ impl Disk for Sim {
     fn drop_cache(&self, file: &usize) -> io::Result<()> {
         let mut state = self.lock();
         let planted = state.planted == Some(Planted::NoForget);
-        let Node::File { now, durable, pending, .. } = &mut state.nodes[*file] else { return Ok(()) };
+        let Object::File { now, durable, pending, .. } = &mut state.objects[*file] else { return Ok(()) };
         if planted {
             return Ok(());
         }
@@ -422,8 +422,8 @@ impl Disk for Sim {
 
     fn modified_ms(&self, path: &Path) -> io::Result<i64> {
         let state = self.lock();
-        match &state.nodes[find(&state, path)?] {
-            Node::File { since_ms, .. } => Ok(*since_ms),
+        match &state.objects[find(&state, path)?] {
+            Object::File { since_ms, .. } => Ok(*since_ms),
             _ => Ok(0),
         }
     }
@@ -432,7 +432,7 @@ impl Disk for Sim {
 impl Sim {
     fn write(&self, file: usize, write: Write) -> io::Result<()> {
         let mut state = self.change()?;
-        let Node::File { now, pending, .. } = &mut state.nodes[file] else {
+        let Object::File { now, pending, .. } = &mut state.objects[file] else {
             return Err(ErrorKind::InvalidInput.into());
         };
         apply_write(now, &write);

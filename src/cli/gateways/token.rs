@@ -1,4 +1,4 @@
-//! `tidegate join-token`: creates, lists and revokes the tokens with which gateways join.
+//! `tidegate gateways token`: creates, lists and revokes the tokens with which gateways join.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -13,13 +13,13 @@ use crate::shared::text::{pluralize, text};
 const PATH: &str = "/v1/join-tokens";
 
 const AFTER: &str = "\
-  tidegate join-token create --group plant-7
-  tidegate join-token create --uses 200 --expires 365d --require-approval > join-token
-  tidegate join-token list
-  tidegate join-token revoke 3f9c0a7be214 --gateways
+  tidegate gateways token create --group plant-7
+  tidegate gateways token create --uses 200 --expires 365d --require-approval > join-token
+  tidegate gateways token list
+  tidegate gateways token revoke 3f9c0a7be214 --gateways
 
 Whoever has a token can add gateways to its groups and read their documents. The cloud stores only a hash, so it shows a
-token only once. \"tidegate gateways\" shows the token with which each gateway came.
+token only once. \"tidegate gateways list\" shows the token with which each gateway came.
 
 Exit codes: 0 success; 64 the cloud rejected the request; 75 the cloud is unreachable.";
 
@@ -39,7 +39,7 @@ pub enum JoinTokenCommand {
     },
     /// Let no more gateways join with a token
     Revoke {
-        /// The ID that "tidegate join-token list" shows
+        /// The ID that "tidegate gateways token list" shows
         id: String,
         /// Also revoke every gateway that came with the token, as after a leak
         #[arg(long)]
@@ -82,7 +82,7 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
             // The path goes into the operator log, so it must not be the token itself.
             if id.is_empty() || !id.bytes().all(|c| c.is_ascii_hexdigit()) {
                 return Err(CliError::usage(
-                    "this is not the ID of a token; \"tidegate join-token list\" shows the IDs",
+                    "this is not the ID of a token; \"tidegate gateways token list\" shows the IDs",
                 ));
             }
             let answer = at.client()?.delete(&format!("{PATH}/{id}?gateways={gateways}"))?;

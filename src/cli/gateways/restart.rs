@@ -1,4 +1,4 @@
-//! `tidegate restart`: restarts gateways through the cloud.
+//! `tidegate gateways restart`: restarts gateways through the cloud.
 
 use crate::shared::args::ConfigArgs;
 use crate::shared::error::CliError;
@@ -10,14 +10,15 @@ pub const AFTER: &str = "\
 The gateway finishes its requests, and starts its program again. The machine is not rebooted, and no event is lost. A
 gateway whose local configuration has become invalid refuses, because it would not come back.
 
-  tidegate restart --gateway press-7
-  tidegate restart --group plant-7
+  tidegate gateways restart press-7
+  tidegate gateways restart --group plant-7
 
 Exit codes: 0 the gateways are restarting; 1 one refused; 64 unknown gateway, or no permission; 75 no answer in time (a
 gateway that returns within a day still restarts).";
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(group(clap::ArgGroup::new("gateways").required(true).multiple(true).args(["gateway", "group"])))]
+#[command(mut_arg("gateway", |arg| arg.long(None)))]
 pub struct RestartArgs {
     #[command(flatten)]
     remote: RemoteArgs,

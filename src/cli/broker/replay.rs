@@ -1,4 +1,4 @@
-//! `tidegate replay`: reads events that Pulsar still retains, and prints, counts or copies them.
+//! `tidegate broker replay`: reads events that Pulsar still retains, and prints, counts or copies them.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::time::Duration;
@@ -19,12 +19,12 @@ const AFTER: &str = "\
 Pulsar retains consumed events for the time set in [pulsar] retention (7 days by default). A replay reads them again
 without disturbing live consumption, at no more than --rate events per second.
 
-  tidegate replay read --from 2026-12-01T08:00:00Z --to 2026-12-01T09:00:00Z >hour.ndjson
-  tidegate replay read --gateway press-7 --where '$.motor.state=on'
-  tidegate replay count --lane alarms                     accepts the same filters
-  tidegate replay copy --lane alarms --into tidegate/replays/alarms-again
-  tidegate replay list
-  tidegate replay stop 0123456789abcdef
+  tidegate broker replay read --from 2026-12-01T08:00:00Z --to 2026-12-01T09:00:00Z >hour.ndjson
+  tidegate broker replay read --gateway press-7 --where '$.motor.state=on'
+  tidegate broker replay count --lane alarms                     accepts the same filters
+  tidegate broker replay copy --lane alarms --into tidegate/replays/alarms-again
+  tidegate broker replay list
+  tidegate broker replay stop 0123456789abcdef
 
 Times refer to when the gateway sent an event to Pulsar, which is later than the event's own time if the gateway was
 offline. Events are read one partition at a time, in order for each device. Duplicates are not removed: gateway,
@@ -114,7 +114,7 @@ pub struct ListArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct ReplayIdArgs {
-    /// ID of the replay, as shown by `tidegate replay list`
+    /// ID of the replay, as shown by `tidegate broker replay list`
     id: String,
     #[command(flatten)]
     at: CloudArgs,

@@ -1,4 +1,4 @@
-//! `tidegate operator-log`: shows who changed what in the cloud, and the result.
+//! `tidegate operators log`: shows who changed what in the cloud, and the result.
 
 use clap::Args;
 use serde_json::Value;
@@ -8,8 +8,8 @@ use crate::shared::error::CliError;
 use crate::shared::table::table;
 
 pub const AFTER: &str = "\
-  tidegate operator-log
-  tidegate operator-log --limit 1000 --json | grep anna
+  tidegate operators log
+  tidegate operators log --limit 1000 --json | grep anna
 
 The log records every request that changes something: configuration, rollouts, models, commands, replays and removed
 gateways. Names marked \"(unverified)\" were supplied by the client; set control.operators_file in cloud.toml to

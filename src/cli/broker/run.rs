@@ -1,4 +1,4 @@
-//! `tidegate broker`: runs only the embedded broker.
+//! `tidegate broker run`: runs only the embedded broker.
 
 use crate::shared::args::ConfigArgs;
 use crate::shared::error::CliError;
@@ -6,7 +6,7 @@ use crate::shared::server::load_and_start_logs;
 
 pub const AFTER: &str = "\
 The section [broker] of cloud.toml configures it (see docs/reference/broker.md):
-  tidegate broker        listens on 127.0.0.1:6650, stores in ./tidegate-broker
+  tidegate broker run        listens on 127.0.0.1:6650, stores in ./tidegate-broker
 
 Its service URL is pulsar://127.0.0.1:6650, its admin URL http://127.0.0.1:6650.
 Every key can also be set as an environment variable, such as TIDEGATE_BROKER_DIR.

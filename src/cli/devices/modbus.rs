@@ -1,4 +1,4 @@
-//! `tidegate modbus read`: shows a device's registers as every type and in every byte order.
+//! `tidegate devices modbus read`: shows a device's registers as every type and in every byte order.
 
 use std::time::Duration;
 
@@ -21,9 +21,9 @@ const AFTER: &str = "\
 Find the value that the device's display shows, and copy its address, type and order into the `values` of a [[modbus]]
 table. Addresses count from 0, as on the wire: a manual's 40101 or 400101 is usually the holding register 100.
 
-  tidegate modbus read tcp://192.168.1.20 100 --count 4
-  tidegate modbus read rtu:///dev/ttyUSB0 0 --table input --unit 3 --baud 19200 --parity even
-  tidegate modbus read meter-3 100 --gateway press-7
+  tidegate devices modbus read tcp://192.168.1.20 100 --count 4
+  tidegate devices modbus read rtu:///dev/ttyUSB0 0 --table input --unit 3 --baud 19200 --parity even
+  tidegate devices modbus read meter-3 100 --gateway press-7
 
 With --gateway, the gateway reads between its own polls, with the settings of its [[modbus]] table for that device. It
 reaches no device without such a table.
@@ -91,9 +91,12 @@ fn parse_address(text: &str) -> Result<u16, &'static str> {
 pub fn run(ModbusCommand::Read(args): &ModbusCommand) -> Result<(), CliError> {
     let ReadArgs { address, count, table, unit, baud, parity, stop_bits, reply_timeout: timeout, .. } = **args;
     let show = |gateway: Option<&str>, registers: &[u16]| {
-        let title = gateway.filter(|_| !args.remote.is_single()).map(|gateway| format!("{gateway}\n")).unwrap_or_default();
+        let title =
+            gateway.filter(|_| !args.remote.is_single()).map(|gateway| format!("{gateway}\n")).unwrap_or_default();
         print(&match args.json {
-            true => format!("{}\n", json!({"gateway": gateway, "table": table, "address": address, "values": registers})),
+            true => {
+                format!("{}\n", json!({"gateway": gateway, "table": table, "address": address, "values": registers}))
+            }
             false => title + &describe(table, address, registers),
         });
     };

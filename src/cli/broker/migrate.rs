@@ -1,4 +1,4 @@
-//! `tidegate migrate`: moves from the embedded broker to a Pulsar cluster.
+//! `tidegate broker migrate`: moves from the embedded broker to a Pulsar cluster.
 //!
 //! The command runs the embedded broker itself, on a port that nobody else knows. So the source cannot change while it
 //! is copied, and the lock on its directory proves that the server has stopped.
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
-use crate::provision::{self, ProvisionArgs};
+use crate::broker::provision::{self, ProvisionArgs};
 use crate::shared::embedded;
 use crate::shared::error::CliError;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
@@ -29,8 +29,8 @@ use tidegate_pulsar::wire::Address;
 pub const AFTER: &str = "\
 Stop \"tidegate cloud\" or \"tidegate standalone\" first. Gateways keep running, and buffer their events.
 
-  tidegate migrate --to pulsar://pulsar.example:6650 --config cloud.toml
-  tidegate migrate --to pulsar+ssl://pulsar.example --token-file token --ca-file ca.pem
+  tidegate broker migrate --to pulsar://pulsar.example:6650 --config cloud.toml
+  tidegate broker migrate --to pulsar+ssl://pulsar.example --token-file token --ca-file ca.pem
 
 The command provisions the target. It copies rollouts, documents, keys, models, reports, pending commands, and the events
 that a sink has not stored yet. Then it names the other topics with unread messages, and prints what to change on the cloud
@@ -210,7 +210,8 @@ fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String])
     if config.join.bundle_file.is_some() && !is_standalone {
         return next_steps_with_bundle(config, &of_cloud, &of_gateway);
     }
-    let grants: String = gateways.iter().flat_map(|gateway| ["     tidegate access grant ", gateway, "\n"]).collect();
+    let grants: String =
+        gateways.iter().flat_map(|gateway| ["     tidegate broker access grant ", gateway, "\n"]).collect();
     let own =
         if is_standalone { "   The gateway of \"tidegate standalone\" follows cloud.toml by itself.\n" } else { "" };
     format!(
@@ -233,7 +234,7 @@ fn next_steps_with_bundle(config: &CloudConfig, of_cloud: &str, of_gateway: &str
          2. If the cluster requires tokens, set token_key_file or token_command under [join].\n\
          3. Run \"tidegate keys bundle\" with a root key, so that joined gateways learn the new address.\n\
          4. Start \"tidegate cloud\" again. Joined gateways that can reach its port {} follow in some minutes.\n   \
-         For any gateway with an [uplink] of its own, run \"tidegate access grant\", and set these keys there:\n\
+         For any gateway with an [uplink] of its own, run \"tidegate broker access grant\", and set these keys there:\n\
          {of_gateway}\
          5. Run \"tidegate audit\". Keep {} until it shows that nothing is missing.\n",
         config.http.listen.port(),

@@ -1,4 +1,4 @@
-//! `tidegate check`: validates a configuration and prints its errors or its effective settings.
+//! `tidegate doctor config`: validates a configuration and prints its errors or its effective settings.
 
 mod traffic;
 
@@ -39,7 +39,7 @@ pub struct CheckArgs {
     mode: ModeArgs,
 }
 
-/// Runs `tidegate check`. The environment variables of this process and of the service apply.
+/// Runs `tidegate doctor config`. The environment variables of this process and of the service apply.
 pub fn run(args: &CheckArgs) -> ExitCode {
     let (file, mode, env) = (args.config.as_deref().or(args.file.as_deref()), args.mode.given(), Env::of_process());
     let found = if file.is_none() { find(Path::new("/"), mode) } else { Vec::new() };
@@ -347,7 +347,7 @@ mod tests {
         assert!(report.ok && report.err.contains("edge.env cannot be read: "), "{report:?}");
     }
 
-    /// Covers `tidegate check <(make-config)`: a pipe can be read only once.
+    /// Covers `tidegate doctor config <(make-config)`: a pipe can be read only once.
     #[test]
     fn check_command_reads_configuration_from_a_pipe() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! `tidegate support-bundle`: collects diagnostics into one archive that contains no secrets or events.
+//! `tidegate doctor support-bundle`: collects diagnostics into one archive that contains no secrets or events.
 //!
 //! The configuration is printed through its key table, which hides secret values by type. The text of configuration
 //! files and pushed documents is never copied. Everything else is filtered by [`redact`].
@@ -34,8 +34,8 @@ you share it, because it includes device and host names. Without --config, it us
 doctor\". If a cloud process has control.operators_file and requires a token for reading, name a file with a viewer's
 token in TIDEGATE_CLOUD_TOKEN_FILE.
 
-  sudo tidegate support-bundle
-  tidegate support-bundle --gateway press-7      from the center; --group writes one file per gateway
+  sudo tidegate doctor support-bundle
+  tidegate doctor support-bundle --gateway press-7      from the center; --group writes one file per gateway
   tar xzOf tidegate-support-*.tar.gz | less
 
 Exit codes: 0 written; 64 invalid command line; 75 the file cannot be written.";

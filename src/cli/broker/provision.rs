@@ -1,4 +1,4 @@
-//! `tidegate provision`: creates everything that Tidegate needs in Pulsar, on all clusters.
+//! `tidegate broker provision`: creates everything that Tidegate needs in Pulsar, on all clusters.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -24,9 +24,9 @@ Pulsar with the configuration, applies what is missing, and checks again, so it 
 that are too weak, but never lowers one and deletes nothing. With several [[cluster]] entries, it registers the clusters
 with each other and sets up replication.
 
-  tidegate provision --config cloud.toml --dry-run    shows the plan
-  tidegate provision --config cloud.toml
-  tidegate provision --config cloud.toml --gateways 20000
+  tidegate broker provision --config cloud.toml --dry-run    shows the plan
+  tidegate broker provision --config cloud.toml
+  tidegate broker provision --config cloud.toml --gateways 20000
 
 With more than 1,000 gateways, it adds namespaces and partitions, and names the broker settings that are too low. Later
 runs keep that size. If the broker matches wildcards, all joined gateways share one permission on the lanes, so a revoked
@@ -158,7 +158,8 @@ pub(crate) fn load_and_run(args: &ProvisionArgs) -> Result<(), CliError> {
     let config = embedded::load_cloud_config(args.config.as_deref())?;
     if config.is_embedded && args.gateways.is_some() {
         return Err(CliError::usage(
-            "the embedded broker needs no sizing; leave out --gateways, or move to Pulsar with \"tidegate migrate\"",
+            "the embedded broker needs no sizing; leave out --gateways, or move to Pulsar with \"tidegate broker \
+             migrate\"",
         ));
     }
     run(args, &config, &mut std::io::stdout()).map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })

@@ -1,4 +1,4 @@
-//! `tidegate upgrade`: starts the rollout of a release.
+//! `tidegate release rollout`: starts the rollout of a release.
 
 use std::path::PathBuf;
 
@@ -16,9 +16,9 @@ minutes (downlink.upgrade_trial), and commits it if the broker has confirmed an 
 the old program runs again, and the rollout stops and shows the reason. Waves work as for \"tidegate config push\".
 
   tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz
-  tidegate upgrade 0.3.1 --gateway press-7 --wait
-  tidegate upgrade 0.3.1 --group plant-7
-  tidegate upgrade 0.3.0 --all --rollback
+  tidegate release rollout 0.3.1 --gateway press-7 --wait
+  tidegate release rollout 0.3.1 --group plant-7
+  tidegate release rollout 0.3.0 --all --rollback
 
 A gateway never takes an older version by itself, and aborting a rollout does not undo a committed upgrade. --rollback
 signs the permission to go back with the release key. The version that is installed on a gateway needs no publishing.
@@ -49,8 +49,9 @@ pub fn run(args: &UpgradeArgs) -> Result<String, CliError> {
     let plan = how.plan((to.all || !to.group.is_empty()) && !rollback)?;
     let mut catalog = Catalog::fetch(args.at.client()?)?;
     let gateways = catalog.cloud.gateways(&to.gateway, &to.group, to.all)?;
-    let runs =
-        gateways.iter().filter_map(|gateway| Some((Version::parse(&text(gateway, "software")).ok()?, text(gateway, "gateway"))));
+    let runs = gateways
+        .iter()
+        .filter_map(|gateway| Some((Version::parse(&text(gateway, "software")).ok()?, text(gateway, "gateway"))));
     let newest = runs.max().filter(|(running, _)| running > version);
     let number = match (rollback, newest) {
         (true, newest) => {
@@ -58,7 +59,9 @@ pub fn run(args: &UpgradeArgs) -> Result<String, CliError> {
             catalog.add_release(*version, from, &args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?)?
         }
         (false, Some((running, gateway))) => {
-            return Err(CliError::usage(format!("{gateway} runs {running}, which is newer; to go back, add --rollback")));
+            return Err(CliError::usage(format!(
+                "{gateway} runs {running}, which is newer; to go back, add --rollback"
+            )));
         }
         (false, None) => catalog.number(*version).ok_or_else(|| {
             CliError::usage(format!(

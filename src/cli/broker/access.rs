@@ -1,4 +1,5 @@
-//! `tidegate access`: grants and revokes a gateway's permissions in Pulsar, and creates tokens for the embedded broker.
+//! `tidegate broker access`: grants and revokes a gateway's permissions in Pulsar, and creates tokens for the embedded
+//! broker.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -15,9 +16,9 @@ use tidegate_config::units::parse_duration;
 use tidegate_pulsar::provision::access::{self, Permission, RolePermissions};
 
 const AFTER: &str = "\
-  tidegate access grant press-7 --config cloud.toml
-  tidegate access grant press-7 --role plant-7 --dry-run
-  tidegate access revoke press-7
+  tidegate broker access grant press-7 --config cloud.toml
+  tidegate broker access grant press-7 --role plant-7 --dry-run
+  tidegate broker access revoke press-7
 
 A gateway needs permission to produce to the lanes of cloud.toml and to the reports topic, and to consume its own inbox,
 its own commands, and models. Pulsar enforces this when authorizationEnabled is on. The role is the subject of the token
@@ -27,11 +28,11 @@ Exit codes: 0 success; 64 the configuration, token or cluster must be fixed firs
 
 const AFTER_TOKEN: &str = "\
 Examples:
-  tidegate access grant press-7 --config cloud.toml
-  tidegate access token press-7 --config cloud.toml > press-7.token
+  tidegate broker access grant press-7 --config cloud.toml
+  tidegate broker access token press-7 --config cloud.toml > press-7.token
 
 The token is signed with broker.secret_file. Put it into the gateway's uplink.token_file. It allows only what was granted
-to its role, so \"tidegate access revoke\" makes it useless.";
+to its role, so \"tidegate broker access revoke\" makes it useless.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]

@@ -1,4 +1,4 @@
-//! `tidegate login`: saves the cloud's address and an operator's token for the other commands.
+//! `tidegate operators login`: saves the cloud's address and an operator's token for the other commands.
 
 use std::io::{self, Read as _};
 use std::path::PathBuf;
@@ -17,9 +17,9 @@ pub const AFTER: &str = "\
 \"tidegate init\" and \"tidegate operators add\" print a login token. It names the server and proves its identity, so
 nothing else has to be copied. The login also follows a replaced CA.
 
-  tidegate login tglogin1.…
-  tidegate login - < anna.token        keeps the token out of the process list
-  tidegate login --cloud https://cloud.example:8900 --ca-file ca.pem --token-file anna.token
+  tidegate operators login tglogin1.…
+  tidegate operators login - < anna.token        keeps the token out of the process list
+  tidegate operators login --cloud https://cloud.example:8900 --ca-file ca.pem --token-file anna.token
 
 The last form is for a server that was set up by hand. Commands use the login unless they get --config or --cloud, or
 run in the directory of a standalone. It is saved in ~/.config/tidegate/login.json; delete that file to log out.

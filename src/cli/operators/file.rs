@@ -1,4 +1,4 @@
-//! `tidegate operators`: adds and removes the entries of the cloud's operators file.
+//! `tidegate operators add` and `remove`: change the entries of the cloud's operators file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,12 +23,12 @@ Run it on the server. The change takes effect at once.
   tidegate operators add prometheus --role viewer
   tidegate operators remove anna
 
-The token is shown only once. Use it with \"tidegate login\", in the console, or as a bearer token. A viewer may
+The token is shown only once. Use it with \"tidegate operators login\", in the console, or as a bearer token. A viewer may
 read, an operator may also push and send commands, and an admin may also decide which keys and gateways are trusted.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
-pub enum OperatorsCommand {
+pub enum EditCommand {
     /// Add an operator, and print the token
     #[command(after_long_help = AFTER)]
     Add {
@@ -58,21 +58,23 @@ fn name(text: &str) -> Result<String, String> {
     is_name(text).then(|| text.to_owned()).ok_or_else(|| "use 1 to 64 letters, digits and -_.@+".to_owned())
 }
 
-pub fn run(command: &OperatorsCommand) -> Result<(), CliError> {
-    let (OperatorsCommand::Add { who, .. } | OperatorsCommand::Remove(who)) = command;
+pub fn run(command: &EditCommand) -> Result<(), CliError> {
+    let (EditCommand::Add { who, .. } | EditCommand::Remove(who)) = command;
     let config = who.file.is_none().then(|| embedded::load_cloud_config(who.config.config.as_deref())).transpose()?;
     let file = who.file.as_ref().or_else(|| config.as_ref()?.control.operators_file.as_ref()).ok_or_else(|| {
         CliError::usage("control.operators_file is not set; run this command on the server with sudo or --config")
     })?;
     let name = &who.name;
     match command {
-        OperatorsCommand::Add { role, .. } => {
+        EditCommand::Add { role, .. } => {
             let token = new_token(config.as_ref())?;
             edit(file, |text| operators::add(text, name, role, &token))?;
-            eprintln!("added {name} with the role {role}; this token for `tidegate login` is shown only once:");
+            eprintln!(
+                "added {name} with the role {role}; this token for `tidegate operators login` is shown only once:"
+            );
             print(&format!("{token}\n"));
         }
-        OperatorsCommand::Remove(_) => {
+        EditCommand::Remove(_) => {
             edit(file, |text| operators::remove(text, name))?;
             print(&format!("removed {name}\n"));
         }

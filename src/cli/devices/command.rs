@@ -1,4 +1,4 @@
-//! `tidegate command`: sends, lists and cancels device commands through a gateway's HTTP API or the cloud.
+//! `tidegate devices command`: sends, lists and cancels device commands through a gateway's HTTP API or the cloud.
 
 use std::fs;
 use std::path::PathBuf;
@@ -32,10 +32,10 @@ const POLL_MAX: Duration = Duration::from_secs(25);
 
 const AFTER_SEND: &str = "\
 Examples:
-  tidegate command send press-7 reboot
-  tidegate command send press-7 set-speed --data '{\"rpm\":900}' --wait 30s
-  tidegate command send press-7 firmware --file update.bin --id update-2026-02
-  tidegate command send sensor-3 reboot --gateway press-7 --wait 1min      through the cloud
+  tidegate devices command send press-7 reboot
+  tidegate devices command send press-7 set-speed --data '{\"rpm\":900}' --wait 30s
+  tidegate devices command send press-7 firmware --file update.bin --id update-2026-02
+  tidegate devices command send sensor-3 reboot --gateway press-7 --wait 1min      through the cloud
 
 Exit codes: 0 queued, or with --wait completed; 1 failed, rejected by the device, expired or canceled; 64 invalid
 request; 75 no result in time, or the gateway is unreachable (try again).";
@@ -125,7 +125,7 @@ pub struct ListArgs {
 pub struct CancelArgs {
     /// Device that the command was sent to
     device: String,
-    /// ID of the command, as printed by `tidegate command send`
+    /// ID of the command, as printed by `tidegate devices command send`
     id: String,
     #[command(flatten)]
     at: RouteArgs,
@@ -183,10 +183,11 @@ fn await_result(
         match state["state"].as_str() {
             Some("waiting") if Instant::now() < end => {}
             Some("waiting") => {
-                let gateway = args.at.gateway.as_ref().map(|gateway| format!(" --gateway {gateway}")).unwrap_or_default();
+                let gateway =
+                    args.at.gateway.as_ref().map(|gateway| format!(" --gateway {gateway}")).unwrap_or_default();
                 eprintln!(
-                    "tidegate: timed out, but the command is still queued; cancel it with `tidegate command cancel \
-                     {} {id}{gateway}`",
+                    "tidegate: timed out, but the command is still queued; cancel it with `tidegate devices command \
+                     cancel {} {id}{gateway}`",
                     args.device
                 );
                 return Ok(ExitCode::from(EXIT_TEMPORARY));
@@ -226,7 +227,8 @@ fn body_of(args: &SendArgs) -> Result<String, CliError> {
 fn list(args: &ListArgs) -> Result<(), CliError> {
     let mut commands: Vec<Value> = Vec::new();
     if let Some((cloud, gateway_name)) = args.at.through_cloud()? {
-        let lines = remote::ask(&cloud, gateway_name, &Remote::Commands { device: args.device.clone() }, remote::TIMEOUT)?;
+        let lines =
+            remote::ask(&cloud, gateway_name, &Remote::Commands { device: args.device.clone() }, remote::TIMEOUT)?;
         commands.extend(serde_json::Deserializer::from_slice(&lines).into_iter().map_while(Result::ok));
     } else {
         let (gateway, mut after) = (GatewayClient::new(&args.at.gateway)?, String::new());
@@ -256,8 +258,12 @@ fn cancel(CancelArgs { device, id, at }: &CancelArgs) -> Result<(), CliError> {
     let Some((cloud, gateway)) = at.through_cloud()? else {
         return GatewayClient::new(&at.gateway)?.call("DELETE", &path(device, Some(id)), None).map(drop);
     };
-    let answer =
-        remote::ask(&cloud, gateway, &Remote::CancelCommand { device: device.clone(), id: id.clone() }, remote::TIMEOUT);
+    let answer = remote::ask(
+        &cloud,
+        gateway,
+        &Remote::CancelCommand { device: device.clone(), id: id.clone() },
+        remote::TIMEOUT,
+    );
     let answer = answer.map_err(|e| if e.code == EXIT_TEMPORARY { e } else { CliError::usage(e) })?;
     match text(&serde_json::from_slice::<Value>(&answer).unwrap_or_default()["state"]).as_str() {
         "cancelled" => Ok(()),

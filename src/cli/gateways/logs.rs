@@ -1,4 +1,4 @@
-//! `tidegate logs`: reads the log that a gateway keeps, through the cloud.
+//! `tidegate gateways logs`: reads the log that a gateway keeps, through the cloud.
 
 use std::time::{Duration, Instant};
 
@@ -15,9 +15,9 @@ pub const AFTER: &str = "\
 A gateway keeps about the last megabyte of its log, also across crashes and upgrades. An answer has at most the last
 512 KiB, and no secrets. For more detail, push a document with log.level = \"debug\".
 
-  tidegate logs --gateway press-7 --since 15min
-  tidegate logs --gateway press-7 --follow
-  tidegate logs --group plant-7 | grep -E 'WARN|ERROR'
+  tidegate gateways logs press-7 --since 15min
+  tidegate gateways logs press-7 --follow
+  tidegate gateways logs --group plant-7 | grep -E 'WARN|ERROR'
 
 Exit codes: 0 success; 1 a gateway refused; 64 unknown gateway, or no permission; 75 no answer in time.";
 
@@ -26,6 +26,7 @@ const FOLLOW_AGAIN_AFTER: Duration = Duration::from_secs(WAIT_S_MAX as u64 + 15)
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(group(clap::ArgGroup::new("gateways").required(true).multiple(true).args(["gateway", "group"])))]
+#[command(mut_arg("gateway", |arg| arg.long(None)))]
 pub struct LogsArgs {
     /// Start with the lines of this long ago
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
@@ -43,7 +44,7 @@ pub fn run(args: &LogsArgs) -> Result<(), CliError> {
     let cloud = args.remote.client(args.config.config.as_deref())?;
     match (args.follow, args.remote.gateway.as_slice()) {
         (true, [gateway]) => return follow(&cloud, gateway, args.since),
-        (true, _) => return Err(CliError::usage("--follow takes one --gateway")),
+        (true, _) => return Err(CliError::usage("--follow takes one gateway")),
         (false, _) => {}
     }
     let action = Action::Logs { since_s: args.since.as_secs(), after: None, follow_s: 0 };
@@ -68,7 +69,8 @@ fn follow(cloud: &CloudClient, gateway: &str, since: Duration) -> Result<(), Cli
         let state = cloud.gateways(&[gateway.to_owned()], &[], false)?;
         state.iter().for_each(note_if_offline);
         // Requests must not pile up for a gateway that is offline.
-        let is_present = || cloud.gateways(&[gateway.to_owned()], &[], false).is_ok_and(|all| all[0]["present"] == true);
+        let is_present =
+            || cloud.gateways(&[gateway.to_owned()], &[], false).is_ok_and(|all| all[0]["present"] == true);
         while !is_present() {
             std::thread::sleep(Duration::from_secs(2));
         }

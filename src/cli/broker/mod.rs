@@ -1,0 +1,48 @@
+//! `tidegate broker`: runs the embedded broker, and sets up, reads or changes that one or Pulsar.
+
+mod access;
+#[cfg(feature = "cloud")]
+mod migrate;
+pub mod provision;
+mod replay;
+#[cfg(feature = "cloud")]
+mod run;
+
+use clap::Subcommand;
+
+#[cfg(feature = "cloud")]
+use crate::shared::args::ConfigArgs;
+use crate::shared::error::CliError;
+
+#[derive(Subcommand)]
+pub(crate) enum BrokerCommand {
+    /// Run only the embedded Pulsar-compatible broker
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = run::AFTER)]
+    Run(ConfigArgs),
+    /// Create the tenant, namespaces and topics
+    #[command(after_long_help = provision::AFTER)]
+    Provision(provision::ProvisionArgs),
+    /// Grant or revoke the permissions of a gateway on its own
+    #[command(subcommand)]
+    Access(access::AccessCommand),
+    /// Print, count or copy events that the broker retains
+    #[command(subcommand)]
+    Replay(replay::ReplayCommand),
+    /// Move from the embedded broker to Pulsar
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = migrate::AFTER)]
+    Migrate(migrate::MigrateArgs),
+}
+
+pub(crate) fn run(command: &BrokerCommand) -> Result<(), CliError> {
+    match command {
+        #[cfg(feature = "cloud")]
+        BrokerCommand::Run(args) => run::run(args),
+        BrokerCommand::Provision(args) => provision::load_and_run(args),
+        BrokerCommand::Access(command) => access::run(command),
+        BrokerCommand::Replay(command) => replay::run(command),
+        #[cfg(feature = "cloud")]
+        BrokerCommand::Migrate(args) => migrate::run(args),
+    }
+}

@@ -1,0 +1,116 @@
+//! The commands of `tidegate gateways` that decide which machine has which name, groups and labels.
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::shared::args::ProfileArgs;
+use crate::shared::cloud_client::{CloudArgs, print_cloud_warnings};
+use crate::shared::error::CliError;
+use crate::shared::text::text;
+use tidegate_config::gateway_name;
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum MemberCommand {
+    /// Let a waiting gateway in, or decide about a clone
+    Approve {
+        #[command(flatten)]
+        target: Target,
+        /// Hardware ID of one of its machines; without --as, it becomes the only one, as after a board swap
+        #[arg(long, value_name = "ID")]
+        machine: Option<String>,
+        /// Give that machine this name and a key of its own
+        #[arg(long = "as", value_name = "NAME", value_parser = gateway_name)]
+        new_name: Option<String>,
+        /// Give the name to this unknown or revoked key, which must have asked, and revoke the name's former key
+        #[arg(long, value_name = "ID", conflicts_with_all = ["machine", "new_name"])]
+        key: Option<String>,
+    },
+    /// Lock a gateway out at once, and keep its name blocked
+    Revoke(Target),
+    /// Lock a gateway out, and print a join token that gives its name, groups, document and models to another
+    Replace {
+        #[command(flatten)]
+        target: Target,
+        /// A gateway that has joined already and takes the name, instead of a token
+        #[arg(long, value_name = "NAME", value_parser = gateway_name)]
+        with: Option<String>,
+    },
+    /// Lock a gateway out, delete its topics, and free its name
+    Remove(Target),
+    /// Replace a gateway's groups, or change its labels
+    #[command(group(clap::ArgGroup::new("change").required(true).multiple(true).args(["group", "label", "no_groups"])))]
+    Set {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        profile: ProfileArgs,
+        /// Take the gateway out of all groups
+        #[arg(long, conflicts_with = "group")]
+        no_groups: bool,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct Target {
+    /// Name of the gateway
+    #[arg(value_parser = gateway_name)]
+    gateway: String,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+impl Target {
+    /// Sends a request about this gateway, and prints the cloud's warnings.
+    fn post(&self, action: &str, request: &Value) -> Result<Value, CliError> {
+        self.at
+            .client()?
+            .post(&format!("/v1/gateways/{}/{action}", self.gateway), &request.to_string())
+            .inspect(print_cloud_warnings)
+    }
+}
+
+pub fn change(command: &MemberCommand) -> Result<String, CliError> {
+    let done = match command {
+        MemberCommand::Approve { target, key: Some(key), .. } => {
+            target.post("approve", &json!({ "key": key }))?;
+            format!("key {key} now has the name {}; it delivers within six hours if it is online", target.gateway)
+        }
+        MemberCommand::Approve { target, machine, new_name, key: None } => {
+            target.post("approve", &json!({ "machine": machine, "as": new_name }))?;
+            match (machine, new_name) {
+                (_, Some(name)) => {
+                    format!("the machine becomes {name} at its next contact, within an hour if it is online")
+                }
+                (Some(machine), None) => format!("{machine} is now the only machine of {}", target.gateway),
+                (None, None) => format!("approved {}; it delivers within an hour if it is online", target.gateway),
+            }
+        }
+        MemberCommand::Revoke(target) => {
+            target.post("revoke", &json!({}))?;
+            format!("revoked {0}; \"tidegate gateways replace {0}\" gives its name to another machine", target.gateway)
+        }
+        MemberCommand::Replace { target, with } => {
+            let (answer, gateway) = (target.post("replace", &json!({ "with": with }))?, &target.gateway);
+            match (with, answer["token"].as_str()) {
+                (Some(other), _) => format!("revoked the key of {gateway}; {other} takes the name at its next contact"),
+                (None, Some(token)) => {
+                    eprintln!(
+                        "revoked the key of {gateway}; run this once on its replacement: sudo tidegate join TOKEN"
+                    );
+                    token.to_owned()
+                }
+                (None, None) => format!("revoked the key of {gateway}; set up [join] to let a replacement join"),
+            }
+        }
+        MemberCommand::Remove(Target { gateway, at }) => {
+            print_cloud_warnings(&at.client()?.delete(&format!("/v1/gateways/{gateway}"))?);
+            format!("removed {gateway}")
+        }
+        MemberCommand::Set { target, profile, no_groups } => {
+            let groups = (*no_groups || !profile.group.is_empty()).then_some(&profile.group);
+            target.post("set", &json!({ "groups": groups, "labels": profile.labels() }))?;
+            format!("changed {}", target.gateway)
+        }
+    };
+    Ok(done + "\n")
+}

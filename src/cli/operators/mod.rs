@@ -1,0 +1,33 @@
+//! `tidegate operators`: the people who manage gateways, their logins and their log.
+
+#[cfg(feature = "cloud")]
+mod file;
+mod log;
+mod login;
+
+use clap::Subcommand;
+
+use crate::shared::error::CliError;
+use crate::shared::terminal::print;
+
+#[derive(Subcommand)]
+pub enum OperatorsCommand {
+    #[cfg(feature = "cloud")]
+    #[command(flatten)]
+    Edit(file::EditCommand),
+    /// Save an operator's address and token on this machine
+    #[command(after_long_help = login::AFTER)]
+    Login(login::LoginArgs),
+    /// Show who changed what in the cloud
+    #[command(after_long_help = log::AFTER)]
+    Log(log::OperatorLogArgs),
+}
+
+pub fn run(command: &OperatorsCommand) -> Result<(), CliError> {
+    match command {
+        #[cfg(feature = "cloud")]
+        OperatorsCommand::Edit(command) => file::run(command),
+        OperatorsCommand::Login(args) => login::run(args),
+        OperatorsCommand::Log(args) => log::run(args).map(|text| print(&text)),
+    }
+}
