@@ -1,4 +1,4 @@
-//! The embedded broker: a single-server server for Pulsar's binary protocol and the part of its admin API that Tidegate
+//! The embedded broker: a single server for Pulsar's binary protocol and the part of its admin API that Tidegate
 //! uses. See docs/reference/broker.md.
 //!
 //! ```text

@@ -64,7 +64,7 @@ impl Conditions {
             match rule.condition() {
                 When::Value | When::Alarm => return None,
                 When::Offline | When::Unhealthy => {
-                    gateways.as_ref()?.iter().for_each(|gateway| gateway(rule, gateway, &mut found))
+                    gateways.as_ref()?.iter().for_each(|condition| gateway(rule, condition, &mut found))
                 }
                 When::Silent => self.silent_devices(rule, (history, gateways.as_ref()?), now_ms, &mut found)?,
                 When::Gap => self.gaps(rule, &mut found)?,
