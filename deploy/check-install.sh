@@ -402,7 +402,7 @@ id tidegate
 [ "$(stat -c %U:%G:%a /etc/tidegate/edge.toml /etc/tidegate/tls /var/lib/tidegate /usr/local/bin/tidegate | xargs)" = \
   "root:tidegate:640 tidegate:tidegate:750 tidegate:tidegate:750 root:root:755" ]
 [ "$(stat -c %U "/proc/$(cat "$MANAGER/tidegate-edge.child")" /var/lib/tidegate/outbox | xargs)" = "tidegate tidegate" ]
-for _ in $(seq 300); do ! token=$("$3" join-token create --config "$1/server/cloud.toml" 2>/dev/null) || break; sleep 0.2; done
+for _ in $(seq 300); do ! token=$("$3" gateways token create --config "$1/server/cloud.toml" 2>/dev/null) || break; sleep 0.2; done
 installer --binary "$3" --join - <<<"$token"
 curl -fsS "http://$2/v1/status" | grep -q '"state": *"joined"'
 [ "$(stat -c %U:%a /var/lib/tidegate/membership /var/lib/tidegate/broker.token | xargs)" = "tidegate:600 tidegate:600" ]

@@ -1,20 +1,25 @@
 #!/usr/bin/env bash
-# Checks that the manifests in deploy/kubernetes match the Helm chart, are valid for Kubernetes 1.25 and 1.37, contain valid Tidegate
-# configurations, and satisfy the policies in deploy/policies. Checks whose tool is missing are reported as not checked.
-# usage: deploy/check-kubernetes.sh [--write] [TIDEGATE]    (target/debug/tidegate; --write: regenerate deploy/kubernetes with helm)
+# Renders the Helm chart, and checks that its manifests are valid for Kubernetes 1.25 and 1.37, contain valid Tidegate
+# configurations, and satisfy the policies in deploy/policies. Needs Helm, or micromamba to install it.
+# usage: deploy/check-kubernetes.sh [TIDEGATE]    (target/debug/tidegate)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
 need_rust
 need python3=python3
-write=
-[ "${1:-}" != --write ] || { write=1; shift; }
 tidegate=$(realpath "${1:-target/debug/tidegate}")
 chart=deploy/helm/tidegate
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 checks=0
 ok() { checks=$((checks + 1)); echo "ok: $*"; }
+
+# Helm is not in Debian, but it is in conda-forge.
+PATH=$PATH:$PWD/.work/helm/bin
+if ! has helm && has micromamba; then
+  micromamba create -y -q -p "$PWD/.work/helm" -c conda-forge kubernetes-helm >/dev/null
+fi
+has helm || { echo "missing: helm. Install Helm or micromamba, and try again." >&2; exit 64; }
 
 venv=$PWD/.work/kubernetes
 if ! "$venv/bin/python" -c 'import kubernetes_validate' >/dev/null 2>&1; then
@@ -24,32 +29,18 @@ if ! "$venv/bin/python" -c 'import kubernetes_validate' >/dev/null 2>&1; then
   "$venv/bin/pip" install -q 'kubernetes-validate==1.37.0'
 fi
 
-# Renders the chart to plain manifests. Helm adds a comment with the source of each document.
 render() { # FILE ARGUMENT…
-  local file=$1
-  shift
-  { echo "# Generated from deploy/helm/tidegate by deploy/check-kubernetes.sh --write."
-    # Helm 4 adds an empty line after each document.
-    helm template tidegate "$chart" --kube-version 1.32.0 "$@" | sed -z 's/\n\n---/\n---/g; s/\n\n$/\n/'; } >"$work/$file"
+  helm template tidegate "$chart" --kube-version 1.32.0 "${@:2}" >"$work/$1"
 }
-# Helm is not in Debian, but it is in conda-forge.
-if ! command -v helm >/dev/null 2>&1 && command -v micromamba >/dev/null 2>&1; then
-  [ -x .work/helm/bin/helm ] || micromamba create -y -q -p .work/helm -c conda-forge kubernetes-helm >/dev/null || true
-  PATH=$PATH:$PWD/.work/helm/bin
-fi
-if command -v helm >/dev/null 2>&1; then
-  monitors='--set edge.metrics.serviceMonitor=true --set cloud.metrics.serviceMonitor=true'
-  render edge-daemonset.yaml -s templates/edge-daemonset.yaml
-  render cloud-deployment.yaml -s templates/cloud-deployment.yaml
-  # shellcheck disable=SC2086 # two options
-  render servicemonitor.yaml -s templates/servicemonitor.yaml $monitors
-  render kubeedge.yaml -f $chart/values-kubeedge.yaml
-  [ -z "$write" ] || { mkdir -p deploy/kubernetes && cp "$work"/*.yaml deploy/kubernetes/; }
-  for file in "$work"/*.yaml; do diff -u "deploy/kubernetes/$(basename "$file")" "$file"; done
-  helm lint --quiet --strict --kube-version 1.32.0 $chart
-  ok "deploy/kubernetes matches the chart"
-  # shellcheck disable=SC2086 # two options
-  helm template tidegate $chart $monitors -f - >"$work/secret" <<'YAML'
+monitors=(--set edge.metrics.serviceMonitor=true --set cloud.metrics.serviceMonitor=true)
+render edge-daemonset.yaml -s templates/edge-daemonset.yaml
+render cloud-deployment.yaml -s templates/cloud-deployment.yaml
+render servicemonitor.yaml -s templates/servicemonitor.yaml "${monitors[@]}"
+render kubeedge.yaml -f $chart/values-kubeedge.yaml
+helm lint --quiet --strict --kube-version 1.32.0 $chart
+ok "the chart renders, and passes helm lint"
+
+helm template tidegate $chart "${monitors[@]}" -f - >"$work/secret" <<'YAML'
 cloud:
   metrics: {labels: {release: prometheus}}
   secret: mine
@@ -57,37 +48,34 @@ cloud:
     [tls]
     certificate_file = "/etc/tidegate/secret/tls.crt"
 YAML
-  grep -q 'secret: {secretName: mine, defaultMode: 0440}' "$work/secret"
-  [ "$(grep -c 'port: http, scheme: HTTPS}' "$work/secret") $(grep -c 'port: http, scheme: HTTP}' "$work/secret")" = "3 3" ]
-  [ "$(grep -c '^    release: prometheus$' "$work/secret")" = 1 ]
-  ok "the cloud mounts its secret and is probed over HTTPS when it has a certificate; its ServiceMonitor has the requested labels"
-  helm template tidegate $chart --set cloud.replicas=3 >"$work/refused" 2>&1 && exit 1
-  grep -q 'needs sinks that processes can share' "$work/refused"
-  printf '[[sink]]\nkind = "postgres"\n[[sink]]\nkind = "files"\nshared = true\n' >"$work/sinks"
-  helm template tidegate $chart -s templates/cloud-deployment.yaml --set cloud.replicas=3 --set-file "cloud.config=$work/sinks" >"$work/replicas.yml"
-  [ "$(grep -c '^kind: StatefulSet\|^  replicas: 3\|ersistentVolumeClaim' "$work/replicas.yml")" = 2 ]
-  "$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k 1.25.0 "$work/replicas.yml"
-  ok "several replicas need shared sinks, and each gets a volume"
-  # wins ROLE LINE: prints the address that overrides a configuration with LINE in [http]
-  wins() {
-    printf '[http]\n%s\n' "$2" >"$work/http"
-    helm template tidegate $chart --set-file "$1.config=$work/http" | sed -n 's/.*TIDEGATE_HTTP_LISTEN, value: "\(.*\)"}/\1/p'
-  }
-  for side in edge:8800 cloud:8900; do
-    role=${side%:*} port=${side#*:}
-    [ "$(wins "$role" "listen = \"[::]:$port\"")" = "" ]
-    [ "$(wins "$role" "listen = \"127.0.0.1:$port\"")" = "0.0.0.0:$port" ]
-    [ "$(wins "$role" "#listen = \"[::]:$port\"")" = "0.0.0.0:$port" ]
-  done
-  ok "the configured address is used if the probes can reach it, including on IPv6-only clusters"
-else
-  echo "not checked: whether deploy/kubernetes matches the chart (helm is not installed)"
-fi
+grep -q 'secret: {secretName: mine, defaultMode: 0440}' "$work/secret"
+[ "$(grep -c 'port: http, scheme: HTTPS}' "$work/secret") $(grep -c 'port: http, scheme: HTTP}' "$work/secret")" = "3 3" ]
+[ "$(grep -c '^    release: prometheus$' "$work/secret")" = 1 ]
+ok "the cloud mounts its secret and is probed over HTTPS when it has a certificate; its ServiceMonitor has the requested labels"
+helm template tidegate $chart --set cloud.replicas=3 >"$work/refused" 2>&1 && exit 1
+grep -q 'needs sinks that processes can share' "$work/refused"
+printf '[[sink]]\nkind = "postgres"\n[[sink]]\nkind = "files"\nshared = true\n' >"$work/sinks"
+helm template tidegate $chart -s templates/cloud-deployment.yaml --set cloud.replicas=3 --set-file "cloud.config=$work/sinks" >"$work/replicas.yml"
+[ "$(grep -c '^kind: StatefulSet\|^  replicas: 3\|ersistentVolumeClaim' "$work/replicas.yml")" = 2 ]
+"$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k 1.25.0 "$work/replicas.yml"
+ok "several replicas need shared sinks, and each gets a volume"
+# wins ROLE LINE: prints the address that overrides a configuration with LINE in [http]
+wins() {
+  printf '[http]\n%s\n' "$2" >"$work/http"
+  helm template tidegate $chart --set-file "$1.config=$work/http" | sed -n 's/.*TIDEGATE_HTTP_LISTEN, value: "\(.*\)"}/\1/p'
+}
+for side in edge:8800 cloud:8900; do
+  role=${side%:*} port=${side#*:}
+  [ "$(wins "$role" "listen = \"[::]:$port\"")" = "" ]
+  [ "$(wins "$role" "listen = \"127.0.0.1:$port\"")" = "0.0.0.0:$port" ]
+  [ "$(wins "$role" "#listen = \"[::]:$port\"")" = "0.0.0.0:$port" ]
+done
+ok "the configured address is used if the probes can reach it, including on IPv6-only clusters"
 
 # ServiceMonitor belongs to the Prometheus operator and is not in the Kubernetes schemas.
 for version in 1.25.0 1.37.0; do
-  for file in deploy/kubernetes/*.yaml; do
-    [ "$file" != deploy/kubernetes/servicemonitor.yaml ] || continue
+  for file in "$work"/*.yaml; do
+    [ "$file" != "$work/servicemonitor.yaml" ] || continue
     "$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k $version "$file"
   done
   ok "the schemas of Kubernetes $version"
@@ -100,7 +88,7 @@ work, version = sys.argv[1:]
 chart = yaml.safe_load(open("deploy/helm/tidegate/Chart.yaml"))
 assert chart["version"] == chart["appVersion"] == version, f"Chart.yaml does not have version {version}"
 assert f"tidegate:{version}" in open("deploy/docker/Dockerfile").read(), "the Dockerfile names another version"
-for path in sorted(glob.glob("deploy/kubernetes/*.yaml")):
+for path in sorted(glob.glob(f"{work}/*.yaml")):
     config = ""
     for i, document in enumerate(d for d in yaml.safe_load_all(open(path)) if d):
         json.dump(document, open(f"{work}/{path.split('/')[-1]}-{i}.json", "w"))

@@ -81,7 +81,7 @@ def start_cost(cloud, before=None):
             for gateway, key in keys.items():
                 reports.send_async(report(gateway, key, sent), None, partition_key=gateway)
         reports.flush()
-        wait(port, f"/v1/gateways/{last}", lambda gateway: gateway["uptime_s"] == count)
+        wait(port, f"/v1/gateways/{last}", lambda state: state["uptime_s"] == count)
         time.sleep(10)  # a fleet's reports are spread over a minute, so a snapshot that is due has been saved
         # The worst case: almost the next snapshot's worth of reports has arrived since.
         for gateway in list(keys)[1:]:
@@ -154,7 +154,7 @@ def memory(cloud):
         for push in range(8):
             for first in range(0, len(names), 1000):
                 append(assigned={"gateways": names[first : first + 1000], "target": {"layers": [["fleet", f"{push:064}"]]}})
-        wait(port, f"/v1/gateways/{names[-1]}", lambda gateway: gateway["present"] and gateway["assignment"]["number"] >= size // 125)
+        wait(port, f"/v1/gateways/{names[-1]}", lambda state: state["present"] and state["assignment"]["number"] >= size // 125)
         wait(port, f"/v1/audit?gateway={names[-1]}", lambda audit: audit["totals"]["delivered"] == 1)
         time.sleep(10)
         page = statistics.median(page_ms() for _ in range(200))

@@ -78,9 +78,9 @@ def one_round(name, version, old_version):
     port, data = next(ports), at_exit.enter_context(tempfile.TemporaryDirectory(dir=WORK))
     variables = dict(GATEWAY_DATA_DIR=data, HTTP_LISTEN=f"127.0.0.1:{port}", MQTT_LISTEN="off", DOWNLINK_UPGRADE_TRIAL="3s")
     env = os.environ | {f"TIDEGATE_{key}": value for key, value in variables.items()}
-    run(OLD, "join", center("gateways list", "token", "create").strip(), "--id", name, "--store", env=env, stderr=subprocess.DEVNULL)
+    run(OLD, "join", center("gateways", "token", "create").strip(), "--id", name, "--store", env=env, stderr=subprocess.DEVNULL)
     gateway = [start(name, OLD, "edge", env=env)]
-    eventually(lambda: (post(port), center("gateways list", "logs", "--gateway", name)))
+    eventually(lambda: (post(port), center("gateways", "logs", name)))
 
     def restart():
         gateway[0].terminate()
@@ -89,7 +89,7 @@ def one_round(name, version, old_version):
 
     def upgrade(to, *options):
         center("release", "rollout", to, "--gateway", name, "--wait", *options)
-        assert json.loads(center("gateways list", "show", name, "--json"))["software"] == to
+        assert json.loads(center("gateways", "show", name, "--json"))["software"] == to
 
     times = downtime(port, restart), downtime(port, lambda: upgrade(version))
     upgrade(old_version, "--rollback")

@@ -1,4 +1,4 @@
-# Requirements for our manifests. deploy/check-kubernetes.sh evaluates them for every document in deploy/kubernetes. "input" is one
+# Requirements for our manifests. deploy/check-kubernetes.sh evaluates them for every document of the rendered chart. "input" is one
 # Kubernetes object, which passes when "deny" is empty. Uses only built-ins that every Rego engine supports.
 
 package tidegate.manifests

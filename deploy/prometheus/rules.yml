@@ -94,7 +94,7 @@ groups:
       # several processes stores a lane. This rule and those below drop the labels that change when Kubernetes replaces or upgrades
       # a pod: if Prometheus copies pod labels, they include the ReplicaSet and the version.
       - alert: TidegateCloudNotStoring
-        expr: sum without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_storing) == 0
+        expr: sum without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_storing) == 0
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -104,9 +104,9 @@ groups:
       # window in case the cloud was down at that time, and a sum because a replacement pod is a new instance.
       - alert: TidegateCloudMissing
         expr: >-
-          max without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing) > 0
-          unless max without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing)
-          <= max_over_time(max without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing)[6h:5m] offset 1d)
+          max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing) > 0
+          unless max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing)
+          <= max_over_time(max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing)[6h:5m] offset 1d)
         for: 15m
         labels: {severity: critical}
         annotations:
@@ -145,33 +145,33 @@ groups:
           description: A gateway may be stolen, or a sender has not joined. "tidegate audit" lists the names and reasons.
       # Every cloud process exports the metrics below. They are aggregated so that each alert fires only once.
       - alert: TidegateTopicLocked
-        expr: max without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_locked_topics) > 0
+        expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_locked_topics) > 0
         labels: {severity: critical}
         annotations:
           summary: "A client has locked gateways out of {{ $value }} topics or partitions"
           description: A gateway's token was probably stolen. Run tidegate doctor on the server, and revoke that gateway.
       - alert: TidegateReportsForged
-        expr: max without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (increase(tidegate_cloud_reports_dropped_total{reason=~"forged|stranger"}[1h])) > 0
+        expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (increase(tidegate_cloud_reports_dropped_total{reason=~"forged|stranger"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Gateway reports are being dropped ({{ $labels.reason }})"
           description: A gateway's disk was replaced (run tidegate gateways replace GATEWAY), or someone is impersonating a gateway. See docs/reference/security.md.
       - alert: TidegateInboxesWaiting
-        expr: max without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_inboxes_waiting) > 0
+        expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_inboxes_waiting) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} assignments cannot be written to gateway inboxes"
           description: Pulsar is unreachable or rejects the writes. The cloud keeps retrying.
       - alert: TidegateRolloutPaused
-        expr: max without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_rollouts_paused) > 0
+        expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_rollouts_paused) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Paused rollouts: {{ $value }}"
           description: Too many gateways failed, or an operator paused the rollout. Inspect it with tidegate rollout list and show, then resume or abort it.
       - alert: TidegateRolloutAborted
-        expr: time() - max without (instance, pod, gateway, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_rollout_aborted_timestamp_seconds) < 6 * 3600
+        expr: time() - max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_rollout_aborted_timestamp_seconds) < 6 * 3600
         labels: {severity: warning}
         annotations:
           summary: A rollout was aborted because too many gateways failed

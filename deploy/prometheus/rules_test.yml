@@ -99,8 +99,8 @@ tests:
   - name: cloud pods that move during an upgrade and cannot be scheduled two hours later
     interval: 1m
     input_series:
-      - {series: 'up{job="tidegate-cloud", instance="10.0.0.1:8900", pod="cloud-a", gateway="n1", version="1"}', values: "1x60 stale"}
-      - {series: 'up{job="tidegate-cloud", instance="10.0.0.2:8900", pod="cloud-b", gateway="n2", version="2"}', values: "_x62 1x120 stale"}
+      - {series: 'up{job="tidegate-cloud", instance="10.0.0.1:8900", pod="cloud-a", node="n1", version="1"}', values: "1x60 stale"}
+      - {series: 'up{job="tidegate-cloud", instance="10.0.0.2:8900", pod="cloud-b", node="n2", version="2"}', values: "_x62 1x120 stale"}
       - {series: 'up{job="tidegate-edge", instance="press-7:8800"}', values: "1x30 stale"}
     alert_rule_test:
       - {alertname: TidegateCloudGone, eval_time: 70m, exp_alerts: []}

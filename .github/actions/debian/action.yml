@@ -14,6 +14,7 @@ runs:
     - uses: taiki-e/install-action@v2
       with:
         tool: cargo-nextest,cargo-deny
+    - uses: azure/setup-helm@v4
     - shell: bash
       env:
         COMMAND: ${{ inputs.run }}
@@ -21,4 +22,5 @@ runs:
         docker run --rm --init --privileged --shm-size 1g --volume /dev:/dev --volume "$PWD:/tidegate" --workdir /tidegate
         --volume "$(command -v cargo-nextest):/usr/local/bin/cargo-nextest"
         --volume "$(command -v cargo-deny):/usr/local/bin/cargo-deny"
+        --volume "$(command -v helm):/usr/local/bin/helm"
         rust:bookworm bash -ec "$COMMAND"

@@ -145,7 +145,7 @@ class Plant:
         # Every command that changes something in the cloud needs this token, including those in train.py.
         os.environ["TIDEGATE_CLOUD_TOKEN_FILE"] = str(self.directory / "models" / "local.token")
         self.cloud.wait_ready()
-        created = self.tidegate("gateways list", "token", "create", "--group", GROUP, "--cloud", self.cloud.url)
+        created = self.tidegate("gateways", "token", "create", "--group", GROUP, "--cloud", self.cloud.url)
         for name, port in zip(GATEWAYS, edges, strict=True):
             config = edge_config(name, self.directory / name / "data", self.fields)
             self.gateways[name] = self._process("edge", name, config, port, created.split()[0])
@@ -175,7 +175,7 @@ class Plant:
         return found[0]
 
     def tidegate(self, *arguments: str, code: int = 0) -> str:
-        """Runs a tidegate devices command and returns its output."""
+        """Runs a tidegate command and returns its output."""
         done = subprocess.run([self.program, *arguments], capture_output=True, text=True, check=False)
         if done.returncode != code:
             said = f"{done.stdout}{done.stderr}".strip()
