@@ -15,7 +15,8 @@ export function svg(tag, attributes, ...children) {
 
 function build(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
-    if (value !== null && value !== undefined && value !== false) element.setAttribute(name, value === true ? "" : value);
+    if (value !== null && value !== undefined && value !== false)
+      element.setAttribute(name, value === true ? "" : value);
   }
   element.append(...children.flat(Infinity).filter((c) => c !== null && c !== undefined && c !== false));
   return element;
@@ -137,7 +138,11 @@ export function table(caption, columns, rows, empty) {
   const cell = (content, at) => {
     const [name, kind] = columns[at];
     const nil = content === "–" ? "nil" : "";
-    return h(at ? "td" : "th", { scope: at ? null : "row", class: `${kind ?? ""} ${nil}`.trim() || null, "data-name": name }, content);
+    return h(
+      at ? "td" : "th",
+      { scope: at ? null : "row", class: `${kind ?? ""} ${nil}`.trim() || null, "data-name": name },
+      content,
+    );
   };
   const row = (r) => h("tr", { "data-key": r.key, class: r.class }, (r.cells ?? r).map(cell));
   const none = rows.length ? null : h("tr", { class: "none" }, h("td", { colspan: columns.length }, empty));
@@ -150,7 +155,11 @@ export function table(caption, columns, rows, empty) {
 
 /** Renders [name, value] pairs as a description list. */
 export const facts = (...pairs) =>
-  h("dl", {}, pairs.filter(Boolean).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
+  h(
+    "dl",
+    {},
+    pairs.filter(Boolean).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))),
+  );
 
 // --- API requests ---
 

@@ -4,18 +4,32 @@ import { $, ask, h, show } from "./common.js";
 
 export const again = () => dispatchEvent(new Event("again"));
 
-export const link = (page, name, query) => h("a", { href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` }, name || "(no name)");
+export const link = (page, name, query) =>
+  h(
+    "a",
+    { href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` },
+    name || "(no name)",
+  );
 
-export const button = (action, label, more) => h("button", { type: "button", "data-key": action, "data-act": action, ...more }, label);
+export const button = (action, label, more) =>
+  h("button", { type: "button", "data-key": action, "data-act": action, ...more }, label);
 
-export const field = (label, attributes) => h("label", {}, `${label} `, h("input", { autocomplete: "off", spellcheck: "false", ...attributes }));
+export const field = (label, attributes) =>
+  h("label", {}, `${label} `, h("input", { autocomplete: "off", spellcheck: "false", ...attributes }));
 
-export const notes = (...all) => h("ul", { class: "troubles" }, all.filter(Boolean).map((text) => h("li", { class: "warn" }, text)));
+export const notes = (...all) =>
+  h(
+    "ul",
+    { class: "troubles" },
+    all.filter(Boolean).map((text) => h("li", { class: "warn" }, text)),
+  );
 
 /** Calls `handlers[action](button)` for a click on a `button` inside `root`. */
-export const onAction = (root, handlers) => root.addEventListener("click", (event) => handlers[event.target.dataset?.act]?.(event.target));
+export const onAction = (root, handlers) =>
+  root.addEventListener("click", (event) => handlers[event.target.dataset?.act]?.(event.target));
 
-export const explain = (error) => (error.status === 401 ? "Sign in to do this. The button is at the top of the page." : error.message);
+export const explain = (error) =>
+  error.status === 401 ? "Sign in to do this. The button is at the top of the page." : error.message;
 
 /** Asks for confirmation, and calls `send` with the values of `fields`. The dialog stays open to show what that returns. */
 export function confirm({ title, text, label, danger, fields = [], send }) {
@@ -32,7 +46,9 @@ export function confirm({ title, text, label, danger, fields = [], send }) {
     give.disabled = true;
     show(answer, "Sending…");
     try {
-      const result = await send(Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()])));
+      const result = await send(
+        Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()])),
+      );
       if (!result) dialog.close();
       show(answer, result);
       [give.hidden, $("order-cancel").textContent] = [true, "Close"];

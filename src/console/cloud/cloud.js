@@ -21,11 +21,23 @@ let page = null;
 let known = null;
 
 const either = (all, one) => (view, parts, query) => (parts.length ? one : all)(view, parts, query);
-const PAGES = { fleet, devices: either(devices, device), alerts, models, gateways: either(fleet, gateway), rollouts: either(rollouts, rollout), events, audit, history };
+const PAGES = {
+  fleet,
+  devices: either(devices, device),
+  alerts,
+  models,
+  gateways: either(fleet, gateway),
+  rollouts: either(rollouts, rollout),
+  events,
+  audit,
+  history,
+};
 
 /** Shows the problems of this process on every page, grouped by cause. */
 function troubles(s, error) {
-  const lanes = s.lanes.flatMap(({ lane, problems }) => Object.entries(problems).map(([part, p]) => ({ ...p, where: `lane ${lane}`, part })));
+  const lanes = s.lanes.flatMap(({ lane, problems }) =>
+    Object.entries(problems).map(([part, p]) => ({ ...p, where: `lane ${lane}`, part })),
+  );
   const locked = s.problems.map((text) => ({ text, where: "the broker" }));
   const control = s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }));
   const causes = groups([...lanes, ...locked, ...control], (p) => p.text);
@@ -33,25 +45,53 @@ function troubles(s, error) {
     const since = Math.min(...all.map((p) => p.since_ms ?? Infinity));
     const parts = [...new Set(all.map((p) => p.part).filter(Boolean))].join(", ");
     const where = `${[...new Set(all.map((p) => p.where))].join(", ")}${parts && ` (${parts})`}`;
-    return h("li", {}, state("bad", `Problem with ${where}`), `: ${text}`, since < Infinity && [" – since ", moment(since, serverNow)]);
+    return h(
+      "li",
+      {},
+      state("bad", `Problem with ${where}`),
+      `: ${text}`,
+      since < Infinity && [" – since ", moment(since, serverNow)],
+    );
   });
   const connecting = s.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
-  if (connecting.length) found.push(h("li", { class: "warn" }, state("busy", "Connecting"), `: lane ${[...new Set(connecting.map((lane) => lane.lane))].join(", ")}`));
+  if (connecting.length)
+    found.push(
+      h(
+        "li",
+        { class: "warn" },
+        state("busy", "Connecting"),
+        `: lane ${[...new Set(connecting.map((lane) => lane.lane))].join(", ")}`,
+      ),
+    );
   if (s.control.reading && !s.control.problems.length) {
-    found.push(h("li", { class: "warn" }, state("busy", "Loading"), ": this process has just started and is still loading gateways and rollouts."));
+    found.push(
+      h(
+        "li",
+        { class: "warn" },
+        state("busy", "Loading"),
+        ": this process has just started and is still loading gateways and rollouts.",
+      ),
+    );
   }
   if (error) found.push(noData(error));
   showTroubles(found);
 }
 
 const noData = (error) => h("li", {}, state("bad", "No data"), ": ", error.message);
-const showTroubles = (found) => show($("troubles"), found.length ? h("section", { "aria-label": "Problems" }, h("ul", { class: "troubles" }, found)) : null);
+const showTroubles = (found) =>
+  show(
+    $("troubles"),
+    found.length ? h("section", { "aria-label": "Problems" }, h("ul", { class: "troubles" }, found)) : null,
+  );
 
 async function status() {
   const s = await ask("/v1/status");
   // Alerts may come from another process, and the rest of the page does not wait for that.
   const asked = ask("/v1/alerts").catch((error) => error);
-  s.alerts = await Promise.race([asked, new Promise((done) => setTimeout(done, 1500, known?.alerts ?? new Error("the alerts have not arrived yet")))]);
+  s.alerts = await Promise.race([
+    asked,
+    new Promise((done) => setTimeout(done, 1500, known?.alerts ?? new Error("the alerts have not arrived yet"))),
+  ]);
   show($("firing"), s.alerts.firing ? String(s.alerts.firing) : "");
   return (known = s);
 }
@@ -131,5 +171,8 @@ addEventListener("hashchange", () => {
 });
 let again = () => {};
 go();
-again = repeat(() => page.everyMs ?? EVERY_MS, () => page.isSignIn || look());
+again = repeat(
+  () => page.everyMs ?? EVERY_MS,
+  () => page.isSignIn || look(),
+);
 addEventListener("again", () => again());

@@ -5,37 +5,80 @@ import { again, askGateway, button, confirm, field, link, notes, onAction, showA
 import { last, plot, trend } from "./plot.js";
 
 const EXAMPLE = `curl -H 'content-type: application/json' -d '{"temperature":21.5}' http://127.0.0.1:8800/v1/devices/sensor-1/events`;
-const RANGES = { "1 hour": 3600e3, "24 hours": 86400e3, "7 days": 7 * 86400e3, "30 days": 30 * 86400e3, "1 year": 365 * 86400e3 };
+const RANGES = {
+  "1 hour": 3600e3,
+  "24 hours": 86400e3,
+  "7 days": 7 * 86400e3,
+  "30 days": 30 * 86400e3,
+  "1 year": 365 * 86400e3,
+};
 
 const iso = (ms) => new Date(ms).toISOString();
 const local = (ms) => iso(ms - new Date(ms).getTimezoneOffset() * 60e3).slice(0, 19);
-const params = (values) => new URLSearchParams(Object.entries(values).filter(([, value]) => value !== undefined && value !== null && value !== ""));
-const behind = (answer) => answer.behind_bytes > 1e6 && `History is catching up, with ${bytes(answer.behind_bytes)} of stored events to go.`;
+const params = (values) =>
+  new URLSearchParams(
+    Object.entries(values).filter(([, value]) => value !== undefined && value !== null && value !== ""),
+  );
+const behind = (answer) =>
+  answer.behind_bytes > 1e6 && `History is catching up, with ${bytes(answer.behind_bytes)} of stored events to go.`;
 
 /** Renders a page of `/v1/devices`. */
 export function deviceTable({ items }, none, withGateway = true) {
-  const value = (s) => h("span", { class: "value" }, h("span", { class: "soft" }, s.name), " ", h("b", {}, last(s)), trend(s));
+  const value = (s) =>
+    h("span", { class: "value" }, h("span", { class: "soft" }, s.name), " ", h("b", {}, last(s)), trend(s));
   const row = (d) => ({
     key: JSON.stringify([d.device, d.gateway]),
     cells: [
       link("devices", d.device, { gateway: d.gateway }),
       ...(withGateway ? [d.gateway ? link("gateways", d.gateway) : "–"] : []),
-      h("div", { class: "values" }, d.series.map(value), d.total > d.series.length && h("span", { class: "soft" }, `${number(d.total - d.series.length)} more`), !d.total && "–"),
+      h(
+        "div",
+        { class: "values" },
+        d.series.map(value),
+        d.total > d.series.length && h("span", { class: "soft" }, `${number(d.total - d.series.length)} more`),
+        !d.total && "–",
+      ),
       ago(d.seen_ms, serverNow),
     ],
   });
-  return table("Devices", [["Device"], ...(withGateway ? [["Gateway"]] : []), ["Last values", "wide"], ["Last event", "num"]], items.map(row), none);
+  return table(
+    "Devices",
+    [["Device"], ...(withGateway ? [["Gateway"]] : []), ["Last values", "wide"], ["Last event", "num"]],
+    items.map(row),
+    none,
+  );
 }
 
 function pager(offset, { total, page }) {
-  return total > page && h("div", { class: "tools" }, button("back", "Previous", { disabled: !offset }), button("on", "Next", { disabled: offset + page >= total }), h("span", { class: "soft" }, `${number(offset + 1)}–${number(Math.min(total, offset + page))} of ${number(total)}`));
+  return (
+    total > page &&
+    h(
+      "div",
+      { class: "tools" },
+      button("back", "Previous", { disabled: !offset }),
+      button("on", "Next", { disabled: offset + page >= total }),
+      h(
+        "span",
+        { class: "soft" },
+        `${number(offset + 1)}–${number(Math.min(total, offset + page))} of ${number(total)}`,
+      ),
+    )
+  );
 }
 
-const quarantined = ({ quarantined: files }) => files.length > 0 && `Old values or silences may be missing, because ${files.join(", ")} could not be read. Restore a backup, or delete the file.`;
+const quarantined = ({ quarantined: files }) =>
+  files.length > 0 &&
+  `Old values or silences may be missing, because ${files.join(", ")} could not be read. Restore a backup, or delete the file.`;
 
 export function devices(view, _, query) {
   const search = field("Search devices or gateways", { id: "search", type: "search", value: query.get("name") ?? "" });
-  const section = h("section", {}, h("div", { class: "tools" }, h("h2", {}, "Devices ", h("small", { id: "shown" })), search), h("div", { id: "notes" }), h("div", { id: "devices" }));
+  const section = h(
+    "section",
+    {},
+    h("div", { class: "tools" }, h("h2", {}, "Devices ", h("small", { id: "shown" })), search),
+    h("div", { id: "notes" }),
+    h("div", { id: "devices" }),
+  );
   view.append(section);
   let [offset, page] = [0, 0];
   const turn = (to) => ((offset = Math.max(0, to)), again());
@@ -50,8 +93,14 @@ export function devices(view, _, query) {
     if (!section.isConnected || name !== $("search").value.trim() || first !== offset) return;
     page = answer.page;
     show($("shown"), answer.total ? number(answer.total) : "");
-    const crowded = answer.crowded.length > 0 && `New devices or series of ${answer.crowded.join(", ")} are left out. Raise history.max_bytes.`;
-    const start = !answer.total && !name && [h("p", {}, "No device has sent anything yet. Try this on the gateway's machine, and it appears here:"), h("pre", {}, h("code", {}, EXAMPLE))];
+    const crowded =
+      answer.crowded.length > 0 &&
+      `New devices or series of ${answer.crowded.join(", ")} are left out. Raise history.max_bytes.`;
+    const start = !answer.total &&
+      !name && [
+        h("p", {}, "No device has sent anything yet. Try this on the gateway's machine, and it appears here:"),
+        h("pre", {}, h("code", {}, EXAMPLE)),
+      ];
     show($("notes"), notes(answer.problem, behind(answer), crowded, quarantined(answer)), start);
     show($("devices"), !start && deviceTable(answer, "No device matches the search."), pager(offset, answer));
   };
@@ -62,7 +111,9 @@ export function device(view, [name], query) {
   // The range is the last `span` milliseconds, or `from` to `to`, or else the cloud's choice.
   let range = Object.fromEntries(["span", "from", "to"].map((key) => [key, Number(query.get(key)) || undefined]));
   let [offset, chart, layout, serial, listed] = [0, null, null, 0, 0];
-  const times = ["From", "To"].map((label) => field(label, { id: label.toLowerCase(), type: "datetime-local", step: 1 }));
+  const times = ["From", "To"].map((label) =>
+    field(label, { id: label.toLowerCase(), type: "datetime-local", step: 1 }),
+  );
   const page = h(
     "div",
     {},
@@ -70,25 +121,54 @@ export function device(view, [name], query) {
     h(
       "section",
       { class: "device" },
-      h("div", { class: "tools" }, h("h2", { id: "title" }, name), button("export", "Export…"), button("alert", "Alert…")),
-      h("div", { class: "tools" }, h("div", { id: "ranges", class: "choices", role: "group", "aria-label": "Time range" }), times, field("Series", { id: "filter", type: "search", size: 10 })),
+      h(
+        "div",
+        { class: "tools" },
+        h("h2", { id: "title" }, name),
+        button("export", "Export…"),
+        button("alert", "Alert…"),
+      ),
+      h(
+        "div",
+        { class: "tools" },
+        h("div", { id: "ranges", class: "choices", role: "group", "aria-label": "Time range" }),
+        times,
+        field("Series", { id: "filter", type: "search", size: 10 }),
+      ),
       h("div", { id: "notes" }),
       h("div", { id: "charts", class: "charts" }),
       h("div", { id: "pages" }),
     ),
     h("section", {}, h("h2", {}, "Events ", h("small", {}, "the last ones in this time")), h("div", { id: "events" })),
-    h("section", { id: "commands-part", hidden: true }, h("div", { class: "tools" }, h("h2", {}, "Commands"), button("pending", "Show pending"), button("command", "Send…")), h("div", { id: "commands" })),
+    h(
+      "section",
+      { id: "commands-part", hidden: true },
+      h(
+        "div",
+        { class: "tools" },
+        h("h2", {}, "Commands"),
+        button("pending", "Show pending"),
+        button("command", "Send…"),
+      ),
+      h("div", { id: "commands" }),
+    ),
   );
   view.append(page);
   const choose = (wanted) => {
     [range, listed] = [wanted, 0];
-    history.replaceState(null, "", `#/devices/${encodeURIComponent(name)}?${params({ gateway: query.get("gateway"), ...range })}`);
+    history.replaceState(
+      null,
+      "",
+      `#/devices/${encodeURIComponent(name)}?${params({ gateway: query.get("gateway"), ...range })}`,
+    );
     again();
   };
   const zoom = (from, to) => to - from >= 1000 && choose({ from: Math.round(from), to: Math.round(to) });
   const turn = (to) => ((offset = Math.max(0, to)), again());
   const pending = () => showAnswer($("commands"), () => pendingCommands(chart.gateway, name));
-  times.forEach((time) => time.addEventListener("change", () => zoom(...["from", "to"].map((id) => new Date($(id).value).getTime()))));
+  times.forEach((time) =>
+    time.addEventListener("change", () => zoom(...["from", "to"].map((id) => new Date($(id).value).getTime()))),
+  );
   $("filter").addEventListener("input", () => turn(0));
   onAction(page, {
     range: (target) => choose({ span: RANGES[target.textContent] }),
@@ -102,8 +182,13 @@ export function device(view, [name], query) {
 
   const look = async () => {
     const mine = (serial += 1);
-    const when = range.span ? { from: iso(serverNow - range.span) } : range.from && range.to ? { from: iso(range.from), to: iso(range.to) } : {};
-    const of = (more) => `${new URLSearchParams(query.has("gateway") ? { device: name, gateway: query.get("gateway") } : { device: name })}&${params(more)}`;
+    const when = range.span
+      ? { from: iso(serverNow - range.span) }
+      : range.from && range.to
+        ? { from: iso(range.from), to: iso(range.to) }
+        : {};
+    const of = (more) =>
+      `${new URLSearchParams(query.has("gateway") ? { device: name, gateway: query.get("gateway") } : { device: name })}&${params(more)}`;
     const answer = await ask(`/v1/series?${of({ name: $("filter").value.trim(), offset, ...when })}`);
     if (mine !== serial || !page.isConnected) return;
     chart = answer;
@@ -114,34 +199,109 @@ export function device(view, [name], query) {
     layout = wanted;
     chart.series.forEach((s, at) => {
       const [title, target] = $("charts").children[at].children;
-      show(title, h("span", {}, s.name, " ", h("small", { class: "soft" }, serverNow - s.at_ms > 120e3 && ago(s.at_ms, serverNow))), h("b", {}, last(s)));
+      show(
+        title,
+        h(
+          "span",
+          {},
+          s.name,
+          " ",
+          h("small", { class: "soft" }, serverNow - s.at_ms > 120e3 && ago(s.at_ms, serverNow)),
+        ),
+        h("b", {}, last(s)),
+      );
       plot(target, s, chart.from_ms, chart.to_ms, zoom);
     });
-    show($("pages"), pager(offset, chart), h("p", { class: "soft" }, chart.total ? "Drag across a chart to zoom in." : "No series to show. History reads JSON and text."));
+    show(
+      $("pages"),
+      pager(offset, chart),
+      h(
+        "p",
+        { class: "soft" },
+        chart.total ? "Drag across a chart to zoom in." : "No series to show. History reads JSON and text.",
+      ),
+    );
     if (performance.now() - listed < 10e3 && listed) return;
     listed = performance.now();
     const { items } = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
-    const row = (e) => [moment(e.time, serverNow), e.type, h("code", {}, JSON.stringify(e.data ?? e.data_base64 ?? null).slice(0, 300))];
-    if (page.isConnected) show($("events"), table("Events", [["Time"], ["Type"], ["Data", "wide"]], items.slice(0, 8).map(row), "No stored events were found in this time."));
+    const row = (e) => [
+      moment(e.time, serverNow),
+      e.type,
+      h("code", {}, JSON.stringify(e.data ?? e.data_base64 ?? null).slice(0, 300)),
+    ];
+    if (page.isConnected)
+      show(
+        $("events"),
+        table(
+          "Events",
+          [["Time"], ["Type"], ["Data", "wide"]],
+          items.slice(0, 8).map(row),
+          "No stored events were found in this time.",
+        ),
+      );
   };
   return { look, everyMs: 2000 };
 }
 
 function drawHead(chart, range) {
   const offset = chart.clock_offset_ms;
-  show($("title"), chart.device || "(no name)", " ", h("small", {}, chart.gateway && ["on ", link("gateways", chart.gateway), ", "], "last event ", ago(chart.seen_ms, serverNow)));
-  show($("ranges"), Object.entries(RANGES).map(([label, ms]) => button("range", label, { "data-key": label, "aria-pressed": String(ms === range.span) })));
-  show($("notes"), notes(chart.problem, behind(chart), quarantined(chart), offset && `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`));
-  for (const id of ["from", "to"]) if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(chart[`${id}_ms`]);
+  show(
+    $("title"),
+    chart.device || "(no name)",
+    " ",
+    h(
+      "small",
+      {},
+      chart.gateway && ["on ", link("gateways", chart.gateway), ", "],
+      "last event ",
+      ago(chart.seen_ms, serverNow),
+    ),
+  );
+  show(
+    $("ranges"),
+    Object.entries(RANGES).map(([label, ms]) =>
+      button("range", label, { "data-key": label, "aria-pressed": String(ms === range.span) }),
+    ),
+  );
+  show(
+    $("notes"),
+    notes(
+      chart.problem,
+      behind(chart),
+      quarantined(chart),
+      offset &&
+        `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`,
+    ),
+  );
+  for (const id of ["from", "to"])
+    if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(chart[`${id}_ms`]);
   $("commands-part").hidden = !chart.gateway;
 }
 
 function download(chart, filter) {
   const formats = { csv: "CSV, for a spreadsheet", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
-  const choice = h("label", {}, "Format ", h("select", { name: "format" }, Object.entries(formats).map(([value, text]) => h("option", { value }, text))));
+  const choice = h(
+    "label",
+    {},
+    "Format ",
+    h(
+      "select",
+      { name: "format" },
+      Object.entries(formats).map(([value, text]) => h("option", { value }, text)),
+    ),
+  );
   const send = async ({ format, series }) => {
-    const asked = params({ format, device: chart.device, gateway: chart.gateway, series: format === "ndjson" ? "" : series, from: iso(chart.from_ms), to: iso(chart.to_ms) });
-    const answer = await fetch(`/v1/export?${asked}`, { headers: token.get() ? { authorization: `Bearer ${token.get()}` } : {} });
+    const asked = params({
+      format,
+      device: chart.device,
+      gateway: chart.gateway,
+      series: format === "ndjson" ? "" : series,
+      from: iso(chart.from_ms),
+      to: iso(chart.to_ms),
+    });
+    const answer = await fetch(`/v1/export?${asked}`, {
+      headers: token.get() ? { authorization: `Bearer ${token.get()}` } : {},
+    });
     if (!answer.ok) throw new Error((await answer.json()).detail);
     const href = URL.createObjectURL(await answer.blob());
     h("a", { href, download: `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}` }).click();
@@ -149,26 +309,53 @@ function download(chart, filter) {
     return (await ask(answer.headers.get("location")).catch(() => ({}))).note;
   };
   const text = `Every reading from ${[chart.from_ms, chart.to_ms].map((ms) => local(ms).replace("T", " ")).join(" to ")}, your time. The file has its times in UTC.`;
-  confirm({ title: `Export ${chart.device}`, text, label: "Download", fields: [choice, field("Series", { name: "series", value: `*${filter}${filter && "*"}` })], send });
+  confirm({
+    title: `Export ${chart.device}`,
+    text,
+    label: "Download",
+    fields: [choice, field("Series", { name: "series", value: `*${filter}${filter && "*"}` })],
+    send,
+  });
 }
 
 function alertHelp({ device, series: [first] }) {
   const rule = `[[alert]]\nname = "my-alert"\ndevice = ${JSON.stringify(device)}\nseries = ${JSON.stringify(first?.name ?? "pressure")}\nabove = 3\nfor = "1min"`;
-  const text = ["Add a rule like this to cloud.toml, and restart the cloud. The page ", h("b", {}, "Alerts"), " shows how to be notified."];
+  const text = [
+    "Add a rule like this to cloud.toml, and restart the cloud. The page ",
+    h("b", {}, "Alerts"),
+    " shows how to be notified.",
+  ];
   confirm({ title: `Watch ${device}`, text, fields: [h("pre", {}, rule)] });
 }
 
 function sendCommand(gateway, device, done) {
   const send = async ({ name, data }) => {
-    await ask(`/v1/gateways/${encodeURIComponent(gateway)}/devices/${encodeURIComponent(device)}/commands`, { name, data: data ? JSON.parse(data) : undefined });
+    await ask(`/v1/gateways/${encodeURIComponent(gateway)}/devices/${encodeURIComponent(device)}/commands`, {
+      name,
+      data: data ? JSON.parse(data) : undefined,
+    });
     done();
   };
   const fields = [field("Name", { name: "name", required: true }), field("Data, as JSON (optional)", { name: "data" })];
-  confirm({ title: `Send a command to ${device}`, text: "The gateway keeps it until the device responds.", label: "Send", fields, send });
+  confirm({
+    title: `Send a command to ${device}`,
+    text: "The gateway keeps it until the device responds.",
+    label: "Send",
+    fields,
+    send,
+  });
 }
 
 async function pendingCommands(gateway, device) {
-  const all = (await askGateway(gateway, { commands: { device } })).split("\n").filter(Boolean).map((line) => JSON.parse(line));
+  const all = (await askGateway(gateway, { commands: { device } }))
+    .split("\n")
+    .filter(Boolean)
+    .map((line) => JSON.parse(line));
   const row = (c) => [c.name, moment(c.created, serverNow), moment(c.expires, serverNow), h("code", {}, c.id)];
-  return table(count(all.length, "pending command"), [["Command"], ["Sent"], ["Expires"], ["ID", "wide"]], all.map(row), "No command is pending.");
+  return table(
+    count(all.length, "pending command"),
+    [["Command"], ["Sent"], ["Expires"], ["ID", "wide"]],
+    all.map(row),
+    "No command is pending.",
+  );
 }

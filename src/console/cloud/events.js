@@ -45,14 +45,34 @@ async function listen(url, signal, on) {
 }
 
 export function events(view, _, query) {
-  const field = (name, label) => h("label", { class: "grow" }, `${label} `, h("input", { name, type: "search", value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false" }));
+  const field = (name, label) =>
+    h(
+      "label",
+      { class: "grow" },
+      `${label} `,
+      h("input", { name, type: "search", value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false" }),
+    );
   show(
     view,
     h(
       "section",
       { "aria-labelledby": "events-title" },
-      h("h2", { id: "events-title" }, "Live events ", h("small", {}, `up to ${ROWS_MAX} since this page was opened, newest first; filters must match exactly`)),
-      h("form", { class: "tools", id: "filter", role: "search" }, field("gateway", "Gateway"), field("device", "Device"), field("type", "Type"), field("lane", "Lane"), h("button", {}, "Filter"), h("button", { type: "button", id: "pause", "aria-pressed": "false" }, "Pause")),
+      h(
+        "h2",
+        { id: "events-title" },
+        "Live events ",
+        h("small", {}, `up to ${ROWS_MAX} since this page was opened, newest first; filters must match exactly`),
+      ),
+      h(
+        "form",
+        { class: "tools", id: "filter", role: "search" },
+        field("gateway", "Gateway"),
+        field("device", "Device"),
+        field("type", "Type"),
+        field("lane", "Lane"),
+        h("button", {}, "Filter"),
+        h("button", { type: "button", id: "pause", "aria-pressed": "false" }, "Pause"),
+      ),
       h("p", {}, h("span", { id: "listening", role: "status" }), h("span", { id: "pace" })),
       h("ol", { class: "log", id: "log", "aria-label": "Events" }),
     ),
@@ -73,7 +93,9 @@ export function events(view, _, query) {
   };
   const connect = () => {
     source?.abort();
-    const wanted = new URLSearchParams([...new FormData($("filter"))].map(([n, v]) => [n, v.trim()]).filter(([, v]) => v));
+    const wanted = new URLSearchParams(
+      [...new FormData($("filter"))].map(([n, v]) => [n, v.trim()]).filter(([, v]) => v),
+    );
     globalThis.history.replaceState(null, "", wanted.size ? `#/events?${wanted}` : "#/events");
     [rows, total, fresh] = [[], 0, true];
     recent.length = 0;
@@ -104,11 +126,18 @@ export function events(view, _, query) {
     while (recent.length && now - recent[0] > 5000) recent.shift();
     if (token.get() !== tokenUsed) connect();
     if (isOpen) {
-      say(paused ? "warn" : "ok", paused ? "paused" : "listening", `: ${rate(recent.length / Math.min(5, Math.max(1, (now - since) / 1000)))}/s, ${count(total, "event")} received${paused ? "; new events are counted but not shown" : ""}`);
+      say(
+        paused ? "warn" : "ok",
+        paused ? "paused" : "listening",
+        `: ${rate(recent.length / Math.min(5, Math.max(1, (now - since) / 1000)))}/s, ${count(total, "event")} received${paused ? "; new events are counted but not shown" : ""}`,
+      );
     }
     if (!fresh) return;
     fresh = false;
-    show($("log"), rows.length ? rows.map(line) : h("li", { class: "gap", "data-key": "none" }, "No events received yet."));
+    show(
+      $("log"),
+      rows.length ? rows.map(line) : h("li", { class: "gap", "data-key": "none" }, "No events received yet."),
+    );
   }, DRAW_EVERY_MS);
 
   $("filter").addEventListener("submit", (event) => {
@@ -130,7 +159,9 @@ export function events(view, _, query) {
 
 /** Keeps the digits of a number that JavaScript would round or print differently, if the browser can. */
 function keepDigits(_, value, context) {
-  return typeof value === "number" && context?.source && String(value) !== context.source ? JSON.rawJSON(context.source) : value;
+  return typeof value === "number" && context?.source && String(value) !== context.source
+    ? JSON.rawJSON(context.source)
+    : value;
 }
 
 function parse(text) {
@@ -142,9 +173,31 @@ function parse(text) {
 }
 
 function line({ key, event: e, skipped }) {
-  if (!e) return h("li", { class: "gap", "data-key": `k${key}` }, skipped === null ? "The cloud restarted. Events that arrived in the meantime are stored but not shown here." : `${number(skipped)} events were skipped because this page could not keep up.`);
-  const data = e.data === undefined ? (e.data_base64 === undefined ? "" : `base64 ${e.data_base64}`) : typeof e.data === "string" ? e.data : JSON.stringify(e.data);
+  if (!e)
+    return h(
+      "li",
+      { class: "gap", "data-key": `k${key}` },
+      skipped === null
+        ? "The cloud restarted. Events that arrived in the meantime are stored but not shown here."
+        : `${number(skipped)} events were skipped because this page could not keep up.`,
+    );
+  const data =
+    e.data === undefined
+      ? e.data_base64 === undefined
+        ? ""
+        : `base64 ${e.data_base64}`
+      : typeof e.data === "string"
+        ? e.data
+        : JSON.stringify(e.data);
   const text = data.length > DATA_MAX ? `${data.slice(0, DATA_MAX)} …` : data;
   const time = typeof e.time === "string" ? e.time.slice(11, 19) : "";
-  return h("li", { "data-key": `k${key}` }, h("time", { title: e.time ?? "" }, time), h("b", {}, e.subject ?? e.source ?? ""), h("span", {}, `${e.gateway ?? "no gateway"} / ${e.lane}`), h("span", {}, e.type ?? ""), h("span", {}, text));
+  return h(
+    "li",
+    { "data-key": `k${key}` },
+    h("time", { title: e.time ?? "" }, time),
+    h("b", {}, e.subject ?? e.source ?? ""),
+    h("span", {}, `${e.gateway ?? "no gateway"} / ${e.lane}`),
+    h("span", {}, e.type ?? ""),
+    h("span", {}, text),
+  );
 }

@@ -16,7 +16,14 @@ export function presence(n) {
 }
 
 export const problems = (n, withDetail) =>
-  n.problems.map((p) => h("div", {}, state(p.severity === "error" ? "bad" : "warn", p.summary), withDetail && p.detail ? `: ${p.detail}` : ""));
+  n.problems.map((p) =>
+    h(
+      "div",
+      {},
+      state(p.severity === "error" ? "bad" : "warn", p.summary),
+      withDetail && p.detail ? `: ${p.detail}` : "",
+    ),
+  );
 
 export function named(d) {
   if (d.layers?.length > 1) return d.layers.map((l) => `${l.layer} ${l.version ?? "unknown"}`).join(" + ");
@@ -36,7 +43,14 @@ export function configuration(n) {
     n.lacks_trust_bundle && h("div", {}, state("warn", "lacks the newest trust bundle")),
     n.ahead && h("div", {}, state("bad", "has changes that this cloud does not know")),
     n.machines.length > 1 && h("div", {}, state("bad", "cloned"), `: ${n.machines.length} machines use this name`),
-    n.duplicate_identity && n.machines.length < 2 && h("div", {}, state("bad", "duplicate identity"), `: two machines use this name; give one of them another gateway.hardware_id`),
+    n.duplicate_identity &&
+      n.machines.length < 2 &&
+      h(
+        "div",
+        {},
+        state("bad", "duplicate identity"),
+        `: two machines use this name; give one of them another gateway.hardware_id`,
+      ),
     n.key_conflict && h("div", {}, state("bad", "key conflict")),
   ];
 }
@@ -44,14 +58,33 @@ export function configuration(n) {
 const waiting = (n) => n.lanes.reduce((all, lane) => all + lane.events, 0);
 
 const models = (n) =>
-  (n.models?.present ?? []).filter((m) => m.name !== "tidegate").map((m) => h("div", {}, `${m.name} ${m.version ?? "–"}`, m.shadow ? ` (+${m.shadow})` : "", m.fetching ? `, downloading ${m.fetching.version}` : ""));
+  (n.models?.present ?? [])
+    .filter((m) => m.name !== "tidegate")
+    .map((m) =>
+      h(
+        "div",
+        {},
+        `${m.name} ${m.version ?? "–"}`,
+        m.shadow ? ` (+${m.shadow})` : "",
+        m.fetching ? `, downloading ${m.fetching.version}` : "",
+      ),
+    );
 
 function add() {
   const send = async ({ group }) => {
     const { token } = await ask("/v1/join-tokens", { groups: group ? [group] : [], uses: 1, expires_in: "7d" });
-    return [h("p", {}, "Run this on the gateway. It works once, within seven days."), h("pre", {}, `sudo tidegate join ${token}`)];
+    return [
+      h("p", {}, "Run this on the gateway. It works once, within seven days."),
+      h("pre", {}, `sudo tidegate join ${token}`),
+    ];
   };
-  confirm({ title: "Add a gateway", text: "This creates a join token for one machine.", label: "Create token", fields: [field("Group (optional)", { name: "group" })], send });
+  confirm({
+    title: "Add a gateway",
+    text: "This creates a join token for one machine.",
+    label: "Create token",
+    fields: [field("Group (optional)", { name: "group" })],
+    send,
+  });
 }
 
 /** Renders the list of gateways. Filters are kept in the URL, so a search can be bookmarked and shared. */
@@ -60,7 +93,13 @@ export function fleet(view, _, query) {
   let after = null;
   let next = null;
   const option = ([value, text]) => h("option", { value, selected: query.get("state") === value }, text);
-  const states = [["", "any"], ["present", "online"], ["away", "offline or never seen"], ["trial", "configuration on trial"], ["trouble", "has problems"]];
+  const states = [
+    ["", "any"],
+    ["present", "online"],
+    ["away", "offline or never seen"],
+    ["trial", "configuration on trial"],
+    ["trouble", "has problems"],
+  ];
   show(
     view,
     h("section", { "aria-label": "Summary" }, h("dl", { id: "numbers", class: "numbers" })),
@@ -71,13 +110,42 @@ export function fleet(view, _, query) {
         "form",
         { class: "tools", id: "search", role: "search" },
         h("h2", { id: "fleet-title" }, "Gateways"),
-        h("label", { class: "grow" }, "Name contains ", h("input", { name: "name", type: "search", value: query.get("name") ?? "", autocomplete: "off", spellcheck: "false" })),
-        h("label", {}, "Group ", h("input", { name: "group", type: "search", size: "12", value: query.get("group") ?? "", autocomplete: "off", spellcheck: "false" })),
+        h(
+          "label",
+          { class: "grow" },
+          "Name contains ",
+          h("input", {
+            name: "name",
+            type: "search",
+            value: query.get("name") ?? "",
+            autocomplete: "off",
+            spellcheck: "false",
+          }),
+        ),
+        h(
+          "label",
+          {},
+          "Group ",
+          h("input", {
+            name: "group",
+            type: "search",
+            size: "12",
+            value: query.get("group") ?? "",
+            autocomplete: "off",
+            spellcheck: "false",
+          }),
+        ),
         h("label", {}, "State ", h("select", { name: "state" }, states.map(option))),
         button("add", "Add gateway…"),
       ),
       h("div", { id: "gateways" }),
-      h("div", { class: "tools" }, h("button", { type: "button", id: "back", disabled: true }, "Previous"), h("button", { type: "button", id: "on", disabled: true }, "Next"), h("span", { id: "place", role: "status" })),
+      h(
+        "div",
+        { class: "tools" },
+        h("button", { type: "button", id: "back", disabled: true }, "Previous"),
+        h("button", { type: "button", id: "on", disabled: true }, "Next"),
+        h("span", { id: "place", role: "status" }),
+      ),
     ),
   );
   const wanted = () => {
@@ -116,9 +184,25 @@ export function fleet(view, _, query) {
       $("numbers"),
       item("Gateways", c.reading ? "–" : number(c.gateways), deaf || "have reported"),
       item("Online", c.reading ? "–" : number(c.present), deaf || "reported recently"),
-      item("Offline", c.reading ? "–" : away ? state("bad", number(away)) : fine, deaf || (away ? "no recent report" : c.gateways ? "all are online" : "no gateways yet")),
-      item("Storage", ready === s.lanes.length ? state("ok", "working") : state("bad", "stopped"), ready === s.lanes.length ? "events are being stored" : "see above"),
-      item("Alerts", s.alerts.firing ? h("a", { href: "#/alerts" }, state("bad", number(s.alerts.firing))) : s.alerts instanceof Error ? "–" : state("ok", "none"), s.alerts instanceof Error ? "unknown" : "firing"),
+      item(
+        "Offline",
+        c.reading ? "–" : away ? state("bad", number(away)) : fine,
+        deaf || (away ? "no recent report" : c.gateways ? "all are online" : "no gateways yet"),
+      ),
+      item(
+        "Storage",
+        ready === s.lanes.length ? state("ok", "working") : state("bad", "stopped"),
+        ready === s.lanes.length ? "events are being stored" : "see above",
+      ),
+      item(
+        "Alerts",
+        s.alerts.firing
+          ? h("a", { href: "#/alerts" }, state("bad", number(s.alerts.firing)))
+          : s.alerts instanceof Error
+            ? "–"
+            : state("ok", "none"),
+        s.alerts instanceof Error ? "unknown" : "firing",
+      ),
     );
     const filter = wanted();
     const from = after;
@@ -133,7 +217,11 @@ export function fleet(view, _, query) {
       key: n.gateway,
       cells: [
         link("gateways", n.gateway),
-        [presence(n), n.last_seen_at && !n.present && h("div", { class: "soft" }, ago(n.last_seen_at, serverNow)), problems(n)],
+        [
+          presence(n),
+          n.last_seen_at && !n.present && h("div", { class: "soft" }, ago(n.last_seen_at, serverNow)),
+          problems(n),
+        ],
         n.last_seen_at ? number(waiting(n)) : "–",
         configuration(n),
         models(n).length ? models(n) : "–",
@@ -141,7 +229,15 @@ export function fleet(view, _, query) {
         n.groups.join(", ") || "–",
       ],
     });
-    const columns = [["Gateway"], ["State"], ["Events waiting", "num"], ["Configuration", "wide"], ["Models", "wide"], ["Version"], ["Groups", "wide"]];
+    const columns = [
+      ["Gateway"],
+      ["State"],
+      ["Events waiting", "num"],
+      ["Configuration", "wide"],
+      ["Models", "wide"],
+      ["Version"],
+      ["Groups", "wide"],
+    ];
     const none = filter.size ? "No gateways match the filter." : "No gateway has reported yet.";
     show($("gateways"), table("Gateways", columns, page.items.map(row), none));
     $("back").disabled = !before.length;

@@ -7,20 +7,53 @@ import { link } from "./actions.js";
 const isRelease = (name) => name === "tidegate" || name.startsWith("tidegate-");
 
 export function models(view, [name]) {
-  show(view, name && h("p", {}, h("a", { href: "#/models" }, "← Models")), h("section", {}, h("h2", {}, name ?? "Models"), h("div", { id: "models" })));
-  const facts = (m) => [m.format, bytes(m.size), moment(m.at, serverNow), m.revoked ? [m.by, " ", state("bad", "its key is revoked")] : m.by];
+  show(
+    view,
+    name && h("p", {}, h("a", { href: "#/models" }, "← Models")),
+    h("section", {}, h("h2", {}, name ?? "Models"), h("div", { id: "models" })),
+  );
+  const facts = (m) => [
+    m.format,
+    bytes(m.size),
+    moment(m.at, serverNow),
+    m.revoked ? [m.by, " ", state("bad", "its key is revoked")] : m.by,
+  ];
   const columns = [["Format"], ["Size", "num"], ["Published"], ["By", "wide"]];
   const all = async () => {
     const { items } = await ask("/v1/models?limit=1000");
-    const rows = items.filter((m) => !isRelease(m.name)).map((m) => [link("models", m.name), number(m.version), ...facts(m)]);
-    show($("models"), table("Models", [["Model"], ["Newest version"], ...columns], rows, "No models yet. Publish one with “tidegate model publish”."));
+    const rows = items
+      .filter((m) => !isRelease(m.name))
+      .map((m) => [link("models", m.name), number(m.version), ...facts(m)]);
+    show(
+      $("models"),
+      table(
+        "Models",
+        [["Model"], ["Newest version"], ...columns],
+        rows,
+        "No models yet. Publish one with “tidegate model publish”.",
+      ),
+    );
   };
   const one = async () => {
-    const [{ versions }, gateways] = await Promise.all([ask(`/v1/models/${encodeURIComponent(name)}`), ask("/v1/gateways?limit=1000")]);
-    const running = (version) => gateways.items.filter((n) => n.models?.present.some((m) => m.name === name && m.version === version));
-    const gateways = (found) => (found.length ? [found.slice(0, 5).map((n, at) => [at ? ", " : "", link("gateways", n.gateway)]), found.length > 5 && ` and ${number(found.length - 5)} more`] : "–");
+    const [{ versions }, gateways] = await Promise.all([
+      ask(`/v1/models/${encodeURIComponent(name)}`),
+      ask("/v1/gateways?limit=1000"),
+    ]);
+    const running = (version) =>
+      gateways.items.filter((n) => n.models?.present.some((m) => m.name === name && m.version === version));
+    const gateways = (found) =>
+      found.length
+        ? [
+            found.slice(0, 5).map((n, at) => [at ? ", " : "", link("gateways", n.gateway)]),
+            found.length > 5 && ` and ${number(found.length - 5)} more`,
+          ]
+        : "–";
     const rows = versions.map((m) => [`version ${m.version}`, gateways(running(m.version)), ...facts(m)]);
-    show($("models"), table("Versions", [["Version"], ["Runs on", "wide"], ...columns], rows, "It is being published."), gateways.next && h("p", { class: "soft" }, "Only the first 1,000 gateways are counted."));
+    show(
+      $("models"),
+      table("Versions", [["Version"], ["Runs on", "wide"], ...columns], rows, "It is being published."),
+      gateways.next && h("p", { class: "soft" }, "Only the first 1,000 gateways are counted."),
+    );
   };
   return { look: name ? one : all };
 }

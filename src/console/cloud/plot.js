@@ -5,7 +5,24 @@ import { count, h, show, svg } from "./common.js";
 
 const [LEFT, RIGHT, TOP, BOTTOM, HEIGHT] = [52, 8, 8, 22, 150];
 const [MINUTE, HOUR, DAY] = [60e3, 3600e3, 86400e3];
-const TICKS = [1e3, 5e3, 15e3, MINUTE, 5 * MINUTE, 15 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR, DAY, 2 * DAY, 7 * DAY, 30 * DAY, 91 * DAY, 365 * DAY];
+const TICKS = [
+  1e3,
+  5e3,
+  15e3,
+  MINUTE,
+  5 * MINUTE,
+  15 * MINUTE,
+  HOUR,
+  3 * HOUR,
+  6 * HOUR,
+  12 * HOUR,
+  DAY,
+  2 * DAY,
+  7 * DAY,
+  30 * DAY,
+  91 * DAY,
+  365 * DAY,
+];
 
 const format = (options) => new Intl.DateTimeFormat("en-GB", options).format;
 const [seconds, minutes] = [format({ timeStyle: "medium" }), format({ timeStyle: "short" })];
@@ -15,14 +32,20 @@ const [days, months] = [format({ weekday: "short", day: "numeric", month: "short
 export function short(value, digits = 7) {
   const size = Math.abs(value);
   if (size >= 1e15 || (size > 0 && size < 1e-4)) return value.toExponential(digits > 5 ? 3 : 0);
-  return value.toLocaleString("en", { maximumSignificantDigits: digits, notation: size >= 10 ** digits ? "compact" : "standard" });
+  return value.toLocaleString("en", {
+    maximumSignificantDigits: digits,
+    notation: size >= 10 ** digits ? "compact" : "standard",
+  });
 }
 
 const isBoolean = (s) => s.text === "true" || s.text === "false";
 const withUnit = (s, text) => (s.unit ? `${text} ${s.unit}` : text);
 
 /** Formats a series' last value. */
-export const last = (s) => (s.text === "null" ? "–" : withUnit(s, s.number === null || isBoolean(s) ? s.text : short(s.number, Math.abs(s.number) >= 1e7 ? 15 : 7)));
+export const last = (s) =>
+  s.text === "null"
+    ? "–"
+    : withUnit(s, s.number === null || isBoolean(s) ? s.text : short(s.number, Math.abs(s.number) >= 1e7 ? 15 : 7));
 
 /** Returns three round values that span the points. They need not include zero. */
 function axis(points) {
@@ -32,7 +55,8 @@ function axis(points) {
   const margin = min === max ? half : 0;
   let [low, high] = [Math.floor((min - margin) / step) * step, Math.ceil((max + margin) / step) * step];
   // Rounding fails for the largest and the smallest numbers.
-  if (!(Number.isFinite(low) && Number.isFinite(high) && low / 2 < high / 2)) [low, high] = [Math.min(min, -1), Math.max(max, 1)];
+  if (!(Number.isFinite(low) && Number.isFinite(high) && low / 2 < high / 2))
+    [low, high] = [Math.min(min, -1), Math.max(max, 1)];
   return [low, low / 2 + high / 2, high];
 }
 
@@ -53,8 +77,14 @@ export function trend({ points }) {
   if (points.length < 2) return null;
   const means = points.map((p) => p[2]);
   const y = scale(Math.min(...means), Math.max(...means), 2, 14);
-  const d = points.map((p) => `${(((p[0] - points[0][0]) / (points.at(-1)[0] - points[0][0])) * 56).toFixed(1)},${y(p[2]).toFixed(1)}`);
-  return svg("svg", { class: "chart trend", viewBox: "0 0 56 18", "aria-hidden": "true" }, svg("path", { class: "edge", d: `M${d.join("L")}` }));
+  const d = points.map(
+    (p) => `${(((p[0] - points[0][0]) / (points.at(-1)[0] - points[0][0])) * 56).toFixed(1)},${y(p[2]).toFixed(1)}`,
+  );
+  return svg(
+    "svg",
+    { class: "chart trend", viewBox: "0 0 56 18", "aria-hidden": "true" },
+    svg("path", { class: "edge", d: `M${d.join("L")}` }),
+  );
 }
 
 function ticks(from, to, x, width) {
@@ -73,14 +103,36 @@ function numbers(s, x, width) {
   const y = scale(values[0], values.at(-1), TOP, HEIGHT - TOP - BOTTOM);
   const grid = values.map((value) => [
     svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value) }),
-    svg("text", { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" }, isBoolean(s) ? String(value === 1) : short(value, 5)),
+    svg(
+      "text",
+      { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" },
+      isBoolean(s) ? String(value === 1) : short(value, 5),
+    ),
   ]);
-  const path = (run, column) => run.map((p, at) => (isBoolean(s) && at ? `H${x(p[0]).toFixed(1)}V${y(p[column]).toFixed(1)}` : `${at ? "L" : ""}${x(p[0]).toFixed(1)},${y(p[column]).toFixed(1)}`)).join("");
+  const path = (run, column) =>
+    run
+      .map((p, at) =>
+        isBoolean(s) && at
+          ? `H${x(p[0]).toFixed(1)}V${y(p[column]).toFixed(1)}`
+          : `${at ? "L" : ""}${x(p[0]).toFixed(1)},${y(p[column]).toFixed(1)}`,
+      )
+      .join("");
   const parts = isBoolean(s) ? [s.points] : runs(s.points);
   const lines = parts.filter((run) => run.length > 1);
-  const dots = parts.filter((run) => run.length === 1 || run === parts.at(-1)).map((run) => svg("circle", { cx: x(run.at(-1)[0]), cy: y(run.at(-1)[2]), r: 2.5 }));
-  const band = !isBoolean(s) && svg("path", { class: "area", d: lines.map((run) => `M${path(run, 3)}L${path([...run].reverse(), 1)}Z`).join("") });
-  const peaks = svg("path", { class: "peaks", d: parts.filter((run) => run.length === 1 || isBoolean(s)).flat().map((p) => `M${x(p[0])},${y(p[1])}V${y(p[3])}`).join("") });
+  const dots = parts
+    .filter((run) => run.length === 1 || run === parts.at(-1))
+    .map((run) => svg("circle", { cx: x(run.at(-1)[0]), cy: y(run.at(-1)[2]), r: 2.5 }));
+  const band =
+    !isBoolean(s) &&
+    svg("path", { class: "area", d: lines.map((run) => `M${path(run, 3)}L${path([...run].reverse(), 1)}Z`).join("") });
+  const peaks = svg("path", {
+    class: "peaks",
+    d: parts
+      .filter((run) => run.length === 1 || isBoolean(s))
+      .flat()
+      .map((p) => `M${x(p[0])},${y(p[1])}V${y(p[3])}`)
+      .join(""),
+  });
   return [grid, band, peaks, svg("path", { class: "edge", d: lines.map((run) => `M${path(run, 2)}`).join("") }), dots];
 }
 
@@ -88,15 +140,26 @@ function states(s, x, to) {
   const names = [...new Set(s.states.map(([, name]) => name))].sort();
   return s.states.map(([at, name], n) => {
     const [left, right] = [x(at), x(s.states[n + 1]?.[0] ?? to)];
-    const label = right - left > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: HEIGHT / 2 - 2 }, name);
-    return [svg("rect", { class: `strip s${names.indexOf(name) % 4}`, x: left, width: Math.max(1, right - left), y: HEIGHT / 2 - 26, height: 38 }), label];
+    const label =
+      right - left > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: HEIGHT / 2 - 2 }, name);
+    return [
+      svg("rect", {
+        class: `strip s${names.indexOf(name) % 4}`,
+        x: left,
+        width: Math.max(1, right - left),
+        y: HEIGHT / 2 - 26,
+        height: 38,
+      }),
+      label,
+    ];
   });
 }
 
 function words(s, p) {
   const time = `${days(p[0])}, ${(s.step_ms < MINUTE ? seconds : minutes)(p[0])}`;
   if (p.length === 2) return `${time}: ${p[1]}`;
-  if (isBoolean(s)) return `${time}: ${p[1] === p[3] ? p[1] === 1 : `true in ${Math.round(100 * p[2])}% of the readings`}`;
+  if (isBoolean(s))
+    return `${time}: ${p[1] === p[3] ? p[1] === 1 : `true in ${Math.round(100 * p[2])}% of the readings`}`;
   return `${time}: ${withUnit(s, short(p[2], p[4] > 1 ? 5 : 15))}${p[4] > 1 ? ` (${short(p[1])} to ${short(p[3])}, ${count(p[4], "reading")})` : ""}`;
 }
 
@@ -111,11 +174,28 @@ export function plot(target, s, from, to, zoom) {
   const time = (left) => from + ((left - LEFT) / (width - LEFT - RIGHT)) * (to - from);
   const rows = s.points.length ? s.points : s.states;
   shown.set(target, { ...shown.get(target), s, rows, x, time, from, to, zoom });
-  const body = s.points.length ? numbers(s, x, width) : rows.length ? states(s, x, to) : svg("text", { x: width / 2, y: HEIGHT / 2, "text-anchor": "middle" }, "no values in this time");
-  const marks = [svg("rect", { class: "picked", y: TOP, height: HEIGHT - TOP - BOTTOM, width: 0 }), svg("line", { class: "at", y1: TOP, y2: HEIGHT - BOTTOM })];
-  const drawing = svg("svg", { class: "chart", viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true" }, body, ticks(from, to, x, width), marks);
+  const body = s.points.length
+    ? numbers(s, x, width)
+    : rows.length
+      ? states(s, x, to)
+      : svg("text", { x: width / 2, y: HEIGHT / 2, "text-anchor": "middle" }, "no values in this time");
+  const marks = [
+    svg("rect", { class: "picked", y: TOP, height: HEIGHT - TOP - BOTTOM, width: 0 }),
+    svg("line", { class: "at", y1: TOP, y2: HEIGHT - BOTTOM }),
+  ];
+  const drawing = svg(
+    "svg",
+    { class: "chart", viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true" },
+    body,
+    ticks(from, to, x, width),
+    marks,
+  );
   const label = `${s.name}. Now: ${last(s)}. The arrow keys move through time, and + and - zoom.`;
-  show(target, h("figure", { tabindex: "0", role: "img", "aria-label": label }, drawing), h("p", { class: "caption", "aria-live": "polite" }));
+  show(
+    target,
+    h("figure", { tabindex: "0", role: "img", "aria-label": label }, drawing),
+    h("p", { class: "caption", "aria-live": "polite" }),
+  );
   mark(target);
 }
 
@@ -133,7 +213,9 @@ function listen(target) {
     if (Math.abs(x(at) - x(start)) > 10) zoom(Math.min(start, at), Math.max(start, at));
   });
   // A finger leaves when it is lifted, and the value must stay readable.
-  target.addEventListener("pointerleave", (event) => set(event.pointerType === "mouse" ? { at: undefined, start: undefined } : { start: undefined }));
+  target.addEventListener("pointerleave", (event) =>
+    set(event.pointerType === "mouse" ? { at: undefined, start: undefined } : { start: undefined }),
+  );
   target.addEventListener("focusout", () => set({ at: undefined }));
   target.addEventListener("keydown", (event) => {
     const { rows, at, from, to, zoom } = shown.get(target);
@@ -141,18 +223,34 @@ function listen(target) {
     if ((!step && !factor) || event.ctrlKey || event.metaKey) return;
     event.preventDefault();
     if (factor) zoom(...[-1, 1].map((side) => (at ?? (from + to) / 2) + side * factor * (to - from)));
-    else if (rows.length) set({ at: rows[at === undefined ? rows.length - 1 : Math.max(0, Math.min(rows.length - 1, nearest(rows, at) + step))][0] });
+    else if (rows.length)
+      set({
+        at: rows[
+          at === undefined ? rows.length - 1 : Math.max(0, Math.min(rows.length - 1, nearest(rows, at) + step))
+        ][0],
+      });
   });
 }
 
 /** Returns the index of the point that is closest to `at`, or of the state that holds then. */
-const nearest = (rows, at) => rows.reduce((best, row, n) => ((row.length === 2 ? row[0] <= at : Math.abs(row[0] - at) < Math.abs(rows[best][0] - at)) ? n : best), 0);
+const nearest = (rows, at) =>
+  rows.reduce(
+    (best, row, n) =>
+      (row.length === 2 ? row[0] <= at : Math.abs(row[0] - at) < Math.abs(rows[best][0] - at)) ? n : best,
+    0,
+  );
 
 function mark(target) {
   const { s, rows, x, at, start } = shown.get(target);
   const row = at === undefined ? undefined : rows[nearest(rows, at)];
-  const assign = (selector, attributes) => Object.entries(attributes).forEach(([name, value]) => target.querySelector(selector).setAttribute(name, value));
+  const assign = (selector, attributes) =>
+    Object.entries(attributes).forEach(([name, value]) => target.querySelector(selector).setAttribute(name, value));
   assign(".at", row ? { x1: x(row[0]), x2: x(row[0]), visibility: "visible" } : { visibility: "hidden" });
-  assign(".picked", start === undefined || at === undefined ? { width: 0 } : { x: x(Math.min(start, at)), width: Math.abs(x(at) - x(start)) });
+  assign(
+    ".picked",
+    start === undefined || at === undefined
+      ? { width: 0 }
+      : { x: x(Math.min(start, at)), width: Math.abs(x(at) - x(start)) },
+  );
   show(target.querySelector(".caption"), row ? words(s, row) : "");
 }

@@ -10,18 +10,37 @@ export function audit(view) {
     h(
       "section",
       { "aria-labelledby": "streams-title" },
-      h("div", { class: "tools" }, h("h2", { id: "streams-title" }, "Received events ", h("small", {}, "streams with missing events first")), h("label", { class: "grow" }, "Gateway (exact name) ", h("input", { id: "of-gateway", type: "search", autocomplete: "off", spellcheck: "false" }))),
+      h(
+        "div",
+        { class: "tools" },
+        h("h2", { id: "streams-title" }, "Received events ", h("small", {}, "streams with missing events first")),
+        h(
+          "label",
+          { class: "grow" },
+          "Gateway (exact name) ",
+          h("input", { id: "of-gateway", type: "search", autocomplete: "off", spellcheck: "false" }),
+        ),
+      ),
       h("div", { id: "streams" }),
     ),
   );
   const look = async () => {
     const name = $("of-gateway").value.trim();
-    const { sink, totals: t, streams, streams_left_out: more } = await ask(`/v1/audit?limit=200${name && `&gateway=${encodeURIComponent(name)}`}`);
+    const {
+      sink,
+      totals: t,
+      streams,
+      streams_left_out: more,
+    } = await ask(`/v1/audit?limit=200${name && `&gateway=${encodeURIComponent(name)}`}`);
     const item = (word, value, small) => h("div", {}, h("dt", {}, word), h("dd", {}, value, h("small", {}, small)));
     show(
       $("totals"),
       item("Stored", number(t.delivered), `events of ${count(t.streams, "stream")}, in ${sink}`),
-      item("Missing", t.missing ? state("bad", number(t.missing)) : t.streams ? state("ok", "none") : "–", t.missing ? "sequence numbers not received" : t.streams ? "no gaps" : "no events yet"),
+      item(
+        "Missing",
+        t.missing ? state("bad", number(t.missing)) : t.streams ? state("ok", "none") : "–",
+        t.missing ? "sequence numbers not received" : t.streams ? "no gaps" : "no events yet",
+      ),
       item("Waiting", number(t.waiting), "still on gateways"),
       item("Unchecked", t.unchecked ? state("bad", number(t.unchecked)) : "0", "beyond the audit's limits"),
       item("Lost", number(t.reported_lost), "reported lost by gateways"),
@@ -29,8 +48,15 @@ export function audit(view) {
       item("Out of order", number(t.order_violations), "stored anyway"),
     );
     const gaps = (s) => s.runs.flatMap((run) => run.missing_ranges);
-    const ranges = (s) => gaps(s).slice(0, 4).map(([a, b]) => (a === b ? `${a}` : `${a}–${b}`)).join(", ") + (gaps(s).length > 4 ? " …" : "");
-    const lost = (s) => Object.entries(s.lost).map(([reason, events]) => `${number(events)} ${reason}`).join(", ") || "none";
+    const ranges = (s) =>
+      gaps(s)
+        .slice(0, 4)
+        .map(([a, b]) => (a === b ? `${a}` : `${a}–${b}`))
+        .join(", ") + (gaps(s).length > 4 ? " …" : "");
+    const lost = (s) =>
+      Object.entries(s.lost)
+        .map(([reason, events]) => `${number(events)} ${reason}`)
+        .join(", ") || "none";
     const row = (s) => ({
       key: `${s.gateway}.${s.lane}`,
       cells: [
@@ -44,8 +70,21 @@ export function audit(view) {
         moment(s.last_at, serverNow),
       ],
     });
-    const columns = [["Gateway"], ["Lane"], ["Stored", "num"], ["Missing"], ["Missing ranges", "wide"], ["Lost"], ["Duplicates", "num"], ["Last event"]];
-    show($("streams"), table("Streams", columns, streams.map(row), name ? "No events from a gateway with this name." : "No events yet."), more ? h("p", { class: "soft" }, `${count(more, "more stream")} not shown.`) : null);
+    const columns = [
+      ["Gateway"],
+      ["Lane"],
+      ["Stored", "num"],
+      ["Missing"],
+      ["Missing ranges", "wide"],
+      ["Lost"],
+      ["Duplicates", "num"],
+      ["Last event"],
+    ];
+    show(
+      $("streams"),
+      table("Streams", columns, streams.map(row), name ? "No events from a gateway with this name." : "No events yet."),
+      more ? h("p", { class: "soft" }, `${count(more, "more stream")} not shown.`) : null,
+    );
   };
   $("of-gateway").addEventListener("input", () => dispatchEvent(new Event("again")));
   return { look };
@@ -53,10 +92,22 @@ export function audit(view) {
 
 /** Renders the change history. */
 export function history(view) {
-  show(view, h("section", { "aria-labelledby": "history-title" }, h("h2", { id: "history-title" }, "Changes ", h("small", {}, "newest first")), h("div", { id: "lines" })));
+  show(
+    view,
+    h(
+      "section",
+      { "aria-labelledby": "history-title" },
+      h("h2", { id: "history-title" }, "Changes ", h("small", {}, "newest first")),
+      h("div", { id: "lines" }),
+    ),
+  );
   const look = async () => {
     const { lines, truncated } = await ask("/v1/history?limit=200");
-    show($("lines"), changes(lines), truncated ? h("p", { class: "soft" }, "Older entries are only in the log.") : null);
+    show(
+      $("lines"),
+      changes(lines),
+      truncated ? h("p", { class: "soft" }, "Older entries are only in the log.") : null,
+    );
   };
   return { look };
 }
@@ -68,7 +119,11 @@ export function changes(lines) {
     cells: [
       moment(l.at, serverNow),
       l.by,
-      [l.what, l.wave === null ? "" : ` ${l.wave + 1}`, l.rejected && h("div", { class: "soft" }, `rejected: ${l.rejected}`)],
+      [
+        l.what,
+        l.wave === null ? "" : ` ${l.wave + 1}`,
+        l.rejected && h("div", { class: "soft" }, `rejected: ${l.rejected}`),
+      ],
       l.rollout ? h("a", { href: `#/rollouts/${encodeURIComponent(l.rollout)}` }, l.rollout) : "–",
       l.gateways ? count(l.gateways, "gateway") : "–",
       l.reason || "–",

@@ -42,18 +42,48 @@ export function chart(target, { label, span, isYoung, rows, series, down = [], l
     return svg("text", { x: x(part * span), y: height - 4, "text-anchor": anchor }, text);
   });
   const bands = down.map(([from, to]) =>
-    svg("rect", { class: "down", x: x(from), width: Math.max(1, x(to) - x(from)), y: TOP, height: height - TOP - BOTTOM }),
+    svg("rect", {
+      class: "down",
+      x: x(from),
+      width: Math.max(1, x(to) - x(from)),
+      y: TOP,
+      height: height - TOP - BOTTOM,
+    }),
   );
   const lines = series.map((kind, at) => {
     const points = rows.map((row) => `${x(row[0]).toFixed(1)},${y(row[at + 1]).toFixed(1)}`);
     if (points.length < 2) return null;
     const area = `M${x(rows[0][0])},${y(0)}L${points.join("L")}L${x(rows.at(-1)[0])},${y(0)}Z`;
-    return [kind === "area" && svg("path", { class: "area", d: area }), svg("path", { class: kind === "area" ? "edge" : kind, d: `M${points.join("L")}` })];
+    return [
+      kind === "area" && svg("path", { class: "area", d: area }),
+      svg("path", { class: kind === "area" ? "edge" : kind, d: `M${points.join("L")}` }),
+    ];
   });
   const empty = rows.length < 2 && svg("text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, none);
-  const drawing = svg("svg", { class: "chart", viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" }, bands, grid, times, lines, empty, svg("line", { class: "at", y1: TOP, y2: height - BOTTOM, visibility: "hidden" }));
+  const drawing = svg(
+    "svg",
+    { class: "chart", viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" },
+    bands,
+    grid,
+    times,
+    lines,
+    empty,
+    svg("line", { class: "at", y1: TOP, y2: height - BOTTOM, visibility: "hidden" }),
+  );
   const last = rows.length ? words(rows.at(-1)) : none;
-  show(target, h("figure", { tabindex: "0", role: "img", "aria-label": `${label}. Now: ${last}. Use the left and right arrow keys to move through time.` }, drawing, h("figcaption", { "aria-live": "polite" }, legend())));
+  show(
+    target,
+    h(
+      "figure",
+      {
+        tabindex: "0",
+        role: "img",
+        "aria-label": `${label}. Now: ${last}. Use the left and right arrow keys to move through time.`,
+      },
+      drawing,
+      h("figcaption", { "aria-live": "polite" }, legend()),
+    ),
+  );
   point(target);
 }
 
@@ -66,7 +96,9 @@ function listen(target) {
     const { rows, x } = shown.get(target);
     const left = event.clientX - target.getBoundingClientRect().left;
     const far = (row) => Math.abs(x(row[0]) - left);
-    at(rows.length ? rows.reduce((best, row, n) => (far(row) < far(rows[best]) ? n : best), 0) - rows.length : undefined);
+    at(
+      rows.length ? rows.reduce((best, row, n) => (far(row) < far(rows[best]) ? n : best), 0) - rows.length : undefined,
+    );
   });
   target.addEventListener("pointerleave", () => at(undefined));
   target.addEventListener("focusout", () => at(undefined));
@@ -89,6 +121,11 @@ function point(target) {
     return show(caption, rest());
   }
   const left = x(row[0]);
-  for (const [name, value] of [["x1", left], ["x2", left], ["visibility", "visible"]]) line.setAttribute(name, value);
+  for (const [name, value] of [
+    ["x1", left],
+    ["x2", left],
+    ["visibility", "visible"],
+  ])
+    line.setAttribute(name, value);
   show(caption, `${row[0] < 5 ? "Now" : `${duration(row[0])} ago`}: ${words(row)}`);
 }

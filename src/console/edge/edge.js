@@ -1,7 +1,26 @@
 // The gateway's status page. Renders /v1/status, /v1/status/history and /v1/devices in order of importance:
 // problems, backlog, devices.
 
-import { $, Freshness, ago, ask, bytes, count, duration, facts, h, moment, number, rate, repeat, serverNow, show, state, table, token } from "./common.js";
+import {
+  $,
+  Freshness,
+  ago,
+  ask,
+  bytes,
+  count,
+  duration,
+  facts,
+  h,
+  moment,
+  number,
+  rate,
+  repeat,
+  serverNow,
+  show,
+  state,
+  table,
+  token,
+} from "./common.js";
 import { chart } from "./chart.js";
 
 const EVERY_MS = 5000;
@@ -46,19 +65,34 @@ function troubles(s) {
   }
   const d = s.downlink;
   if (d.open && linkOf(d.link) === "down") {
-    const why = s.lanes.some((lane) => linkOf(lane.link) === "down" && lane.link.last_error === d.link.last_error) ? "" : d.link.last_error;
-    warn("The control link is down", ": the gateway cannot receive configuration, models or commands", why && `: ${why}`);
+    const why = s.lanes.some((lane) => linkOf(lane.link) === "down" && lane.link.last_error === d.link.last_error)
+      ? ""
+      : d.link.last_error;
+    warn(
+      "The control link is down",
+      ": the gateway cannot receive configuration, models or commands",
+      why && `: ${why}`,
+    );
   }
   if (d.refused) warn("The last update from the cloud was rejected", `: ${d.refused.detail || d.refused.reason}`);
-  if (["reverted", "refused", "fallback"].includes(d.last?.outcome)) warn(`Configuration ${d.last.number} was ${d.last.outcome}`, `: ${d.last.detail || d.last.reason}`);
+  if (["reverted", "refused", "fallback"].includes(d.last?.outcome))
+    warn(`Configuration ${d.last.number} was ${d.last.outcome}`, `: ${d.last.detail || d.last.reason}`);
   const off = (serverNow - Date.now()) / 1000;
-  if (Math.abs(off) > CLOCK_OFF_S) warn("The clocks differ", `: the gateway's clock is ${duration(Math.abs(off))} ${off < 0 ? "behind" : "ahead of"} this device's.`);
+  if (Math.abs(off) > CLOCK_OFF_S)
+    warn(
+      "The clocks differ",
+      `: the gateway's clock is ${duration(Math.abs(off))} ${off < 0 ? "behind" : "ahead of"} this device's.`,
+    );
   return found.sort(([a], [b]) => (a === b ? 0 : a === "bad" ? -1 : 1));
 }
 
 function downSince(lanes) {
   const until = Math.max(0, ...lanes.map(upUntil));
-  return until ? [" since ", moment(until, serverNow)] : history.uptime_seconds > 86400 ? " for more than a day" : " since the gateway started";
+  return until
+    ? [" since ", moment(until, serverNow)]
+    : history.uptime_seconds > 86400
+      ? " for more than a day"
+      : " since the gateway started";
 }
 
 function tell(found) {
@@ -84,14 +118,25 @@ function numbers(s) {
   const linked = states.filter((one) => one === "up").length;
   // Drain time of the slowest lane; null if a backlog is not shrinking or there is no estimate yet.
   const busy = s.lanes.filter((l) => l.backlog_events);
-  const gone = busy.every((l) => l.drained_in_seconds !== undefined) ? Math.max(...busy.map((l) => l.drained_in_seconds)) : null;
+  const gone = busy.every((l) => l.drained_in_seconds !== undefined)
+    ? Math.max(...busy.map((l) => l.drained_in_seconds))
+    : null;
   const worst = ["down", "held", "connecting", "off", "up"].find((one) => states.includes(one));
   const since = linked === s.lanes.length && Math.max(...s.lanes.map((l) => l.link.since_ms));
   const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
   show(
     $("numbers"),
-    item("Uplink", state(...LINK[worst]), [worst === "off" ? "events stay on disk" : `${linked} of ${count(s.lanes.length, "lane")}`, since ? [", since ", moment(since, serverNow)] : ""]),
-    item("Waiting", number(waits), waits ? `${bytes(sum(s.lanes, (l) => l.backlog_bytes))}, up to ${duration(oldest)} old${gone === null ? "" : `; drains in ${duration(gone)}`}` : "all delivered"),
+    item("Uplink", state(...LINK[worst]), [
+      worst === "off" ? "events stay on disk" : `${linked} of ${count(s.lanes.length, "lane")}`,
+      since ? [", since ", moment(since, serverNow)] : "",
+    ]),
+    item(
+      "Waiting",
+      number(waits),
+      waits
+        ? `${bytes(sum(s.lanes, (l) => l.backlog_bytes))}, up to ${duration(oldest)} old${gone === null ? "" : `; drains in ${duration(gone)}`}`
+        : "all delivered",
+    ),
     item("In", now ? `${rate(now[0])}/s` : "–", now ? `events, average over ${now[2]} s` : "not measured yet"),
     item("Out", now ? `${rate(now[1])}/s` : "–", now ? "confirmed by the broker" : "not measured yet"),
     item("On disk", bytes(sum(s.lanes, (l) => l.disk_bytes)), "used by the outbox"),
@@ -158,12 +203,18 @@ function charts() {
 function lanes(s) {
   const row = (l) => {
     const now = history && rates((history.rings[0].lanes[l.name] ?? []).map((p) => p));
-    const error = l.link.last_error && [l.link.last_error, h("span", { class: "soft" }, " (", ago(l.link.last_error_ms, serverNow), ")")];
+    const error = l.link.last_error && [
+      l.link.last_error,
+      h("span", { class: "soft" }, " (", ago(l.link.last_error_ms, serverNow), ")"),
+    ];
     return {
       key: l.name,
       cells: [
         l.name,
-        [link(l.link), l.link.state === "up" && h("div", { class: "soft" }, "since ", moment(l.link.since_ms, serverNow))],
+        [
+          link(l.link),
+          l.link.state === "up" && h("div", { class: "soft" }, "since ", moment(l.link.since_ms, serverNow)),
+        ],
         number(l.backlog_events),
         l.oldest_age_seconds === undefined ? "–" : `up to ${duration(l.oldest_age_seconds)}`,
         l.drained_in_seconds === undefined || !l.backlog_events ? "–" : `in ${duration(l.drained_in_seconds)}`,
@@ -174,14 +225,32 @@ function lanes(s) {
       ],
     };
   };
-  const columns = [["Lane"], ["Link"], ["Waiting", "num"], ["Age", "num"], ["Drains", "num"], ["In", "num"], ["Out", "num"], ["Total accepted", "num"], ["Last error", "wide"]];
+  const columns = [
+    ["Lane"],
+    ["Link"],
+    ["Waiting", "num"],
+    ["Age", "num"],
+    ["Drains", "num"],
+    ["In", "num"],
+    ["Out", "num"],
+    ["Total accepted", "num"],
+    ["Last error", "wide"],
+  ];
   show($("lanes"), table("Lanes", columns, s.lanes.map(row), "No lanes."));
 }
 
 function devices(d, part) {
   const row = (device) => {
-    const heard = device.seconds_ago === null ? "none since startup" : device.seconds_ago < 2 ? "just now" : `${duration(device.seconds_ago)} ago`;
-    const mqtt = device.mqtt && [device.mqtt.connected ? "connected" : "offline", device.mqtt.queued ? `, ${count(device.mqtt.queued, "message")} waiting` : ""];
+    const heard =
+      device.seconds_ago === null
+        ? "none since startup"
+        : device.seconds_ago < 2
+          ? "just now"
+          : `${duration(device.seconds_ago)} ago`;
+    const mqtt = device.mqtt && [
+      device.mqtt.connected ? "connected" : "offline",
+      device.mqtt.queued ? `, ${count(device.mqtt.queued, "message")} waiting` : "",
+    ];
     const listed = device.disabled ? state("bad", "disabled") : (device.role ?? "not listed");
     return { key: device.name, cells: [device.name, heard, number(device.events), mqtt ?? "–", listed] };
   };
@@ -189,11 +258,18 @@ function devices(d, part) {
   const sorted = [...d.devices].sort((a, b) => names.compare(a.name, b.name));
   const columns = [["Device"], ["Last event"], ["Events since startup", "num"], ["MQTT session"], ["Devices file"]];
   const none = part ? "No devices match the filter." : "No devices seen since startup.";
-  const more = d.left_out ? `${count(d.left_out, "more device")} not shown: search by name.` : d.forgotten ? "The device list is full. The least recently seen devices are not shown." : "";
+  const more = d.left_out
+    ? `${count(d.left_out, "more device")} not shown: search by name.`
+    : d.forgotten
+      ? "The device list is full. The least recently seen devices are not shown."
+      : "";
   show($("devices"), table("Devices", columns, sorted.map(row), none), more && h("p", { class: "soft" }, more));
 }
 
-const configuration = (c) => (c.sha256 ? [`version ${c.version ?? "unknown"}, assignment ${c.number} `, h("span", { class: "id" }, c.sha256.slice(0, 12))] : "local configuration");
+const configuration = (c) =>
+  c.sha256
+    ? [`version ${c.version ?? "unknown"}, assignment ${c.number} `, h("span", { class: "id" }, c.sha256.slice(0, 12))]
+    : "local configuration";
 
 function model(m) {
   const f = m.fetching;
@@ -204,7 +280,9 @@ function model(m) {
       m.name,
       m.version ? `version ${m.version}` : "none",
       m.shadow ? `version ${m.shadow}` : "–",
-      f ? `version ${f.version}: ${f.of_bytes ? `${Math.floor((100 * f.bytes) / f.of_bytes)} % of ${bytes(f.of_bytes)}` : "starting"}` : "–",
+      f
+        ? `version ${f.version}: ${f.of_bytes ? `${Math.floor((100 * f.bytes) / f.of_bytes)} % of ${bytes(f.of_bytes)}` : "starting"}`
+        : "–",
       run ? `${count(run.scored, "event")}, ${count(run.alarms, "alarm")}, ${number(run.failed)} failed` : "–",
     ],
   };
@@ -218,37 +296,86 @@ function pushed(d) {
     d.trial.seconds_left === undefined ? "" : `, ${duration(d.trial.seconds_left)} left in the trial`,
     d.trial.last_failure ? `. Last failure: ${d.trial.last_failure}` : "",
   ];
-  const last = d.last && [`assignment ${d.last.number} was ${d.last.outcome}`, d.last.detail ? `: ${d.last.detail}` : ""];
+  const last = d.last && [
+    `assignment ${d.last.number} was ${d.last.outcome}`,
+    d.last.detail ? `: ${d.last.detail}` : "",
+  ];
   show(
     $("pushed"),
     facts(
       ["Active", configuration(d.committed)],
       ["On trial", trial ?? "none"],
       ["Last result", last ?? "none yet"],
-      ["Control link", d.local_only ? "disabled: started with --ignore-pushed" : d.open ? [link(d.link), " for configuration, models and commands"] : "disabled: this gateway has not joined a fleet"],
+      [
+        "Control link",
+        d.local_only
+          ? "disabled: started with --ignore-pushed"
+          : d.open
+            ? [link(d.link), " for configuration, models and commands"]
+            : "disabled: this gateway has not joined a fleet",
+      ],
       d.models_wait_for && ["Models are waiting for", d.models_wait_for],
     ),
-    d.models?.length ? [h("h3", {}, "Models"), table("Models", [["Model"], ["Active"], ["Shadow"], ["Downloading"], ["Scored"]], d.models.map(model), "")] : null,
+    d.models?.length
+      ? [
+          h("h3", {}, "Models"),
+          table("Models", [["Model"], ["Active"], ["Shadow"], ["Downloading"], ["Scored"]], d.models.map(model), ""),
+        ]
+      : null,
   );
 }
 
 function more(s) {
   const m = s.mqtt;
   const c = s.commands;
-  const bridge = ([name, b]) => [`Bridge ${name}`, [b.connected ? state("ok", "connected") : state("bad", "not connected"), ` ${count(b.messages, "message")} received`]];
+  const bridge = ([name, b]) => [
+    `Bridge ${name}`,
+    [
+      b.connected ? state("ok", "connected") : state("bad", "not connected"),
+      ` ${count(b.messages, "message")} received`,
+    ],
+  ];
   const polled = Object.values(s.modbus ?? {});
   const answering = polled.filter((device) => device.answering).length;
-  const certificate = (one) => ["Certificate", [one.days_left < 0 ? state("bad", "expired") : `expires in ${count(one.days_left, "day")}`, ": ", one.file]];
+  const certificate = (one) => [
+    "Certificate",
+    [one.days_left < 0 ? state("bad", "expired") : `expires in ${count(one.days_left, "day")}`, ": ", one.file],
+  ];
   show(
     $("more"),
     facts(
-      m && ["MQTT", `${count(m.connections, "connection")}, ${count(m.sessions, "session")}, ${count(m.queued, "message")} waiting, ${number(m.retained)} retained`],
-      ["Commands", `${number(c.waiting)} waiting for ${count(c.devices, "device")}, ${count(c.configs, "configuration")}`],
-      ["Authentication", s.identity.mode === "open" ? "not required (identity.mode = \"open\")" : `required; ${count(s.identity.devices, "device")} in the devices file`],
+      m && [
+        "MQTT",
+        `${count(m.connections, "connection")}, ${count(m.sessions, "session")}, ${count(m.queued, "message")} waiting, ${number(m.retained)} retained`,
+      ],
+      [
+        "Commands",
+        `${number(c.waiting)} waiting for ${count(c.devices, "device")}, ${count(c.configs, "configuration")}`,
+      ],
+      [
+        "Authentication",
+        s.identity.mode === "open"
+          ? 'not required (identity.mode = "open")'
+          : `required; ${count(s.identity.devices, "device")} in the devices file`,
+      ],
       ...Object.entries(s.bridges ?? {}).map(bridge),
-      polled.length ? ["Modbus", state(answering === polled.length ? "ok" : "bad", `${answering} of ${count(polled.length, "device")} answering`)] : null,
+      polled.length
+        ? [
+            "Modbus",
+            state(
+              answering === polled.length ? "ok" : "bad",
+              `${answering} of ${count(polled.length, "device")} answering`,
+            ),
+          ]
+        : null,
       ...(s.tls?.certificates ?? []).map(certificate),
-      ["Process", [`version ${s.version}, up for ${duration(s.uptime_seconds)}; outbox `, h("span", { class: "id" }, s.incarnation)]],
+      [
+        "Process",
+        [
+          `version ${s.version}, up for ${duration(s.uptime_seconds)}; outbox `,
+          h("span", { class: "id" }, s.incarnation),
+        ],
+      ],
     ),
   );
 }
@@ -256,7 +383,11 @@ function more(s) {
 async function look() {
   const part = $("device").value.trim();
   try {
-    const [s, past, d] = await Promise.all([ask("/v1/status"), ask("/v1/status/history"), ask(`/v1/devices?name=${encodeURIComponent(part)}`)]);
+    const [s, past, d] = await Promise.all([
+      ask("/v1/status"),
+      ask("/v1/status/history"),
+      ask(`/v1/devices?name=${encodeURIComponent(part)}`),
+    ]);
     history = past;
     document.title = `${s.gateway} – Tidegate`;
     show($("name"), s.gateway, h("small", {}, "Tidegate gateway"));
@@ -272,7 +403,13 @@ async function look() {
   } catch (error) {
     fresh.bad(error);
     if (error.status === 401 || error.status === 403) {
-      tell([["bad", token.get() ? "The token was rejected" : "An operator token is required to view this gateway", `: ${error.message}. Enter a token with the “Token…” button.`]]);
+      tell([
+        [
+          "bad",
+          token.get() ? "The token was rejected" : "An operator token is required to view this gateway",
+          `: ${error.message}. Enter a token with the “Token…” button.`,
+        ],
+      ]);
     } else if (error.status || !history) {
       tell([["bad", "No data", `: ${error.message}`]]);
     } else {
