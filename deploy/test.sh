@@ -12,7 +12,8 @@ Runs the tests that need only Rust and protoc, with short property tests and cam
 skipped. NAME selects the tests whose path contains it.
 
   --all       full sizes, and also the tests with Pulsar, databases, other clients, browsers and virtual machines.
-              Without NAME, a chosen set also runs on the oldest and the newest supported Pulsar.
+              Without NAME, a chosen set also runs on the oldest and the newest supported Pulsar,
+              and deploy/check-console.sh checks the console's scripts.
   --pulsar    the end-to-end tests of --all, on a real Pulsar instead of the embedded broker
   --install   only install what --all needs
 
@@ -178,6 +179,9 @@ wait "$building"
 
 # With even lower priority, a process could hold a file system's lock for a long time.
 [ -z "${TIDEGATE_TEST_BESIDE:-}" ] || start_background 'the command beside the tests' nice -n 15 bash -c "$TIDEGATE_TEST_BESIDE"
+if [ "$mode" = all ] && [ $# = 0 ]; then
+  start_background 'the check of the console' deploy/check-console.sh
+fi
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * TESTS_PER_CPU[$mode]))}
 run_tests "${selection[@]}" "$@" || failed+=('the tests')
 # Below the ports of tests/support/ports.rs.

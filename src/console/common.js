@@ -3,32 +3,59 @@
 
 const SVG = "http://www.w3.org/2000/svg";
 
-/** Creates an HTML element. Children may be elements, text, numbers or arrays; null and false are skipped. */
+/**
+ * Creates an HTML element. Children may be elements, text, numbers or arrays; null and false are skipped.
+ * @param {string} tag
+ * @param {Attributes} [attributes]
+ * @param {...Child} children
+ */
 export function h(tag, attributes, ...children) {
   return build(document.createElement(tag), attributes, children);
 }
 
-/** Creates an SVG element, like `h`. */
+/**
+ * Creates an SVG element, like `h`.
+ * @param {string} tag
+ * @param {Attributes} attributes
+ * @param {...Child} children
+ */
 export function svg(tag, attributes, ...children) {
   return build(document.createElementNS(SVG, tag), attributes, children);
 }
 
+/**
+ * @template {Element} E
+ * @param {E} element
+ * @param {Attributes} attributes
+ * @param {Child[]} children
+ */
 function build(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (value !== null && value !== undefined && value !== false)
-      element.setAttribute(name, value === true ? "" : value);
+      element.setAttribute(name, value === true ? "" : String(value));
   }
-  element.append(...children.flat(Infinity).filter((c) => c !== null && c !== undefined && c !== false));
+  element.append(...flatten(children));
   return element;
 }
 
-/** Updates the children of `target` in place, which preserves focus, selection and scroll position. */
+/** @type {(children: any[]) => (Node | string)[]} */
+const flatten = (children) => children.flat(Infinity).filter((c) => c !== null && c !== undefined && c !== false);
+
+/**
+ * Updates the children of `target` in place, which preserves focus, selection and scroll position.
+ * @param {Element} target
+ * @param {...Child} children
+ */
 export function show(target, ...children) {
   const wanted = document.createElement("div");
-  wanted.append(...children.flat(Infinity).filter((c) => c !== null && c !== undefined && c !== false));
+  wanted.append(...flatten(children));
   morphChildren(target, wanted);
 }
 
+/**
+ * @param {HTMLElement & Text} old
+ * @param {HTMLElement & Text} wanted
+ */
 function morph(old, wanted) {
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.data !== wanted.data) old.data = wanted.data;
@@ -44,11 +71,17 @@ function morph(old, wanted) {
   morphChildren(old, wanted);
 }
 
+/**
+ * @param {Element} old
+ * @param {Element} wanted
+ */
 function morphChildren(old, wanted) {
   const keyed = new Map();
-  for (const child of old.children) if (child.dataset.key) keyed.set(child.dataset.key, child);
+  for (const child of /** @type {Iterable<HTMLElement>} */ (old.children))
+    if (child.dataset.key) keyed.set(child.dataset.key, child);
+  /** @type {ChildNode & Partial<HTMLOrSVGElement>} */
   let at = old.firstChild;
-  for (const next of [...wanted.childNodes]) {
+  for (const next of /** @type {(HTMLElement & Text)[]} */ ([...wanted.childNodes])) {
     const key = next.dataset?.key;
     const have = key ? keyed.get(key) : at?.dataset?.key ? null : at;
     if (!have || have.nodeName !== next.nodeName) {
@@ -66,26 +99,43 @@ function morphChildren(old, wanted) {
   }
 }
 
-/** Groups the items by `key`, in their original order. */
+/**
+ * Groups the items by `key`, in their original order.
+ * @template T, K
+ * @param {T[]} list
+ * @param {(one: T) => K} key
+ * @returns {Map<K, T[]>}
+ */
 export function groups(list, key) {
   const all = new Map();
   for (const one of list) all.set(key(one), [...(all.get(key(one)) ?? []), one]);
   return all;
 }
 
-export const $ = (id) => document.getElementById(id);
+/** @type {<Id extends string>(id: Id) => ElementOf<Id>} */
+export const $ = (id) => /** @type {any} */ (document.getElementById(id));
 
 // --- numbers and times ---
 
 const grouped = new Intl.NumberFormat("en");
 
-/** 12,345 */
+/**
+ * 12,345
+ * @param {number} n
+ */
 export const number = (n) => (n === null || n === undefined ? "unknown" : grouped.format(n));
 
-/** "1 event", "2 events" */
+/**
+ * "1 event", "2 events"
+ * @param {number} n
+ * @param {string} one
+ */
 export const count = (n, one, many = `${one}s`) => `${number(n)} ${n === 1 ? one : many}`;
 
-/** 3.4 MB */
+/**
+ * 3.4 MB
+ * @param {number} n
+ */
 export function bytes(n) {
   if (n === null || n === undefined) return "unknown";
   let unit = 0;
@@ -96,10 +146,16 @@ export function bytes(n) {
   return `${unit && n < 9.95 ? n.toFixed(1) : Math.round(n)} ${["B", "kB", "MB", "GB", "TB"][unit]}`;
 }
 
-/** Formats events per second: 0.3, 12, 1,200 */
+/**
+ * Formats events per second: 0.3, 12, 1,200
+ * @param {number} n
+ */
 export const rate = (n) => (n > 0 && n < 9.95 ? n.toFixed(1) : number(Math.round(n)));
 
-/** 45 s, 12 min, 3 h 5 min, 2 d 4 h */
+/**
+ * 45 s, 12 min, 3 h 5 min, 2 d 4 h
+ * @param {number} seconds
+ */
 export function duration(seconds) {
   const s = Math.max(0, Math.floor(seconds));
   const [d, hours, m] = [Math.floor(s / 86400), Math.floor(s / 3600) % 24, Math.floor(s / 60) % 60];
@@ -113,28 +169,48 @@ const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-dig
 const day = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
 const whole = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "long" });
 
-/** Formats a time (milliseconds or RFC 3339) as "14:03:22" or "3 Dec, 14:03", with the full date in a tooltip. */
+/**
+ * Formats a time (milliseconds or RFC 3339) as "14:03:22" or "3 Dec, 14:03", with the full date in a tooltip.
+ * @param {number | string} at
+ */
 export function moment(at, now = Date.now()) {
   const date = new Date(at);
   if (at === null || at === undefined || Number.isNaN(date.getTime())) return "unknown";
-  const near = Math.abs(now - date) < 12 * 3600e3;
+  const near = Math.abs(now - date.getTime()) < 12 * 3600e3;
   return h("time", { datetime: date.toISOString(), title: whole.format(date) }, (near ? clock : day).format(date));
 }
 
-/** Formats the time elapsed since `at` by the server's clock. A future time is shown as an absolute time. */
+/**
+ * Formats the time elapsed since `at` by the server's clock. A future time is shown as an absolute time.
+ * @param {number | string} at
+ * @param {number} now
+ */
 export const ago = (at, now) => {
-  const seconds = (now - new Date(at)) / 1000;
+  const seconds = (now - new Date(at).getTime()) / 1000;
   return seconds < -5 ? ["at ", moment(at, now)] : seconds < 2 ? "just now" : `${duration(seconds)} ago`;
 };
 
 // --- page components ---
 
-/** Renders a status with a shape, a color and a label. `kind` is ok, busy, warn, bad or off. */
+/**
+ * Renders a status with a shape, a color and a label. `kind` is ok, busy, warn, bad or off.
+ * @type {(kind?: string, word?: Child) => HTMLElement}
+ */
 export const state = (kind, word) => h("span", { class: `state ${kind}` }, h("i", { "aria-hidden": "true" }), word);
 
-/** Renders a captioned table. A row is an array of cells, or {key, cells}. On phones, each cell shows its column name. */
+/**
+ * Renders a captioned table. A row is an array of cells, or {key, cells}. On phones, each cell shows its column name.
+ * @param {string} caption
+ * @param {Column[]} columns
+ * @param {Row[]} rows
+ * @param {string} [empty]
+ */
 export function table(caption, columns, rows, empty) {
   const head = columns.map(([name, kind]) => h("th", { scope: "col", class: kind }, name));
+  /**
+   * @param {Child} content
+   * @param {number} at
+   */
   const cell = (content, at) => {
     const [name, kind] = columns[at];
     const nil = content === "–" ? "nil" : "";
@@ -144,7 +220,8 @@ export function table(caption, columns, rows, empty) {
       content,
     );
   };
-  const row = (r) => h("tr", { "data-key": r.key, class: r.class }, (r.cells ?? r).map(cell));
+  /** @param {Row & { key?: string, class?: string, cells?: Child[] }} r */
+  const row = (r) => h("tr", { "data-key": r.key, class: r.class }, (r.cells ?? /** @type {Child[]} */ (r)).map(cell));
   const none = rows.length ? null : h("tr", { class: "none" }, h("td", { colspan: columns.length }, empty));
   return h(
     "div",
@@ -153,12 +230,15 @@ export function table(caption, columns, rows, empty) {
   );
 }
 
-/** Renders [name, value] pairs as a description list. */
+/**
+ * Renders [name, value] pairs as a description list.
+ * @param {...(Child[] | false | "")} pairs
+ */
 export const facts = (...pairs) =>
   h(
     "dl",
     {},
-    pairs.filter(Boolean).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))),
+    pairs.filter(Array.isArray).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))),
   );
 
 // --- API requests ---
@@ -170,6 +250,10 @@ const PATIENCE_MS = 10000;
 
 /** A failed request. Status 0 means that the server did not respond. */
 export class Refused extends Error {
+  /**
+   * @param {number} status
+   * @param {string} detail
+   */
   constructor(status, detail) {
     super(detail);
     this.status = status;
@@ -179,16 +263,26 @@ export class Refused extends Error {
 /** The operator token, stored until the tab is closed. */
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
-  set: (text) => (text ? sessionStorage.setItem(TOKEN, text) : sessionStorage.removeItem(TOKEN)),
+  set: (/** @type {string} */ text) => (text ? sessionStorage.setItem(TOKEN, text) : sessionStorage.removeItem(TOKEN)),
 };
 
 /** The server's time at its last response. */
 export let serverNow = Date.now();
 
-/** Fetches JSON from `path`. If `order` is given, sends it as the body of a POST. */
+/**
+ * Fetches JSON from `path`. If `order` is given, sends it as the body of a POST.
+ * @template {string} Url
+ * @template [Body=never]
+ * @param {Url} path
+ * @param {Body} [order]
+ * @param {string} [method]
+ * @returns {Promise<Answer<Url, Body>>}
+ */
 export async function ask(path, order, method = order ? "POST" : "GET") {
+  /** @type {Record<string, string>} */
   const headers = { accept: "application/json" };
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
+  /** @type {RequestInit} */
   const request = { method, headers, cache: "no-store", credentials: "omit", signal: AbortSignal.timeout(PATIENCE_MS) };
   if (order) {
     request.body = JSON.stringify(order);
@@ -213,7 +307,11 @@ export async function ask(path, order, method = order ? "POST" : "GET") {
   return value;
 }
 
-/** Runs `work` now and then every `ms()` milliseconds while the tab is visible, even after a failure. */
+/**
+ * Runs `work` now and then every `ms()` milliseconds while the tab is visible, even after a failure.
+ * @param {() => number} ms
+ * @param {() => unknown} work
+ */
 export function repeat(ms, work) {
   let timer = 0;
   const run = async () => {
@@ -245,6 +343,7 @@ export class Freshness {
     this.#tell();
   }
 
+  /** @param {Error} error */
   bad(error) {
     this.#why = error.message;
     this.#tell();

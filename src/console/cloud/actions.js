@@ -4,6 +4,11 @@ import { $, ask, h, show } from "./common.js";
 
 export const again = () => dispatchEvent(new Event("again"));
 
+/**
+ * @param {string} page
+ * @param {string} name
+ * @param {Values} [query]
+ */
 export const link = (page, name, query) =>
   h(
     "a",
@@ -11,12 +16,22 @@ export const link = (page, name, query) =>
     name || "(no name)",
   );
 
+/**
+ * @param {string} action
+ * @param {string} label
+ * @param {Attributes} [more]
+ */
 export const button = (action, label, more) =>
   h("button", { type: "button", "data-key": action, "data-act": action, ...more }, label);
 
+/**
+ * @param {string} label
+ * @param {Attributes} attributes
+ */
 export const field = (label, attributes) =>
   h("label", {}, `${label} `, h("input", { autocomplete: "off", spellcheck: "false", ...attributes }));
 
+/** @param {...Child} all */
 export const notes = (...all) =>
   h(
     "ul",
@@ -24,14 +39,26 @@ export const notes = (...all) =>
     all.filter(Boolean).map((text) => h("li", { class: "warn" }, text)),
   );
 
-/** Calls `handlers[action](button)` for a click on a `button` inside `root`. */
+/**
+ * Calls `handlers[action](button)` for a click on a `button` inside `root`.
+ * @param {HTMLElement} root
+ * @param {Record<string, (button: HTMLElement) => unknown>} handlers
+ */
 export const onAction = (root, handlers) =>
-  root.addEventListener("click", (event) => handlers[event.target.dataset?.act]?.(event.target));
+  root.addEventListener("click", (event) => {
+    const target = /** @type {HTMLElement} */ (event.target);
+    handlers[target.dataset?.act]?.(target);
+  });
 
+/** @param {Failure} error */
 export const explain = (error) =>
   error.status === 401 ? "Sign in to do this. The button is at the top of the page." : error.message;
 
-/** Asks for confirmation, and calls `send` with the values of `fields`. The dialog stays open to show what that returns. */
+/**
+ * Asks for confirmation, and calls `send` with the values of `fields`. The dialog stays open to show what that
+ * returns.
+ * @param {Confirmation} confirmation
+ */
 export function confirm({ title, text, label, danger, fields = [], send }) {
   const [dialog, give, answer] = [$("order-form"), $("order-give"), $("order-answer")];
   const form = dialog.querySelector("form");
@@ -47,10 +74,10 @@ export function confirm({ title, text, label, danger, fields = [], send }) {
     show(answer, "Sending…");
     try {
       const result = await send(
-        Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()])),
+        Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()])),
       );
       if (!result) dialog.close();
-      show(answer, result);
+      show(answer, /** @type {Child} */ (result));
       [give.hidden, $("order-cancel").textContent] = [true, "Close"];
     } catch (error) {
       show(answer, explain(error));
@@ -61,9 +88,13 @@ export function confirm({ title, text, label, danger, fields = [], send }) {
   dialog.showModal();
 }
 
-/** Sends a request to a gateway, and returns its answer as text. */
+/**
+ * Sends a request to a gateway, and returns its answer as text.
+ * @param {string} gateway
+ * @param {object | string} action
+ */
 export async function askGateway(gateway, action) {
-  const path = `/v1/gateways/${encodeURIComponent(gateway)}/requests`;
+  const path = /** @type {const} */ (`/v1/gateways/${encodeURIComponent(gateway)}/requests`);
   const { id } = await ask(path, { action, expires_in: "1min" });
   for (let turn = 0; turn < 120; turn += 1) {
     await new Promise((done) => setTimeout(done, 500));
@@ -74,7 +105,11 @@ export async function askGateway(gateway, action) {
   throw new Error(`${gateway} has not answered within a minute. Is it online?`);
 }
 
-/** Shows in `target` what `work` returns, or why it failed. Only the newest work counts. */
+/**
+ * Shows in `target` what `work` returns, or why it failed. Only the newest work counts.
+ * @param {HTMLElement & { turn?: symbol }} target
+ * @param {() => Promise<Child>} work
+ */
 export async function showAnswer(target, work) {
   const turn = (target.turn = Symbol());
   show(target, h("p", { class: "soft" }, "Asking the gateway…"));

@@ -5,20 +5,24 @@ import { again, button, confirm, explain, field, link, onAction } from "./action
 
 const RECEIVER = '[[notify]]\nname = "phone"\nurl = "https://ntfy.example/plant-7"\nformat = "text"';
 
+/** @param {Api["Alert"] & Partial<Api["OpenAlert"]>} a */
 function mark(a) {
   if (a.state === "resolved") return state("ok", "resolved");
   if (a.is_silenced) return state("off", "silenced");
   return a.state === "pending" ? state("busy", "pending") : state(a.severity === "critical" ? "bad" : "warn", "firing");
 }
 
+/** @param {Api["Alert"]} a */
 const about = (a) =>
   a.device ? link("devices", a.device, { gateway: a.gateway }) : a.gateway ? link("gateways", a.gateway) : "–";
 
+/** @param {DOMStringMap} alert */
 function silence({ rule, gateway, device }) {
   const fields = [
     field("For", { name: "for", value: "2h", required: true }),
     field("Reason", { name: "reason", maxlength: 200 }),
   ];
+  /** @type {Confirmation["send"]} */
   const send = async (values) =>
     void (await ask("/v1/alerts/silences", {
       rule,
@@ -45,16 +49,26 @@ function test() {
   confirm({ title: "Send a sample", text: "Every receiver gets a sample alert.", label: "Send", send });
 }
 
+/** @type {OpenPage} */
 export function alerts(view) {
   const page = h("div", { id: "alerts" });
   view.append(page);
+  /** @param {HTMLElement} target */
   const unsilence = (target) =>
     ask(`/v1/alerts/silences/${target.dataset.id}`, null, "DELETE").then(again, (error) =>
       confirm({ title: "The silence goes on", text: explain(error) }),
     );
   onAction(page, { silence: (target) => silence(target.dataset), unsilence, test });
+  /** @param {Status} status */
   const look = async ({ alerts: all }) => {
     if (all instanceof Error) throw all;
+    /**
+     * @param {string} title
+     * @param {Column[]} columns
+     * @param {Row[]} rows
+     * @param {string} [none]
+     * @param {...Child} more
+     */
     const section = (title, columns, rows, none, ...more) =>
       h(
         "section",
@@ -63,6 +77,7 @@ export function alerts(view) {
         (rows.length > 0 || none) && table(title, columns, rows, none),
         more,
       );
+    /** @param {Api["OpenAlert"]} a */
     const quiet = (a) =>
       !a.is_silenced &&
       button("silence", "Silence…", { "data-rule": a.rule, "data-gateway": a.gateway, "data-device": a.device });

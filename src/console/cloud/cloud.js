@@ -16,11 +16,17 @@ import { audit, history } from "./records.js";
 const EVERY_MS = 5000;
 
 const fresh = new Freshness();
+/** @type {Page} */
 let page = null;
-/** The status with the alerts, and when it was requested. */
+/**
+ * The status with the alerts, and when it was requested.
+ * @type {Status}
+ */
 let known = null;
 
+/** @type {(all: OpenPage, one: OpenPage) => OpenPage} */
 const either = (all, one) => (view, parts, query) => (parts.length ? one : all)(view, parts, query);
+/** @type {Record<string, OpenPage>} */
 const PAGES = {
   fleet,
   devices: either(devices, device),
@@ -33,14 +39,20 @@ const PAGES = {
   history,
 };
 
-/** Shows the problems of this process on every page, grouped by cause. */
+/**
+ * Shows the problems of this process on every page, grouped by cause.
+ * @param {Status} s
+ * @param {Error} [error]
+ */
 function troubles(s, error) {
   const lanes = s.lanes.flatMap(({ lane, problems }) =>
     Object.entries(problems).map(([part, p]) => ({ ...p, where: `lane ${lane}`, part })),
   );
   const locked = s.problems.map((text) => ({ text, where: "the broker" }));
   const control = s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }));
-  const causes = groups([...lanes, ...locked, ...control], (p) => p.text);
+  /** @type {(Partial<Api["LaneProblem"]> & { where: string, part?: string })[]} */
+  const problems = [...lanes, ...locked, ...control];
+  const causes = groups(problems, (p) => p.text);
   const found = [...causes].map(([text, all]) => {
     const since = Math.min(...all.map((p) => p.since_ms ?? Infinity));
     const parts = [...new Set(all.map((p) => p.part).filter(Boolean))].join(", ");
@@ -77,7 +89,9 @@ function troubles(s, error) {
   showTroubles(found);
 }
 
+/** @param {Error} error */
 const noData = (error) => h("li", {}, state("bad", "No data"), ": ", error.message);
+/** @param {HTMLElement[]} found */
 const showTroubles = (found) =>
   show(
     $("troubles"),
@@ -85,6 +99,7 @@ const showTroubles = (found) =>
   );
 
 async function status() {
+  /** @type {Status} */
   const s = await ask("/v1/status");
   // Alerts may come from another process, and the rest of the page does not wait for that.
   const asked = ask("/v1/alerts").catch((error) => error);
@@ -92,7 +107,8 @@ async function status() {
     asked,
     new Promise((done) => setTimeout(done, 1500, known?.alerts ?? new Error("the alerts have not arrived yet"))),
   ]);
-  show($("firing"), s.alerts.firing ? String(s.alerts.firing) : "");
+  const { firing } = /** @type {Api["Alerts"]} */ (s.alerts);
+  show($("firing"), firing ? String(firing) : "");
   return (known = s);
 }
 
@@ -116,6 +132,7 @@ async function look() {
   }
 }
 
+/** @param {Page} next */
 function leave(next) {
   page?.stop?.();
   page = next;
@@ -124,7 +141,11 @@ function leave(next) {
   $("token").textContent = token.get() ? "Sign out" : "Sign in";
 }
 
-/** Shows the form instead of a page. `canCancel` says that viewing needs no token. */
+/**
+ * Shows the form instead of a page. `canCancel` says that viewing needs no token.
+ * @param {string} why
+ * @param {boolean} canCancel
+ */
 function signIn(why, canCancel) {
   token.set("");
   leave({ isSignIn: true });
@@ -142,11 +163,11 @@ function go() {
   const first = page === null;
   leave(null);
   document.body.classList.remove("signed-out");
-  for (const link of $("nav").children) {
+  for (const link of /** @type {HTMLCollectionOf<HTMLAnchorElement>} */ ($("nav").children)) {
     const own = link.hash === `#/${is}` || (is === "gateways" && link.hash === "#/fleet");
     own ? link.setAttribute("aria-current", "page") : link.removeAttribute("aria-current");
   }
-  document.title = `${parts[0] ?? $("nav").querySelector("[aria-current]").firstChild.data.trim()} – Tidegate`;
+  document.title = `${parts[0] ?? $("nav").querySelector("[aria-current]").firstChild.textContent.trim()} – Tidegate`;
   page = PAGES[is]($("view"), parts, new URLSearchParams(query));
   if (!first) $("view").focus({ preventScroll: true });
   again();

@@ -5,6 +5,7 @@ import { again, askGateway, button, confirm, field, link, notes, onAction, showA
 import { last, plot, trend } from "./plot.js";
 
 const EXAMPLE = `curl -H 'content-type: application/json' -d '{"temperature":21.5}' http://127.0.0.1:8800/v1/devices/sensor-1/events`;
+/** @type {Record<string, number>} */
 const RANGES = {
   "1 hour": 3600e3,
   "24 hours": 86400e3,
@@ -13,19 +14,29 @@ const RANGES = {
   "1 year": 365 * 86400e3,
 };
 
+/** @param {number} ms */
 const iso = (ms) => new Date(ms).toISOString();
+/** @param {number} ms */
 const local = (ms) => iso(ms - new Date(ms).getTimezoneOffset() * 60e3).slice(0, 19);
+/** @param {Record<string, any>} values */
 const params = (values) =>
   new URLSearchParams(
     Object.entries(values).filter(([, value]) => value !== undefined && value !== null && value !== ""),
   );
+/** @param {Api["DevicePage"] | Api["Chart"]} answer */
 const behind = (answer) =>
   answer.behind_bytes > 1e6 && `History is catching up, with ${bytes(answer.behind_bytes)} of stored events to go.`;
 
-/** Renders a page of `/v1/devices`. */
+/**
+ * Renders a page of `/v1/devices`.
+ * @param {Api["DevicePage"]} page
+ * @param {string} none
+ */
 export function deviceTable({ items }, none, withGateway = true) {
+  /** @param {Api["Series"]} s */
   const value = (s) =>
     h("span", { class: "value" }, h("span", { class: "soft" }, s.name), " ", h("b", {}, last(s)), trend(s));
+  /** @param {Api["Device"]} d */
   const row = (d) => ({
     key: JSON.stringify([d.device, d.gateway]),
     cells: [
@@ -49,6 +60,10 @@ export function deviceTable({ items }, none, withGateway = true) {
   );
 }
 
+/**
+ * @param {number} offset
+ * @param {Api["DevicePage"] | Api["Chart"]} answer
+ */
 function pager(offset, { total, page }) {
   return (
     total > page &&
@@ -66,10 +81,12 @@ function pager(offset, { total, page }) {
   );
 }
 
+/** @param {Api["DevicePage"] | Api["Chart"]} answer */
 const quarantined = ({ quarantined: files }) =>
   files.length > 0 &&
   `Old values or silences may be missing, because ${files.join(", ")} could not be read. Restore a backup, or delete the file.`;
 
+/** @type {OpenPage} */
 export function devices(view, _, query) {
   const search = field("Search devices or gateways", { id: "search", type: "search", value: query.get("name") ?? "" });
   const section = h(
@@ -81,6 +98,7 @@ export function devices(view, _, query) {
   );
   view.append(section);
   let [offset, page] = [0, 0];
+  /** @param {number} to */
   const turn = (to) => ((offset = Math.max(0, to)), again());
   onAction(section, { back: () => turn(offset - page), on: () => turn(offset + page) });
   search.addEventListener("input", () => {
@@ -107,10 +125,16 @@ export function devices(view, _, query) {
   return { look, everyMs: 2000 };
 }
 
+/** @type {OpenPage} */
 export function device(view, [name], query) {
   // The range is the last `span` milliseconds, or `from` to `to`, or else the cloud's choice.
+  /** @type {TimeRange} */
   let range = Object.fromEntries(["span", "from", "to"].map((key) => [key, Number(query.get(key)) || undefined]));
-  let [offset, chart, layout, serial, listed] = [0, null, null, 0, 0];
+  /** @type {Api["Chart"]} */
+  let chart = null;
+  /** @type {string} */
+  let layout = null;
+  let [offset, serial, listed] = [0, 0, 0];
   const times = ["From", "To"].map((label) =>
     field(label, { id: label.toLowerCase(), type: "datetime-local", step: 1 }),
   );
@@ -154,6 +178,7 @@ export function device(view, [name], query) {
     ),
   );
   view.append(page);
+  /** @param {TimeRange} wanted */
   const choose = (wanted) => {
     [range, listed] = [wanted, 0];
     history.replaceState(
@@ -163,11 +188,13 @@ export function device(view, [name], query) {
     );
     again();
   };
+  /** @type {Zoom} */
   const zoom = (from, to) => to - from >= 1000 && choose({ from: Math.round(from), to: Math.round(to) });
+  /** @param {number} to */
   const turn = (to) => ((offset = Math.max(0, to)), again());
   const pending = () => showAnswer($("commands"), () => pendingCommands(chart.gateway, name));
   times.forEach((time) =>
-    time.addEventListener("change", () => zoom(...["from", "to"].map((id) => new Date($(id).value).getTime()))),
+    time.addEventListener("change", () => zoom(new Date($("from").value).getTime(), new Date($("to").value).getTime())),
   );
   $("filter").addEventListener("input", () => turn(0));
   onAction(page, {
@@ -187,6 +214,7 @@ export function device(view, [name], query) {
       : range.from && range.to
         ? { from: iso(range.from), to: iso(range.to) }
         : {};
+    /** @param {object} more */
     const of = (more) =>
       `${new URLSearchParams(query.has("gateway") ? { device: name, gateway: query.get("gateway") } : { device: name })}&${params(more)}`;
     const answer = await ask(`/v1/series?${of({ name: $("filter").value.trim(), offset, ...when })}`);
@@ -198,7 +226,7 @@ export function device(view, [name], query) {
     if (wanted !== layout) $("charts").replaceChildren(...chart.series.map(() => h("div", {}, h("h3"), h("div"))));
     layout = wanted;
     chart.series.forEach((s, at) => {
-      const [title, target] = $("charts").children[at].children;
+      const [title, target] = /** @type {HTMLCollectionOf<HTMLElement>} */ ($("charts").children[at].children);
       show(
         title,
         h(
@@ -224,6 +252,7 @@ export function device(view, [name], query) {
     if (performance.now() - listed < 10e3 && listed) return;
     listed = performance.now();
     const { items } = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
+    /** @param {StoredEvent} e */
     const row = (e) => [
       moment(e.time, serverNow),
       e.type,
@@ -243,6 +272,10 @@ export function device(view, [name], query) {
   return { look, everyMs: 2000 };
 }
 
+/**
+ * @param {Api["Chart"]} chart
+ * @param {TimeRange} range
+ */
 function drawHead(chart, range) {
   const offset = chart.clock_offset_ms;
   show(
@@ -273,11 +306,15 @@ function drawHead(chart, range) {
         `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`,
     ),
   );
-  for (const id of ["from", "to"])
+  for (const id of /** @type {const} */ (["from", "to"]))
     if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(chart[`${id}_ms`]);
   $("commands-part").hidden = !chart.gateway;
 }
 
+/**
+ * @param {Api["Chart"]} chart
+ * @param {string} filter
+ */
 function download(chart, filter) {
   const formats = { csv: "CSV, for a spreadsheet", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
   const choice = h(
@@ -290,6 +327,7 @@ function download(chart, filter) {
       Object.entries(formats).map(([value, text]) => h("option", { value }, text)),
     ),
   );
+  /** @param {Values} values */
   const send = async ({ format, series }) => {
     const asked = params({
       format,
@@ -306,7 +344,8 @@ function download(chart, filter) {
     const href = URL.createObjectURL(await answer.blob());
     h("a", { href, download: `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}` }).click();
     setTimeout(() => URL.revokeObjectURL(href), 60e3);
-    return (await ask(answer.headers.get("location")).catch(() => ({}))).note;
+    const path = /** @type {`/v1/exports/${string}`} */ (answer.headers.get("location"));
+    return (await ask(path).catch(() => /** @type {Partial<Api["Export"]>} */ ({}))).note;
   };
   const text = `Every reading from ${[chart.from_ms, chart.to_ms].map((ms) => local(ms).replace("T", " ")).join(" to ")}, your time. The file has its times in UTC.`;
   confirm({
@@ -318,6 +357,7 @@ function download(chart, filter) {
   });
 }
 
+/** @param {Api["Chart"]} chart */
 function alertHelp({ device, series: [first] }) {
   const rule = `[[alert]]\nname = "my-alert"\ndevice = ${JSON.stringify(device)}\nseries = ${JSON.stringify(first?.name ?? "pressure")}\nabove = 3\nfor = "1min"`;
   const text = [
@@ -328,7 +368,13 @@ function alertHelp({ device, series: [first] }) {
   confirm({ title: `Watch ${device}`, text, fields: [h("pre", {}, rule)] });
 }
 
+/**
+ * @param {string} gateway
+ * @param {string} device
+ * @param {() => void} done
+ */
 function sendCommand(gateway, device, done) {
+  /** @param {Values} values */
   const send = async ({ name, data }) => {
     await ask(`/v1/gateways/${encodeURIComponent(gateway)}/devices/${encodeURIComponent(device)}/commands`, {
       name,
@@ -346,11 +392,16 @@ function sendCommand(gateway, device, done) {
   });
 }
 
+/**
+ * @param {string} gateway
+ * @param {string} device
+ */
 async function pendingCommands(gateway, device) {
   const all = (await askGateway(gateway, { commands: { device } }))
     .split("\n")
     .filter(Boolean)
     .map((line) => JSON.parse(line));
+  /** @param {PendingCommand} c */
   const row = (c) => [c.name, moment(c.created, serverNow), moment(c.expires, serverNow), h("code", {}, c.id)];
   return table(
     count(all.length, "pending command"),

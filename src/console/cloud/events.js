@@ -12,11 +12,18 @@ const DRAW_EVERY_MS = 250;
 
 const RECONNECT_AFTER_MS = 2000;
 
-/** Reads Server-Sent Events until `signal` aborts, and resumes after a lost connection. EventSource cannot send a token. */
+/**
+ * Reads Server-Sent Events until `signal` aborts, and resumes after a lost connection. EventSource cannot send a
+ * token.
+ * @param {string} url
+ * @param {AbortSignal} signal
+ * @param {StreamListener} on
+ */
 async function listen(url, signal, on) {
   let id = "";
   while (!signal.aborted) {
     try {
+      /** @type {Values} */
       const headers = id ? { "last-event-id": id } : {};
       if (token.get()) headers.authorization = `Bearer ${token.get()}`;
       const answer = await fetch(url, { headers, signal, cache: "no-store" });
@@ -30,6 +37,7 @@ async function listen(url, signal, on) {
           const messages = (rest + read.value).split("\n\n");
           rest = messages.pop();
           for (const lines of messages.map((message) => message.split("\n"))) {
+            /** @param {string} name */
             const field = (name) => lines.find((line) => line.startsWith(`${name}: `))?.slice(name.length + 2);
             id = field("id") ?? id;
             if (field("data") !== undefined) on.message(field("event"), field("data"));
@@ -44,7 +52,12 @@ async function listen(url, signal, on) {
   }
 }
 
+/** @type {OpenPage} */
 export function events(view, _, query) {
+  /**
+   * @param {string} name
+   * @param {string} label
+   */
   const field = (name, label) =>
     h(
       "label",
@@ -77,16 +90,27 @@ export function events(view, _, query) {
       h("ol", { class: "log", id: "log", "aria-label": "Events" }),
     ),
   );
-  let [source, isOpen, tokenUsed] = [null, false, null];
+  /** @type {AbortController} */
+  let source = null;
+  let isOpen = false;
+  /** @type {string} */
+  let tokenUsed = null;
+  /** @type {LogLine[]} */
   let rows = [];
   let [paused, fresh, total, serial, since] = [false, false, 0, 0, 0];
+  /** @type {number[]} */
   const recent = [];
 
+  /** @param {LogLine} row */
   const keep = (row) => {
     rows.unshift({ ...row, key: (serial += 1) });
     rows.length = Math.min(rows.length, ROWS_MAX);
     fresh = true;
   };
+  /**
+   * @param {string} kind
+   * @param {string} word
+   */
   const say = (kind, word, more = "") => {
     show($("listening"), state(kind, word));
     show($("pace"), more);
@@ -94,13 +118,17 @@ export function events(view, _, query) {
   const connect = () => {
     source?.abort();
     const wanted = new URLSearchParams(
-      [...new FormData($("filter"))].map(([n, v]) => [n, v.trim()]).filter(([, v]) => v),
+      [...new FormData($("filter"))].map(([n, v]) => [n, String(v).trim()]).filter(([, v]) => v),
     );
     globalThis.history.replaceState(null, "", wanted.size ? `#/events?${wanted}` : "#/events");
     [rows, total, fresh] = [[], 0, true];
     recent.length = 0;
     say("busy", "connecting");
     [source, isOpen, tokenUsed] = [new AbortController(), false, token.get()];
+    /**
+     * @param {string} word
+     * @param {string} more
+     */
     const closed = (word, more) => {
       isOpen = false;
       say("bad", word, `: ${more}`);
@@ -146,7 +174,7 @@ export function events(view, _, query) {
   });
   $("pause").addEventListener("click", () => {
     paused = !paused;
-    $("pause").setAttribute("aria-pressed", paused);
+    $("pause").setAttribute("aria-pressed", String(paused));
   });
   connect();
   return {
@@ -157,13 +185,19 @@ export function events(view, _, query) {
   };
 }
 
-/** Keeps the digits of a number that JavaScript would round or print differently, if the browser can. */
+/**
+ * Keeps the digits of a number that JavaScript would round or print differently, if the browser can.
+ * @param {string} _
+ * @param {unknown} value
+ * @param {{ source?: string }} [context]
+ */
 function keepDigits(_, value, context) {
   return typeof value === "number" && context?.source && String(value) !== context.source
     ? JSON.rawJSON(context.source)
     : value;
 }
 
+/** @param {string} text */
 function parse(text) {
   try {
     return JSON.parse(text, keepDigits);
@@ -172,6 +206,7 @@ function parse(text) {
   }
 }
 
+/** @param {LogLine} line */
 function line({ key, event: e, skipped }) {
   if (!e)
     return h(

@@ -6,6 +6,7 @@ import { button, confirm, field, link, onAction } from "./actions.js";
 /** Gateways per page. */
 const PAGE = 100;
 
+/** @param {Api["Gateway"]} n */
 export function presence(n) {
   if (n.standing === "pending") return state("busy", "waits for approval");
   if (n.standing === "revoked") return state("bad", "revoked");
@@ -15,6 +16,10 @@ export function presence(n) {
   return n.stopped ? state("off", "stopped") : state("bad", "offline");
 }
 
+/**
+ * @param {Api["Gateway"]} n
+ * @param {boolean} [withDetail]
+ */
 export const problems = (n, withDetail) =>
   n.problems.map((p) =>
     h(
@@ -25,12 +30,16 @@ export const problems = (n, withDetail) =>
     ),
   );
 
+/** @param {Api["DocumentVersion"]} d */
 export function named(d) {
   if (d.layers?.length > 1) return d.layers.map((l) => `${l.layer} ${l.version ?? "unknown"}`).join(" + ");
   return d.sha256 ? `version ${d.version ?? "unknown"}` : "local configuration";
 }
 
-/** Renders a gateway's current configuration and any pending changes or problems. */
+/**
+ * Renders a gateway's current configuration and any pending changes or problems.
+ * @param {Api["Gateway"]} n
+ */
 export function configuration(n) {
   const a = n.assignment;
   const failed = n.decided && ["reverted", "refused", "fallback"].includes(n.decided.outcome);
@@ -55,8 +64,10 @@ export function configuration(n) {
   ];
 }
 
+/** @param {Api["Gateway"]} n */
 const waiting = (n) => n.lanes.reduce((all, lane) => all + lane.events, 0);
 
+/** @param {Api["Gateway"]} n */
 const models = (n) =>
   (n.models?.present ?? [])
     .filter((m) => m.name !== "tidegate")
@@ -71,6 +82,7 @@ const models = (n) =>
     );
 
 function add() {
+  /** @param {Values} values */
   const send = async ({ group }) => {
     const { token } = await ask("/v1/join-tokens", { groups: group ? [group] : [], uses: 1, expires_in: "7d" });
     return [
@@ -87,11 +99,18 @@ function add() {
   });
 }
 
-/** Renders the list of gateways. Filters are kept in the URL, so a search can be bookmarked and shared. */
+/**
+ * Renders the list of gateways. Filters are kept in the URL, so a search can be bookmarked and shared.
+ * @type {OpenPage}
+ */
 export function fleet(view, _, query) {
+  /** @type {string[]} */
   const before = [];
+  /** @type {string} */
   let after = null;
+  /** @type {string} */
   let next = null;
+  /** @param {string[]} choice */
   const option = ([value, text]) => h("option", { value, selected: query.get("state") === value }, text);
   const states = [
     ["", "any"],
@@ -150,7 +169,9 @@ export function fleet(view, _, query) {
   );
   const wanted = () => {
     const fields = new FormData($("search"));
-    return new URLSearchParams([...fields].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value));
+    return new URLSearchParams(
+      [...fields].map(([name, value]) => [name, String(value).trim()]).filter(([, value]) => value),
+    );
   };
   const turn = () => dispatchEvent(new Event("again"));
   onAction($("search"), { add });
@@ -172,13 +193,20 @@ export function fleet(view, _, query) {
     turn();
   });
 
+  /** @param {Status} s */
   const look = async (s) => {
     const c = s.control;
+    /**
+     * @param {string} name
+     * @param {Child} value
+     * @param {Child} small
+     */
     const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
     const ready = s.lanes.filter((lane) => lane.ready).length;
     const away = c.gateways - c.present;
     // The counts may be out of date while the cloud cannot receive reports.
     const deaf = c.reading ? "still loading" : c.problems.length ? "may be out of date" : "";
+    const { firing } = /** @type {Api["Alerts"]} */ (s.alerts);
     const fine = deaf || !c.gateways ? "none" : state("ok", "none");
     show(
       $("numbers"),
@@ -196,8 +224,8 @@ export function fleet(view, _, query) {
       ),
       item(
         "Alerts",
-        s.alerts.firing
-          ? h("a", { href: "#/alerts" }, state("bad", number(s.alerts.firing)))
+        firing
+          ? h("a", { href: "#/alerts" }, state("bad", number(firing)))
           : s.alerts instanceof Error
             ? "–"
             : state("ok", "none"),
@@ -207,12 +235,13 @@ export function fleet(view, _, query) {
     const filter = wanted();
     const from = after;
     const asked = new URLSearchParams(filter);
-    asked.set("limit", PAGE);
+    asked.set("limit", String(PAGE));
     if (after) asked.set("after", after);
     const page = await ask(`/v1/gateways?${asked}`);
     // Discard the response if the page or the filter has changed since the request.
     if (from !== after || filter.toString() !== wanted().toString()) return;
     next = page.next;
+    /** @param {Api["Gateway"]} n */
     const row = (n) => ({
       key: n.gateway,
       cells: [

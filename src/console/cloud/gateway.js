@@ -21,7 +21,10 @@ import { deviceTable } from "./devices.js";
 import { configuration, named, presence, problems } from "./fleet.js";
 import { changes } from "./records.js";
 
-/** What can be asked of the gateway, as action: [label, request, function that renders the answer]. */
+/**
+ * What can be asked of the gateway, as action: [label, request, function that renders the answer].
+ * @type {Record<string, [string, object | string, (text: string) => Child]>}
+ */
 const QUESTIONS = {
   doctor: [
     "Diagnose",
@@ -46,18 +49,20 @@ const QUESTIONS = {
       table(
         "Configuration",
         [["Key"], ["Value", "wide"], ["Source"]],
-        JSON.parse(text).filter((row) => row[2] !== "default"),
+        JSON.parse(text).filter((/** @type {string[]} */ [, , source]) => source !== "default"),
         "All keys have their default.",
       ),
   ],
 };
 
+/** @param {Finding} f */
 const finding = (f) => [
   f.check,
   state({ ok: "ok", warning: "warn" }[f.level] ?? "bad", f.level),
   [f.what, f.remedy && h("div", { class: "soft" }, f.remedy)],
 ];
 
+/** @type {OpenPage} */
 export function gateway(view, [name]) {
   const path = encodeURIComponent(name);
   const questions = h(
@@ -84,6 +89,12 @@ export function gateway(view, [name]) {
     h("div", { id: "rest" }),
   );
   view.append(page);
+  /**
+   * @param {string} label
+   * @param {string} text
+   * @param {boolean} danger
+   * @param {() => Promise<unknown>} send
+   */
   const order = (label, text, danger, send) => () =>
     confirm({ title: `${label} ${name}`, text, label, danger, send: async () => void (await send()) });
   onAction(page, {
@@ -110,14 +121,17 @@ export function gateway(view, [name]) {
     ),
   });
   const look = async () => {
-    const n = await ask(`/v1/gateways/${path}`).catch((error) => {
-      if (error.status !== 404) throw error;
-      return null;
-    });
+    /** @type {Api["Gateway"]} */
+    const n = await ask(`/v1/gateways/${path}`).catch(
+      /** @type {(error: Failure) => null} */ (error) => {
+        if (error.status !== 404) throw error;
+        return null;
+      },
+    );
     const [audit, past, devices] = await Promise.all([
       ask(`/v1/audit?gateway=${path}`),
       ask(`/v1/history?gateway=${path}&limit=10`),
-      ask(`/v1/devices?gateway=${path}`).catch((error) => error),
+      ask(`/v1/devices?gateway=${path}`).catch((/** @type {Error} */ error) => error),
     ]);
     if (!page.isConnected) return;
     const streams = audit.streams.map((s) => [
@@ -129,6 +143,7 @@ export function gateway(view, [name]) {
       number(s.waiting),
     ]);
     const more =
+      !(devices instanceof Error) &&
       devices.total > devices.page &&
       h("a", { href: `#/devices?name=${path}` }, `All ${number(devices.total)} devices`);
     show(
@@ -176,8 +191,15 @@ export function gateway(view, [name]) {
   return { look };
 }
 
+/** @param {Api["Gateway"]} gateway */
 function figures({ health: x, uptime_s, lanes, clock_offset_ms: offset }) {
+  /**
+   * @param {string} name
+   * @param {Child} value
+   * @param {Child} [small]
+   */
   const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
+  /** @param {"events" | "bytes"} key */
   const sum = (key) => lanes.reduce((all, lane) => all + lane[key], 0);
   return h(
     "dl",
@@ -203,6 +225,7 @@ function figures({ health: x, uptime_s, lanes, clock_offset_ms: offset }) {
   );
 }
 
+/** @param {Api["Gateway"]} n */
 function actions(n) {
   const canApprove = n.standing === "pending" || n.claimed_by;
   return [
@@ -212,6 +235,7 @@ function actions(n) {
   ];
 }
 
+/** @param {Api["AssignmentChange"]} a */
 function assignment(a) {
   const kind = { success: "ok", failure: "bad" }[a.outcome] ?? "off";
   const outcome = a.outcome ? [state(kind, a.outcome), a.reason ? `: ${a.reason}` : ""] : state("busy", "pending");
@@ -224,6 +248,7 @@ function assignment(a) {
   ];
 }
 
+/** @param {Api["Gateway"]} n */
 function about(n) {
   return h(
     "section",
@@ -278,9 +303,11 @@ function about(n) {
   );
 }
 
+/** @param {Api["Gateway"]} n */
 function modelsOf(n) {
   const { assigned, present, reported } = n.models;
   const names = [...new Set([...assigned, ...present, ...reported].map((m) => m.name))].sort();
+  /** @param {string} name */
   const row = (name) => {
     const is = present.find((m) => m.name === name);
     const wanted = assigned.filter((m) => m.name === name).map((m) => `version ${m.version} (${m.mode})`);

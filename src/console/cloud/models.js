@@ -3,15 +3,20 @@
 import { $, ask, bytes, h, moment, number, serverNow, show, state, table } from "./common.js";
 import { link } from "./actions.js";
 
-/** Releases of Tidegate travel as models with such names. */
+/**
+ * Releases of Tidegate travel as models with such names.
+ * @param {string} name
+ */
 const isRelease = (name) => name === "tidegate" || name.startsWith("tidegate-");
 
+/** @type {OpenPage} */
 export function models(view, [name]) {
   show(
     view,
     name && h("p", {}, h("a", { href: "#/models" }, "← Models")),
     h("section", {}, h("h2", {}, name ?? "Models"), h("div", { id: "models" })),
   );
+  /** @param {Api["ModelVersion"]} m */
   const facts = (m) => [
     m.format,
     bytes(m.size),
@@ -39,16 +44,18 @@ export function models(view, [name]) {
       ask(`/v1/models/${encodeURIComponent(name)}`),
       ask("/v1/gateways?limit=1000"),
     ]);
+    /** @param {number} version */
     const running = (version) =>
-      gateways.items.filter((n) => n.models?.present.some((m) => m.name === name && m.version === version));
-    const gateways = (found) =>
+      gateways.items.filter((gateway) => gateway.models?.present.some((m) => m.name === name && m.version === version));
+    /** @param {Api["Gateway"][]} found */
+    const links = (found) =>
       found.length
         ? [
-            found.slice(0, 5).map((n, at) => [at ? ", " : "", link("gateways", n.gateway)]),
+            found.slice(0, 5).map(({ gateway }, at) => [at ? ", " : "", link("gateways", gateway)]),
             found.length > 5 && ` and ${number(found.length - 5)} more`,
           ]
         : "–";
-    const rows = versions.map((m) => [`version ${m.version}`, gateways(running(m.version)), ...facts(m)]);
+    const rows = versions.map((m) => [`version ${m.version}`, links(running(m.version)), ...facts(m)]);
     show(
       $("models"),
       table("Versions", [["Version"], ["Runs on", "wide"], ...columns], rows, "It is being published."),

@@ -24,11 +24,15 @@ const TICKS = [
   365 * DAY,
 ];
 
+/** @param {Intl.DateTimeFormatOptions} options */
 const format = (options) => new Intl.DateTimeFormat("en-GB", options).format;
 const [seconds, minutes] = [format({ timeStyle: "medium" }), format({ timeStyle: "short" })];
 const [days, months] = [format({ weekday: "short", day: "numeric", month: "short" }), format({ dateStyle: "medium" })];
 
-/** Formats a value with at most `digits` significant digits: 21.5, 101.3K, 1.2e+30 */
+/**
+ * Formats a value with at most `digits` significant digits: 21.5, 101.3K, 1.2e+30
+ * @param {number} value
+ */
 export function short(value, digits = 7) {
   const size = Math.abs(value);
   if (size >= 1e15 || (size > 0 && size < 1e-4)) return value.toExponential(digits > 5 ? 3 : 0);
@@ -38,18 +42,39 @@ export function short(value, digits = 7) {
   });
 }
 
+/** @type {(row: Point | StateChange) => number} */
+const timeOf = ([time]) => time;
+/** @type {(point: Point) => number} */
+const minOf = ([, min]) => min;
+/** @type {(point: Point) => number} */
+const meanOf = ([, , mean]) => mean;
+/** @type {(point: Point) => number} */
+const maxOf = ([, , , max]) => max;
+
+/** @param {Api["Series"]} s */
 const isBoolean = (s) => s.text === "true" || s.text === "false";
+/**
+ * @param {Api["Series"]} s
+ * @param {string} text
+ */
 const withUnit = (s, text) => (s.unit ? `${text} ${s.unit}` : text);
 
-/** Formats a series' last value. */
+/**
+ * Formats a series' last value.
+ * @param {Api["Series"]} s
+ */
 export const last = (s) =>
   s.text === "null"
     ? "–"
     : withUnit(s, s.number === null || isBoolean(s) ? s.text : short(s.number, Math.abs(s.number) >= 1e7 ? 15 : 7));
 
-/** Returns three round values that span the points. They need not include zero. */
+/**
+ * Returns three round values that span the points. They need not include zero.
+ * @param {Point[]} points
+ */
 function axis(points) {
-  const [min, max] = [Math.min(...points.map((p) => p[1])), Math.max(...points.map((p) => p[3]))];
+  const min = Math.min(...points.map(minOf));
+  const max = Math.max(...points.map(maxOf));
   const half = max / 2 - min / 2 || Math.abs(max) / 50 || 1;
   const step = 10 ** Math.floor(Math.log10(half));
   const margin = min === max ? half : 0;
@@ -60,26 +85,36 @@ function axis(points) {
   return [low, low / 2 + high / 2, high];
 }
 
-/** Halving keeps the difference of two huge values finite. */
+/**
+ * Halving keeps the difference of two huge values finite.
+ * @type {(low: number, high: number, top: number, size: number) => Scale}
+ */
 const scale = (low, high, top, size) => (value) => top + ((high / 2 - value / 2) / (high / 2 - low / 2 || 1)) * size;
 
-/** Splits the points where the device was silent for much longer than usual. */
+/**
+ * Splits the points where the device was silent for much longer than usual.
+ * @param {Point[]} points
+ */
 function runs(points) {
-  const gaps = points.slice(1).map((p, at) => p[0] - points[at][0]);
+  const gaps = points.slice(1).map(([time], at) => time - timeOf(points[at]));
   const longest = Math.max(MINUTE, 5 * [...gaps].sort((a, b) => a - b)[gaps.length >> 1]);
+  /** @type {Point[][]} */
   const all = [];
   points.forEach((p, at) => (at && gaps[at - 1] <= longest ? all.at(-1).push(p) : all.push([p])));
   return all;
 }
 
-/** Draws a small line without axes. */
+/**
+ * Draws a small line without axes.
+ * @param {Api["Series"]} series
+ */
 export function trend({ points }) {
   if (points.length < 2) return null;
-  const means = points.map((p) => p[2]);
+  const means = points.map(meanOf);
   const y = scale(Math.min(...means), Math.max(...means), 2, 14);
-  const d = points.map(
-    (p) => `${(((p[0] - points[0][0]) / (points.at(-1)[0] - points[0][0])) * 56).toFixed(1)},${y(p[2]).toFixed(1)}`,
-  );
+  const from = timeOf(points[0]);
+  const to = timeOf(points.at(-1));
+  const d = points.map(([time, , mean]) => `${(((time - from) / (to - from)) * 56).toFixed(1)},${y(mean).toFixed(1)}`);
   return svg(
     "svg",
     { class: "chart trend", viewBox: "0 0 56 18", "aria-hidden": "true" },
@@ -87,6 +122,12 @@ export function trend({ points }) {
   );
 }
 
+/**
+ * @param {number} from
+ * @param {number} to
+ * @param {Scale} x
+ * @param {number} width
+ */
 function ticks(from, to, x, width) {
   const step = TICKS.find((ms) => (to - from) / ms <= (width - LEFT) / 85) ?? (to - from) / 2;
   const zone = new Date(to).getTimezoneOffset() * MINUTE;
@@ -98,6 +139,11 @@ function ticks(from, to, x, width) {
   return all;
 }
 
+/**
+ * @param {Api["Series"]} s
+ * @param {Scale} x
+ * @param {number} width
+ */
 function numbers(s, x, width) {
   const values = isBoolean(s) ? [0, 1] : axis(s.points);
   const y = scale(values[0], values.at(-1), TOP, HEIGHT - TOP - BOTTOM);
@@ -109,37 +155,56 @@ function numbers(s, x, width) {
       isBoolean(s) ? String(value === 1) : short(value, 5),
     ),
   ]);
-  const path = (run, column) =>
+  /**
+   * @param {Point[]} run
+   * @param {(point: Point) => number} valueOf
+   */
+  const path = (run, valueOf) =>
     run
       .map((p, at) =>
         isBoolean(s) && at
-          ? `H${x(p[0]).toFixed(1)}V${y(p[column]).toFixed(1)}`
-          : `${at ? "L" : ""}${x(p[0]).toFixed(1)},${y(p[column]).toFixed(1)}`,
+          ? `H${x(timeOf(p)).toFixed(1)}V${y(valueOf(p)).toFixed(1)}`
+          : `${at ? "L" : ""}${x(timeOf(p)).toFixed(1)},${y(valueOf(p)).toFixed(1)}`,
       )
       .join("");
   const parts = isBoolean(s) ? [s.points] : runs(s.points);
   const lines = parts.filter((run) => run.length > 1);
   const dots = parts
     .filter((run) => run.length === 1 || run === parts.at(-1))
-    .map((run) => svg("circle", { cx: x(run.at(-1)[0]), cy: y(run.at(-1)[2]), r: 2.5 }));
+    .map((run) => svg("circle", { cx: x(timeOf(run.at(-1))), cy: y(meanOf(run.at(-1))), r: 2.5 }));
   const band =
     !isBoolean(s) &&
-    svg("path", { class: "area", d: lines.map((run) => `M${path(run, 3)}L${path([...run].reverse(), 1)}Z`).join("") });
+    svg("path", {
+      class: "area",
+      d: lines.map((run) => `M${path(run, maxOf)}L${path([...run].reverse(), minOf)}Z`).join(""),
+    });
   const peaks = svg("path", {
     class: "peaks",
     d: parts
       .filter((run) => run.length === 1 || isBoolean(s))
       .flat()
-      .map((p) => `M${x(p[0])},${y(p[1])}V${y(p[3])}`)
+      .map(([time, min, , max]) => `M${x(time)},${y(min)}V${y(max)}`)
       .join(""),
   });
-  return [grid, band, peaks, svg("path", { class: "edge", d: lines.map((run) => `M${path(run, 2)}`).join("") }), dots];
+  return [
+    grid,
+    band,
+    peaks,
+    svg("path", { class: "edge", d: lines.map((run) => `M${path(run, meanOf)}`).join("") }),
+    dots,
+  ];
 }
 
+/**
+ * @param {Api["Series"]} s
+ * @param {Scale} x
+ * @param {number} to
+ */
 function states(s, x, to) {
   const names = [...new Set(s.states.map(([, name]) => name))].sort();
   return s.states.map(([at, name], n) => {
-    const [left, right] = [x(at), x(s.states[n + 1]?.[0] ?? to)];
+    const [until] = s.states[n + 1] ?? [to];
+    const [left, right] = [x(at), x(until)];
     const label =
       right - left > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: HEIGHT / 2 - 2 }, name);
     return [
@@ -155,22 +220,41 @@ function states(s, x, to) {
   });
 }
 
-function words(s, p) {
-  const time = `${days(p[0])}, ${(s.step_ms < MINUTE ? seconds : minutes)(p[0])}`;
-  if (p.length === 2) return `${time}: ${p[1]}`;
-  if (isBoolean(s))
-    return `${time}: ${p[1] === p[3] ? p[1] === 1 : `true in ${Math.round(100 * p[2])}% of the readings`}`;
-  return `${time}: ${withUnit(s, short(p[2], p[4] > 1 ? 5 : 15))}${p[4] > 1 ? ` (${short(p[1])} to ${short(p[3])}, ${count(p[4], "reading")})` : ""}`;
+/**
+ * @param {Api["Series"]} s
+ * @param {Point | StateChange} row
+ */
+function words(s, row) {
+  const time = `${days(timeOf(row))}, ${(s.step_ms < MINUTE ? seconds : minutes)(timeOf(row))}`;
+  if (row.length === 2) {
+    const [, state] = row;
+    return `${time}: ${state}`;
+  }
+  const [, min, mean, max, readings] = row;
+  if (isBoolean(s)) return `${time}: ${min === max ? min === 1 : `true in ${Math.round(100 * mean)}% of the readings`}`;
+  return `${time}: ${withUnit(s, short(mean, readings > 1 ? 5 : 15))}${readings > 1 ? ` (${short(min)} to ${short(max)}, ${count(readings, "reading")})` : ""}`;
 }
 
-/** What each chart shows, by its container. */
+/**
+ * What each chart shows, by its container.
+ * @type {WeakMap<HTMLElement, Plot>}
+ */
 const shown = new WeakMap();
 
-/** Draws the series `s` between `from` and `to`, in milliseconds. Calls `zoom` with another range. */
+/**
+ * Draws the series `s` between `from` and `to`, in milliseconds. Calls `zoom` with another range.
+ * @param {HTMLElement} target
+ * @param {Api["Series"]} s
+ * @param {number} from
+ * @param {number} to
+ * @param {Zoom} zoom
+ */
 export function plot(target, s, from, to, zoom) {
   if (!shown.has(target)) listen(target);
   const width = Math.max(240, target.clientWidth);
+  /** @param {number} at */
   const x = (at) => LEFT + (Math.max(0, at - from) / (to - from)) * (width - LEFT - RIGHT);
+  /** @param {number} left */
   const time = (left) => from + ((left - LEFT) / (width - LEFT - RIGHT)) * (to - from);
   const rows = s.points.length ? s.points : s.states;
   shown.set(target, { ...shown.get(target), s, rows, x, time, from, to, zoom });
@@ -199,11 +283,14 @@ export function plot(target, s, from, to, zoom) {
   mark(target);
 }
 
+/** @param {HTMLElement} target */
 function listen(target) {
+  /** @param {Partial<Plot>} change */
   const set = (change) => {
     Object.assign(shown.get(target), change);
     mark(target);
   };
+  /** @param {PointerEvent} event */
   const under = (event) => shown.get(target).time(event.clientX - target.getBoundingClientRect().left);
   target.addEventListener("pointerdown", (event) => set({ at: under(event), start: under(event) }));
   target.addEventListener("pointermove", (event) => set({ at: under(event) }));
@@ -222,30 +309,44 @@ function listen(target) {
     const [step, factor] = [{ ArrowLeft: -1, ArrowRight: 1 }[event.key], { "+": 0.25, "-": 1 }[event.key]];
     if ((!step && !factor) || event.ctrlKey || event.metaKey) return;
     event.preventDefault();
-    if (factor) zoom(...[-1, 1].map((side) => (at ?? (from + to) / 2) + side * factor * (to - from)));
+    const middle = at ?? (from + to) / 2;
+    if (factor) zoom(middle - factor * (to - from), middle + factor * (to - from));
     else if (rows.length)
       set({
-        at: rows[
-          at === undefined ? rows.length - 1 : Math.max(0, Math.min(rows.length - 1, nearest(rows, at) + step))
-        ][0],
+        at: timeOf(
+          rows[at === undefined ? rows.length - 1 : Math.max(0, Math.min(rows.length - 1, nearest(rows, at) + step))],
+        ),
       });
   });
 }
 
-/** Returns the index of the point that is closest to `at`, or of the state that holds then. */
+/**
+ * Returns the index of the point that is closest to `at`, or of the state that holds then.
+ * @param {Plot["rows"]} rows
+ * @param {number} at
+ */
 const nearest = (rows, at) =>
   rows.reduce(
     (best, row, n) =>
-      (row.length === 2 ? row[0] <= at : Math.abs(row[0] - at) < Math.abs(rows[best][0] - at)) ? n : best,
+      (row.length === 2 ? timeOf(row) <= at : Math.abs(timeOf(row) - at) < Math.abs(timeOf(rows[best]) - at))
+        ? n
+        : best,
     0,
   );
 
+/** @param {HTMLElement} target */
 function mark(target) {
   const { s, rows, x, at, start } = shown.get(target);
   const row = at === undefined ? undefined : rows[nearest(rows, at)];
+  /**
+   * @param {string} selector
+   * @param {Attributes} attributes
+   */
   const assign = (selector, attributes) =>
-    Object.entries(attributes).forEach(([name, value]) => target.querySelector(selector).setAttribute(name, value));
-  assign(".at", row ? { x1: x(row[0]), x2: x(row[0]), visibility: "visible" } : { visibility: "hidden" });
+    Object.entries(attributes).forEach(([name, value]) =>
+      target.querySelector(selector).setAttribute(name, String(value)),
+    );
+  assign(".at", row ? { x1: x(timeOf(row)), x2: x(timeOf(row)), visibility: "visible" } : { visibility: "hidden" });
   assign(
     ".picked",
     start === undefined || at === undefined

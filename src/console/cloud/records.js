@@ -2,7 +2,10 @@
 
 import { $, ask, count, h, moment, number, serverNow, show, state, table } from "./common.js";
 
-/** Renders the audit: stored, missing and lost events. */
+/**
+ * Renders the audit: stored, missing and lost events.
+ * @type {OpenPage}
+ */
 export function audit(view) {
   show(
     view,
@@ -32,6 +35,11 @@ export function audit(view) {
       streams,
       streams_left_out: more,
     } = await ask(`/v1/audit?limit=200${name && `&gateway=${encodeURIComponent(name)}`}`);
+    /**
+     * @param {string} word
+     * @param {Child} value
+     * @param {Child} small
+     */
     const item = (word, value, small) => h("div", {}, h("dt", {}, word), h("dd", {}, value, h("small", {}, small)));
     show(
       $("totals"),
@@ -47,16 +55,20 @@ export function audit(view) {
       item("Duplicates", number(t.duplicates_removed), "removed"),
       item("Out of order", number(t.order_violations), "stored anyway"),
     );
+    /** @param {Api["StreamAudit"]} s */
     const gaps = (s) => s.runs.flatMap((run) => run.missing_ranges);
+    /** @param {Api["StreamAudit"]} s */
     const ranges = (s) =>
       gaps(s)
         .slice(0, 4)
         .map(([a, b]) => (a === b ? `${a}` : `${a}–${b}`))
         .join(", ") + (gaps(s).length > 4 ? " …" : "");
+    /** @param {Api["StreamAudit"]} s */
     const lost = (s) =>
       Object.entries(s.lost)
         .map(([reason, events]) => `${number(events)} ${reason}`)
         .join(", ") || "none";
+    /** @param {Api["StreamAudit"]} s */
     const row = (s) => ({
       key: `${s.gateway}.${s.lane}`,
       cells: [
@@ -90,7 +102,10 @@ export function audit(view) {
   return { look };
 }
 
-/** Renders the change history. */
+/**
+ * Renders the change history.
+ * @type {OpenPage}
+ */
 export function history(view) {
   show(
     view,
@@ -112,8 +127,12 @@ export function history(view) {
   return { look };
 }
 
-/** Renders history entries as a table. */
+/**
+ * Renders history entries as a table.
+ * @param {Api["HistoryEntry"][]} lines
+ */
 export function changes(lines) {
+  /** @param {Api["HistoryEntry"]} l */
   const row = (l) => ({
     key: String(l.number),
     cells: [

@@ -3,7 +3,10 @@
 import { $, ask, count, duration, facts, h, moment, number, serverNow, show, state, table } from "./common.js";
 import { confirm, field } from "./actions.js";
 
-/** Operator actions, as action: [label, description, is destructive]. */
+/**
+ * Operator actions, as action: [label, description, is destructive].
+ * @type {Record<string, [string, string, boolean?]>}
+ */
 const ACTS = {
   start: ["Start", "The first wave receives the new version."],
   approve: ["Approve the next wave", "The next wave starts as soon as the previous wave is complete."],
@@ -16,14 +19,19 @@ const ACTS = {
   ],
 };
 
+/** @param {Api["Rollout"]} rollout */
+const aborted = ({ stage }) => (typeof stage === "object" ? stage?.aborted : undefined);
+
+/** @param {Api["Rollout"]} r */
 const stage = (r) => {
   if (r.stage === "completed") return state("ok", "completed");
   if (r.stage === "draft") return state("off", "not started");
-  if (r.stage?.aborted) return state("bad", "aborted");
+  if (aborted(r)) return state("bad", "aborted");
   if (r.paused !== null) return state("warn", "paused");
   return r.waits_for_approval ? state("warn", "waiting for approval") : state("busy", "running");
 };
 
+/** @param {Api["Rollout"]} r */
 const brings = (r) =>
   r.model?.name === "tidegate"
     ? "upgrade"
@@ -35,8 +43,10 @@ const brings = (r) =>
           ? `removal of the ${r.layer} layer`
           : "return to local configuration";
 
+/** @param {number} ppm */
 const percent = (ppm) => `${ppm / 10000} %`;
 
+/** @type {OpenPage} */
 export function rollouts(view) {
   show(
     view,
@@ -49,6 +59,7 @@ export function rollouts(view) {
   );
   const look = async () => {
     const { items } = await ask("/v1/rollouts");
+    /** @param {Api["Rollout"]} r */
     const row = (r) => ({
       key: r.id,
       cells: [
@@ -83,6 +94,7 @@ export function rollouts(view) {
   return { look };
 }
 
+/** @type {OpenPage} */
 export function rollout(view, [id]) {
   show(
     view,
@@ -96,10 +108,11 @@ export function rollout(view, [id]) {
     ),
     h("div", { id: "rest" }),
   );
-  const path = `/v1/rollouts/${encodeURIComponent(id)}`;
+  const path = /** @type {const} */ (`/v1/rollouts/${encodeURIComponent(id)}`);
+  /** @type {Api["Rollout"]} */
   let current = null;
   $("acts").addEventListener("click", (event) => {
-    const action = event.target.dataset?.act;
+    const action = /** @type {HTMLElement} */ (event.target).dataset?.act;
     if (action) order(path, id, action, current);
   });
   const look = async () => {
@@ -112,13 +125,15 @@ export function rollout(view, [id]) {
   return { look };
 }
 
+/** @param {Api["Rollout"]} r */
 function progress(r) {
+  /** @param {number} at */
   const is = (at) =>
     r.stage === "completed" || at < r.wave
       ? "done"
       : r.stage === "draft" || at > r.wave
         ? "next"
-        : r.stage?.aborted
+        : aborted(r)
           ? "stopped"
           : "now";
   const words = {
@@ -127,6 +142,10 @@ function progress(r) {
     now: ["busy", "in progress"],
     stopped: ["bad", "stopped here"],
   };
+  /**
+   * @param {Api["Wave"]} w
+   * @param {number} at
+   */
   const wave = (w, at) => {
     const members = Math.ceil((r.members * w.share_ppm) / 1e6);
     const more = [
@@ -143,10 +162,15 @@ function progress(r) {
       h("div", { class: "soft" }, more),
     );
   };
+  /**
+   * @param {string} name
+   * @param {Child} value
+   * @param {Child} small
+   */
   const number_of = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
   return [
     h("p", {}, stage(r), ` – ${brings(r)}`, r.rollback ? " (rollback)" : ""),
-    r.stage?.aborted && h("p", {}, `Reason: ${r.stage.aborted.reason}`),
+    aborted(r) && h("p", {}, `Reason: ${aborted(r).reason}`),
     r.paused !== null && r.paused !== undefined && h("p", {}, `Paused: ${r.paused || "no reason given"}`),
     h("ol", { class: "waves", "aria-label": "Waves" }, r.plan.waves.map(wave)),
     h(
@@ -180,9 +204,13 @@ function progress(r) {
   ];
 }
 
-/** Renders the actions that are valid in the current state, or explains why the user cannot perform any. */
+/**
+ * Renders the actions that are valid in the current state, or explains why the user cannot perform any.
+ * @param {Api["Rollout"]} r
+ * @param {Partial<Api["Operator"] & Failure>} who
+ */
 function acts(r, who) {
-  if (r.stage === "completed" || r.stage?.aborted)
+  if (r.stage === "completed" || aborted(r))
     return h("p", { class: "soft" }, "This rollout has ended. No actions are available.");
   if (who.status === 401) return h("p", { class: "soft" }, "Sign in to make changes.");
   if (who instanceof Error) return h("p", { class: "soft" }, `You cannot make changes from here: ${who.message}`);
@@ -193,18 +221,28 @@ function acts(r, who) {
     r.stage === "running" && (paused ? "resume" : "pause"),
     "abort",
   ].filter(Boolean);
-  const button = (action) =>
-    h(
+  /** @param {string} action */
+  const button = (action) => {
+    const [label, , danger] = ACTS[action];
+    return h(
       "button",
-      { type: "button", "data-key": action, "data-act": action, class: ACTS[action][2] ? "danger" : null },
-      `${ACTS[action][0]}…`,
+      { type: "button", "data-key": action, "data-act": action, class: danger ? "danger" : null },
+      `${label}…`,
     );
+  };
   return [fit.map(button), h("span", { class: "soft" }, `as ${who.name}`)];
 }
 
+/**
+ * @param {`/v1/rollouts/${string}`} path
+ * @param {string} id
+ * @param {string} action
+ * @param {Api["Rollout"]} r
+ */
 function order(path, id, action, r) {
   const [label, text, danger] = ACTS[action];
   const fields = [field("Reason (saved in the history)", { id: "order-reason", name: "reason", maxlength: 200 })];
+  /** @type {Confirmation["send"]} */
   const send = async (values) => void (await ask(`${path}/${action}`, values));
   confirm({
     title: `${label}: ${id}`,
@@ -216,7 +254,9 @@ function order(path, id, action, r) {
   });
 }
 
+/** @param {Api["Rollout"]} r */
 function rest(r) {
+  /** @param {string} name */
   const to = (name) => h("a", { href: `#/gateways/${encodeURIComponent(name)}` }, name);
   const failures = r.failures.map(([name, why]) => [to(name), why || "no reason given"]);
   const waits = r.waiting.map((w) => [

@@ -4,31 +4,46 @@ import { duration, h, number, show, svg } from "./common.js";
 
 const [LEFT, RIGHT, TOP, BOTTOM] = [58, 6, 8, 22];
 
-/** Rounds up to 1, 2, 5, 10, 20 and so on. */
+/**
+ * Rounds up to 1, 2, 5, 10, 20 and so on.
+ * @param {number} n
+ */
 function ceiling(n) {
   const power = 10 ** Math.floor(Math.log10(Math.max(n, 1)));
   return [1, 2, 5, 10].map((m) => m * power).find((m) => m >= n);
 }
 
+/**
+ * @param {number[][]} rows
+ * @returns {[value: number, label: string][]}
+ */
 function countAxis(rows) {
   const max = ceiling(Math.max(1, ...rows.flatMap((row) => row.slice(1))));
   return [0, max / 2, max].map((value) => [value, value === 0.5 ? "" : number(value)]);
 }
 
-/** The state of each chart, keyed by its container element. */
+/**
+ * The state of each chart, keyed by its container element.
+ * @type {WeakMap<HTMLElement, ChartState>}
+ */
 const shown = new WeakMap();
 
 /**
  * Draws `rows` ([seconds ago, value, value …], oldest first) of the last `span` seconds into `target`.
  * `isYoung`: the gateway started within the span. `series`: the style of each value (area, edge, out).
  * `down`: the intervals without a link. `words`: formats a row as text.
+ * @param {HTMLElement} target
+ * @param {ChartOptions} options
  */
 export function chart(target, { label, span, isYoung, rows, series, down = [], legend, words, none }) {
   const [axis, height] = [countAxis(rows), 190];
   if (!shown.has(target)) listen(target);
   const width = Math.max(280, target.clientWidth);
+  /** @param {number} ago */
   const x = (ago) => LEFT + (1 - ago / span) * (width - LEFT - RIGHT);
-  const y = (value) => TOP + (1 - value / axis[2][0]) * (height - TOP - BOTTOM);
+  const [max] = axis.at(-1);
+  /** @param {number} value */
+  const y = (value) => TOP + (1 - value / max) * (height - TOP - BOTTOM);
   const before = shown.get(target) ?? {};
   shown.set(target, { ...before, x, rows, words, rest: legend });
 
@@ -51,9 +66,11 @@ export function chart(target, { label, span, isYoung, rows, series, down = [], l
     }),
   );
   const lines = series.map((kind, at) => {
-    const points = rows.map((row) => `${x(row[0]).toFixed(1)},${y(row[at + 1]).toFixed(1)}`);
+    const points = rows.map(([ago, ...values]) => `${x(ago).toFixed(1)},${y(values[at]).toFixed(1)}`);
     if (points.length < 2) return null;
-    const area = `M${x(rows[0][0])},${y(0)}L${points.join("L")}L${x(rows.at(-1)[0])},${y(0)}Z`;
+    const [oldest] = rows[0];
+    const [newest] = rows.at(-1);
+    const area = `M${x(oldest)},${y(0)}L${points.join("L")}L${x(newest)},${y(0)}Z`;
     return [
       kind === "area" && svg("path", { class: "area", d: area }),
       svg("path", { class: kind === "area" ? "edge" : kind, d: `M${points.join("L")}` }),
@@ -87,7 +104,9 @@ export function chart(target, { label, span, isYoung, rows, series, down = [], l
   point(target);
 }
 
+/** @param {HTMLElement} target */
 function listen(target) {
+  /** @param {number | undefined} row */
   const at = (row) => {
     shown.get(target).at = row;
     point(target);
@@ -95,7 +114,8 @@ function listen(target) {
   target.addEventListener("pointermove", (event) => {
     const { rows, x } = shown.get(target);
     const left = event.clientX - target.getBoundingClientRect().left;
-    const far = (row) => Math.abs(x(row[0]) - left);
+    /** @param {number[]} row */
+    const far = ([ago]) => Math.abs(x(ago) - left);
     at(
       rows.length ? rows.reduce((best, row, n) => (far(row) < far(rows[best]) ? n : best), 0) - rows.length : undefined,
     );
@@ -111,7 +131,10 @@ function listen(target) {
   });
 }
 
-/** Highlights the selected row. Its index is negative: it counts back from the newest row. */
+/**
+ * Highlights the selected row. Its index is negative: it counts back from the newest row.
+ * @param {HTMLElement} target
+ */
 function point(target) {
   const { rows, x, words, at, rest } = shown.get(target);
   const [line, caption] = [target.querySelector(".at"), target.querySelector("figcaption")];
@@ -120,12 +143,10 @@ function point(target) {
     line.setAttribute("visibility", "hidden");
     return show(caption, rest());
   }
-  const left = x(row[0]);
-  for (const [name, value] of [
-    ["x1", left],
-    ["x2", left],
-    ["visibility", "visible"],
-  ])
-    line.setAttribute(name, value);
-  show(caption, `${row[0] < 5 ? "Now" : `${duration(row[0])} ago`}: ${words(row)}`);
+  const [ago] = row;
+  const left = x(ago);
+  line.setAttribute("x1", String(left));
+  line.setAttribute("x2", String(left));
+  line.setAttribute("visibility", "visible");
+  show(caption, `${ago < 5 ? "Now" : `${duration(ago)} ago`}: ${words(row)}`);
 }

@@ -28,6 +28,7 @@ const EVERY_MS = 5000;
 /** Warn if the clocks of the gateway and the browser differ by more than this. */
 const CLOCK_OFF_S = 120;
 
+/** @type {Record<string, [kind: string, word: string]>} */
 const LINK = {
   up: ["ok", "connected"],
   connecting: ["busy", "connecting"],
@@ -36,8 +37,12 @@ const LINK = {
   held: ["warn", "paused"],
 };
 
-/** Treats a link that is reconnecting after an error as down. */
+/**
+ * Treats a link that is reconnecting after an error as down.
+ * @param {Api["LinkStatus"]} l
+ */
 const linkOf = (l) => (l.state === "connecting" && l.last_error ? "down" : l.state);
+/** @param {Api["LinkStatus"]} l */
 const link = (l) => state(...(LINK[linkOf(l)] ?? ["off", l.state]));
 
 /** Sorts press-2 before press-10. */
@@ -45,18 +50,28 @@ const names = new Intl.Collator("en", { numeric: true });
 
 const fresh = new Freshness();
 let ring = 0;
+/** @type {Api["History"]} */
 let history = null;
 
-/** Returns when a lane was last connected. Uses the history, because the link's own timestamp resets on each attempt. */
+/**
+ * Returns when a lane was last connected. Uses the history, because the link's own timestamp resets on each attempt.
+ * @param {Api["LaneStatus"]} lane
+ */
 function upUntil(lane) {
-  const points = history?.rings.flatMap((one) => one.lanes[lane.name] ?? []).filter((point) => point[4]);
-  return points?.length ? serverNow - 1000 * Math.min(...points.map((point) => point[0])) : null;
+  const points = history?.rings.flatMap((one) => one.lanes[lane.name] ?? []).filter(([, , , , isUp]) => isUp);
+  return points?.length ? serverNow - 1000 * Math.min(...points.map(([secondsAgo]) => secondsAgo)) : null;
 }
 
-/** Lists the current problems, most severe first, as [kind, headline, ...details]. */
+/**
+ * Lists the current problems, most severe first, as [kind, headline, ...details].
+ * @param {Status} s
+ */
 function troubles(s) {
+  /** @type {Trouble[]} */
   const found = [];
+  /** @param {...Child} words */
   const bad = (...words) => found.push(["bad", ...words]);
+  /** @param {...Child} words */
   const warn = (...words) => found.push(["warn", ...words]);
   if (!s.ready) bad("The gateway is starting");
   for (const { code, severity, summary, detail } of s.problems) {
@@ -86,6 +101,7 @@ function troubles(s) {
   return found.sort(([a], [b]) => (a === b ? 0 : a === "bad" ? -1 : 1));
 }
 
+/** @param {Api["LaneStatus"][]} lanes */
 function downSince(lanes) {
   const until = Math.max(0, ...lanes.map(upUntil));
   return until
@@ -95,21 +111,43 @@ function downSince(lanes) {
       : " since the gateway started";
 }
 
+/** @param {Trouble[]} found */
 function tell(found) {
+  /** @param {Trouble} trouble */
   const item = ([kind, headline, ...more]) => h("li", { class: kind }, state(kind, headline), more);
   show($("troubles"), h("ul", { class: "troubles" }, found.map(item)));
 }
 
+/**
+ * @param {Api["LaneStatus"][]} lanes
+ * @param {(lane: Api["LaneStatus"]) => number} of
+ */
 const sum = (lanes, of) => lanes.reduce((all, lane) => all + of(lane), 0);
 
-/** Returns [events in per second, events out per second, seconds measured], or null if there are too few points. */
+/**
+ * Returns the events per second in and out over the last points, or null if there are too few.
+ * @param {number[][]} points
+ */
 function rates(points) {
   const [first, last] = [points.at(-7) ?? points[0], points.at(-1)];
   if (!first || first === last) return null;
-  const seconds = first[0] - last[0];
-  return [...[1, 2].map((at) => Math.max(0, last[at] - first[at]) / seconds), seconds];
+  return ratesBetween(first, last);
 }
 
+/**
+ * @param {number[]} earlier
+ * @param {number[]} later
+ */
+function ratesBetween([earlierAgo, acceptedBefore, confirmedBefore], [laterAgo, accepted, confirmed]) {
+  const seconds = earlierAgo - laterAgo;
+  return {
+    accepted: Math.max(0, accepted - acceptedBefore) / seconds,
+    confirmed: Math.max(0, confirmed - confirmedBefore) / seconds,
+    seconds,
+  };
+}
+
+/** @param {Status} s */
 function numbers(s) {
   const waits = sum(s.lanes, (l) => l.backlog_events);
   const oldest = Math.max(...s.lanes.map((l) => l.oldest_age_seconds ?? -1));
@@ -121,8 +159,15 @@ function numbers(s) {
   const gone = busy.every((l) => l.drained_in_seconds !== undefined)
     ? Math.max(...busy.map((l) => l.drained_in_seconds))
     : null;
-  const worst = ["down", "held", "connecting", "off", "up"].find((one) => states.includes(one));
+  /** @type {Api["LinkState"][]} */
+  const worstFirst = ["down", "held", "connecting", "off", "up"];
+  const worst = worstFirst.find((one) => states.includes(one));
   const since = linked === s.lanes.length && Math.max(...s.lanes.map((l) => l.link.since_ms));
+  /**
+   * @param {string} name
+   * @param {Child} value
+   * @param {Child} small
+   */
   const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
   show(
     $("numbers"),
@@ -137,14 +182,22 @@ function numbers(s) {
         ? `${bytes(sum(s.lanes, (l) => l.backlog_bytes))}, up to ${duration(oldest)} old${gone === null ? "" : `; drains in ${duration(gone)}`}`
         : "all delivered",
     ),
-    item("In", now ? `${rate(now[0])}/s` : "–", now ? `events, average over ${now[2]} s` : "not measured yet"),
-    item("Out", now ? `${rate(now[1])}/s` : "–", now ? "confirmed by the broker" : "not measured yet"),
+    item(
+      "In",
+      now ? `${rate(now.accepted)}/s` : "–",
+      now ? `events, average over ${now.seconds} s` : "not measured yet",
+    ),
+    item("Out", now ? `${rate(now.confirmed)}/s` : "–", now ? "confirmed by the broker" : "not measured yet"),
     item("On disk", bytes(sum(s.lanes, (l) => l.disk_bytes)), "used by the outbox"),
   );
 }
 
-/** Sums the points of all lanes: [seconds ago, accepted, confirmed, bytes, lanes up, lanes]. */
+/**
+ * Sums the points of all lanes: [seconds ago, accepted, confirmed, bytes, lanes up, lanes].
+ * @param {Api["HistorySeries"]["lanes"]} lanes
+ */
 function together(lanes) {
+  /** @type {Map<number, number[]>} */
   const all = new Map();
   for (const points of Object.values(lanes)) {
     for (const [at, accepted, confirmed, size, up] of points) {
@@ -153,7 +206,7 @@ function together(lanes) {
       all.set(at, sums);
     }
   }
-  return [...all.values()].sort((a, b) => b[0] - a[0]);
+  return [...all.values()].sort(([oneAgo], [otherAgo]) => otherAgo - oneAgo);
 }
 
 function charts() {
@@ -162,30 +215,34 @@ function charts() {
   // Shorten the time axis after a start, so that the data fills the chart.
   const span = Math.min(step * (ring ? 720 : 180), Math.max(60, history.uptime_seconds));
   const points = together(lanes);
+  /** @type {number[][]} */
   const down = [];
-  points.forEach((p, n) => {
-    if (p[4] === p[5]) return;
-    const end = points[n + 1]?.[0] ?? 0;
-    if (down.at(-1)?.[1] === p[0]) down.at(-1)[1] = end;
-    else down.push([p[0], end]);
+  points.forEach(([secondsAgo, , , , lanesUp, laneCount], n) => {
+    if (lanesUp === laneCount) return;
+    const [end] = points[n + 1] ?? [0];
+    const [lastStart, lastEnd] = down.at(-1) ?? [];
+    if (lastEnd === secondsAgo) down[down.length - 1] = [lastStart, end];
+    else down.push([secondsAgo, end]);
   });
   const isYoung = history.uptime_seconds <= span;
   const none = "no data yet";
+  /** @param {string} kind */
   const key = (kind) => h("i", { class: `k-${kind}` });
   chart($("backlog"), {
     label: "Events waiting for the broker",
     span,
     isYoung,
-    rows: points.map((p) => [p[0], p[1] - p[2], p[3]]).map(([at, events]) => [at, events]),
+    rows: points.map(([secondsAgo, accepted, confirmed]) => [secondsAgo, accepted - confirmed]),
     series: ["area"],
     down,
     none,
     legend: () => [key("area"), "events waiting", key("down"), "lane disconnected"],
-    words: (row) => count(row[1], "event") + " waiting",
+    words: ([, events]) => count(events, "event") + " waiting",
   });
-  const flow = points.slice(1).map((p, n) => {
-    const seconds = points[n][0] - p[0];
-    return [p[0], Math.max(0, p[1] - points[n][1]) / seconds, Math.max(0, p[2] - points[n][2]) / seconds];
+  const flow = points.slice(1).map((point, n) => {
+    const [secondsAgo] = point;
+    const { accepted, confirmed } = ratesBetween(points[n], point);
+    return [secondsAgo, accepted, confirmed];
   });
   chart($("flow"), {
     label: "Events per second, in and out",
@@ -196,13 +253,15 @@ function charts() {
     down,
     none,
     legend: () => [key("in"), "events/s from devices", key("out"), "events/s to the broker"],
-    words: (row) => `${rate(row[1])}/s in, ${rate(row[2])}/s out`,
+    words: ([, accepted, confirmed]) => `${rate(accepted)}/s in, ${rate(confirmed)}/s out`,
   });
 }
 
+/** @param {Status} s */
 function lanes(s) {
+  /** @param {Api["LaneStatus"]} l */
   const row = (l) => {
-    const now = history && rates((history.rings[0].lanes[l.name] ?? []).map((p) => p));
+    const now = history && rates(history.rings[0].lanes[l.name] ?? []);
     const error = l.link.last_error && [
       l.link.last_error,
       h("span", { class: "soft" }, " (", ago(l.link.last_error_ms, serverNow), ")"),
@@ -218,8 +277,8 @@ function lanes(s) {
         number(l.backlog_events),
         l.oldest_age_seconds === undefined ? "–" : `up to ${duration(l.oldest_age_seconds)}`,
         l.drained_in_seconds === undefined || !l.backlog_events ? "–" : `in ${duration(l.drained_in_seconds)}`,
-        now ? `${rate(now[0])}/s` : "–",
-        now ? `${rate(now[1])}/s` : "–",
+        now ? `${rate(now.accepted)}/s` : "–",
+        now ? `${rate(now.confirmed)}/s` : "–",
         number(l.last_seq),
         error ?? "none since startup",
       ],
@@ -239,7 +298,12 @@ function lanes(s) {
   show($("lanes"), table("Lanes", columns, s.lanes.map(row), "No lanes."));
 }
 
+/**
+ * @param {Api["DeviceList"]} d
+ * @param {string} part
+ */
 function devices(d, part) {
+  /** @param {Api["Device"]} device */
   const row = (device) => {
     const heard =
       device.seconds_ago === null
@@ -266,11 +330,13 @@ function devices(d, part) {
   show($("devices"), table("Devices", columns, sorted.map(row), none), more && h("p", { class: "soft" }, more));
 }
 
+/** @param {Configuration} c */
 const configuration = (c) =>
   c.sha256
     ? [`version ${c.version ?? "unknown"}, assignment ${c.number} `, h("span", { class: "id" }, c.sha256.slice(0, 12))]
     : "local configuration";
 
+/** @param {ModelStatus} m */
 function model(m) {
   const f = m.fetching;
   const run = m.scores?.active;
@@ -288,6 +354,7 @@ function model(m) {
   };
 }
 
+/** @param {Downlink} d */
 function pushed(d) {
   const trial = d.trial && [
     state("busy", d.trial.stage === "waiting" ? "waiting for the next trial" : "on trial"),
@@ -325,9 +392,11 @@ function pushed(d) {
   );
 }
 
+/** @param {Status} s */
 function more(s) {
   const m = s.mqtt;
   const c = s.commands;
+  /** @param {[string, Api["BridgeStatus"]]} entry */
   const bridge = ([name, b]) => [
     `Bridge ${name}`,
     [
@@ -337,6 +406,7 @@ function more(s) {
   ];
   const polled = Object.values(s.modbus ?? {});
   const answering = polled.filter((device) => device.answering).length;
+  /** @param {Api["CertificateStatus"]} one */
   const certificate = (one) => [
     "Certificate",
     [one.days_left < 0 ? state("bad", "expired") : `expires in ${count(one.days_left, "day")}`, ": ", one.file],
@@ -384,7 +454,7 @@ async function look() {
   const part = $("device").value.trim();
   try {
     const [s, past, d] = await Promise.all([
-      ask("/v1/status"),
+      /** @type {Promise<Status>} */ (ask("/v1/status")),
       ask("/v1/status/history"),
       ask(`/v1/devices?name=${encodeURIComponent(part)}`),
     ]);
@@ -422,18 +492,23 @@ const again = repeat(() => EVERY_MS, look);
 tokens(again);
 $("device").addEventListener("input", again);
 addEventListener("resize", charts);
-for (const button of document.querySelectorAll("[data-ring]")) {
+for (const button of /** @type {NodeListOf<HTMLElement>} */ (document.querySelectorAll("[data-ring]"))) {
   button.addEventListener("click", () => {
     ring = Number(button.dataset.ring);
-    for (const one of document.querySelectorAll("[data-ring]")) one.setAttribute("aria-pressed", one === button);
+    for (const one of document.querySelectorAll("[data-ring]"))
+      one.setAttribute("aria-pressed", String(one === button));
     charts();
   });
 }
 
-/** Wires up the #token button and the #token-form dialog. Calls `changed` when the token changes. */
+/**
+ * Wires up the #token button and the #token-form dialog. Calls `changed` when the token changes.
+ * @param {() => void} changed
+ */
 function tokens(changed) {
   const [dialog, input] = [$("token-form"), $("token-text")];
   const label = () => ($("token").textContent = token.get() ? "Token: set" : "Token…");
+  /** @param {string} text */
   const keep = (text) => {
     token.set(text);
     dialog.close();

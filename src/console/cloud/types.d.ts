@@ -1,0 +1,92 @@
+// Types of the cloud's console. deploy/check-console.sh generates the imported file from the cloud's openapi.json.
+
+type Paths = import("../../../.work/console/cloud").paths;
+type Api = import("../../../.work/console/cloud").components["schemas"];
+
+/** The elements that are more than an `HTMLElement`, by ID. Two pages use each of `filter` and `search`. */
+interface Elements {
+  back: HTMLButtonElement;
+  filter: HTMLFormElement & HTMLInputElement;
+  from: HTMLInputElement;
+  "of-gateway": HTMLInputElement;
+  on: HTMLButtonElement;
+  "order-form": HTMLDialogElement;
+  "order-give": HTMLButtonElement;
+  search: HTMLFormElement & HTMLInputElement;
+  to: HTMLInputElement;
+  "token-text": HTMLInputElement;
+}
+
+type Status = Api["Status"] & { alerts?: Api["Alerts"] | Failure };
+
+interface Page {
+  look?: (status: Status) => Promise<void>;
+  stop?: () => void;
+  everyMs?: number;
+  shown?: boolean;
+  isSignIn?: boolean;
+}
+type OpenPage = (view: HTMLElement, parts: string[], query: URLSearchParams) => Page;
+
+/** The values of a form, by the names of its fields. */
+type Values = Record<string, string>;
+
+interface Confirmation {
+  title: string;
+  text: Child;
+  label?: string;
+  danger?: boolean;
+  fields?: HTMLElement[];
+  send?: (values: Values) => Promise<Child | void>;
+}
+
+/** A summary of the readings in one step: time in milliseconds, minimum, mean, maximum and number of readings. */
+type Point = Api["Series"]["points"][number];
+/** A change of state: time in milliseconds, and the state's name. */
+type StateChange = Api["Series"]["states"][number];
+type Scale = (value: number) => number;
+type Zoom = (fromMs: number, toMs: number) => unknown;
+type TimeRange = { span?: number; from?: number; to?: number };
+
+interface Plot {
+  s: Api["Series"];
+  rows: (Point | StateChange)[];
+  x: Scale;
+  time: Scale;
+  from: number;
+  to: number;
+  zoom: Zoom;
+  /** The time under the pointer. */
+  at?: number;
+  /** The time at which a drag began. */
+  start?: number;
+}
+
+interface StreamListener {
+  open(): void;
+  rejected(detail: string): void;
+  lost(): void;
+  message(name: string | undefined, data: string): void;
+}
+
+type LogLine = { key?: number; event?: StoredEvent; skipped?: number | null };
+
+// openapi.json does not describe the next three types.
+
+interface StoredEvent {
+  time?: string;
+  type?: string;
+  source?: string;
+  subject?: string;
+  gateway?: string;
+  lane?: string;
+  data?: unknown;
+  data_base64?: string;
+}
+type Finding = { check: string; level: string; what: string; remedy?: string };
+type PendingCommand = { id: string; name: string; created: string; expires: string };
+
+/** TypeScript 5.9 does not know this function yet. */
+interface JSON {
+  rawJSON(text: string): unknown;
+}

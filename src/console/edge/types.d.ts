@@ -1,0 +1,50 @@
+// Types of the status page. deploy/check-console.sh generates the imported file from the gateway's openapi.json.
+
+type Paths = import("../../../.work/console/edge").paths;
+type Api = import("../../../.work/console/edge").components["schemas"];
+
+/** The elements that are more than an `HTMLElement`, by ID. */
+interface Elements {
+  device: HTMLInputElement;
+  "token-form": HTMLDialogElement;
+  "token-text": HTMLInputElement;
+}
+
+type Trouble = [kind: string, headline?: Child, ...details: Child[]];
+
+interface ChartOptions {
+  label: string;
+  span: number;
+  isYoung: boolean;
+  rows: number[][];
+  series: string[];
+  down?: number[][];
+  legend: () => Child;
+  words: (row: number[]) => string;
+  none: string;
+}
+
+interface ChartState extends Pick<ChartOptions, "rows" | "words"> {
+  x: (secondsAgo: number) => number;
+  rest: () => Child;
+  at?: number;
+}
+
+// openapi.json does not describe `downlink`. The cloud's describes the models, which a gateway reports unchanged.
+
+type ModelStatus = import("../../../.work/console/cloud").components["schemas"]["ModelStatus"];
+type Configuration = { sha256?: string; version?: number; number: number };
+
+interface Downlink {
+  open: boolean;
+  local_only: boolean;
+  link: Api["LinkStatus"];
+  committed: Configuration;
+  trial?: Configuration & { stage: string; seconds_left?: number; last_failure?: string };
+  last?: { number: number; outcome: string; reason: string; detail?: string };
+  refused?: { reason: string; detail?: string };
+  models?: ModelStatus[];
+  models_wait_for?: string;
+}
+
+type Status = Api["Status"] & { downlink: Downlink };

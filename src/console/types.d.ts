@@ -1,0 +1,34 @@
+// Types that both consoles use. Only deploy/check-console.sh reads the *.d.ts files; they are not embedded or served.
+// cloud/types.d.ts and edge/types.d.ts each define `Paths`, `Api` and `Elements` for their console.
+
+/** The content of an element. `h` flattens arrays, and skips null, undefined and false. */
+type Child = Node | string | number | false | null | undefined | Child[];
+type Attributes = Record<string, string | number | boolean | null | undefined>;
+
+/** The element with this ID. */
+type ElementOf<Id> = Id extends keyof Elements ? Elements[Id] : HTMLElement;
+
+/** A table's column, as its name and an optional class. */
+type Column = string[];
+type Row = { key?: string; class?: string; cells?: Child[] } | Child[];
+
+/** An error, with the HTTP status if a request failed. */
+type Failure = Error & { status?: number };
+
+/** The JSON that the API returns for `Url`: to a POST if there is a `Body`, and otherwise to a GET. */
+type Answer<Url extends string, Body = never> = Json<Operation<Url, [Body] extends [never] ? "get" : "post">>;
+
+type Operation<Url extends string, Method extends "get" | "post"> = {
+  [Path in keyof Paths]: Segments<WithoutQuery<Url>> extends Segments<Path> ? Paths[Path][Method] : never;
+}[keyof Paths];
+
+type WithoutQuery<Url> = Url extends `${infer Path}?${string}` ? Path : Url;
+type Segments<Path> = Path extends `${infer First}/${infer Rest}`
+  ? [Segment<First>, ...Segments<Rest>]
+  : [Segment<Path>];
+type Segment<Text> = Text extends `{${string}}` ? string : Text;
+
+type Json<Of> = Of extends { responses: infer Responses }
+  ? JsonContent<Responses[keyof Responses & (200 | 201 | 202)]>
+  : never;
+type JsonContent<Of> = Of extends { content: { "application/json": infer Value } } ? Value : never;
