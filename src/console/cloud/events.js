@@ -12,11 +12,18 @@ const DRAW_EVERY_MS = 250;
 
 const RECONNECT_AFTER_MS = 2000;
 
-/** Reads Server-Sent Events until `signal` aborts, and resumes after a lost connection. EventSource cannot send a token. */
+/**
+ * Reads Server-Sent Events until `signal` aborts, and resumes after a lost connection. EventSource cannot send a
+ * token.
+ * @param {string} url
+ * @param {AbortSignal} signal
+ * @param {StreamListener} on
+ */
 async function listen(url, signal, on) {
   let id = "";
   while (!signal.aborted) {
     try {
+      /** @type {Values} */
       const headers = id ? { "last-event-id": id } : {};
       if (token.get()) headers.authorization = `Bearer ${token.get()}`;
       const answer = await fetch(url, { headers, signal, cache: "no-store" });
@@ -30,6 +37,7 @@ async function listen(url, signal, on) {
           const messages = (rest + read.value).split("\n\n");
           rest = messages.pop();
           for (const lines of messages.map((message) => message.split("\n"))) {
+            /** @param {string} name */
             const field = (name) => lines.find((line) => line.startsWith(`${name}: `))?.slice(name.length + 2);
             id = field("id") ?? id;
             if (field("data") !== undefined) on.message(field("event"), field("data"));
@@ -44,41 +52,83 @@ async function listen(url, signal, on) {
   }
 }
 
+/** @type {OpenPage} */
 export function events(view, _, query) {
-  const field = (name, label) => h("label", { class: "grow" }, `${label} `, h("input", { name, type: "search", value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false" }));
+  /**
+   * @param {string} name
+   * @param {string} label
+   */
+  const field = (name, label) =>
+    h(
+      "label",
+      { class: "grow" },
+      `${label} `,
+      h("input", { name, type: "search", value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false" }),
+    );
   show(
     view,
     h(
       "section",
       { "aria-labelledby": "events-title" },
-      h("h2", { id: "events-title" }, "Live events ", h("small", {}, `up to ${ROWS_MAX} since this page was opened, newest first; filters must match exactly`)),
-      h("form", { class: "tools", id: "filter", role: "search" }, field("gateway", "Gateway"), field("device", "Device"), field("type", "Type"), field("lane", "Lane"), h("button", {}, "Filter"), h("button", { type: "button", id: "pause", "aria-pressed": "false" }, "Pause")),
+      h(
+        "h2",
+        { id: "events-title" },
+        "Live events ",
+        h("small", {}, `up to ${ROWS_MAX} since this page was opened, newest first; filters must match exactly`),
+      ),
+      h(
+        "form",
+        { class: "tools", id: "filter", role: "search" },
+        field("gateway", "Gateway"),
+        field("device", "Device"),
+        field("type", "Type"),
+        field("lane", "Lane"),
+        h("button", {}, "Filter"),
+        h("button", { type: "button", id: "pause", "aria-pressed": "false" }, "Pause"),
+      ),
       h("p", {}, h("span", { id: "listening", role: "status" }), h("span", { id: "pace" })),
       h("ol", { class: "log", id: "log", "aria-label": "Events" }),
     ),
   );
-  let [source, isOpen, tokenUsed] = [null, false, null];
+  /** @type {AbortController} */
+  let source = null;
+  let isOpen = false;
+  /** @type {string} */
+  let tokenUsed = null;
+  /** @type {LogLine[]} */
   let rows = [];
   let [paused, fresh, total, serial, since] = [false, false, 0, 0, 0];
+  /** @type {number[]} */
   const recent = [];
 
+  /** @param {LogLine} row */
   const keep = (row) => {
     rows.unshift({ ...row, key: (serial += 1) });
     rows.length = Math.min(rows.length, ROWS_MAX);
     fresh = true;
   };
+  /**
+   * @param {string} kind
+   * @param {string} word
+   */
   const say = (kind, word, more = "") => {
     show($("listening"), state(kind, word));
     show($("pace"), more);
   };
   const connect = () => {
     source?.abort();
-    const wanted = new URLSearchParams([...new FormData($("filter"))].map(([n, v]) => [n, v.trim()]).filter(([, v]) => v));
+    const wanted = new URLSearchParams(
+      [...new FormData($("filter"))].map(([n, v]) => [n, String(v).trim()]).filter(([, v]) => v),
+    );
     globalThis.history.replaceState(null, "", wanted.size ? `#/events?${wanted}` : "#/events");
     [rows, total, fresh] = [[], 0, true];
     recent.length = 0;
     say("busy", "connecting");
     [source, isOpen, tokenUsed] = [new AbortController(), false, token.get()];
+    /**
+     * @param {string} word
+     * @param {string} more
+     */
     const closed = (word, more) => {
       isOpen = false;
       say("bad", word, `: ${more}`);
@@ -104,11 +154,18 @@ export function events(view, _, query) {
     while (recent.length && now - recent[0] > 5000) recent.shift();
     if (token.get() !== tokenUsed) connect();
     if (isOpen) {
-      say(paused ? "warn" : "ok", paused ? "paused" : "listening", `: ${rate(recent.length / Math.min(5, Math.max(1, (now - since) / 1000)))}/s, ${count(total, "event")} received${paused ? "; new events are counted but not shown" : ""}`);
+      say(
+        paused ? "warn" : "ok",
+        paused ? "paused" : "listening",
+        `: ${rate(recent.length / Math.min(5, Math.max(1, (now - since) / 1000)))}/s, ${count(total, "event")} received${paused ? "; new events are counted but not shown" : ""}`,
+      );
     }
     if (!fresh) return;
     fresh = false;
-    show($("log"), rows.length ? rows.map(line) : h("li", { class: "gap", "data-key": "none" }, "No events received yet."));
+    show(
+      $("log"),
+      rows.length ? rows.map(line) : h("li", { class: "gap", "data-key": "none" }, "No events received yet."),
+    );
   }, DRAW_EVERY_MS);
 
   $("filter").addEventListener("submit", (event) => {
@@ -117,7 +174,7 @@ export function events(view, _, query) {
   });
   $("pause").addEventListener("click", () => {
     paused = !paused;
-    $("pause").setAttribute("aria-pressed", paused);
+    $("pause").setAttribute("aria-pressed", String(paused));
   });
   connect();
   return {
@@ -128,11 +185,19 @@ export function events(view, _, query) {
   };
 }
 
-/** Keeps the digits of a number that JavaScript would round or print differently, if the browser can. */
+/**
+ * Keeps the digits of a number that JavaScript would round or print differently, if the browser can.
+ * @param {string} _
+ * @param {unknown} value
+ * @param {{ source?: string }} [context]
+ */
 function keepDigits(_, value, context) {
-  return typeof value === "number" && context?.source && String(value) !== context.source ? JSON.rawJSON(context.source) : value;
+  return typeof value === "number" && context?.source && String(value) !== context.source
+    ? JSON.rawJSON(context.source)
+    : value;
 }
 
+/** @param {string} text */
 function parse(text) {
   try {
     return JSON.parse(text, keepDigits);
@@ -141,10 +206,33 @@ function parse(text) {
   }
 }
 
+/** @param {LogLine} line */
 function line({ key, event: e, skipped }) {
-  if (!e) return h("li", { class: "gap", "data-key": `k${key}` }, skipped === null ? "The cloud restarted. Events that arrived in the meantime are stored but not shown here." : `${number(skipped)} events were skipped because this page could not keep up.`);
-  const data = e.data === undefined ? (e.data_base64 === undefined ? "" : `base64 ${e.data_base64}`) : typeof e.data === "string" ? e.data : JSON.stringify(e.data);
+  if (!e)
+    return h(
+      "li",
+      { class: "gap", "data-key": `k${key}` },
+      skipped === null
+        ? "The cloud restarted. Events that arrived in the meantime are stored but not shown here."
+        : `${number(skipped)} events were skipped because this page could not keep up.`,
+    );
+  const data =
+    e.data === undefined
+      ? e.data_base64 === undefined
+        ? ""
+        : `base64 ${e.data_base64}`
+      : typeof e.data === "string"
+        ? e.data
+        : JSON.stringify(e.data);
   const text = data.length > DATA_MAX ? `${data.slice(0, DATA_MAX)} …` : data;
   const time = typeof e.time === "string" ? e.time.slice(11, 19) : "";
-  return h("li", { "data-key": `k${key}` }, h("time", { title: e.time ?? "" }, time), h("b", {}, e.subject ?? e.source ?? ""), h("span", {}, `${e.gateway ?? "no gateway"} / ${e.lane}`), h("span", {}, e.type ?? ""), h("span", {}, text));
+  return h(
+    "li",
+    { "data-key": `k${key}` },
+    h("time", { title: e.time ?? "" }, time),
+    h("b", {}, e.subject ?? e.source ?? ""),
+    h("span", {}, `${e.gateway ?? "no gateway"} / ${e.lane}`),
+    h("span", {}, e.type ?? ""),
+    h("span", {}, text),
+  );
 }
