@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::doctor::{self, support_bundle};
 use crate::shared::target::Target;
-use crate::{doctor, support_bundle};
 use tidegate_config::Mode;
 use tidegate_config::edge::EdgeConfig;
 use tidegate_edge::agents::config::requests::Diagnostics;

@@ -28,7 +28,7 @@ pub(crate) enum BrokerCommand {
     Access(access::AccessCommand),
     /// Print, count or copy events that the broker retains
     #[command(subcommand)]
-    Replay(replay::ReplayCommand),
+    Replay(Box<replay::ReplayCommand>),
     /// Move from the embedded broker to Pulsar
     #[cfg(feature = "cloud")]
     #[command(after_long_help = migrate::AFTER)]

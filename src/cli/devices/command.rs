@@ -95,7 +95,7 @@ pub struct RouteArgs {
     #[arg(long, value_name = "GATEWAY", conflicts_with = "url")]
     gateway: Option<String>,
     #[command(flatten)]
-    gateway: GatewayArgs,
+    direct: GatewayArgs,
     /// With --gateway: URL of the cloud's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
@@ -104,7 +104,7 @@ pub struct RouteArgs {
 impl RouteArgs {
     /// Returns the cloud and the gateway's name, if `--gateway` is given.
     fn through_cloud(&self) -> Result<Option<(CloudClient, &str)>, CliError> {
-        let GatewayArgs { config, token_file, .. } = self.gateway.clone();
+        let GatewayArgs { config, token_file, .. } = self.direct.clone();
         let Some(gateway) = &self.gateway else { return Ok(None) };
         Ok(Some((CloudArgs::new(self.cloud.clone(), config, token_file).client()?, gateway)))
     }
@@ -158,7 +158,7 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
             Ok(answer.map_or(json!({ "state": "waiting" }), |state| serde_json::from_slice(&state).unwrap_or_default()))
         });
     }
-    let gateway = GatewayClient::new(&args.at.gateway)?;
+    let gateway = GatewayClient::new(&args.at.direct)?;
     let id = text(&gateway.call("POST", &path(device, None), Some(body_of(&args)?))?["id"]);
     await_result(&args, &id, wait, |left| {
         gateway.call("GET", &format!("{}?wait={}ms", path(device, Some(&id)), left.min(POLL_MAX).as_millis()), None)
@@ -231,7 +231,7 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
             remote::ask(&cloud, gateway_name, &Remote::Commands { device: args.device.clone() }, remote::TIMEOUT)?;
         commands.extend(serde_json::Deserializer::from_slice(&lines).into_iter().map_while(Result::ok));
     } else {
-        let (gateway, mut after) = (GatewayClient::new(&args.at.gateway)?, String::new());
+        let (gateway, mut after) = (GatewayClient::new(&args.at.direct)?, String::new());
         loop {
             let found = gateway.call("GET", &format!("{}?wait=0s{after}", path(&args.device, None)), None)?;
             let page = found["commands"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -256,7 +256,7 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
 
 fn cancel(CancelArgs { device, id, at }: &CancelArgs) -> Result<(), CliError> {
     let Some((cloud, gateway)) = at.through_cloud()? else {
-        return GatewayClient::new(&at.gateway)?.call("DELETE", &path(device, Some(id)), None).map(drop);
+        return GatewayClient::new(&at.direct)?.call("DELETE", &path(device, Some(id)), None).map(drop);
     };
     let answer = remote::ask(
         &cloud,
@@ -299,7 +299,7 @@ mod tests {
             at: RouteArgs {
                 gateway: None,
                 cloud: None,
-                gateway: GatewayArgs { url: None, config: None, token_file: None },
+                direct: GatewayArgs { url: None, config: None, token_file: None },
             },
         }
     }

@@ -23,7 +23,7 @@ mod membership;
 mod permissions;
 #[cfg(feature = "cloud")]
 mod server_keys;
-mod support_bundle;
+pub mod support_bundle;
 
 use std::process::ExitCode;
 

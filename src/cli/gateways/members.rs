@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use crate::shared::args::ProfileArgs;
 use crate::shared::cloud_client::{CloudArgs, print_cloud_warnings};
 use crate::shared::error::CliError;
-use crate::shared::text::text;
 use tidegate_config::gateway_name;
 
 #[derive(Subcommand, Clone, Debug)]

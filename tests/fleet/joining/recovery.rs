@@ -50,7 +50,7 @@ fn pass_on_request(server: &Server, gateway: &Gateway, ca: Fingerprint) -> u16 {
     let request = JoinRequest {
         challenge: server.get("/v1/join").unwrap()["challenge"].as_str().unwrap().to_owned(),
         key: key.public().clone(),
-        name: gateway.name.clone(),
+        gateway: gateway.name.clone(),
         hardware: "board".to_owned(),
         secret: None,
         receipt: None,
