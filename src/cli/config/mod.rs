@@ -25,11 +25,11 @@ use tidegate_fleet::artifact::{Envelope, PayloadKind};
 
 const AFTER: &str = "\
 To push a configuration document to gateways:
-  tidegate keys signing anna.key      creates a key and shows how to make gateways trust it
+  tidegate keys signing anna.key   creates a key and shows how to make gateways trust it
   tidegate config check press.toml --policy config/policy.rego
   tidegate config sign press.toml --key anna.key --version 1 --out press.signed
   tidegate config verify press.signed --config edge.toml
-  tidegate gateways list                      lists the gateways and what each one runs
+  tidegate gateways list           lists the gateways and what each one runs
   tidegate config push press.signed --group plant-7 --wait
   tidegate config show --gateway press-7
   tidegate config history --gateway press-7";

@@ -22,8 +22,8 @@ earlier document. To undo an unfinished rollout, use \"tidegate rollout abort\".
 
   tidegate config rollback --gateway press-7 --wait
   tidegate config rollback --group plant-7 --to 12
-  tidegate config rollback --gateway press-7 --to none    removes its own layer
-  tidegate config rollback --all --to local     only the local configuration, no document
+  tidegate config rollback --gateway press-7 --to none   removes its own layer
+  tidegate config rollback --all --to local              only the local configuration, no document
 
 All gateways roll back at the same time unless you pass --waves and --soak. A rollback can start even when the limit on
 concurrent rollouts is reached.

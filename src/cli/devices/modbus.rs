@@ -22,7 +22,7 @@ Find the value that the device's display shows, and copy its address, type and o
 table. Addresses count from 0, as on the wire: a manual's 40101 or 400101 is usually the holding register 100.
 
   tidegate devices modbus read tcp://192.168.1.20 100 --count 4
-  tidegate devices modbus read rtu:///dev/ttyUSB0 0 --table input --unit 3 --baud 19200 --parity even
+  tidegate devices modbus read rtu:///dev/ttyUSB0 0 --unit 3 --baud 19200 --parity even
   tidegate devices modbus read meter-3 100 --gateway press-7
 
 With --gateway, the gateway reads between its own polls, with the settings of its [[modbus]] table for that device. It

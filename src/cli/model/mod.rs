@@ -22,8 +22,8 @@ forge or modify a model.
   tidegate keys signing anna.key
   tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key
   tidegate model show press-anomaly
-  tidegate model assign press-anomaly --version 7 --gateway press-7       immediately, as a test
-  tidegate model rollout press-anomaly 7 --group plant-7 --wait        in waves, to a group
+  tidegate model assign press-anomaly --version 7 --gateway press-7   immediately, as a test
+  tidegate model rollout press-anomaly 7 --group plant-7 --wait       in waves, to a group
 
 docs/tutorials/models.md shows how to publish from a Python training pipeline.";
 

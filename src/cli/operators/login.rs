@@ -19,7 +19,7 @@ nothing else has to be copied. The login also follows a replaced CA.
 
   tidegate operators login tglogin1.…
   tidegate operators login - < anna.token        keeps the token out of the process list
-  tidegate operators login --cloud https://cloud.example:8900 --ca-file ca.pem --token-file anna.token
+  tidegate operators login --cloud https://cloud.example:8900 --ca-file ca.pem --token-file token
 
 The last form is for a server that was set up by hand. Commands use the login unless they get --config or --cloud, or
 run in the directory of a standalone. It is saved in ~/.config/tidegate/login.json; delete that file to log out.

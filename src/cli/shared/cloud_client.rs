@@ -193,7 +193,7 @@ impl CloudArgs {
 /// [`CloudArgs`] for a command that has a `--config` of its own.
 #[derive(Args, Clone, Debug)]
 pub struct CloudAddressArgs {
-    /// With --gateway or --group: URL of the cloud's API [default: from the configuration, or from `tidegate operators
+    /// For requests to gateways: URL of the cloud's API [default: from the configuration, or from `tidegate operators
     /// login`]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,

@@ -33,11 +33,11 @@ It needs no Pulsar and no configuration file. It listens on 127.0.0.1: 8800 (HTT
 can edit.
 
 Run the other commands from the same directory:
-  tidegate tail                       follows events as they arrive
-  tidegate audit                      checks that no event is missing
-  tidegate config push FILE --all     changes the running gateway's configuration
-  tidegate doctor                     finds problems and suggests fixes
-  tidegate broker access token admin         prints a token for your own Pulsar client
+  tidegate tail                        follows events as they arrive
+  tidegate audit                       checks that no event is missing
+  tidegate config push FILE --all      changes the running gateway's configuration
+  tidegate doctor                      finds problems and suggests fixes
+  tidegate broker access token admin   prints a token for your own Pulsar client
 
 TIDEGATE_* variables override both files. A variable that both have, such as TIDEGATE_HTTP_LISTEN, sets the gateway's
 key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the cloud's. See docs/how-to/standalone.md.

@@ -35,7 +35,7 @@ doctor\". If a cloud process has control.operators_file and requires a token for
 token in TIDEGATE_CLOUD_TOKEN_FILE.
 
   sudo tidegate doctor support-bundle
-  tidegate doctor support-bundle --gateway press-7      from the center; --group writes one file per gateway
+  tidegate doctor support-bundle --gateway press-7      from the center; also --group
   tar xzOf tidegate-support-*.tar.gz | less
 
 Exit codes: 0 written; 64 invalid command line; 75 the file cannot be written.";
