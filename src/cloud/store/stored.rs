@@ -194,3 +194,14 @@ pub fn all_files(sink: &Path) -> io::Result<Vec<StoredFile>> {
 fn written_ms(file: &fs::Metadata) -> i64 {
     file.mtime().saturating_mul(1000).saturating_add(file.mtime_nsec() / 1_000_000)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_from_before_the_first_release_keeps_its_gateway() {
+        let line = br#"{"node":"press-7","lane":"telemetry","time":"2026-01-31T12:00:00Z"}"#;
+        assert_eq!(StoredEvent::parse(line).unwrap().0.gateway(), "press-7");
+    }
+}

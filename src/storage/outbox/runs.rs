@@ -231,6 +231,12 @@ mod tests {
     }
 
     #[test]
+    fn run_from_before_the_first_release_keeps_its_gateway() {
+        let saved = r#"{"id":7,"node":"press-7","first":1,"after":null,"closed":true}"#;
+        assert_eq!(serde_json::from_str::<Run>(saved).unwrap().gateway, "press-7");
+    }
+
+    #[test]
     fn saved_run_fits_its_share_of_the_disk_budget() {
         let id = RunId(u64::MAX);
         let largest = Run { id, gateway: String::new(), first: Seq::MAX, after: Some(id), closed: false };
