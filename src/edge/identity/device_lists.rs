@@ -21,7 +21,7 @@ const FILE_BYTES_MAX: u64 = 32 << 20;
 #[derive(Debug, Default)]
 pub struct DeviceLists {
     path: Option<PathBuf>,
-    /// By owner. `group:NAME` sorts before `gateway:NAME`.
+    /// By owner, which is `group:NAME` or `gateway:NAME`.
     lists: Mutex<BTreeMap<String, StoredList>>,
 }
 
@@ -105,8 +105,10 @@ impl DeviceLists {
         let LoadedDevices { devices, mut removed } = local.unwrap_or_default();
         let mut all: BTreeMap<String, Device> =
             devices.into_iter().map(|device| (device.name.clone(), device)).collect();
-        let (current, former): (Vec<_>, Vec<_>) = lists.iter().partition(|(_, list)| list.applies);
-        for (owner, list) in current.into_iter().chain(former) {
+        // A later list wins: those of groups, the gateway's own, and then those that only block.
+        let mut ordered: Vec<_> = lists.iter().collect();
+        ordered.sort_by_key(|(owner, list)| (!list.applies, owner.starts_with("gateway:")));
+        for (owner, list) in ordered {
             for device in devices_file::parse(owner, &list.devices).unwrap_or_default() {
                 let disabled = device.disabled || all.get(&device.name).is_some_and(|below| below.disabled);
                 match all.get_mut(&device.name) {
