@@ -61,7 +61,7 @@ pub fn start(fleet: &Arc<Fleet>, (seed, own): &Member, retry_min_ms: u64, multip
         addresses,
         connector: Connector { credentials: Credentials::Token(Secret::new(token)), ..Connector::from(&uplink) },
         tenant: all.tenant.clone(),
-        name: own.gateway.clone(),
+        gateway: own.gateway.clone(),
         shard: Shard(own.shard),
         retry: RetrySchedule { min, max: uplink.retry_max, origin: Instant::now(), phase },
     };

@@ -60,7 +60,7 @@ async fn attempt(
         let request = JoinRequest {
             challenge,
             key: key.public().clone(),
-            name,
+            gateway: name,
             hardware,
             secret,
             receipt: None,

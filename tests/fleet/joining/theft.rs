@@ -112,7 +112,7 @@ fn mistaken_revocation_or_removal_is_undone_at_the_center() {
     for mistake in ["revoke", "remove"] {
         let mut server = Server::init();
         let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
-        server.succeed(&["gateways", "show", mistake, "press-7"]);
+        server.succeed(&["gateways", mistake, "press-7"]);
         gateway.signal("HUP");
         wait_membership(&mut gateway, "press-7", "revoked");
         post(&gateway, 3);
