@@ -1,7 +1,7 @@
 //! `tidegate keys rotate`: replaces or revokes one key, and keeps valid what only that key has signed.
 //!
-//! A new key is on disk before a bundle names it, and gets its usual file name last. So a repeated command finds the
-//! key of an interrupted one, and goes on with it.
+//! A new key is saved before a bundle names it, and gets its usual file name last. After an interruption, the next
+//! run finds that key and reuses it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -118,7 +118,7 @@ impl SignedItems {
         text
     }
 
-    /// Returns the manifests that the next bundle keeps valid.
+    /// Returns the digests of the models and releases that stay valid after the old key is revoked.
     pub fn kept_manifests(&self) -> Vec<Sha256Digest> {
         let manifests = self.items.iter().filter(|item| matches!(item.content, Content::Manifest));
         manifests.map(|item| item.digest).chain(self.kept.iter().copied()).collect()

@@ -125,7 +125,7 @@ impl Signer {
         ))
     }
 
-    /// Returns whether the file's newest bundle differs in this row from the last one that a given key has signed.
+    /// Returns whether the row `label` was changed in the bundle file without a signature of the operator's keys.
     fn file_changes(&self, label: &str) -> bool {
         let row = |bundle: &TrustBundle| rows(bundle).into_iter().find(|(own, _)| *own == label);
         self.previous.as_ref().map(row) != self.trusted.as_ref().map(row)

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_a_revoked_key_keep_nothing_out() {
+    fn versions_signed_by_a_revoked_key_block_no_later_version() {
         const LAST: u64 = (1 << 53) - 1;
         let mut documents = trusting(1, 9);
         let empty = DeviceList::empty(ListOwner::Group("a".into()));

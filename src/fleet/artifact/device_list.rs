@@ -76,7 +76,7 @@ impl ListVersion {
 }
 
 impl DeviceList {
-    /// Returns the list before the first one.
+    /// Returns a list without devices and with version 0, for an owner that has no list yet.
     pub fn empty(owner: ListOwner) -> Self {
         Self { owner, epoch: 0, version: 0, devices: String::new() }
     }

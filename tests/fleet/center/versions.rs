@@ -118,7 +118,7 @@ fn recovery_replaces_a_thiefs_document_or_says_that_it_still_runs() {
 }
 
 #[test]
-fn last_version_of_a_model_keeps_no_later_one_out() {
+fn highest_possible_model_version_does_not_block_publishing() {
     let site = Site::start(0, "");
     let file = site.file("model.bin", "weights");
     site.ok(&format!("model publish press {file} --format opaque --version {VERSION_MAX}"));

@@ -164,7 +164,7 @@ fn restored_cloud_finds_the_same_new_tag_secret() {
 }
 
 #[test]
-fn replaced_tag_secret_ends_when_the_only_machine_has_the_newest() {
+fn old_tag_secret_ends_once_a_gateway_without_clones_renews() {
     let mut log = Log::after(&[(1, None), (2, None), (3, None)]);
     log.take_tag_secret(&generation(2, None));
     log.apply(Change::MachineSeen { key: key(1), hardware: "clone".into() }).unwrap();
