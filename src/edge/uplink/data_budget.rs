@@ -19,6 +19,10 @@ const MONTH: Duration = Duration::from_secs(31 * 86_400);
 /// The reserve is 1/20 of a limit, and at most [`RESERVE_PER_DAY_MAX`].
 const RESERVE_DIVISOR: u64 = 20;
 
+/// The whole link leaves 1/64 of a limit unused. The packets that follow the closing of a socket can only be estimated,
+/// so a day of failed connection attempts is counted up to 1% too low.
+const MARGIN_DIVISOR: u64 = 64;
+
 /// Enough for a control link that stays connected all day.
 const RESERVE_PER_DAY_MAX: u64 = 2 << 20;
 
@@ -139,7 +143,7 @@ pub struct DataBudget {
 
 /// The limit of the current day or month, and its usage, in bytes.
 struct Period {
-    /// The limit without the reserve.
+    /// The limit without the reserve and the margin.
     regular: u64,
     reserve: u64,
     used: u64,
@@ -155,8 +159,11 @@ impl DataBudget {
     fn periods(&self) -> [Option<Period>; 2] {
         let period = |limit: u64, used, length: Duration, reason| {
             let reserve_max = RESERVE_PER_DAY_MAX * (length.as_secs() / DAY.as_secs());
-            let reserve = if self.limits.has_reserve { (limit / RESERVE_DIVISOR).min(reserve_max) } else { 0 };
-            Period { regular: limit - reserve, reserve, used, reason }
+            if !self.limits.has_reserve {
+                return Period { regular: limit, reserve: 0, used, reason };
+            }
+            let reserve = (limit / RESERVE_DIVISOR).min(reserve_max);
+            Period { regular: limit - reserve - limit / MARGIN_DIVISOR, reserve, used, reason }
         };
         let (DataLimits { per_day, per_month, .. }, used) = (&self.limits, &self.used);
         [
@@ -360,9 +367,9 @@ mod tests {
             }
         }
         assert_eq!(contacts, [0, 4, 9, 14, 19]);
-        assert!(budget.used.day_bytes <= LIMIT);
+        assert!(budget.used.day_bytes <= LIMIT * 99 / 100, "a count that is 1% too low stays within the limit");
         budget.count(0, at(2, 1, 0));
-        assert!(budget.remaining_for_control(1, at(2, 1, 0)).unwrap() > LIMIT * 96 / 100);
+        assert!(budget.remaining_for_control(1, at(2, 1, 0)).unwrap() > LIMIT * 95 / 100);
     }
 
     #[test]
