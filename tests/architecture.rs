@@ -26,11 +26,31 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/edge/ingest/mqtt", &["ingest::bridge", "ingest::http::"]),
 ];
 
-/// The modules of the cloud crate, from the bottom up. Each may import only those before it.
-const CLOUD_ROOMS: &[&str] = &[
-    "topics", "audit", "store", "fleet", "history", "alerts", "keeper", "stream", "export", "replay", "migrate", "api",
-    "run",
-];
+/// A folder whose modules are rooms.
+struct House {
+    folder: &'static str,
+    /// The number of modules between the crate's root and the rooms: 0 for the folder of a crate.
+    depth: usize,
+    /// The rooms from the bottom up. Each may import only those before it, and nothing from the top file.
+    rooms: &'static [&'static str],
+    /// The rooms that are one file. All others are folders.
+    single_files: &'static [&'static str],
+    /// Whether the folder's `lib.rs` or `mod.rs` may do more than declare the rooms.
+    has_top_code: bool,
+}
+
+const CLOUD: House = House {
+    folder: "src/cloud",
+    depth: 0,
+    rooms: &[
+        "topics", "audit", "store", "fleet", "history", "alerts", "keeper", "stream", "export", "replay", "migrate",
+        "api", "run",
+    ],
+    single_files: &["run"],
+    has_top_code: false,
+};
+
+const HOUSES: &[House] = &[CLOUD];
 
 /// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[
@@ -127,67 +147,89 @@ fn tokens(line: &str) -> impl Iterator<Item = &str> {
     split.flat_map(<[&str; 2]>::from).filter(|token| !token.trim().is_empty())
 }
 
-/// Returns the names that `text` takes from the root of its crate, through `crate` or enough `super`. The text is a
-/// formatted file, whose module lies `depth` levels below the root.
-fn names_from_root(text: &str, depth: usize) -> Vec<&str> {
-    let mut names = Vec::new();
-    // The last line of each open `mod name {`.
-    let mut module_ends: Vec<String> = Vec::new();
-    // The depth of the module that the current path has reached, and the same for each open `::{`.
-    let (mut reached, mut groups): (Option<usize>, Vec<Option<usize>>) = (None, Vec::new());
+/// Returns the paths in `text` that start with `crate` or `super`, each from the root of the crate. The text is the
+/// formatted file of `module`.
+fn imported_paths<'t>(text: &'t str, module: &[&'t str]) -> Vec<Vec<&'t str>> {
+    let mut paths = Vec::new();
+    // The name and the last line of each open `mod name {`.
+    let mut inline_modules: Vec<(&str, String)> = Vec::new();
+    // The path that is being read, and the same for each open `::{`.
+    let mut path: Option<Vec<&str>> = None;
+    let mut groups: Vec<Option<Vec<&str>>> = Vec::new();
     for line in text.lines() {
-        module_ends.pop_if(|end| end == line);
+        inline_modules.pop_if(|(_, end)| end == line);
         let tokens: Vec<&str> = tokens(line).collect();
-        if let [.., "mod", _, "{"] = tokens[..] {
-            module_ends.push(format!("{}}}", &line[..line.len() - line.trim_start().len()]));
+        if let [.., "mod", name, "{"] = tokens[..] {
+            let indentation = &line[..line.len() - line.trim_start().len()];
+            inline_modules.push((name, format!("{indentation}}}")));
         }
         for (at, &token) in tokens.iter().enumerate() {
+            let is_continued = tokens[at + 1..].starts_with(&[":", ":"]);
             match token {
-                "crate" => reached = Some(0),
-                "super" => reached = reached.unwrap_or(depth + module_ends.len()).checked_sub(1),
-                ":" | "self" => {}
-                "{" if tokens[..at].ends_with(&[":", ":"]) => groups.push(reached),
-                "," => reached = groups.last().copied().flatten(),
-                "}" => (reached, _) = (None, groups.pop()),
-                ")" => reached = None, // pub(crate)
-                name if reached.take() == Some(0) => names.push(name),
-                _ => {}
+                "crate" if is_continued => path = Some(Vec::new()),
+                "super" if is_continued => {
+                    let here = module.iter().copied().chain(inline_modules.iter().map(|(name, _)| *name));
+                    path.get_or_insert_with(|| here.collect()).pop();
+                }
+                ":" => {}
+                "{" if tokens[..at].ends_with(&[":", ":"]) => groups.push(path.clone()),
+                "," => path = groups.last().cloned().flatten(),
+                "}" => {
+                    groups.pop();
+                    path = None;
+                }
+                name => {
+                    if let Some(path) = &mut path {
+                        path.push(name);
+                    }
+                    if !is_continued {
+                        paths.extend(path.take());
+                    }
+                }
             }
         }
     }
-    names
+    paths
 }
 
-/// Returns how a file breaks the order of [`CLOUD_ROOMS`]. `file` is relative to the crate.
-fn room_violations(file: &Path, text: &str) -> Vec<String> {
-    let module = file.with_extension("");
-    let module: Vec<&str> = module.iter().map(|part| part.to_str().unwrap()).filter(|part| *part != "mod").collect();
-    let level = CLOUD_ROOMS.iter().position(|room| *room == module[0]);
-    match level {
-        // Through a re-export, a room could reach one above it.
-        None if module == ["lib"] => {
-            let items =
-                text.lines().filter(|line| !matches!(tokens(line).collect::<Vec<_>>()[..], [] | [.., "mod", _, ";"]));
-            items.map(|line| format!("lib.rs may only declare modules: {line}")).collect()
+impl House {
+    /// Returns how a file breaks the order of the rooms. `file` is relative to the folder.
+    fn violations(&self, file: &Path, text: &str) -> Vec<String> {
+        let shown = format!("{}/{}", self.folder, file.display());
+        let stem = file.with_extension("");
+        let parts: Vec<&str> = stem.iter().map(|part| part.to_str().unwrap()).collect();
+        if let ["lib" | "mod"] = parts[..] {
+            let is_code = |line: &&str| !matches!(tokens(line).collect::<Vec<_>>()[..], [] | [.., "mod", _, ";"]);
+            let forbidden = text.lines().filter(|line| !self.has_top_code && is_code(line));
+            return forbidden.map(|line| format!("{shown} may only declare modules: {line}")).collect();
         }
-        Some(level) if file.iter().count() > 1 || module == ["run"] => {
-            let upward =
-                names_from_root(text, module.len()).into_iter().filter(|name| !CLOUD_ROOMS[..=level].contains(name));
-            upward.map(|name| format!("{} imports {name}, which is not below it", file.display())).collect()
-        }
-        _ => vec![format!("{} is not in the folder of a room", file.display())],
+        let is_in_place = parts.len() > 1 || self.single_files.contains(&parts[0]);
+        let Some(level) = self.rooms.iter().position(|room| *room == parts[0]).filter(|_| is_in_place) else {
+            return vec![format!("{shown} is not in the folder of a room")];
+        };
+        let folder: Vec<&str> = self.folder.split('/').collect();
+        let house = &folder[folder.len() - self.depth..];
+        let module: Vec<&str> = house.iter().chain(&parts).copied().filter(|part| *part != "mod").collect();
+        let paths = imported_paths(text, &module);
+        let names = paths.iter().filter_map(|path| path.strip_prefix(house)?.first());
+        let upward = names.filter(|name| !self.rooms[..=level].contains(name));
+        upward.map(|name| format!("{shown} imports {name}, which is not below it")).collect()
     }
 }
 
 #[test]
-fn cloud_source_modules_never_import_from_a_higher_layer() {
-    let root = Path::new("src/cloud");
-    let files = sources(root);
-    for room in CLOUD_ROOMS {
-        assert!(files.iter().any(|file| file.with_extension("").starts_with(root.join(room))), "no room {room}");
+fn rooms_never_import_from_a_higher_room() {
+    let mut wrong = Vec::new();
+    for house in HOUSES {
+        let root = Path::new(house.folder);
+        let files = sources(root);
+        for room in house.rooms {
+            assert!(files.iter().any(|file| file.with_extension("").starts_with(root.join(room))), "no room {room}");
+        }
+        for path in &files {
+            wrong.extend(house.violations(path.strip_prefix(root).unwrap(), &fs::read_to_string(path).unwrap()));
+        }
     }
-    let check = |path: &PathBuf| room_violations(path.strip_prefix(root).unwrap(), &fs::read_to_string(path).unwrap());
-    let wrong: Vec<String> = files.iter().flat_map(check).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -210,7 +252,7 @@ fn module_layering_check_rejects_upward_imports_and_files_outside_any_layer() {
         ("unknown/mod.rs", "", 1),
         ("lib.rs", "//! About.\n\npub mod api;\npub use api::bind;", 1),
     ] {
-        let found = room_violations(Path::new(file), text);
+        let found = CLOUD.violations(Path::new(file), text);
         assert_eq!(found.len(), violations, "{file}: {text}: {found:?}");
     }
 }

@@ -154,7 +154,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use tidegate_cloud::fleet::rollout::{
+    use tidegate_cloud::fleet::state::rollout::{
         Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId, Rollouts, Verdict,
     };
 

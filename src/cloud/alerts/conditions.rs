@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::engine::Key;
 use crate::fleet::Control;
-use crate::fleet::gateway_view::GatewayCondition;
+use crate::fleet::views::gateway::GatewayCondition;
 use crate::history::History;
 use crate::store::lane_monitor::LaneMonitor;
 use crate::store::retention::{self, Forecast};

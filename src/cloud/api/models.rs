@@ -12,7 +12,7 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
-use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
+use crate::fleet::models::assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::{CatalogRejection, Models, PublishError, UploadError};
 use tidegate_common::observe::limit::Limit;
 use tidegate_fleet::manifest::ModelName;

@@ -13,15 +13,15 @@ use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use super::{Status, operator_log};
 use crate::alerts::AlertsView;
-use crate::fleet::commands::{ActionOrder, CommandRequest};
-use crate::fleet::gateway_requests::{
+use crate::fleet::joining::approval::UnknownKeyList;
+use crate::fleet::joining::gateway_changes::{
     ApproveRequest, GatewayChange, JoinTokenRequest, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
 };
-use crate::fleet::gateway_view::GatewayView;
-use crate::fleet::joining::approval::UnknownKeyList;
-use crate::fleet::model_assignment::{AssignRequest, ModelRolloutRequest};
+use crate::fleet::models::assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
-use crate::fleet::operator_requests::{RolloutActionRequest, RolloutRequest};
+use crate::fleet::requests::commands::{ActionOrder, CommandRequest};
+use crate::fleet::rollouts::operator_requests::{RolloutActionRequest, RolloutRequest};
+use crate::fleet::views::gateway::GatewayView;
 use crate::fleet::views::{DocumentView, HistoryView, RolloutView};
 use crate::history::query::{Chart, DevicePage, EventPage};
 use crate::replay::{ReplayRequest, ReplayView};
@@ -251,7 +251,7 @@ fn schemas() -> Map<String, Value> {
         Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
         HistoryView, GatewayPage, GatewayChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
-        Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList, crate::fleet::in_use::InUse,
+        Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList, crate::fleet::views::in_use::InUse,
         Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
         ReceiverList, crate::export::Progress,
     };

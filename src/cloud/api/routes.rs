@@ -6,7 +6,7 @@ use warp::http::{Method, StatusCode};
 
 use super::operators::Role::{self, Admin, Guest, Operator, Viewer};
 use super::response::{PATHS, Problem};
-use crate::fleet::operator_requests::ACTIONS;
+use crate::fleet::rollouts::operator_requests::ACTIONS;
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::join;
 

@@ -24,41 +24,12 @@
 //! - Reports are read only after the rollout log and the keys, and no body is read before its sender is authenticated.
 //!   The leader acts on reports only after it has read them all.
 
-mod ahead;
-mod answers;
-mod bundles;
-pub(crate) mod commands;
-mod controller;
-mod device_lists;
-mod document_checks;
-pub mod documents;
-mod gate_monitor;
-pub(crate) mod gateway_filter;
-pub(crate) mod gateway_requests;
-pub mod gateway_view;
-pub mod history;
-pub mod in_use;
-mod inbox_retries;
 pub mod joining;
-pub mod keys;
-mod layers;
-mod log_snapshot;
-pub mod membership;
-mod metrics;
-pub(crate) mod model_assignment;
 pub mod models;
-pub(crate) mod operator_requests;
-mod permissions;
-pub mod policy;
-pub mod processes;
-mod readers;
-pub mod registry;
-pub mod reports;
-pub mod rollout;
-mod sender;
-mod snapshot;
+pub mod requests;
+pub mod rollouts;
 pub mod state;
-mod trust_check;
+mod topics;
 pub mod views;
 
 use std::collections::{BTreeMap, HashMap};
@@ -70,12 +41,15 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::joining::Joining;
-use self::log_snapshot::UnsavedEvents;
-use self::membership::Refused;
-use self::metrics::{ControlMetrics, GatewayCollector};
-use self::permissions::Permissions;
-use self::rollout::{Author, Event, EventKind};
+use self::joining::permissions::{self, Permissions};
+use self::requests::{bundles, device_lists};
+use self::rollouts::{controller, document_checks, sender};
+use self::state::membership::Refused;
+use self::state::rollout::{Author, Event, EventKind};
 use self::state::{ApplyResult, ControlState};
+use self::topics::log_snapshot::{self, UnsavedEvents};
+use self::topics::report_snapshot;
+use self::views::metrics::{ControlMetrics, GatewayCollector};
 use crate::store::lane_monitor::LaneMonitor;
 use crate::store::senders::Senders;
 use crate::topics::{
@@ -263,7 +237,7 @@ impl Control {
         metrics.register(|registry| registry.register_collector(Box::new(GatewayCollector(this.clone()))));
         tasks.spawn_contained("control permissions", permissions::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control tag secrets", joining::tag_secrets::run(this.clone(), tasks.stopping().clone()));
-        tasks.spawn_contained("control snapshots", snapshot::run(this.clone(), tasks.stopping().clone()));
+        tasks.spawn_contained("control snapshots", report_snapshot::run(this.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control metrics", this.clone().update_metrics(tasks.stopping().clone()));
         Ok(this)
     }

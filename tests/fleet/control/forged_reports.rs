@@ -7,7 +7,7 @@ use serde_json::json;
 use super::fake_gateways::{BAD, FakeGateways, key_of};
 use super::site::{document, plan, start_site};
 use crate::support::provision::config_for;
-use tidegate_cloud::fleet::membership::record::{Change, Join, Permit, Record};
+use tidegate_cloud::fleet::state::membership::record::{Change, Join, Permit, Record};
 use tidegate_cloud::topics::{Cluster, OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;

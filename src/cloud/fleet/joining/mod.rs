@@ -6,9 +6,11 @@
 pub(crate) mod approval;
 mod broker_tokens;
 mod bundle_file;
+pub(crate) mod gateway_changes;
+pub(super) mod permissions;
 mod rate_limits;
 pub mod seal;
-pub(super) mod tag_secrets;
+pub(crate) mod tag_secrets;
 pub mod unknown_keys;
 
 use std::hash::RandomState;
@@ -19,18 +21,18 @@ use std::time::{Duration, Instant};
 
 use self::broker_tokens::BrokerTokens;
 use self::bundle_file::BundleFile;
-pub(super) use self::bundle_file::SignedBundle;
+pub(crate) use self::bundle_file::SignedBundle;
+use self::gateway_changes::name_token;
+use self::permissions::GrantFailure;
 use self::rate_limits::{Client, RateLimits};
 use self::seal::{Receipt, Seal};
 use self::unknown_keys::UnknownKeys;
-use super::gateway_requests::name_token;
-use super::membership::record::{Change, Generation, Join, Permit};
-use super::membership::{Refused, Standing};
-use super::operator_requests::RequestError;
-use super::permissions::GrantFailure;
-use super::rollout::GatewayName;
-use super::state::ControlState;
-use super::{Control, LOG, SetupError};
+use crate::fleet::rollouts::operator_requests::RequestError;
+use crate::fleet::state::ControlState;
+use crate::fleet::state::membership::record::{Change, Generation, Join, Permit};
+use crate::fleet::state::membership::{Refused, Standing};
+use crate::fleet::state::rollout::GatewayName;
+use crate::fleet::{Control, LOG, SetupError};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::random;
 use tidegate_config::CloudConfig;
@@ -114,7 +116,7 @@ impl Joining {
     }
 
     /// Returns the last valid content of `join.bundle_file`.
-    pub(super) fn bundle(&self) -> Arc<SignedBundle> {
+    pub(crate) fn bundle(&self) -> Arc<SignedBundle> {
         self.bundle.current()
     }
 
@@ -288,7 +290,7 @@ impl Control {
     }
 
     /// Returns whether a gateway on its own may have delivered under the name. Joining must not make those events forged.
-    pub(super) fn may_have_untagged_events(&self, gateway: &GatewayName) -> bool {
+    pub(crate) fn may_have_untagged_events(&self, gateway: &GatewayName) -> bool {
         !self.0.is_join_required
             && self.with(|state| state.members.get(gateway).is_none_or(|known| !known.has_joined()))
     }

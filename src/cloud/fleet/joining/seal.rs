@@ -5,8 +5,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::fleet::membership::record::{Generation, Profile};
-use crate::fleet::rollout::GatewayName;
+use crate::fleet::state::membership::record::{Generation, Profile};
+use crate::fleet::state::rollout::GatewayName;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
 

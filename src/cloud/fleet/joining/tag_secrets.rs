@@ -6,9 +6,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::Joining;
 use crate::fleet::Control;
-use crate::fleet::membership::Members;
-use crate::fleet::membership::record::Change;
-use crate::fleet::operator_requests::RequestError;
+use crate::fleet::rollouts::operator_requests::RequestError;
+use crate::fleet::state::membership::Members;
+use crate::fleet::state::membership::record::Change;
 use crate::topics::Cut;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_fleet::join::JoinRequest;

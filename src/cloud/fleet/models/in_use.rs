@@ -6,8 +6,8 @@ use super::Models;
 use super::catalog::Version;
 use super::retire::assigned;
 use crate::fleet::REPORTS;
-use crate::fleet::in_use::{InUse, ManifestInUse, Origin};
-use crate::fleet::operator_requests::RequestError;
+use crate::fleet::rollouts::operator_requests::RequestError;
+use crate::fleet::views::in_use::{InUse, ManifestInUse, Origin};
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 

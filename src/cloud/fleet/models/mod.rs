@@ -14,6 +14,7 @@
 //! process, and publishing resumes where the pack topic ends (`resume`). Afterward the pack topics hold the data,
 //! until no version needs them (`retire`).
 
+pub(crate) mod assignment;
 mod catalog;
 mod error;
 mod format;
@@ -37,7 +38,7 @@ use self::catalog::{Catalog, Version};
 pub use self::error::PublishError;
 use self::metrics::CatalogMetrics;
 pub(crate) use self::upload::UploadError;
-use super::Control;
+use crate::fleet::Control;
 use crate::topics::{self, Cluster, Entry, OutgoingMessage, ReadBackWriter, TopicError, TopicEvent, Writer};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;

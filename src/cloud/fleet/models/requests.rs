@@ -9,7 +9,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::publish::PublishResult;
 use super::upload::{UploadError, UploadReader};
 use super::{Models, PublishError};
-use crate::fleet::operator_requests::RequestError;
+use crate::fleet::rollouts::operator_requests::RequestError;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::Models;
 use super::catalog::VERSIONS_MAX;
 use crate::fleet::LOG;
-use crate::fleet::rollout::Rollouts;
+use crate::fleet::state::rollout::Rollouts;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::pack::HEADS_MAX;
 use tidegate_pulsar::admin::Admin;

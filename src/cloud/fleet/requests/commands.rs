@@ -1,0 +1,191 @@
+//! Signs device commands and requests for a gateway, and publishes them to its command topic. The cloud keeps no state
+//! about either: a device's result arrives as a `tidegate.command.result` event, and an answer in the reports.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use crate::fleet::rollouts::operator_requests::RequestError;
+use crate::fleet::state::is_gateway;
+use crate::fleet::state::membership::Standing;
+use crate::fleet::state::rollout::GatewayName;
+use crate::fleet::{COMMAND_LOCKS, Control, REPORTS};
+use crate::topics::OutgoingMessage;
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::duration::signed_millis;
+use tidegate_common::sys::random;
+use tidegate_config::units::parse_duration;
+use tidegate_fleet::artifact::request::AnswerPart;
+use tidegate_fleet::artifact::{Action, Command, Envelope, GatewayRequest, PayloadKind, SecretKey, TrustStore};
+
+/// Default lifetime of a command, the same as on a gateway.
+const EXPIRES_IN: Duration = Duration::from_secs(24 * 3600);
+
+const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Request body of `POST /v1/gateways/{gateway}/devices/{device}/commands`, in the same format as on a gateway.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CommandRequest {
+    pub name: String,
+    /// Idempotency key, unique per device. Defaults to a random UUID.
+    #[serde(default)]
+    id: Option<String>,
+    /// Time from now until the command expires, as a duration string.
+    #[serde(default)]
+    expires_in: Option<String>,
+    /// The command's parameters as JSON.
+    #[serde(default)]
+    data: Option<Box<RawValue>>,
+    /// The command's parameters as Base64-encoded bytes.
+    #[serde(default)]
+    data_base64: Option<String>,
+    /// Media type of the parameters.
+    #[serde(default)]
+    datacontenttype: Option<String>,
+}
+
+/// Request body of `POST /v1/gateways/{gateway}/requests`.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ActionOrder {
+    pub action: Action,
+    /// Time for which the request waits for a gateway that is offline, as a duration string. The default is 24h.
+    #[serde(default)]
+    expires_in: Option<String>,
+}
+
+impl Control {
+    /// Signs a command and publishes it to the gateway's command topic. Returns its ID and expiry time.
+    pub async fn command(
+        &self,
+        (gateway, device): (&str, &str),
+        request: CommandRequest,
+        by: &str,
+    ) -> Result<(String, Timestamp), RequestError> {
+        let refused = |text: String| Err(RequestError::Invalid(text));
+        let key = self.signing_key_for(gateway)?;
+        let (issued_at, expires_at) = self.lifetime(request.expires_in.as_deref())?;
+        let (payload, content_type) = match (request.data, request.data_base64) {
+            (Some(_), Some(_)) => {
+                return refused("the command has both data and data_base64; send only one of them".to_owned());
+            }
+            (Some(json), None) => (
+                json.get().as_bytes().to_vec(),
+                request.datacontenttype.or_else(|| Some("application/json".to_owned())),
+            ),
+            (None, Some(text)) => match STANDARD.decode(text) {
+                Ok(bytes) => (bytes, request.datacontenttype),
+                Err(_) => return refused("data_base64 is not valid Base64".to_owned()),
+            },
+            (None, None) => (Vec::new(), None),
+        };
+        let command = Command {
+            gateway: gateway.to_owned(),
+            device: device.to_owned(),
+            id: request.id.unwrap_or_else(random::uuid_v7),
+            name: request.name,
+            content_type,
+            payload,
+            issued_at,
+            expires_at,
+            by: by.to_owned(),
+        };
+        let envelope = command.to_envelope().signed_by(&key);
+        // Validate the command as a gateway that trusts this key would.
+        let verified = TrustStore::of_controller(key.public()).verify(envelope.clone(), PayloadKind::Command);
+        if let Err(refusal) = verified.and_then(|verified| Command::of(&verified)) {
+            return refused(refusal.to_string());
+        }
+        self.enqueue(gateway, &envelope).await.map(|()| (command.id, command.expires_at))
+    }
+
+    /// Signs an operator's request and publishes it to the gateway's command topic. Returns its ID and expiry time.
+    pub async fn request(
+        &self,
+        gateway: &str,
+        order: ActionOrder,
+        by: &str,
+    ) -> Result<(String, Timestamp), RequestError> {
+        if matches!(order.action, Action::DeviceLists { .. }) {
+            return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
+        }
+        order.action.check().map_err(RequestError::Invalid)?;
+        self.send_request(gateway, order.action, order.expires_in.as_deref(), by).await
+    }
+
+    pub(crate) async fn send_request(
+        &self,
+        gateway: &str,
+        action: Action,
+        expires_in: Option<&str>,
+        by: &str,
+    ) -> Result<(String, Timestamp), RequestError> {
+        let key = self.signing_key_for(gateway)?;
+        let (issued_at, expires_at) = self.lifetime(expires_in)?;
+        let (gateway, id, by) = (gateway.to_owned(), random::hex16(), by.to_owned());
+        let request = GatewayRequest { gateway, id, action, issued_at, expires_at, by };
+        self.enqueue(&request.gateway, &request.to_envelope().signed_by(&key)).await.map(|()| (request.id, expires_at))
+    }
+
+    /// Returns the parts of an answer that have arrived, starting at the index `from`.
+    pub fn answer_parts(&self, gateway: &str, id: &str, from: usize) -> Vec<AnswerPart> {
+        self.with(|state| state.answers.get(&GatewayName::from(gateway), id).into_iter().skip(from).cloned().collect())
+    }
+
+    /// Returns the controller key, if there is one and `gateway` can ever read what it signs.
+    fn signing_key_for(&self, gateway_name: &str) -> Result<Arc<SecretKey>, RequestError> {
+        self.follow_bundle();
+        let Some(key) = self.controller_key() else {
+            let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
+                 process that has the key";
+            return Err(RequestError::Unavailable(text.to_owned()));
+        };
+        if let Some(problem) = self.controller_key_problem() {
+            return Err(RequestError::Unavailable(problem));
+        }
+        if !is_gateway(gateway_name) {
+            let text = format!("invalid gateway name {gateway_name:?}; use 1 to 64 letters, digits, - and _");
+            return Err(RequestError::Invalid(text));
+        }
+        self.require_read(REPORTS, "the reports topic")?;
+        let name = GatewayName::from(gateway_name);
+        match self.with(|state| (state.is_known(&name), state.members.get(&name).map(|gateway| gateway.standing))) {
+            (false, _) => Err(RequestError::NotFound(format!(
+                "there is no gateway {gateway_name}; \"tidegate gateways list\" lists them"
+            ))),
+            (_, Some(Standing::Revoked)) => Err(RequestError::Conflict(format!(
+                "{gateway_name} is revoked and receives nothing; run \"tidegate gateways replace {gateway_name}\" first"
+            ))),
+            _ => Ok(key),
+        }
+    }
+
+    /// Returns the current time, and the time that is `expires_in` later.
+    fn lifetime(&self, expires_in: Option<&str>) -> Result<(Timestamp, Timestamp), RequestError> {
+        let refused = |text: String| Err(RequestError::Invalid(text));
+        let expires_in = match expires_in.map(parse_duration) {
+            None => EXPIRES_IN,
+            Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
+            Some(Ok(_)) => return refused("expires_in must be greater than zero and at most 365d".to_owned()),
+            Some(Err(e)) => return refused(format!("invalid expires_in: {e}")),
+        };
+        let now_ms = self.0.clock.unix_ms();
+        Ok((Timestamp::from_unix_ms(now_ms), Timestamp::from_unix_ms(now_ms.saturating_add(signed_millis(expires_in)))))
+    }
+
+    pub(crate) async fn enqueue(&self, gateway: &str, envelope: &Envelope) -> Result<(), RequestError> {
+        let message =
+            OutgoingMessage { key: gateway.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
+        let topic = self.shard(&gateway.into()).commands_topic(&self.0.tenant, gateway);
+        let turn = gateway.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
+        let _turn = self.0.command_locks[turn % COMMAND_LOCKS].lock().await;
+        self.0.inboxes.send(&topic, &message, || true).await.map_err(|why| RequestError::Unavailable(why.to_string()))
+    }
+}

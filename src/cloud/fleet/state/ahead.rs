@@ -1,0 +1,141 @@
+//! Finds the gateways that are *ahead*: they report an assignment or a device list that this cloud does not know. [pure]
+//!
+//! This follows a restore, a lost rollout log or a stolen key. A report can also be forged, so it never changes a number
+//! of the cloud. The operator decides, and starts a new epoch.
+
+use super::rollout::GatewayName;
+use super::{ControlState, artifact};
+use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNKNOWN};
+
+/// Time before an unknown assignment counts. Its report can be read before its event, which is in another topic.
+const GRACE_MS: u64 = 3_000;
+
+impl ControlState {
+    pub fn is_ahead(&self, gateway: &GatewayName, now_ms: u64) -> bool {
+        self.has_unknown_assignment(gateway, now_ms)
+            || self.has_unassigned_document(gateway)
+            || !self.unknown_device_lists(gateway).is_empty()
+    }
+
+    /// Returns whether `gateway` rejects this cloud's changes until a new epoch. Otherwise the next change reaches it.
+    pub fn needs_epoch(&self, gateway: &GatewayName, now_ms: u64) -> bool {
+        let health = self.fleet.get(gateway).and_then(|seen| seen.health.as_ref());
+        let lists = self.unknown_device_lists(gateway);
+        let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
+        self.has_unknown_assignment(gateway, now_ms)
+            || versions.any(|list| list.epoch >= self.documents.trust().epoch())
+    }
+
+    /// Returns the problem and its remedy if any of `gateways` is ahead.
+    pub fn ahead_problem<'n>(&self, gateways: impl Iterator<Item = &'n GatewayName>, now_ms: u64) -> Option<String> {
+        let ahead: Vec<&GatewayName> = gateways.filter(|gateway| self.is_ahead(gateway, now_ms)).collect();
+        let (first, others) = ahead.split_first()?;
+        let who = match others.len() {
+            0 => format!("gateway {first} reports"),
+            others => format!("{first} and {others} more gateways report"),
+        };
+        let remedy = if ahead.iter().any(|gateway| self.needs_epoch(gateway, now_ms)) {
+            format!(
+                "after a restore or a stolen key, {NEW_EPOCH} and repeat the changes that were lost, because gateways \
+                 then go back to what this cloud has"
+            )
+        } else {
+            REPLACE_UNKNOWN.to_owned()
+        };
+        Some(format!("{who} an assignment or a device list that this cloud does not know; {remedy}"))
+    }
+
+    /// Returns whether `gateway` runs a document of an earlier epoch, which no assignment of this cloud replaces.
+    fn has_unassigned_document(&self, gateway: &GatewayName) -> bool {
+        let epoch = self.documents.trust().epoch();
+        let committed = self.fleet.get(gateway).map(|seen| &seen.committed);
+        committed.is_some_and(|running| running.sha256.is_some() && running.epoch < epoch)
+            && self.rollouts.assignment(gateway).is_none()
+    }
+
+    fn has_unknown_assignment(&self, gateway: &GatewayName, now_ms: u64) -> bool {
+        let Some(seen) = self.fleet.get(gateway) else { return false };
+        // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
+        let (accepted, since_ms) = seen.accepted.unwrap_or_else(|| (seen.number(), seen.last_seen_ms));
+        if now_ms.saturating_sub(since_ms) < GRACE_MS {
+            return false;
+        }
+        let epoch = self.documents.trust().epoch();
+        let Some(assigned) = self.rollouts.assignment(gateway) else {
+            return accepted > AssignmentNumber::new(epoch, self.rollouts.index());
+        };
+        let number = AssignmentNumber::new(epoch, assigned.number);
+        accepted > number
+            || self.rollouts.is_outstanding(gateway) && seen.has_other_document(number, assigned.target.map(artifact))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::state::reports::LogContext;
+    use crate::fleet::state::rollout::{Author, Event, EventKind, TargetDigest};
+    use tidegate_fleet::artifact::TrustBundle;
+
+    #[derive(Default)]
+    struct Site(ControlState);
+
+    impl Site {
+        fn assign(&mut self, gateway: &str, target: Option<TargetDigest>) {
+            let what = EventKind::Assigned { gateways: vec![gateway.into()], target: target.into() };
+            let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
+            self.0.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+        }
+
+        fn says(&mut self, gateway: &str, accepted: &str, committed: u64) {
+            let text = format!(
+                r#"{{"gateway":"{gateway}","incarnation":"0","software":"1","committed":{{"number":{committed}}},{accepted}"what":"leaving"}}"#
+            );
+            self.0.fleet.apply(serde_json::from_str(&text).unwrap(), 0, LogContext::default()).unwrap();
+        }
+
+        fn start_epoch(&mut self, epoch: u64) {
+            self.0.documents.set_bundle(&TrustBundle { version: epoch, epoch, ..TrustBundle::example() });
+        }
+
+        fn ahead(&self, now_ms: u64) -> Vec<&str> {
+            let gateways = self.0.fleet.after(None).map(|(gateway, _)| gateway);
+            gateways.filter(|gateway| self.0.is_ahead(gateway, now_ms)).map(GatewayName::as_str).collect()
+        }
+    }
+
+    #[test]
+    fn gateways_with_unknown_numbers_are_ahead_until_a_new_epoch() {
+        let mut site = Site::default();
+        site.assign("a", None);
+        site.says("a", r#""accepted":{"number":1},"#, 1);
+        site.says("b", r#""accepted":{"number":9007199254740991},"#, 0);
+        site.says("c", "", 6);
+        site.says("d", r#""accepted":{"epoch":2,"number":1},"#, 0);
+        assert!(site.ahead(GRACE_MS - 1).is_empty());
+        assert_eq!(site.ahead(GRACE_MS), ["b", "c", "d"]);
+        let text = site.0.ahead_problem(site.0.fleet.after(None).map(|(gateway, _)| gateway), GRACE_MS).unwrap();
+        assert!(text.starts_with("b and 2 more gateways") && text.contains(NEW_EPOCH), "{text}");
+        site.start_epoch(3);
+        assert!(site.ahead(GRACE_MS).is_empty());
+    }
+
+    #[test]
+    fn gateway_stays_ahead_when_the_log_passes_its_number() {
+        let mut site = Site::default();
+        site.assign("b", None);
+        site.says("b", r#""accepted":{"number":7},"#, 0);
+        (0..9).for_each(|_| site.assign("other", None));
+        assert_eq!(site.ahead(GRACE_MS), ["b"]);
+        site.assign("b", None);
+        assert!(site.ahead(GRACE_MS).is_empty());
+    }
+
+    #[test]
+    fn gateway_with_the_same_number_for_another_document_is_ahead() {
+        let mut site = Site::default();
+        site.assign("b", Some(TargetDigest([7; 32])));
+        site.says("b", r#""accepted":{"number":1},"#, 1);
+        assert_eq!(site.ahead(GRACE_MS), ["b"]);
+    }
+}

@@ -1,0 +1,278 @@
+//! Defines the records of the keys topic. [pure]
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::state::rollout::{GROUPS_MAX, GatewayName};
+use crate::topics::Cut;
+use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
+use tidegate_fleet::join::{Fingerprint, SharedSecret};
+use tidegate_pulsar::names::Shard;
+
+const FORMAT_VERSION: u32 = 1;
+
+/// Limits of a gateway's labels. With them, a request that carries a receipt stays below 32 KiB.
+const LABELS_MAX: usize = 32;
+const LABEL_NAME_BYTES_MAX: usize = 64;
+const LABEL_VALUE_BYTES_MAX: usize = 128;
+
+/// Number of hexadecimal digits of a token's digest that form its ID.
+const TOKEN_ID_DIGITS: usize = 12;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    version: u32,
+    /// Unix milliseconds on the writer's clock.
+    pub at_ms: u64,
+    /// Name of the operator, or empty.
+    pub by: String,
+    pub change: Change,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    /// The record may revoke a key, so a process that skips it must not hand out credentials.
+    #[error("the keys topic has a record of format {0}, but this process reads format {FORMAT_VERSION}; upgrade it")]
+    Newer(u32),
+    /// The parser's text is left out, because it may quote a secret.
+    #[error("the message is not a record of the keys topic")]
+    Unreadable,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Change {
+    TokenCreated(TokenSpec),
+    TokenRevoked(Sha256Digest),
+    /// Revokes a token, and at `cut` every gateway that came with it.
+    GatewaysRevoked {
+        token: Sha256Digest,
+        cut: Cut,
+    },
+    Joined(Join),
+    /// A registered key was used on a machine that is not listed yet.
+    MachineSeen {
+        key: PublicKey,
+        hardware: String,
+    },
+    /// Lets a pending key in, and makes `machine` the only machine of its gateway.
+    Approved {
+        key: PublicKey,
+        machine: Option<String>,
+        cut: Option<Cut>,
+    },
+    /// Revokes the name's key at `cut`, and registers `key`, which has claimed the name.
+    ClaimApproved {
+        gateway: GatewayName,
+        key: PublicKey,
+        cut: Cut,
+    },
+    /// Revokes the name's key at `cut`, and registers a key that the cloud did not know or had revoked.
+    KeyApproved {
+        join: Box<Join>,
+        cut: Cut,
+    },
+    /// Reserves the token's name for its mover.
+    Renamed(TokenSpec),
+    /// Replaces the groups if they are given, and sets labels. An empty value deletes a label.
+    Described {
+        gateway: GatewayName,
+        groups: Option<Vec<String>>,
+        labels: BTreeMap<String, String>,
+    },
+    Excluded(Box<Exclusion>),
+    CleanedUp(Cleanup),
+    /// Replaces all tag secrets, unless the generation is known. `cut` ends those that no honest gateway can still use.
+    /// Another join secret also ends all join tokens, because the thief of a server sees those that gateways use.
+    GenerationBegun {
+        generation: Generation,
+        cut: Cut,
+    },
+    /// The gateway with `key` uses its tag secret of the generation with this ID, so its earlier ones end at `cut`.
+    TagSecretTaken {
+        key: PublicKey,
+        generation: String,
+        cut: Cut,
+    },
+}
+
+/// The tag secrets that the cloud gives out under one join secret and one key for broker tokens.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    pub join_secret: Fingerprint,
+    /// Unset if the cloud does not sign broker tokens itself.
+    pub token_key: Option<Fingerprint>,
+    /// The source of the new tag secrets. It follows from the join secret, so a restored cloud finds the same ones.
+    pub seed: SharedSecret,
+}
+
+/// What the cloud says about a gateway.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Profile {
+    pub groups: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenSpec {
+    /// The digest of the secret, which is never stored.
+    pub digest: Sha256Digest,
+    pub profile: Profile,
+    pub uses_max: Option<u32>,
+    /// Unix milliseconds.
+    pub expires_ms: Option<u64>,
+    pub needs_approval: bool,
+    /// The only name that the token is valid for. That name keeps its own profile.
+    pub gateway: Option<GatewayName>,
+    pub mover: Option<Mover>,
+}
+
+/// A machine that gets a token's secret from the cloud, to join again under the token's name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mover {
+    pub gateway: GatewayName,
+    pub key: PublicKey,
+    /// One of several machines, or `None` for the whole gateway, whose name is then retired.
+    pub hardware: Option<String>,
+    /// Every cloud process derives the secret from this and `join.secret_file`.
+    pub nonce: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    pub gateway: GatewayName,
+    pub key: PublicKey,
+    pub hardware: String,
+    pub tag_secret: SharedSecret,
+    pub permit: Permit,
+    /// The end of the events that a gateway on its own may have sent under the name. Unset if `join.required` is set.
+    pub cut: Option<Cut>,
+    /// Whether the rollout log has a document or a model for the name.
+    #[serde(default)]
+    pub is_assigned: bool,
+    /// Counts only for the first key that joins under the name.
+    #[serde(default)]
+    pub shard: Shard,
+}
+
+/// Why a key may join.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Permit {
+    Token(Sha256Digest),
+    /// The key had joined before the cloud was restored from a backup.
+    Receipt {
+        profile: Profile,
+        joined_ms: u64,
+        /// The token with which it came.
+        #[serde(default)]
+        token: Option<Sha256Digest>,
+    },
+}
+
+/// Takes a name away from the key that has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exclusion {
+    pub gateway: GatewayName,
+    pub kind: ExclusionKind,
+    /// The end of the events that the excluded key may have sent.
+    pub cut: Cut,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ExclusionKind {
+    /// Nobody may use the name.
+    Revoke,
+    /// The name waits for a successor, which needs the token to join. A cloud without `[join]` creates none.
+    Replace(Option<Box<TokenSpec>>),
+    Remove,
+}
+
+/// Work outside the keys topic that follows from a record. It is repeated until a record says that it is done.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cleanup {
+    Withdraw { gateway: GatewayName, role: String },
+    LeaveRollouts(GatewayName),
+    DeleteTopics(GatewayName),
+}
+
+impl Record {
+    pub fn new(at_ms: u64, by: &str, change: Change) -> Self {
+        Self { version: FORMAT_VERSION, at_ms, by: by.to_owned(), change }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        // Serializing strings, numbers and lists cannot fail.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            version: u32,
+        }
+        match serde_json::from_slice(bytes) {
+            Ok(Versioned { version }) if version > FORMAT_VERSION => Err(RecordError::Newer(version)),
+            _ => serde_json::from_slice(bytes).map_err(|_| RecordError::Unreadable),
+        }
+    }
+}
+
+impl Profile {
+    pub fn is_empty(&self) -> bool {
+        self.groups.is_empty() && self.labels.is_empty()
+    }
+
+    /// Returns this profile after a [`Change::Described`].
+    #[must_use]
+    pub fn changed(&self, groups: Option<&[String]>, labels: &BTreeMap<String, String>) -> Self {
+        let mut changed = Self { groups: groups.unwrap_or(&self.groups).to_vec(), labels: self.labels.clone() };
+        changed.groups.sort();
+        changed.groups.dedup();
+        changed.labels.extend(labels.clone());
+        changed.labels.retain(|_, value| !value.is_empty());
+        changed
+    }
+
+    pub fn check(&self) -> Result<(), String> {
+        if self.groups.len() > GROUPS_MAX || self.labels.len() > LABELS_MAX {
+            return Err(format!("a gateway can have at most {GROUPS_MAX} groups and {LABELS_MAX} labels; use fewer"));
+        }
+        for group in &self.groups {
+            tidegate_config::gateway_name(group).map_err(|why| format!("invalid group: {why}"))?;
+        }
+        let is_valid = |(name, value): (&String, &String)| {
+            (1..=LABEL_NAME_BYTES_MAX).contains(&name.len())
+                && name.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_./".contains(&c))
+                && value.len() <= LABEL_VALUE_BYTES_MAX
+                && !value.contains(char::is_control)
+        };
+        match self.labels.iter().all(is_valid) {
+            true => Ok(()),
+            false => Err(format!(
+                "invalid label; use a name of 1 to {LABEL_NAME_BYTES_MAX} letters, digits and -_./, and a value of at \
+                 most {LABEL_VALUE_BYTES_MAX} bytes on one line"
+            )),
+        }
+    }
+
+    /// Returns the estimated memory use in bytes.
+    pub fn bytes(&self) -> usize {
+        let texts = self.groups.iter().chain(self.labels.keys()).chain(self.labels.values());
+        texts.map(|text| text.len() + size_of::<String>()).sum()
+    }
+}
+
+impl TokenSpec {
+    /// Returns the name by which operators refer to the token.
+    pub fn id(&self) -> String {
+        token_id(&self.digest)
+    }
+}
+
+pub fn token_id(digest: &Sha256Digest) -> String {
+    digest.to_string().chars().take(TOKEN_ID_DIGITS).collect()
+}

@@ -1,0 +1,433 @@
+//! Builds the control plane's state from the rollout log, the documents, the keys topic and the gateway
+//! reports. [pure]
+
+mod ahead;
+pub mod documents;
+pub mod layers;
+pub mod membership;
+pub mod recent_changes;
+pub mod reports;
+pub mod rollout;
+mod trust_check;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+
+use self::documents::{DocumentUpdate, Documents, UploadInfo};
+use self::membership::record::{Change, Record};
+use self::membership::{Gateway, Members, Refused};
+use self::recent_changes::History;
+use self::reports::answers::Answers;
+use self::reports::keys::Keys;
+use self::reports::rejection::ReportRejection;
+use self::reports::{Fleet, LogContext};
+use self::rollout::{Audience, Author, Event, EventKind, EventRejection, GatewayName, Rollouts, UnixMs};
+use tidegate_fleet::artifact::assignment::GATEWAY_BYTES_MAX;
+use tidegate_fleet::artifact::{Rejection, TrustStore};
+use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, ReportBody, UnverifiedReport};
+use tidegate_pulsar::names::Shard;
+
+/// The control plane's state, as read from the control topics.
+#[derive(Default)]
+pub struct ControlState {
+    /// All rollouts and every gateway's assignment.
+    pub rollouts: Rollouts,
+    pub history: History,
+    pub documents: Documents,
+    pub fleet: Fleet,
+    pub members: Members,
+    pub keys: Keys,
+    /// Number of records that were read from the keys topic.
+    pub records: u64,
+    /// For each gateway that was revoked, replaced or removed, the number of the last such record.
+    pub excluded_at: BTreeMap<GatewayName, u64>,
+    pub answers: Answers,
+    /// Gateways whose device lists may differ from those of the cloud. Used only by the leader.
+    pub lists_to_check: BTreeSet<GatewayName>,
+    /// Set if the keys topic has a record that only a newer Tidegate version can read.
+    pub newer_record: Option<String>,
+    /// The progress that gateways have reported, with their names, waiting to be passed to the delivery audit.
+    pub progress: Vec<(String, LaneProgress)>,
+    /// Gateways that have not yet been sent their current configuration assignment. Used only by the leader.
+    pub to_send: BTreeSet<GatewayName>,
+    /// When the leader last aborted a rollout, in Unix milliseconds, or 0 if never. Rollouts that reached no gateway
+    /// are ignored.
+    pub aborted_ms: UnixMs,
+    /// Log position of an event written by a newer Tidegate version, if any. This process cannot interpret such an
+    /// event, so it must not act as the leader.
+    pub unknown_event: Option<u64>,
+}
+
+pub struct ApplyResult {
+    /// Index of the event in the log.
+    pub index: u64,
+    /// `Err` with the reason if the event had no effect.
+    pub result: Result<(), EventRejection>,
+}
+
+impl ControlState {
+    /// Creates an empty state that accepts documents signed by the keys in `trust`.
+    pub fn new(trust: TrustStore) -> Self {
+        Self { documents: Documents::new(trust), ..Self::default() }
+    }
+
+    /// Applies the next message of the rollout log. Unreadable messages are counted too, so that all processes agree on
+    /// event numbers.
+    pub fn apply_event(&mut self, payload: Option<&[u8]>) -> ApplyResult {
+        let read = payload.map(|bytes| (bytes, serde_json::from_slice::<Event>(bytes)));
+        let Some((_, Ok(event))) = read else {
+            if payload.is_some_and(is_from_newer_version) {
+                self.unknown_event = Some(self.rollouts.index() + 1);
+            }
+            return self.skip_unreadable();
+        };
+        let result = self.rollouts.apply(&event);
+        self.history.apply(&event, &result, &self.rollouts);
+        match (&event.by, &event.what, &result) {
+            (_, EventKind::Departed { gateways }, Ok(_)) => {
+                gateways.iter().for_each(|gateway| self.fleet.forget(gateway))
+            }
+            (Author::Controller { .. }, EventKind::Aborted { .. }, Ok(reverted)) if !reverted.is_empty() => {
+                self.aborted_ms = event.at_ms;
+            }
+            _ => {}
+        }
+        if let (EventKind::Completed { .. } | EventKind::Aborted { .. }, Ok(_)) = (&event.what, &result) {
+            // Its members are free for the layers and models that they lack.
+            self.fleet.mark_all_fresh();
+        }
+        let index = self.rollouts.index();
+        ApplyResult { index, result: result.map(|gateways| self.to_send.extend(gateways)) }
+    }
+
+    /// Skips an unreadable message of the rollout log but still counts it, so that all processes agree on the event
+    /// indexes.
+    fn skip_unreadable(&mut self) -> ApplyResult {
+        let nothing = Event {
+            at_ms: 0,
+            by: Author::Operator { name: "unreadable".to_owned() },
+            what: EventKind::Reported { reports: Vec::new() },
+        };
+        let result = self.rollouts.apply(&nothing);
+        self.history.apply(&nothing, &result, &self.rollouts);
+        ApplyResult { index: self.rollouts.index(), result: result.map(|_| ()) }
+    }
+
+    /// Stores an uploaded configuration document or device list, and queues the affected gateways for an update.
+    ///
+    /// New signatures on a document affect the gateways assigned to it,
+    /// which may have rejected the old signatures.
+    pub fn apply_document(&mut self, payload: Option<&[u8]>, origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
+        let stored = self.documents.apply(payload.unwrap_or_default(), origin)?;
+        match stored {
+            DocumentUpdate::NewSignatures(sha256) => {
+                let (rollouts, given) = (&self.rollouts, target(sha256));
+                let has = |gateway: &&GatewayName| {
+                    rollouts
+                        .assignment(gateway)
+                        .is_some_and(|assigned| assigned.stack.documents().any(|own| own == given))
+                };
+                self.to_send.extend(rollouts.assigned().filter(has).cloned());
+            }
+            DocumentUpdate::DeviceList => self.fleet.mark_all_fresh(),
+            DocumentUpdate::Document(_) => {}
+        }
+        Ok(stored)
+    }
+
+    /// Applies a record of the keys topic, and returns the gateways that it has changed. Discards what was reported
+    /// under a key that does not have the name.
+    pub fn apply_record(&mut self, record: Record) -> Result<Vec<GatewayName>, Refused> {
+        self.records += 1;
+        let is_admission = matches!(
+            record.change,
+            Change::Joined(_) | Change::Approved { .. } | Change::ClaimApproved { .. } | Change::KeyApproved { .. }
+        );
+        let effects = self.members.apply(record)?;
+        // An earlier assignment is in the inbox of the first shard.
+        let has_moved = |gateway: &&GatewayName| {
+            is_admission && self.members.shard(gateway) != Shard::FIRST && self.rollouts.assignment(gateway).is_some()
+        };
+        self.to_send.extend(effects.changed.iter().filter(has_moved).cloned());
+        for gateway in &effects.excluded {
+            self.keys.forget(gateway);
+            self.fleet.forget(gateway);
+            self.excluded_at.insert(gateway.clone(), self.records);
+        }
+        for gateway in &effects.changed {
+            // New groups may bring a rollout.
+            self.fleet.mark_fresh(gateway);
+        }
+        Ok(effects.changed)
+    }
+
+    /// Returns whether the gateway has reported, has an assignment, or is listed in the keys topic.
+    pub fn is_known(&self, gateway: &GatewayName) -> bool {
+        self.fleet.get(gateway).is_some()
+            || self.rollouts.assignment(gateway).is_some()
+            || self.members.get(gateway).is_some_and(Gateway::is_listed)
+    }
+
+    /// Returns the gateways in `audience` that have reported.
+    pub fn audience(&self, audience: &Audience) -> impl Iterator<Item = &GatewayName> {
+        self.fleet
+            .after(None)
+            .map(|(gateway, _)| gateway)
+            .filter(|gateway| audience.includes(self.members.groups(gateway)))
+    }
+
+    /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.
+    ///
+    /// The rollout log and the keys topic must be read first, because the report is checked against them.
+    pub fn apply_report(
+        &mut self,
+        key: Option<&str>,
+        payload: Option<&[u8]>,
+        received_ms: u64,
+    ) -> Result<(), ReportRejection> {
+        let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(ReportRejection::Unreadable)?;
+        let claim = UnverifiedReport::parse(payload);
+        let report = claim.as_ref().map_or(payload, |claim| claim.report);
+        let mut report: GatewayReport =
+            tidegate_common::json::from_slice(report).map_err(|_| ReportRejection::Unreadable)?;
+        if !is_gateway(&report.gateway) || key.is_some_and(|key| key != report.gateway) {
+            return Err(ReportRejection::Unreadable);
+        }
+        let (claim, gateway) = (claim.ok_or(ReportRejection::Unsigned)?, GatewayName::from(&*report.gateway));
+        // Skip the signature check if the key is wrong anyway.
+        if self.members.key(&gateway) == Some(&claim.key) && !claim.has_valid_signature() {
+            return Err(ReportRejection::Forged);
+        }
+        self.keys.check(&self.members, &gateway, &claim.key, received_ms)?;
+        if let ReportBody::Answer { id, part } = report.what {
+            self.answers.add(gateway, id, part);
+            return Ok(());
+        }
+        let assigned = self.rollouts.assignment(&gateway).map(|assigned| assigned.number);
+        report.progress.retain(LaneProgress::is_valid);
+        self.progress.extend(report.progress.iter().map(|lane| (report.gateway.clone(), lane.clone())));
+        self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })?;
+        if self.members.is_shared(&gateway, received_ms) {
+            self.fleet.ignore_stop(&gateway);
+        }
+        Ok(())
+    }
+
+    /// Returns the next rollout steps for the leader to record, such as starting a new wave.
+    ///
+    /// No wave ends until all gateway reports have been read (`reports_current`). Gateways may have reported failures
+    /// while there was no leader.
+    pub fn decide(&self, lead_ms: UnixMs, reports_current: bool) -> Vec<EventKind> {
+        let mut due = self.rollouts.decide(lead_ms);
+        due.retain(|what| reports_current || !matches!(what, EventKind::Advanced { .. } | EventKind::Completed { .. }));
+        due
+    }
+
+    pub fn version_of(&self, target: Option<rollout::TargetDigest>) -> Option<u64> {
+        self.documents.get(artifact(target?)).map(|known| known.version)
+    }
+
+    /// Removes gateways that have no assigned configuration and have not reported for a long time. Returns how many
+    /// were removed.
+    pub fn forget_silent(&mut self, now_ms: u64) -> usize {
+        let rollouts = &self.rollouts;
+        let is_needed =
+            |gateway: &GatewayName| rollouts.assignment(gateway).is_some() || rollouts.rollout_of(gateway).is_some();
+        let gone = self.fleet.forget_silent(now_ms, is_needed);
+        gone.iter().for_each(|gateway| self.keys.forget(gateway));
+        gone.len()
+    }
+
+    /// Evicts the oldest unused configuration documents once the limit is exceeded. Call this only after reading the
+    /// rollout log, which shows which are in use.
+    pub fn trim_documents(&mut self) {
+        if self.documents.is_over_limit() {
+            let in_use = self.in_use();
+            self.documents.forget_oldest(|sha256| in_use.contains(&target(sha256)));
+        }
+    }
+
+    /// Returns the documents that are assigned to gateways, are rollback targets, or belong to a rollout.
+    pub fn in_use(&self) -> BTreeSet<rollout::TargetDigest> {
+        let rolled = self.rollouts.ids().filter_map(|id| self.rollouts.created(id)?.target);
+        self.gateway_documents().chain(rolled).collect()
+    }
+
+    /// Returns the documents that are assigned to gateways or are their rollback targets.
+    pub fn gateway_documents(&self) -> impl Iterator<Item = rollout::TargetDigest> {
+        let assigned = self.rollouts.assigned().filter_map(move |gateway| self.rollouts.assignment(gateway));
+        let before = self.rollouts.assigned().flat_map(move |gateway| self.history.previous(gateway));
+        assigned.flat_map(|assigned| assigned.stack.documents()).chain(before.filter_map(|(_, document)| document))
+    }
+}
+
+/// Returns whether `name` is a valid gateway name, by the same rule as `gateway.id`.
+pub fn is_gateway(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    !name.is_empty() && name.len() <= GATEWAY_BYTES_MAX && name.chars().all(plain)
+}
+
+pub fn artifact(digest: rollout::TargetDigest) -> tidegate_fleet::artifact::Sha256Digest {
+    tidegate_fleet::artifact::Sha256Digest::from_bytes(digest.0)
+}
+
+pub fn target(digest: tidegate_fleet::artifact::Sha256Digest) -> rollout::TargetDigest {
+    rollout::TargetDigest(digest.bytes())
+}
+
+/// Returns whether a message that failed to parse looks like a rollout event from a newer Tidegate version.
+fn is_from_newer_version(bytes: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct EventShape {
+        #[allow(dead_code)] // only its presence is checked
+        at_ms: u64,
+        #[allow(dead_code)]
+        by: serde_json::Value,
+        #[allow(dead_code)]
+        what: serde_json::Value,
+    }
+    serde_json::from_slice::<EventShape>(bytes).is_ok()
+}
+
+#[cfg(test)]
+impl ControlState {
+    /// Registers the key of `seed` under the name `gateway`.
+    pub(crate) fn join_for_test(&mut self, gateway: &str, seed: u8) {
+        use crate::fleet::state::membership::record::{Join, Permit};
+        let join = Join {
+            gateway: gateway.into(),
+            key: tidegate_fleet::artifact::SecretKey::from_seed(&[seed; 32]).unwrap().public().clone(),
+            hardware: String::new(),
+            tag_secret: tidegate_fleet::join::SharedSecret::new([0; 32]),
+            permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None },
+            cut: None,
+            is_assigned: false,
+            shard: Shard::FIRST,
+        };
+        self.apply_record(Record::new(1, "", Change::Joined(join))).unwrap();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::state::rollout::{GatewayVerdict as Told, RolloutId, RolloutPlan, Verdict};
+    use tidegate_fleet::artifact::SecretKey;
+    use tidegate_fleet::report::{ReportBody as Said, RunningConfig};
+
+    fn state() -> ControlState {
+        ControlState::new(TrustStore::default())
+    }
+
+    #[test]
+    fn control_log_skips_garbage_and_flags_events_of_newer_versions() {
+        let mut state = state();
+        for (i, garbage) in [None, Some(&b"x"[..]), Some(b"{}")].into_iter().enumerate() {
+            let applied = state.apply_event(garbage);
+            assert_eq!((applied.index, applied.result), (i as u64 + 1, Ok(())));
+        }
+        assert_eq!(state.unknown_event, None);
+        let event = r#"{"at_ms":1,"by":{"controller":{"epoch":1,"name":"a"}},"what":"claimed"}"#;
+        assert_eq!(state.apply_event(Some(event.as_bytes())).index, 4);
+        assert_eq!(state.rollouts.leader(), (1, "a"));
+        state.apply_event(Some(br#"{"at_ms":1,"by":{"operator":{"name":"a"}},"what":{"dissolved":{}}}"#));
+        assert_eq!((state.unknown_event, state.rollouts.index()), (Some(5), 5));
+    }
+
+    #[test]
+    fn wave_does_not_advance_before_all_reports_are_read() {
+        let (id, gateway) = (RolloutId::from("r"), GatewayName::from("press-7"));
+        for verdict in [Verdict::Success, Verdict::Failure] {
+            let (mut state, mut plan) = (state(), RolloutPlan::default());
+            plan.waves.iter_mut().for_each(|wave| wave.soak_ms = 0);
+            let (rollout, reason, audience) = (id.clone(), String::new(), Audience::default());
+            let told = Told { gateway: gateway.clone(), number: 3, model: None, verdict, reason: String::new() };
+            for what in [
+                EventKind::Created {
+                    layer: None,
+                    rollout,
+                    target: None,
+                    model: None,
+                    plan,
+                    reason,
+                    audience,
+                    rollback: false,
+                },
+                EventKind::Enrolled { rollout: id.clone(), gateways: vec![gateway.clone()] },
+                EventKind::Started { rollout: id.clone() },
+                EventKind::Reported { reports: vec![told] },
+            ] {
+                let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what };
+                state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+            }
+            let [before, after] = [false, true].map(|is_heard| state.decide(1, is_heard));
+            if verdict == Verdict::Success {
+                assert_eq!((before, after), (vec![], vec![EventKind::Advanced { rollout: id.clone(), wave: 1 }]));
+            } else {
+                assert!(
+                    before == after && matches!(&before[..], [EventKind::Aborted { .. }]),
+                    "what has failed does not wait"
+                );
+            }
+        }
+    }
+
+    fn report(gateway: &str, key: Option<u8>) -> Vec<u8> {
+        let report = GatewayReport {
+            gateway: gateway.to_owned(),
+            incarnation: "0".into(),
+            process: String::new(),
+            at_ms: None,
+            software: "1".into(),
+            committed: RunningConfig { epoch: 0, number: 0, sha256: None },
+            trial: None,
+            accepted: None,
+            progress: Vec::new(),
+            what: Said::Leaving,
+        };
+        report.message(key.map(|n| SecretKey::from_seed(&[n; 32]).unwrap()).as_ref())
+    }
+
+    /// Returns a state in which each gateway has joined with the key of its last digit.
+    fn joined(gateways: &[&str]) -> ControlState {
+        let mut state = state();
+        for gateway in gateways {
+            state.join_for_test(gateway, seed_of(gateway));
+        }
+        state
+    }
+
+    fn seed_of(gateway: &str) -> u8 {
+        gateway.bytes().last().unwrap_or_default() & 0xf
+    }
+
+    #[test]
+    fn gateway_report_is_accepted_only_under_its_own_name() {
+        let mut state = joined(&["press-7", "press-8", "press-9"]);
+        let mut take = |key: Option<&str>, gateway: &str| {
+            state.apply_report(key, Some(&report(gateway, Some(seed_of(gateway)))), 1).is_ok()
+        };
+        assert!(take(Some("press-7"), "press-7") && take(None, "press-8"));
+        assert!(!take(Some("press-7"), "press-9") && !take(None, "press 7") && !take(None, "../x") && !take(None, ""));
+        for payload in [Some(&b"[]"[..]), None] {
+            assert_eq!(state.apply_report(None, payload, 1), Err(ReportRejection::Unreadable));
+        }
+        assert_eq!(state.fleet.len(), 2);
+    }
+
+    #[test]
+    fn gateway_report_requires_signature_by_its_registered_key() {
+        let mut state = joined(&["press-7"]);
+        let mut take = |message: &[u8]| state.apply_report(None, Some(message), 1);
+        assert_eq!(take(&report("press-7", None)), Err(ReportRejection::Unsigned));
+        assert_eq!(take(&report("press-7", Some(7))), Ok(()));
+        assert!(matches!(take(&report("press-7", Some(2))), Err(ReportRejection::KeyConflict { .. })));
+        assert_eq!(take(&report("invented", Some(3))), Err(ReportRejection::NotJoined));
+        // The proof of another report.
+        let own = String::from_utf8(report("press-7", Some(7))).unwrap();
+        let forged = own.replace("\"0\"", "\"1\"");
+        assert_eq!(take(forged.as_bytes()), Err(ReportRejection::Forged));
+        assert_eq!(state.fleet.get(&GatewayName::from("press-7")).unwrap().incarnation, "0");
+    }
+}

@@ -1,0 +1,353 @@
+//! Keeps the newest rollout log events and each gateway's newest assignments, so that operators can see who changed
+//! what and when. [pure]
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use super::rollout::{
+    Assignment, Author, Event, EventKind, EventRejection, GatewayName, RolloutId, Rollouts, Stack, TargetDigest,
+    UnixMs, Verdict,
+};
+use tidegate_config::layers::Layer;
+use tidegate_fleet::artifact::ModelAssignment;
+
+/// Maximum number of history entries that are kept.
+pub const LINES_MAX: usize = 10_000;
+
+/// Maximum number of past configuration changes remembered per gateway, for finding a version to roll back to.
+pub const CHANGES_MAX: usize = 8;
+
+/// Maximum number of gateway names stored per history entry. Filtering the history by gateway does not match names
+/// beyond this limit.
+const NAMED_MAX: usize = 20;
+
+/// One entry of the rollout history: a change made by an operator, or an automatic decision of the rollout controller.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryEntry {
+    /// Index of the event in the rollout log.
+    pub index: u64,
+    pub at_ms: UnixMs,
+    pub by: String,
+    /// The event kind, as one word.
+    pub what: Cow<'static, str>,
+    pub rollout: Option<RolloutId>,
+    /// SHA-256 of the configuration document that the event refers to, if any.
+    pub target: Option<TargetDigest>,
+    /// Zero-based index of the wave.
+    pub wave: Option<usize>,
+    pub reason: String,
+    /// Total number of gateways listed in the event, which can exceed the length of `named`.
+    pub gateways: usize,
+    /// Names of the gateways that the event affects, truncated to [`NAMED_MAX`].
+    pub named: Vec<GatewayName>,
+    /// The reason why the event had no effect, if it was rejected.
+    pub rejection: Option<String>,
+}
+
+/// One configuration change on a gateway and its outcome. Used to find a version to roll back to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    pub number: u64,
+    pub at_ms: UnixMs,
+    pub target: Stack,
+    /// The rollout that sent this configuration to the gateway, possibly as part of a rollback.
+    pub rollout: Option<RolloutId>,
+    /// Whether the assignment succeeded or failed on the gateway, with the reason and the time at which it was logged.
+    pub outcome: Option<(Verdict, String, UnixMs)>,
+    /// Whether the rollout that delivered this configuration was aborted. Such a configuration is never used as a
+    /// rollback target.
+    pub reverted: bool,
+}
+
+/// Recent rollout log events and each gateway's recent assignments.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct History {
+    lines: VecDeque<HistoryEntry>,
+    gateways: BTreeMap<GatewayName, Changes>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Changes {
+    /// The gateway's recent assignments, oldest first.
+    known: VecDeque<Change>,
+    /// Whether older entries were dropped from the gateway's history to limit its length.
+    is_truncated: bool,
+}
+
+impl History {
+    /// Records an event that `rollouts` has just applied, together with its result.
+    pub fn apply(&mut self, event: &Event, result: &Result<Vec<GatewayName>, EventRejection>, rollouts: &Rollouts) {
+        match (&event.what, result) {
+            (EventKind::Reported { reports }, Ok(_)) => {
+                // Verdicts on models do not decide the outcome of a document.
+                for report in reports.iter().filter(|report| report.model.is_none()) {
+                    let change = self
+                        .gateways
+                        .get_mut(&report.gateway)
+                        .and_then(|changes| changes.known.iter_mut().find(|change| change.number == report.number));
+                    let is_news = |change: &Change| change.outcome.as_ref().map(|o| o.0) < Some(report.verdict);
+                    if let Some(change) = change.filter(|change| is_news(change)) {
+                        change.outcome = Some((report.verdict, report.reason.clone(), event.at_ms));
+                    }
+                }
+                return;
+            }
+            (EventKind::Labeled { .. }, _) => return,
+            (EventKind::Departed { gateways }, Ok(_)) => {
+                gateways.iter().for_each(|gateway| _ = self.gateways.remove(gateway))
+            }
+            (EventKind::Aborted { rollout, .. }, Ok(changed)) => {
+                // Aborting a model rollout leaves the document in place.
+                let is_document = rollouts.created(rollout).is_some_and(|created| created.model.is_none());
+                for gateway in changed {
+                    if is_document {
+                        self.mark_reverted(gateway, rollout);
+                    }
+                    self.change(gateway, rollouts.assignment(gateway));
+                }
+            }
+            (_, Ok(changed)) => changed.iter().for_each(|gateway| self.change(gateway, rollouts.assignment(gateway))),
+            (_, Err(_)) => {}
+        }
+        if self.lines.len() >= LINES_MAX {
+            self.lines.pop_front();
+        }
+        self.lines.push_back(HistoryEntry::of(event, result, rollouts.index()));
+    }
+
+    fn change(&mut self, gateway: &GatewayName, assignment: Option<Assignment>) {
+        let Some(Assignment { number, stack: target, at_ms, rollout, .. }) = assignment else { return };
+        let change = Change { number, at_ms, target, rollout, outcome: None, reverted: false };
+        self.gateways.entry(gateway.clone()).or_default().push(change);
+    }
+
+    fn mark_reverted(&mut self, gateway: &GatewayName, rollout: &RolloutId) {
+        let changes = self.gateways.get_mut(gateway).into_iter().flat_map(|changes| &mut changes.known);
+        let given = changes.filter(|change| change.rollout.as_ref() == Some(rollout));
+        given.for_each(|change| change.reverted = true);
+    }
+
+    /// Returns the history entries, newest first. If `gateway` is given, returns only the entries about that gateway or
+    /// about its rollouts.
+    pub fn lines(&self, gateway: Option<&GatewayName>) -> impl Iterator<Item = &HistoryEntry> {
+        let rollouts: Vec<&RolloutId> = match gateway.and_then(|gateway| self.gateways.get(gateway)) {
+            Some(changes) => changes.known.iter().filter_map(|change| change.rollout.as_ref()).collect(),
+            None => Vec::new(),
+        };
+        let gateway = gateway.cloned();
+        self.lines.iter().rev().filter(move |line| match &gateway {
+            None => true,
+            Some(gateway) => {
+                line.named.contains(gateway) || line.rollout.as_ref().is_some_and(|id| rollouts.contains(&id))
+            }
+        })
+    }
+
+    /// Returns whether older history entries were dropped.
+    pub fn is_truncated(&self) -> bool {
+        self.lines.len() >= LINES_MAX
+    }
+
+    pub fn changes(&self, gateway: &GatewayName) -> impl Iterator<Item = &Change> {
+        self.gateways.get(gateway).into_iter().flat_map(|changes| changes.known.iter().rev())
+    }
+
+    /// Returns, for each layer, the last document that the gateway ran successfully before its current one. `None`
+    /// means that it had no such layer. The layer that has changed last comes first.
+    pub fn previous(&self, gateway: &GatewayName) -> Vec<(Layer, Option<TargetDigest>)> {
+        let changes: Vec<&Change> = self.changes(gateway).collect();
+        let Some((now, earlier)) = changes.split_first() else { return Vec::new() };
+        let is_complete = self.gateways.get(gateway).is_some_and(|changes| !changes.is_truncated);
+        // Before its first assignment, the gateway ran its local configuration.
+        let local = Stack::default();
+        let good = earlier.iter().filter(|change| change.is_good()).map(|change| &change.target);
+        let mut found: Vec<(Layer, Option<TargetDigest>)> = Vec::new();
+        for before in good.chain(is_complete.then_some(&local)) {
+            for (layer, _) in now.target.layers().iter().rev().chain(before.layers()) {
+                if before.get(layer) != now.target.get(layer) && !found.iter().any(|(of, _)| of == layer) {
+                    found.push((layer.clone(), before.get(layer)));
+                }
+            }
+        }
+        found
+    }
+}
+
+impl Changes {
+    /// Appends a change to the gateway's history. When the history is full, duplicate configurations are evicted first.
+    ///
+    /// This keeps older configurations available for rollback. Model assignments cause such duplicates.
+    fn push(&mut self, change: Change) {
+        if self.known.len() >= CHANGES_MAX {
+            let is_known_twice = |(at, old): &(usize, &Change)| {
+                let mut newer = self.known.iter().skip(at + 1).filter(|new| new.target == old.target);
+                newer.any(|new| new.is_good() || !old.is_good())
+            };
+            let twice = self.known.iter().enumerate().find(is_known_twice).map(|(at, _)| at);
+            self.is_truncated |= twice.is_none();
+            self.known.remove(twice.unwrap_or(0));
+        }
+        self.known.push_back(change);
+    }
+}
+
+impl Change {
+    /// Returns whether a rollback can return to this assignment: it succeeded on the gateway, and its rollout was not
+    /// aborted.
+    fn is_good(&self) -> bool {
+        !self.reverted && matches!(self.outcome, Some((Verdict::Success, ..)))
+    }
+}
+
+impl HistoryEntry {
+    fn of(event: &Event, result: &Result<Vec<GatewayName>, EventRejection>, index: u64) -> Self {
+        let by = match &event.by {
+            Author::Controller { epoch, name } => format!("controller {name} ({epoch})"),
+            Author::Operator { name } => name.clone(),
+        };
+        let rejection = result.as_ref().err().map(ToString::to_string);
+        let mut line = Self { index, at_ms: event.at_ms, by, rejection, ..Self::default() };
+        line.describe(&event.what);
+        line
+    }
+
+    fn describe(&mut self, what: &EventKind) {
+        let mut name = |word, id: Option<&RolloutId>| (self.what, self.rollout) = (Cow::Borrowed(word), id.cloned());
+        match what {
+            EventKind::Begun { .. } => name("begun", None),
+            EventKind::Claimed => name("claimed", None),
+            EventKind::Created { rollout, .. } => name("created", Some(rollout)),
+            EventKind::Enrolled { rollout, .. } => name("enrolled", Some(rollout)),
+            EventKind::Started { rollout } => name("started", Some(rollout)),
+            EventKind::Advanced { rollout, .. } => name("advanced", Some(rollout)),
+            EventKind::Approved { rollout, .. } => name("approved", Some(rollout)),
+            EventKind::Passed { rollout, .. } => name("passed", Some(rollout)),
+            EventKind::Paused { rollout, .. } => name("paused", Some(rollout)),
+            EventKind::Resumed { rollout } => name("resumed", Some(rollout)),
+            EventKind::Retired { rollout, .. } => name("retired", Some(rollout)),
+            EventKind::Soaking { rollout } => name("soaking", Some(rollout)),
+            EventKind::Aborted { rollout, .. } => name("aborted", Some(rollout)),
+            EventKind::Completed { rollout } => name("completed", Some(rollout)),
+            EventKind::Reported { .. } => name("reported", None),
+            EventKind::Absent { rollout, .. } => name("absent", Some(rollout)),
+            EventKind::Departed { .. } => name("departed", None),
+            EventKind::Assigned { .. } => name("assigned", None),
+            EventKind::Labeled { .. } => name("labeled", None),
+            EventKind::ModelAssigned { .. } => name("assigned-model", None),
+        }
+        match what {
+            EventKind::Created { target, model: None, reason, .. } => {
+                (self.target, self.reason) = (*target, reason.clone())
+            }
+            EventKind::Created { model: Some(model), reason, .. } => self.reason = describe_model(model, reason),
+            EventKind::Assigned { target, .. } => self.target = target.documents().last(),
+            EventKind::Advanced { wave, .. } | EventKind::Approved { wave, .. } | EventKind::Passed { wave, .. } => {
+                self.wave = Some(*wave);
+            }
+            EventKind::ModelAssigned { model, reason, .. } => self.reason = describe_model(model, reason),
+            EventKind::Paused { reason, .. } | EventKind::Aborted { reason, .. } => self.reason.clone_from(reason),
+            _ => {}
+        }
+        if let EventKind::Enrolled { gateways, .. }
+        | EventKind::Absent { gateways, .. }
+        | EventKind::Departed { gateways }
+        | EventKind::Assigned { gateways, .. }
+        | EventKind::ModelAssigned { gateways, .. } = what
+        {
+            (self.gateways, self.named) = (gateways.len(), gateways.iter().take(NAMED_MAX).cloned().collect());
+        }
+    }
+}
+
+fn describe_model(model: &ModelAssignment, reason: &str) -> String {
+    let colon = if reason.is_empty() { "" } else { ": " };
+    format!("{} version {} {}{colon}{reason}", model.name, model.version, model.mode.text())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::state::rollout::{Audience, GatewayVerdict, RolloutPlan};
+    use tidegate_fleet::artifact::model::ModelName;
+    use tidegate_fleet::artifact::{self, Mode};
+
+    #[derive(Default)]
+    struct Log {
+        rollouts: Rollouts,
+        history: History,
+    }
+
+    fn press() -> GatewayName {
+        GatewayName::from("press-7")
+    }
+
+    fn document(n: u8) -> Option<TargetDigest> {
+        Some(TargetDigest([n; 32]))
+    }
+
+    impl Log {
+        fn order(&mut self, what: EventKind) {
+            let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
+            let result = self.rollouts.apply(&event);
+            self.history.apply(&event, &result, &self.rollouts);
+            result.unwrap();
+        }
+
+        /// Reports success for the gateway's current assignment.
+        fn runs(&mut self) {
+            let number = self.rollouts.assignment(&press()).unwrap().number;
+            let (verdict, reason) = (Verdict::Success, String::new());
+            let report = GatewayVerdict { gateway: press(), number, model: None, verdict, reason };
+            self.order(EventKind::Reported { reports: vec![report] });
+        }
+
+        fn give(&mut self, n: u8) {
+            self.order(EventKind::Assigned { gateways: vec![press()], target: document(n).into() });
+            self.runs();
+        }
+    }
+
+    #[test]
+    fn rollback_skips_documents_of_aborted_rollouts() {
+        let (mut log, id) = (Log::default(), RolloutId::from("third"));
+        log.give(1);
+        log.give(2);
+        let (reason, audience, plan) = (String::new(), Audience::default(), RolloutPlan::default());
+        let (rollout, target) = (id.clone(), document(3));
+        log.order(EventKind::Created {
+            layer: None,
+            rollout,
+            target,
+            model: None,
+            plan,
+            reason,
+            audience,
+            rollback: false,
+        });
+        log.order(EventKind::Enrolled { rollout: id.clone(), gateways: vec![press()] });
+        log.order(EventKind::Started { rollout: id.clone() });
+        log.runs();
+        assert_eq!(log.history.previous(&press()), [(Layer::Fleet, document(2))]);
+        // The document succeeded on this gateway but failed on others.
+        log.order(EventKind::Aborted { rollout: id, reason: String::new() });
+        log.runs();
+        assert_eq!(log.history.previous(&press()), [(Layer::Fleet, document(1))]);
+    }
+
+    #[test]
+    fn assignment_history_keeps_previous_document_despite_many_model_assignments() {
+        let mut log = Log::default();
+        for (now, before) in [(1, None), (2, document(1))] {
+            log.give(now);
+            for version in 1..=2 * CHANGES_MAX as u64 {
+                let (name, digest) = (ModelName::parse("press").unwrap(), artifact::Sha256Digest::of(b""));
+                let model = ModelAssignment { name, version, digest, mode: Mode::Active };
+                log.order(EventKind::ModelAssigned { gateways: vec![press()], model, reason: String::new() });
+                log.runs();
+            }
+            assert_eq!(log.history.previous(&press()), [(Layer::Fleet, before)], "document {now}");
+        }
+    }
+}

@@ -1,0 +1,543 @@
+//! Tracks the state that each gateway last reported. [pure]
+
+pub mod answers;
+pub mod keys;
+pub mod processes;
+pub mod rejection;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::fleet::state::reports::processes::Processes;
+use crate::fleet::state::reports::rejection::ReportRejection;
+use crate::fleet::state::rollout::{self, GatewayName, Verdict, VerdictModel};
+use tidegate_common::sys::duration::millis;
+use tidegate_common::sys::text::shorten;
+use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
+use tidegate_fleet::artifact::{Mode, Sha256Digest};
+use tidegate_fleet::assignment_number::AssignmentNumber;
+use tidegate_fleet::health::Health;
+use tidegate_fleet::reason::ConfigFailureReason;
+use tidegate_fleet::report::{
+    GatewayReport, LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
+};
+
+/// Maximum number of gateways whose reported state is kept, at about 1 KB each. Rollouts have the same limit.
+pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
+
+/// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical gateways
+/// several times over.
+pub const BYTES_MAX: usize = 256 << 20;
+
+/// Time after which a gateway that has stopped reporting is removed from the fleet.
+///
+/// Gateways with an assigned configuration or model are kept. Pulsar retains reports for no longer than this.
+pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
+
+/// Time after which a gateway that has stopped reporting is removed when the gateway table is full.
+const SILENT_MAX_FULL: Duration = Duration::from_secs(3600);
+
+/// Maximum stored length of a lane, version or incarnation name, in bytes. Matches the configuration's limit.
+const NAME_MAX: usize = 64;
+
+/// Maximum length of a free-text field in a gateway's status report, in bytes. Longer values are truncated.
+const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
+
+/// Maximum number of lanes stored per gateway.
+const LANES_MAX: usize = 32;
+
+/// Number of runs per lane whose progress is kept.
+const RUNS_KEPT: usize = 4;
+
+/// Maximum reporting interval that a gateway may announce, in seconds. It limits how long an offline gateway can appear
+/// online.
+pub const NEXT_S_MAX: u64 = 3600;
+
+/// The state that a gateway last reported.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ReportedState {
+    /// Time of the latest report, in Unix milliseconds on this machine's clock.
+    pub last_seen_ms: u64,
+    /// Time of the first report since this record was created, in Unix milliseconds. Distinguishes a new gateway from a
+    /// removed one of the same name.
+    pub first_seen_ms: u64,
+    /// Random ID of the gateway's outbox, which changes when the outbox is recreated, for example on a new disk.
+    pub incarnation: String,
+    /// Tidegate version that the gateway runs.
+    pub software: String,
+    pub committed: RunningConfig,
+    /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
+    pub trial: Option<RunningConfig>,
+    /// Serial number of the last update that the gateway accepted, with the time it was first reported. `None` if
+    /// no report has named one.
+    pub accepted: Option<(AssignmentNumber, u64)>,
+    /// Whether the gateway shut down cleanly.
+    pub stopped: bool,
+    /// Time of the gateway's latest heartbeat, in Unix milliseconds on this machine's clock. Zero if there was none.
+    pub present_ms: u64,
+    /// Uptime of the gateway process at its latest heartbeat, in seconds.
+    pub uptime_s: u64,
+    /// Announced time until the next report, in seconds.
+    pub next_s: u64,
+    /// The processes that report under this gateway's name.
+    pub processes: Processes,
+    pub lanes: Vec<LaneBacklog>,
+    pub health: Option<Box<Health>>,
+    /// The gateway's clock minus this machine's, in milliseconds, including the time that a heartbeat was under way.
+    pub clock_offset_ms: Option<i64>,
+    /// The most recent outcome that the gateway reported for a configuration update. It may refer to an older update
+    /// while a new one is pending.
+    pub decided: Option<AssignmentResult>,
+    /// Serial number of the last configuration update that the gateway applied but later reported as missing from its
+    /// disk.
+    pub lost: Option<AssignmentNumber>,
+    /// Whether the gateway has lost the configuration state on its disk. Cleared once it runs a cloud-pushed
+    /// configuration again.
+    pub lost_record: bool,
+    /// The last control message from the cloud that the gateway rejected.
+    pub rejected: Option<RejectedMessage>,
+    /// Status of the gateway's models, as of its latest heartbeat.
+    pub models: Vec<ModelStatus>,
+    /// The latest outcome that the gateway reported for each model version assigned to it, at most [`MODELS_MAX`].
+    pub model_results: Vec<ReportedModel>,
+    /// The latest progress of the newest runs, oldest first, for a sink that has not stored it before a restart.
+    pub progress: Vec<LaneProgress>,
+    counted_bytes: usize,
+}
+
+/// A gateway's report on whether it applied the configuration that the cloud assigned to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AssignmentResult {
+    /// Signing epoch of the update. Operators increase the epoch to invalidate all earlier updates.
+    pub epoch: u64,
+    pub number: u64,
+    pub outcome: Outcome,
+    /// Reason code, followed by details.
+    pub reason: String,
+    /// Time of the report, in Unix milliseconds.
+    pub received_ms: u64,
+}
+
+/// A gateway's report on whether it could deploy a model version that the cloud assigned to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedModel {
+    pub name: ModelName,
+    pub version: u64,
+    pub at: (AssignmentNumber, u64),
+    pub outcome: ModelOutcome,
+    /// Reason code, followed by details.
+    pub reason: String,
+    /// Time of the report, in Unix milliseconds.
+    pub received_ms: u64,
+}
+
+/// A control message from the cloud that a gateway rejected, with the reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectedMessage {
+    /// Reason code, followed by details.
+    pub reason: String,
+    /// Time of the report, in Unix milliseconds.
+    pub received_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogContext {
+    /// Serial number of the latest update that the cloud issued for the gateway, if any.
+    pub assigned: Option<u64>,
+    /// Number of rollout log events read so far. This is also the highest serial number that an update can have.
+    pub index: u64,
+}
+
+/// The last reported state of every known gateway.
+#[derive(Debug, Default)]
+pub struct Fleet {
+    /// Whether reports are being read as they arrive, so that their time of receipt is known.
+    pub is_live: bool,
+    gateways: BTreeMap<GatewayName, ReportedState>,
+    /// Gateways that have reported since the last [`Fleet::take_fresh`].
+    fresh: BTreeSet<GatewayName>,
+    /// Estimated memory use of all gateways, in bytes.
+    bytes: usize,
+    /// Time of the oldest report that was read, in Unix milliseconds.
+    since_ms: Option<u64>,
+}
+
+impl Fleet {
+    /// Updates a gateway's state from its report. Fails if the report refers to an update that this cloud has not
+    /// issued yet, or if the table of gateways is full.
+    pub fn apply(&mut self, report: GatewayReport, received_ms: u64, log: LogContext) -> Result<(), ReportRejection> {
+        self.since_ms.get_or_insert(received_ms);
+        let gateway = GatewayName::from(report.gateway.as_str());
+        if let ReportBody::Decided { number, .. } = report.what
+            && number > log.index
+        {
+            return Err(ReportRejection::Ahead { number, index: log.index });
+        }
+        // Anyone who can write reports can invent gateways. A gateway with an assignment is admitted even if the table
+        // is full, or its rollout would proceed without it. The log has at most `GATEWAYS_MAX` such gateways.
+        let is_full = self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX;
+        if is_full && log.assigned.is_none() && !self.gateways.contains_key(&gateway) {
+            return Err(ReportRejection::Full);
+        }
+        let seen = self.gateways.entry(gateway.clone()).or_insert_with(|| ReportedState::new(&report, received_ms));
+        self.bytes = self.bytes.saturating_sub(seen.counted_bytes);
+        if seen.incarnation != sanitize_name(report.incarnation.clone()) {
+            // The outbox was replaced, so the results of the previous incarnation no longer apply.
+            (seen.decided, seen.lost, seen.rejected, seen.model_results) = (None, None, None, Vec::new());
+        }
+        // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
+        // gateway.
+        seen.last_seen_ms = received_ms;
+        (seen.incarnation, seen.software) = (sanitize_name(report.incarnation), sanitize_name(report.software));
+        (seen.committed, seen.trial) = (report.committed, report.trial);
+        seen.lost_record &= seen.committed.sha256.is_none();
+        let since = seen.accepted.filter(|(before, _)| Some(*before) == report.accepted).map(|(_, since)| since);
+        seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(received_ms)));
+        report.progress.into_iter().for_each(|lane| seen.record_progress(lane));
+        seen.record_process(&report.process, &report.what, received_ms);
+        match report.what {
+            ReportBody::Present { uptime_s, lanes, models, health, .. } => {
+                seen.health = health.map(|health| Box::new(health.bounded()));
+                seen.clock_offset_ms =
+                    report.at_ms.filter(|_| self.is_live).map(|at| at.wrapping_sub(received_ms).cast_signed());
+                seen.present_ms = received_ms;
+                seen.models = models.into_iter().take(MODELS_MAX).collect();
+                seen.uptime_s = uptime_s;
+                let short = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
+                seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
+            }
+            ReportBody::Leaving | ReportBody::DuplicateIdentity | ReportBody::Answer { .. } => {}
+            ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
+                let at = (AssignmentNumber::new(epoch, number), seq);
+                let reason = format_reason(reason, detail);
+                seen.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
+            }
+            ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
+                // The first report from a new trial record. The gateway retries whatever its previous record had
+                // decided.
+                if seq == 1 && outcome != Outcome::Committed && seen.committed.sha256.is_none() && !seen.lost_record {
+                    (seen.lost_record, seen.decided) = (true, None);
+                }
+                if outcome == Outcome::Fallback && reason == ConfigFailureReason::SlotDamaged.code() {
+                    seen.lost = seen.lost.max(Some(AssignmentNumber::new(epoch, number)));
+                }
+                let result =
+                    AssignmentResult { epoch, number, outcome, reason: format_reason(reason, detail), received_ms };
+                // Repeated reports arrive in any order. For the same number, a failure wins.
+                let counts = |before: &AssignmentResult| {
+                    let (is, was) = (AssignmentNumber::new(epoch, number), before.at());
+                    before.number != number || was < is || (was == is && verdict(outcome) >= verdict(before.outcome))
+                };
+                // A result for another number must not replace the result that the rollout is waiting for.
+                if log.assigned == Some(number) && seen.decided.as_ref().is_none_or(counts) {
+                    seen.decided = Some(result);
+                }
+            }
+            ReportBody::Refused { reason, detail } => {
+                seen.rejected = Some(RejectedMessage { reason: format_reason(reason, detail), received_ms });
+            }
+        }
+        self.bytes += seen.fit_into(BYTES_MAX.saturating_sub(self.bytes));
+        self.fresh.insert(gateway);
+        Ok(())
+    }
+
+    /// Adds the gateways of a snapshot, whose oldest report was from `since_ms`.
+    pub fn restore(&mut self, gateways: Vec<(GatewayName, ReportedState)>, since_ms: Option<u64>) {
+        for (gateway, seen) in gateways {
+            self.forget(&gateway);
+            self.bytes += seen.counted_bytes;
+            self.fresh.insert(gateway.clone());
+            self.gateways.insert(gateway, seen);
+        }
+        self.since_ms = self.since_ms.max(since_ms);
+    }
+
+    /// Removes and returns the gateways that have not reported for a long time, except those with an assigned
+    /// configuration or model.
+    pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&GatewayName) -> bool) -> Vec<GatewayName> {
+        let is_full = self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX;
+        let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
+        let patience_ms = millis(patience);
+        let is_silent = |seen: &ReportedState| now_ms.saturating_sub(seen.last_seen_ms) > patience_ms;
+        let gone = self.gateways.iter().filter(|(gateway, seen)| is_silent(seen) && !is_assigned(gateway));
+        let gone: Vec<GatewayName> = gone.map(|(gateway, _)| gateway.clone()).collect();
+        gone.iter().for_each(|gateway| self.forget(gateway));
+        gone
+    }
+
+    pub fn get(&self, gateway: &GatewayName) -> Option<&ReportedState> {
+        self.gateways.get(gateway)
+    }
+
+    /// Returns the gateways in name order, starting after `after`.
+    pub fn after(&self, after: Option<&GatewayName>) -> impl Iterator<Item = (&GatewayName, &ReportedState)> {
+        let from = after.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
+        self.gateways.range::<GatewayName, _>((from, std::ops::Bound::Unbounded))
+    }
+
+    /// Returns the time of the oldest report that was read. Earlier reports are no longer retained.
+    pub fn since_ms(&self) -> Option<u64> {
+        self.since_ms
+    }
+
+    pub fn len(&self) -> usize {
+        self.gateways.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.gateways.is_empty()
+    }
+
+    /// Returns the gateways that have reported since the last call.
+    pub fn take_fresh(&mut self) -> BTreeSet<GatewayName> {
+        std::mem::take(&mut self.fresh)
+    }
+
+    /// Marks every gateway as having just reported, so that a new controller processes all of them.
+    pub fn mark_all_fresh(&mut self) {
+        self.fresh = self.gateways.keys().cloned().collect();
+    }
+
+    /// Keeps a gateway online although one of its machines has stopped.
+    pub fn ignore_stop(&mut self, gateway: &GatewayName) {
+        if let Some(seen) = self.gateways.get_mut(gateway) {
+            seen.stopped = false;
+        }
+    }
+
+    /// Marks a known gateway as having just reported.
+    pub fn mark_fresh(&mut self, gateway: &GatewayName) {
+        if self.gateways.contains_key(gateway) {
+            self.fresh.insert(gateway.clone());
+        }
+    }
+
+    /// Removes a gateway that is permanently gone.
+    pub fn forget(&mut self, gateway: &GatewayName) {
+        self.bytes = self.bytes.saturating_sub(self.gateways.remove(gateway).map_or(0, |seen| seen.counted_bytes));
+        self.fresh.remove(gateway);
+    }
+}
+
+impl ReportedState {
+    /// Returns whether several running machines use this gateway's name.
+    pub fn has_duplicate_identity(&self, now_ms: u64) -> bool {
+        self.processes.concurrent(now_ms) > 1
+    }
+
+    fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {
+        Self { first_seen_ms, committed: report.committed, ..Self::default() }
+    }
+
+    /// Records that `process` has reported, and when its next report is due.
+    fn record_process(&mut self, process: &str, what: &ReportBody, received_ms: u64) {
+        if let ReportBody::Present { next_s, .. } = *what {
+            self.next_s = next_s.min(NEXT_S_MAX);
+        }
+        self.processes.record(process, what, received_ms, self.next_s);
+        self.stopped = matches!(what, ReportBody::Leaving) && self.processes.concurrent(received_ms) == 0;
+    }
+
+    /// Keeps only what rollouts need if the record is larger than `room`. Returns its size in bytes.
+    fn fit_into(&mut self, room: usize) -> usize {
+        if self.bytes() > room {
+            (self.lanes, self.models, self.model_results, self.health, self.progress) = Default::default();
+        }
+        self.counted_bytes = self.bytes();
+        self.counted_bytes
+    }
+
+    fn record_progress(&mut self, mut progress: LaneProgress) {
+        let newest = |progress: &LaneProgress| progress.runs.last().map(|run| run.id.clone());
+        let of_lane: Vec<_> = (0..self.progress.len()).filter(|at| self.progress[*at].lane == progress.lane).collect();
+        if let Some(same_run) = of_lane.iter().find(|at| newest(&self.progress[**at]) == newest(&progress)) {
+            progress.complete_from(self.progress.remove(*same_run));
+        } else if of_lane.len() >= RUNS_KEPT || self.progress.len() >= RUNS_KEPT * LANES_MAX {
+            self.progress.remove(of_lane.first().copied().unwrap_or(0));
+        }
+        self.progress.reserve_exact(1);
+        self.progress.push(progress);
+    }
+
+    /// Records the outcome that the gateway reported for a model version. Reports can repeat and arrive in any order.
+    ///
+    /// Outdated reports are ignored. For each model only the newest assignment counts, because it covers all versions.
+    /// For each version only the newest report counts.
+    fn record_model_result(&mut self, result: ReportedModel) {
+        let is_past = |before: &ReportedModel| before.name == result.name && before.at.0 > result.at.0;
+        if self.model_results.iter().any(is_past) {
+            return;
+        }
+        self.model_results.retain(|before| before.name != result.name || before.at.0 == result.at.0);
+        let is_same = |before: &&mut ReportedModel| before.name == result.name && before.version == result.version;
+        match self.model_results.iter_mut().find(is_same) {
+            Some(before) if before.at <= result.at => *before = result,
+            Some(_) => {}
+            None => {
+                if self.model_results.len() >= MODELS_MAX
+                    && let Some(oldest) =
+                        (0..self.model_results.len()).min_by_key(|n| self.model_results.get(*n).map(|told| told.at))
+                {
+                    self.model_results.remove(oldest);
+                }
+                self.model_results.push(result);
+            }
+        }
+    }
+
+    /// Estimates this record's memory use in bytes. The estimate is also an upper bound for its size in an API
+    /// response.
+    pub fn bytes(&self) -> usize {
+        /// Fixed overhead per gateway: the struct, its map entry and its JSON field names.
+        const RECORD: usize = 1024;
+        /// Overhead per list item: the string header and numeric fields.
+        const ITEM: usize = 64;
+        let lanes: usize = self.lanes.iter().map(|lane| lane.name.len() + ITEM).sum();
+        // Includes the model's scores.
+        let models: usize = self.models.iter().map(|model| model.name.as_str().len() + 6 * ITEM).sum();
+        let results: usize =
+            self.model_results.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
+        let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
+            + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
+        let health = self.health.as_ref().map_or(0, |health| health.bytes());
+        let of_lane = |lane: &LaneProgress| {
+            let runs = lane.runs.iter().map(|run| run.id.len() + run.after.as_ref().map_or(0, String::len));
+            let texts = runs.chain(lane.losses.iter().map(|loss| loss.reason.len())).chain([lane.lane.len()]);
+            texts.map(|bytes| bytes + ITEM).sum::<usize>()
+        };
+        let lanes = lanes + self.progress.iter().map(of_lane).sum::<usize>();
+        RECORD + health + lanes + models + results + reasons + self.incarnation.len() + self.software.len()
+    }
+
+    /// Returns whether the gateway is online: not stopped, and seen within `present_ms` or twice its announced report
+    /// interval.
+    pub fn is_present(&self, now_ms: u64, present_ms: u64) -> bool {
+        let patience = present_ms.max(self.next_s.saturating_mul(2_000));
+        !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= patience
+    }
+
+    /// Returns the success or failure of each configuration update that the gateway has reported on.
+    ///
+    /// A gateway that runs the new configuration counts as successful, even if its result report was missed.
+    ///
+    /// Only the trust bundle's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
+    pub fn verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> + use<> {
+        let report = |number, verdict, reason| rollout::GatewayVerdict {
+            gateway: gateway.clone(),
+            number,
+            model: None,
+            verdict,
+            reason,
+        };
+        let of_epoch = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
+        let decided = of_epoch.and_then(|decided| {
+            let verdict = verdict(decided.outcome)?;
+            let reason = if verdict == Verdict::Failure { decided.reason.clone() } else { String::new() };
+            Some(report(decided.number, verdict, reason))
+        });
+        let has_failed =
+            |number| matches!(of_epoch, Some(d) if d.number == number && verdict(d.outcome) == Some(Verdict::Failure));
+        let number = self.committed.number;
+        let runs = (number > 0 && self.committed.epoch == epoch && !has_failed(number))
+            .then(|| report(number, Verdict::Success, String::new()));
+        decided.into_iter().chain(runs)
+    }
+
+    /// Returns the success or failure of each model version deployed to the gateway.
+    ///
+    /// Updates that were signed under a different `epoch` are ignored.
+    pub fn model_verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> {
+        let of_epoch = self.model_results.iter().filter(move |result| result.at.0.epoch == epoch);
+        of_epoch.filter_map(move |result| {
+            let (verdict, mode) = match result.outcome {
+                ModelOutcome::Fetched => return None,
+                ModelOutcome::Active => (Verdict::Success, Some(Mode::Active)),
+                ModelOutcome::Shadowing => (Verdict::Success, Some(Mode::Shadow)),
+                ModelOutcome::Off => (Verdict::Success, Some(Mode::Off)),
+                ModelOutcome::Reverted | ModelOutcome::Refused => (Verdict::Failure, None),
+            };
+            let model = Some(VerdictModel { name: result.name.clone(), version: result.version, mode });
+            let (number, reason) = (result.at.0.n, result.reason.clone());
+            Some(rollout::GatewayVerdict { gateway: gateway.clone(), number, model, verdict, reason })
+        })
+    }
+
+    /// Returns whether the gateway and the cloud associate different configurations with update `number`.
+    ///
+    /// This happens if the cloud lost its rollout log and reuses numbers.
+    pub fn has_other_document(&self, number: AssignmentNumber, target: Option<Sha256Digest>) -> bool {
+        [Some(self.committed), self.trial]
+            .into_iter()
+            .flatten()
+            .any(|has| has.assignment_number() == number && has.sha256 != target)
+    }
+
+    /// Returns whether the gateway lost its stored configuration and then failed to apply the latest one.
+    ///
+    /// Updates that were signed under a different `epoch` are ignored.
+    pub fn has_lost_everything(&self, epoch: u64) -> bool {
+        let has_failed = |decided: &AssignmentResult| {
+            decided.epoch == epoch && matches!(decided.outcome, Outcome::Reverted | Outcome::Refused)
+        };
+        self.lost_record && self.trial.is_none() && self.decided.as_ref().is_some_and(has_failed)
+    }
+
+    /// Returns the serial number of the newest configuration update that the gateway is known to have received.
+    pub fn number(&self) -> AssignmentNumber {
+        let decided = self.decided.as_ref().map_or(AssignmentNumber::default(), AssignmentResult::at);
+        self.committed
+            .assignment_number()
+            .max(self.trial.map_or(AssignmentNumber::default(), |trial| trial.assignment_number()))
+            .max(decided)
+    }
+}
+
+impl AssignmentResult {
+    pub fn at(&self) -> AssignmentNumber {
+        AssignmentNumber::new(self.epoch, self.number)
+    }
+}
+
+fn verdict(outcome: Outcome) -> Option<Verdict> {
+    match outcome {
+        Outcome::Committed => Some(Verdict::Success),
+        Outcome::Reverted | Outcome::Refused | Outcome::Fallback => Some(Verdict::Failure),
+        Outcome::Superseded => None,
+    }
+}
+
+fn format_reason(code: String, detail: String) -> String {
+    match (code.is_empty(), detail.is_empty()) {
+        (false, false) => sanitize(format!("{code}: {detail}")),
+        (true, _) => sanitize(detail),
+        (false, true) => sanitize(code),
+    }
+}
+
+/// Truncates untrusted text to [`TEXT_MAX`] bytes and replaces control characters with spaces.
+pub fn sanitize(text: String) -> String {
+    sanitize_to(text, TEXT_MAX)
+}
+
+fn sanitize_name(text: String) -> String {
+    sanitize_to(text, NAME_MAX)
+}
+
+fn sanitize_to(mut text: String, bytes_max: usize) -> String {
+    if text.len() > bytes_max {
+        text = shorten(&text, bytes_max).into_owned();
+    }
+    if text.chars().any(char::is_control) {
+        // JSON would escape each control character as six bytes.
+        text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    }
+    // Free the capacity of the truncated part.
+    text.shrink_to_fit();
+    text
+}
+
+#[cfg(test)]
+mod tests;

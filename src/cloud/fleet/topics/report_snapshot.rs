@@ -1,0 +1,160 @@
+//! Saves what the reports have told this process, so that a start verifies only the reports after that.
+//!
+//! Each partition of the reports has a file, which is a cache. A process reads all retained reports if it is missing or
+//! damaged, or if the broker no longer has what it was made from.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+use crate::fleet::state::ControlState;
+use crate::fleet::state::reports::ReportedState;
+use crate::fleet::state::reports::keys::KeyConflict;
+use crate::fleet::state::rollout::GatewayName;
+use crate::fleet::{Control, REPORTS, SharedState};
+use crate::topics::Bookmark;
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::{files, quarantine};
+use tidegate_fleet::artifact::PublicKey;
+use tidegate_fleet::artifact::request::AnswerPart;
+
+/// A snapshot is due after as many reports as a partition has gateways, but at least this many. Saving then costs about a
+/// tenth of what verifying them has.
+const REPORTS_MIN: usize = 1000;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The last report that it covers.
+    pub last_report: Bookmark,
+    /// The ID and length of the rollout log, and the number of records in the keys topic, at that time.
+    log: Option<String>,
+    log_index: u64,
+    records: u64,
+    since_ms: Option<u64>,
+    gateways: Vec<Gateway>,
+    answers: Vec<(GatewayName, String, AnswerPart)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Gateway {
+    name: GatewayName,
+    /// The key that has signed its reports.
+    key: PublicKey,
+    conflict: Option<KeyConflict>,
+    reported: ReportedState,
+}
+
+impl Snapshot {
+    fn of(state: &ControlState, partition: usize, last_report: Bookmark) -> Self {
+        let is_own = |name: &GatewayName| state.members.shard(name).reports_partition() == partition;
+        let gateway = |(name, reported): (&GatewayName, &ReportedState)| {
+            let (key, conflict) = (state.members.key(name)?.clone(), state.keys.conflict(name).cloned());
+            Some(Gateway { name: name.clone(), key, conflict, reported: reported.clone() })
+        };
+        Self {
+            last_report,
+            log: state.rollouts.log().map(str::to_owned),
+            log_index: state.rollouts.index(),
+            records: state.records,
+            since_ms: state.fleet.since_ms(),
+            gateways: state.fleet.after(None).filter(|(name, _)| is_own(name)).filter_map(gateway).collect(),
+            answers: state.answers.all().into_iter().filter(|(name, ..)| is_own(name)).collect(),
+        }
+    }
+
+    /// Returns whether the rollout log and the keys in `state` continue those that the snapshot was made with.
+    pub fn fits(&self, state: &ControlState) -> bool {
+        let is_same_log = self.log.is_none() || self.log.as_deref() == state.rollouts.log();
+        is_same_log && self.log_index <= state.rollouts.index() && self.records <= state.records
+    }
+
+    /// Adds the gateways whose keys still count to `state`, and queues their progress for the audit.
+    pub fn restore(self, state: &mut ControlState) {
+        let mut gateways = Vec::new();
+        for Gateway { name, key, conflict, reported } in self.gateways {
+            let is_same = state.excluded_at.get(&name).is_none_or(|record| *record <= self.records)
+                && state.members.key(&name) == Some(&key);
+            if is_same && state.keys.check(&state.members, &name, &key, reported.last_seen_ms).is_ok() {
+                conflict.into_iter().for_each(|conflict| state.keys.restore_conflict(name.clone(), conflict));
+                state.progress.extend(reported.progress.iter().map(|lane| (name.to_string(), lane.clone())));
+                gateways.push((name, reported));
+            }
+        }
+        state.fleet.restore(gateways, self.since_ms);
+        for (gateway, id, part) in self.answers.into_iter().filter(|(gateway, ..)| state.fleet.get(gateway).is_some()) {
+            state.answers.add(gateway, id, part);
+        }
+    }
+
+    /// Blocks on disk I/O.
+    pub fn load(path: &Path) -> Option<Self> {
+        match File::open(path).and_then(decode) {
+            Ok(snapshot) => return Some(snapshot),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            // It may hold the last report of a gateway that has been offline for longer than the broker retains it.
+            Err(error) => quarantine::keep(path, error),
+        }
+        None
+    }
+
+    /// The file is private, because answers hold the logs of gateways.
+    fn save(&self, path: &Path) -> io::Result<()> {
+        path.parent().map_or(Ok(()), files::create_dir_durable)?;
+        files::replace_private(path, &encode(self)?, 0o600)
+    }
+}
+
+/// Returns the file of a partition. The first number in its name is the version of the format.
+pub fn path(dir: &Path, partition: usize) -> PathBuf {
+    dir.join(format!("reports-1.{partition}.json.zst"))
+}
+
+/// Returns compressed JSON with a checksum.
+pub fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
+    encoder.include_checksum(true)?;
+    let mut json = BufWriter::new(encoder);
+    serde_json::to_writer(&mut json, value)?;
+    json.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
+}
+
+pub fn decode<T: DeserializeOwned>(bytes: impl io::Read) -> io::Result<T> {
+    Ok(serde_json::from_reader(BufReader::new(zstd::Decoder::new(bytes)?))?)
+}
+
+/// Saves a snapshot whenever one is due, until `stop` is canceled.
+pub async fn run(control: Control, stop: CancellationToken) {
+    let log = LogThrottle::default();
+    while stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+        let Some((partition, snapshot)) = take_if_due(&mut control.lock()) else { continue };
+        let file = path(&control.0.snapshot_dir, partition);
+        let path = file.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || snapshot.save(&path)).await
+            && log.should_log("")
+        {
+            let file = file.display();
+            tracing::warn!(%file, %error, "cannot save the reports, so the next start is slower; check models.dir");
+        }
+    }
+}
+
+/// Takes a snapshot of the partition with the most unsaved reports.
+fn take_if_due(shared: &mut SharedState) -> Option<(usize, Snapshot)> {
+    let (&partition, &(reports, last)) = shared.unsaved_reports.iter().max_by_key(|(_, (reports, _))| reports)?;
+    // A process that cannot read the log or the keys has misjudged reports.
+    let is_sound = shared.state.unknown_event.is_none() && shared.state.newer_record.is_none();
+    let gateways = shared.state.fleet.len() / (shared.topics.len() - REPORTS - 1).max(1);
+    if !is_sound || !shared.progress(REPORTS).is_read || reports < REPORTS_MIN.max(gateways) {
+        return None;
+    }
+    shared.unsaved_reports.remove(&partition);
+    Some((partition, Snapshot::of(&shared.state, partition, last)))
+}
