@@ -270,22 +270,22 @@ export const token = {
 export let serverNow = Date.now();
 
 /**
- * Fetches JSON from `path`. If `order` is given, sends it as the body of a POST.
+ * Fetches JSON from `path`. If `body` is given, sends it as the body of a POST.
  * @template {string} Url
  * @template [Body=never]
  * @param {Url} path
- * @param {Body} [order]
+ * @param {Body} [body]
  * @param {string} [method]
  * @returns {Promise<Answer<Url, Body>>}
  */
-export async function ask(path, order, method = order ? "POST" : "GET") {
+export async function ask(path, body, method = body ? "POST" : "GET") {
   /** @type {Record<string, string>} */
   const headers = { accept: "application/json" };
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
   /** @type {RequestInit} */
   const request = { method, headers, cache: "no-store", credentials: "omit", signal: AbortSignal.timeout(PATIENCE_MS) };
-  if (order) {
-    request.body = JSON.stringify(order);
+  if (body) {
+    request.body = JSON.stringify(body);
     headers["content-type"] = "application/json";
   }
   let answer, text;

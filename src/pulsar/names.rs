@@ -94,7 +94,7 @@ pub fn leader_topic(tenant: &str) -> String {
 
 /// Returns the topic with the audit log of operator actions, which records who requested each change and its result.
 pub fn operator_log_topic(tenant: &str) -> String {
-    format!("persistent://{tenant}/{ROLLOUTS}/orders")
+    format!("persistent://{tenant}/{ROLLOUTS}/operator-log")
 }
 
 /// Returns the topic through which cloud processes ask the one that keeps the history.

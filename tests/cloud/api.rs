@@ -452,7 +452,7 @@ async fn cloud_api_rejects_bad_requests_without_waiting_for_body() {
     assert_eq!(ask("POST", "/v1/rollouts", ""), 415);
     assert_eq!(ask("POST", "/v1/documents", json), 413);
     assert_eq!(ask("POST", "/v1/rollouts/x/dance", json), 404);
-    assert_eq!(ask("POST", "/v1/history", json), 405);
+    assert_eq!(ask("POST", "/v1/rollout-log", json), 405);
     assert_eq!(ask("GET", "/v1/rollouts", ""), 503, "the log cannot be read");
     assert_eq!(ask("DELETE", "/v1/gateways/press-7", ""), 503);
     assert_eq!(ask("GET", "/healthz", ""), 200);

@@ -224,7 +224,7 @@ fn health_probes_reveal_no_details_of_failing_disk() {
 #[test]
 fn cloud_api_rejects_json_arrays_and_replay_requests_that_select_nothing() {
     let cloud = Server::cloud("");
-    let orders = [
+    let requests = [
         ("/v1/replays", "[]", 400),
         ("/v1/replays", r#"["telemetry"]"#, 400),
         ("/v1/rollouts/r/abort", "[]", 400),
@@ -237,7 +237,7 @@ fn cloud_api_rejects_json_arrays_and_replay_requests_that_select_nothing() {
     ];
     // Each answer waits for the operator log, whose broker is unreachable.
     std::thread::scope(|scope| {
-        for (path, body, expected) in orders {
+        for (path, body, expected) in requests {
             let cloud = &cloud;
             scope.spawn(move || {
                 let (status, answer) = cloud.local(&format!("POST {path}"), &cloud.local_token(), body);

@@ -3,7 +3,7 @@
 mod apply;
 mod check;
 mod diff;
-mod history;
+mod log;
 mod push;
 mod rollback;
 mod show;
@@ -32,7 +32,7 @@ To push a configuration document to gateways:
   tidegate gateways list           lists the gateways and what each one runs
   tidegate config push press.signed --group plant-7 --wait
   tidegate config show --gateway press-7
-  tidegate config history --gateway press-7";
+  tidegate config log --gateway press-7";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
@@ -62,8 +62,8 @@ pub enum ConfigCommand {
     #[command(after_long_help = rollback::AFTER)]
     Rollback(Box<rollback::Args>),
     /// Show who changed which configuration, and when
-    #[command(after_long_help = history::AFTER)]
-    History(history::Args),
+    #[command(after_long_help = log::AFTER)]
+    Log(log::Args),
 }
 
 pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
@@ -76,7 +76,7 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
         ConfigCommand::Apply(args) => apply::run(args)?,
         ConfigCommand::Show(args) => show::run(args)?,
         ConfigCommand::Rollback(args) => rollback::run(args)?,
-        ConfigCommand::History(args) => history::run(args)?,
+        ConfigCommand::Log(args) => log::run(args)?,
     };
     print(&out);
     Ok(())

@@ -188,14 +188,14 @@ mod tests {
     /// Returns whether a rollout of `plan` continues after `failed` of its ten gateways fail in one wave.
     fn goes_on(plan: RolloutPlan, failed: usize) -> bool {
         let mut state = Rollouts::default();
-        let order = |state: &mut Rollouts, what: EventKind| {
+        let append = |state: &mut Rollouts, what: EventKind| {
             let event = Event { at_ms: 0, by: Author::Operator { name: "anna".into() }, what };
             state.apply(&event).unwrap()
         };
         let (rollout, reason, audience) = (RolloutId::from("r"), String::new(), Audience::default());
         let gateways = (0..10).map(|n| GatewayName::from(format!("press-{n}"))).collect();
         let id = rollout.clone();
-        order(
+        append(
             &mut state,
             EventKind::Created {
                 layer: None,
@@ -208,13 +208,13 @@ mod tests {
                 rollback: false,
             },
         );
-        order(&mut state, EventKind::Enrolled { rollout: id.clone(), gateways });
-        let given = order(&mut state, EventKind::Started { rollout: id });
+        append(&mut state, EventKind::Enrolled { rollout: id.clone(), gateways });
+        let given = append(&mut state, EventKind::Started { rollout: id });
         let number = state.index();
         let fails =
             |gateway| GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, reason: String::new() };
         let reports = given.into_iter().take(failed).map(fails).collect();
-        order(&mut state, EventKind::Reported { reports });
+        append(&mut state, EventKind::Reported { reports });
         state.decide(0).is_empty()
     }
 

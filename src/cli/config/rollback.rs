@@ -115,7 +115,7 @@ fn document(cloud: &CloudClient, to: &str) -> Result<Value, CliError> {
     match found.as_slice() {
         [one] => Ok(one["sha256"].clone()),
         [] => Err(CliError::usage(format!(
-            "--to {to}: no such document; `tidegate config history` lists the pushed versions"
+            "--to {to}: no such document; `tidegate config log` lists the pushed versions"
         ))),
         several => {
             let digests: Vec<&str> = several.iter().filter_map(|known| known["sha256"].as_str()).collect();

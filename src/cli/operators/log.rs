@@ -42,9 +42,9 @@ pub fn run(args: &OperatorLogArgs) -> Result<String, CliError> {
     if entries.is_empty() {
         return Ok("the operator log is empty\n".to_owned());
     }
-    let row = |order: &Value| {
-        let word = |key: &str| order[key].as_str().unwrap_or("-").to_owned();
-        vec![word("at"), word("by"), word("from"), order["status"].to_string(), word("order"), word("what")]
+    let row = |entry: &Value| {
+        let word = |key: &str| entry[key].as_str().unwrap_or("-").to_owned();
+        vec![word("at"), word("by"), word("from"), entry["status"].to_string(), word("request"), word("what")]
     };
     Ok(table(&["TIME", "BY", "FROM", "RESULT", "REQUEST", "DETAILS"], &entries.iter().map(row).collect::<Vec<_>>()))
 }

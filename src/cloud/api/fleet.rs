@@ -10,7 +10,7 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary, typed};
 use super::{AuthorizedRequest, no_handler};
-use crate::fleet::requests::commands::{ActionOrder, CommandRequest};
+use crate::fleet::requests::commands::{ActionRequest, CommandRequest};
 use crate::fleet::rollouts::operator_requests::{RequestError, RolloutActionRequest, RolloutRequest};
 use crate::fleet::state::is_gateway;
 use crate::fleet::state::rollout::GatewayName;
@@ -90,9 +90,9 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
                 .ok_or_else(|| Problem::not_found(format!("there is no rollout {id:?}")))?;
             Ok(json(StatusCode::OK, &view))
         }
-        ["history"] => {
+        ["rollout-log"] => {
             require_loaded(control, LOG)?;
-            Ok(json(StatusCode::OK, &control.history(query.get("gateway"), query.limit()?)))
+            Ok(json(StatusCode::OK, &control.rollout_log(query.get("gateway"), query.limit()?)))
         }
         _ => Err(no_handler(request)),
     }
@@ -117,17 +117,17 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
             Ok(json_with_summary(StatusCode::CREATED, &json!({ "version": list.version }), about))
         }
         ("POST", ["gateways", gateway, "requests"]) => {
-            let order: ActionOrder = parse_json(body)?;
-            let about = order.action.describe();
-            let (id, expires) = Box::pin(control.request(gateway, order, by)).await?;
+            let asked: ActionRequest = parse_json(body)?;
+            let about = asked.action.describe();
+            let (id, expires) = Box::pin(control.request(gateway, asked, by)).await?;
             let answer = json!({ "id": id, "expires": expires.to_string() });
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
         ("POST", ["rollouts"]) => {
-            let order: RolloutRequest = parse_json(body)?;
-            let (is_new, warnings) = Box::pin(control.create(&order, by)).await?;
-            let answer = json!({ "rollout": control.rollout(&order.id, usize::MAX), "warnings": warnings });
-            Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", order.id)))
+            let rollout: RolloutRequest = parse_json(body)?;
+            let (is_new, warnings) = Box::pin(control.create(&rollout, by)).await?;
+            let answer = json!({ "rollout": control.rollout(&rollout.id, usize::MAX), "warnings": warnings });
+            Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", rollout.id)))
         }
         ("POST", ["rollouts", id, action]) => {
             let act: RolloutActionRequest =
@@ -136,9 +136,9 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
             Ok(json_with_summary(StatusCode::OK, &json!({ "rollout": control.rollout(id, usize::MAX) }), act.reason))
         }
         ("POST", ["gateways", gateway, "devices", device, "commands"]) => {
-            let order: CommandRequest = parse_json(body)?;
-            let about = format!("command {}", order.name);
-            let (id, expires) = Box::pin(control.command((gateway, device), order, by)).await?;
+            let command: CommandRequest = parse_json(body)?;
+            let about = format!("command {}", command.name);
+            let (id, expires) = Box::pin(control.command((gateway, device), command, by)).await?;
             let answer = json!({ "id": id, "expires": expires.to_string() });
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }

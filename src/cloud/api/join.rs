@@ -37,8 +37,7 @@ pub async fn handle(
         }
         ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &json!({ "items": control.tokens().await? }))),
         ("POST", ["join-tokens"]) => {
-            let order = parse_json(body)?;
-            let token = control.create_token(&order, request.by).await?;
+            let token = control.create_token(&parse_json(body)?, request.by).await?;
             Ok(json_with_summary(StatusCode::CREATED, &token, token.summary()))
         }
         ("DELETE", ["join-tokens", id]) => {

@@ -320,11 +320,11 @@ async fn respond<B: Buf + Send + 'static>(
     // Run changes in a separate task. hyper drops the response future when the client disconnects, and a change must
     // not stop halfway.
     let (sender, receiver) = oneshot::channel();
-    let order = async move {
+    let change = async move {
         // The client may have disconnected.
         let _ = sender.send(answered.await);
     };
-    tasks.spawn_contained("order", run_until_shutdown(tasks.stopping().clone(), order));
+    tasks.spawn_contained("operator request", run_until_shutdown(tasks.stopping().clone(), change));
     receiver.await.unwrap_or_else(|_| {
         let text = "the process stopped or failed before the result of the request was known; check the current state \
              before you retry";
@@ -339,7 +339,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let is_starting = || match path {
         ["models" | "in-use", ..] => shared.models.is_starting() || shared.control.is_starting(),
-        ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "history", ..] => {
+        ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             shared.control.is_starting()
         }
         _ => false,
@@ -385,7 +385,7 @@ async fn dispatch<B: Buf>(
             Box::pin(history::handle(shared, authorized, &body.bytes)).await
         }
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
-        ["gateways" | "device-lists" | "documents" | "rollouts" | "history", ..] => {
+        ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await
         }
         _ => get(shared, request, authorized),

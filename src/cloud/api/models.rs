@@ -37,10 +37,10 @@ pub async fn handle(models: &Models, request: &AuthorizedRequest<'_>, body: &[u8
     }
 }
 
-async fn assign(models: &Models, name: &str, order: &AssignRequest, by: &str) -> Result<Response, Problem> {
-    let model = models.resolve_version(name, order.version, order.mode)?;
+async fn assign(models: &Models, name: &str, request: &AssignRequest, by: &str) -> Result<Response, Problem> {
+    let model = models.resolve_version(name, request.version, request.mode)?;
     let (version, mode) = (model.version, model.mode.text());
-    let given = models.control().assign_model(model, order, by).await?;
+    let given = models.control().assign_model(model, request, by).await?;
     let gateways: Vec<&str> = given.gateways.iter().take(GATEWAYS_SHOWN).map(|gateway| gateway.as_str()).collect();
     let answer = serde_json::json!({
         "name": name,
@@ -53,13 +53,13 @@ async fn assign(models: &Models, name: &str, order: &AssignRequest, by: &str) ->
     Ok(json_with_summary(StatusCode::OK, &answer, format!("version {version}, {mode}")))
 }
 
-async fn roll_out(models: &Models, name: &str, order: ModelRolloutRequest, by: &str) -> Result<Response, Problem> {
-    let model = models.resolve_version(name, order.version, order.mode)?;
+async fn roll_out(models: &Models, name: &str, request: ModelRolloutRequest, by: &str) -> Result<Response, Problem> {
+    let model = models.resolve_version(name, request.version, request.mode)?;
     let (version, mode, control) = (model.version, model.mode.text(), models.control());
-    let order = order.into_request(model);
-    let (is_new, warnings) = control.create(&order, by).await?;
-    let answer = serde_json::json!({ "rollout": control.rollout(&order.id, usize::MAX), "warnings": warnings });
-    let about = format!("rollout {}: version {version}, {mode}", order.id);
+    let request = request.into_request(model);
+    let (is_new, warnings) = control.create(&request, by).await?;
+    let answer = serde_json::json!({ "rollout": control.rollout(&request.id, usize::MAX), "warnings": warnings });
+    let about = format!("rollout {}: version {version}, {mode}", request.id);
     Ok(json_with_summary(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &answer, about))
 }
 

@@ -19,10 +19,10 @@ use crate::fleet::joining::gateway_changes::{
 };
 use crate::fleet::models::assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::views::VersionView;
-use crate::fleet::requests::commands::{ActionOrder, CommandRequest};
+use crate::fleet::requests::commands::{ActionRequest, CommandRequest};
 use crate::fleet::rollouts::operator_requests::{RolloutActionRequest, RolloutRequest};
 use crate::fleet::views::gateway::GatewayView;
-use crate::fleet::views::{DocumentView, HistoryView, RolloutView};
+use crate::fleet::views::{DocumentView, RolloutLogView, RolloutView};
 use crate::history::query::{Chart, DevicePage, EventPage};
 use crate::replay::{ReplayRequest, ReplayView};
 use tidegate_common::openapi::{self, AddSchema, content, reference};
@@ -76,7 +76,7 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("DELETE /v1/alerts/silences/{silence}", "Ends a silence", "", "200 Silence"),
     ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
     ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 OperatorLog"),
-    ("GET /v1/history", "Lists the history of rollouts and assignments, newest first", "", "200 History"),
+    ("GET /v1/rollout-log", "Lists the events of the rollout log, newest first", "", "200 RolloutLog"),
     ("GET /v1/gateways", "Lists the gateways, ordered by name", "", "200 GatewayPage"),
     ("GET /v1/gateways/{gateway}", "Returns a gateway's reported state and assignment", "", "200 Gateway"),
     (
@@ -129,7 +129,7 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     (
         "POST /v1/gateways/{gateway}/requests",
         "Asks a gateway for a diagnosis, or restarts it",
-        "ActionOrder",
+        "ActionRequest",
         "201 SentCommand",
     ),
     (
@@ -245,11 +245,11 @@ fn schemas() -> Map<String, Value> {
     let requests: &[AddSchema] = schema_types! {
         ActionRequest, CommandRequest, RolloutRequest, RolloutActionRequest, AssignRequest,
         ModelRolloutRequest, ReplayRequest, JoinTokenRequest, ApproveRequest, ReplaceRequest, SetRequest,
-        ActionOrder, super::history::SilenceRequest,
+        ActionRequest, super::history::SilenceRequest,
     };
     let responses: &[AddSchema] = schema_types! {
         Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
-        HistoryView, GatewayPage, GatewayChange, SentCommand, DocumentPage, Envelope, StoredDocument,
+        RolloutLogView, GatewayPage, GatewayChange, SentCommand, DocumentPage, Envelope, StoredDocument,
         RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
         Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList, crate::fleet::views::in_use::InUse,
         Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,

@@ -38,7 +38,8 @@ struct OperatorLogEntry {
     at: String,
     by: String,
     from: IpAddr,
-    order: String,
+    /// The method and the path.
+    request: String,
     status: u16,
     /// Details of the requested change, or the reason why the request was rejected.
     what: String,
@@ -120,14 +121,14 @@ impl OperatorLog {
             at: Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string(),
             by: by.to_owned(),
             from: request.peer.from,
-            order: cut(&format!("{} {}", request.method, request.path.as_str())),
+            request: cut(&format!("{} {}", request.method, request.path.as_str())),
             status: status.as_u16(),
             what: cut(what),
         };
-        tracing::info!(by, from = %line.from, order = line.order, status = line.status, what = line.what, "an operator requested a change");
+        tracing::info!(by, from = %line.from, request = line.request, status = line.status, what = line.what, "an operator requested a change");
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(&line).unwrap_or_default().into();
-        let message = OutgoingMessage { key: "order".to_owned(), properties: Vec::new(), payload };
+        let message = OutgoingMessage { key: "request".to_owned(), properties: Vec::new(), payload };
         match tokio::time::timeout(WRITE_MAX, self.0.writer.write(message)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

@@ -89,7 +89,7 @@ pub static ROUTES: &[Route] = &[
     change(Operator, "DELETE", "/v1/alerts/silences/{silence}", BodyKind::Nothing),
     open(OPERATOR),
     view("/v1/operator-log", &["limit"]),
-    view("/v1/history", &["gateway", "limit"]),
+    view("/v1/rollout-log", &["gateway", "limit"]),
     // A gateway's request proves itself, with a signature.
     Route { role: Guest, ..view(join::PATH, &["bundle"]) },
     change(Guest, "POST", join::PATH, BodyKind::Json(JOIN_BYTES_MAX)),

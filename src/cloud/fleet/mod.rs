@@ -2,7 +2,7 @@
 //! process.
 //!
 //! ```text
-//!  operators ─ api ──► requests ─► writer ─► rollouts/config ────► reader ─► state (Rollouts, History)
+//!  operators ─ api ──► requests ─► writer ─► rollouts/config ────► reader ─► state (Rollouts, RecentChanges)
 //!                          └─────► writer ─► rollouts/documents ─► reader ─► state (Documents)     ▲ every process
 //!  gateways ─ api ──► joining ───► writer ─► rollouts/keys ──────► reader ─► state (Members)       │ has all state
 //!                                            reports/gateways-… ────► reader ─► state (Fleet)         ▼

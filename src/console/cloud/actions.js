@@ -60,14 +60,14 @@ export const explain = (error) =>
  * @param {Confirmation} confirmation
  */
 export function confirm({ title, text, label, danger, fields = [], send }) {
-  const [dialog, give, answer] = [$("order-form"), $("order-give"), $("order-answer")];
+  const [dialog, give, answer] = [$("request-form"), $("request-send"), $("request-answer")];
   const form = dialog.querySelector("form");
-  show($("order-title"), title);
-  show($("order-text"), text);
-  $("order-fields").replaceChildren(...fields);
+  show($("request-title"), title);
+  show($("request-text"), text);
+  $("request-fields").replaceChildren(...fields);
   answer.replaceChildren();
   Object.assign(give, { textContent: label, className: danger ? "danger" : "", disabled: false, hidden: !send });
-  Object.assign($("order-cancel"), { textContent: send ? "Cancel" : "Close", onclick: () => dialog.close() });
+  Object.assign($("request-cancel"), { textContent: send ? "Cancel" : "Close", onclick: () => dialog.close() });
   form.onsubmit = async (event) => {
     event.preventDefault();
     give.disabled = true;
@@ -78,7 +78,7 @@ export function confirm({ title, text, label, danger, fields = [], send }) {
       );
       if (!result) dialog.close();
       show(answer, /** @type {Child} */ (result));
-      [give.hidden, $("order-cancel").textContent] = [true, "Close"];
+      [give.hidden, $("request-cancel").textContent] = [true, "Close"];
     } catch (error) {
       show(answer, explain(error));
       give.disabled = false;

@@ -11,7 +11,7 @@ import { gateway } from "./gateway.js";
 import { models } from "./models.js";
 import { rollout, rollouts } from "./rollouts.js";
 import { events } from "./events.js";
-import { audit, history } from "./records.js";
+import { audit, rolloutLog } from "./records.js";
 
 const EVERY_MS = 5000;
 
@@ -36,7 +36,7 @@ const PAGES = {
   rollouts: either(rollouts, rollout),
   events,
   audit,
-  history,
+  changes: rolloutLog,
 };
 
 /**
@@ -136,7 +136,7 @@ async function look() {
 function leave(next) {
   page?.stop?.();
   page = next;
-  $("order-form").close();
+  $("request-form").close();
   $("view").replaceChildren();
   $("token").textContent = token.get() ? "Sign out" : "Sign in";
 }

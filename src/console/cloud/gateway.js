@@ -1,4 +1,4 @@
-// The page of a gateway: its health, devices and history, and what an operator can do to it.
+// The page of a gateway: its health, devices and changes, and what an operator can do to it.
 
 import {
   $,
@@ -95,7 +95,7 @@ export function gateway(view, [name]) {
    * @param {boolean} danger
    * @param {() => Promise<unknown>} send
    */
-  const order = (label, text, danger, send) => () =>
+  const confirmed = (label, text, danger, send) => () =>
     confirm({ title: `${label} ${name}`, text, label, danger, send: async () => void (await send()) });
   onAction(page, {
     ...Object.fromEntries(
@@ -104,16 +104,16 @@ export function gateway(view, [name]) {
         () => showAnswer($("answer"), () => askGateway(name, request).then(render)),
       ]),
     ),
-    approve: order("Approve", "It gets credentials, and the configuration of its groups.", false, () =>
+    approve: confirmed("Approve", "It gets credentials, and the configuration of its groups.", false, () =>
       ask(`/v1/gateways/${path}/approve`, {}),
     ),
-    restart: order(
+    restart: confirmed(
       "Restart",
       "The program starts again. Devices must wait a moment, and no event is lost.",
       false,
       () => askGateway(name, "restart"),
     ),
-    revoke: order(
+    revoke: confirmed(
       "Revoke",
       "It is locked out at once, and its key never works again. This cannot be undone.",
       true,
@@ -130,7 +130,7 @@ export function gateway(view, [name]) {
     );
     const [audit, past, devices] = await Promise.all([
       ask(`/v1/audit?gateway=${path}`),
-      ask(`/v1/history?gateway=${path}&limit=10`),
+      ask(`/v1/rollout-log?gateway=${path}&limit=10`),
       ask(`/v1/devices?gateway=${path}`).catch((/** @type {Error} */ error) => error),
     ]);
     if (!page.isConnected) return;

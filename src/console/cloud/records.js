@@ -1,4 +1,4 @@
-// The audit page and the change history.
+// The audit page and the rollout log.
 
 import { $, ask, count, h, moment, number, serverNow, show, state, table } from "./common.js";
 
@@ -103,21 +103,21 @@ export function audit(view) {
 }
 
 /**
- * Renders the change history.
+ * Renders the rollout log.
  * @type {OpenPage}
  */
-export function history(view) {
+export function rolloutLog(view) {
   show(
     view,
     h(
       "section",
-      { "aria-labelledby": "history-title" },
-      h("h2", { id: "history-title" }, "Changes ", h("small", {}, "newest first")),
+      { "aria-labelledby": "changes-title" },
+      h("h2", { id: "changes-title" }, "Changes ", h("small", {}, "newest first")),
       h("div", { id: "lines" }),
     ),
   );
   const look = async () => {
-    const { lines, truncated } = await ask("/v1/history?limit=200");
+    const { lines, truncated } = await ask("/v1/rollout-log?limit=200");
     show(
       $("lines"),
       changes(lines),
@@ -128,11 +128,11 @@ export function history(view) {
 }
 
 /**
- * Renders history entries as a table.
- * @param {Api["HistoryEntry"][]} lines
+ * Renders entries of the rollout log as a table.
+ * @param {Api["RolloutLogEntry"][]} lines
  */
 export function changes(lines) {
-  /** @param {Api["HistoryEntry"]} l */
+  /** @param {Api["RolloutLogEntry"]} l */
   const row = (l) => ({
     key: String(l.number),
     cells: [

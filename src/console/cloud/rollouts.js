@@ -113,7 +113,7 @@ export function rollout(view, [id]) {
   let current = null;
   $("acts").addEventListener("click", (event) => {
     const action = /** @type {HTMLElement} */ (event.target).dataset?.act;
-    if (action) order(path, id, action, current);
+    if (action) requestAction(path, id, action, current);
   });
   const look = async () => {
     const [r, who] = await Promise.all([ask(path), ask("/v1/operator").catch((error) => error)]);
@@ -239,9 +239,9 @@ function acts(r, who) {
  * @param {string} action
  * @param {Api["Rollout"]} r
  */
-function order(path, id, action, r) {
+function requestAction(path, id, action, r) {
   const [label, text, danger] = ACTS[action];
-  const fields = [field("Reason (saved in the history)", { id: "order-reason", name: "reason", maxlength: 200 })];
+  const fields = [field("Reason (saved in the log)", { id: "request-reason", name: "reason", maxlength: 200 })];
   /** @type {Confirmation["send"]} */
   const send = async (values) => void (await ask(`${path}/${action}`, values));
   confirm({

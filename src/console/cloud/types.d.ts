@@ -10,8 +10,8 @@ interface Elements {
   from: HTMLInputElement;
   "of-gateway": HTMLInputElement;
   on: HTMLButtonElement;
-  "order-form": HTMLDialogElement;
-  "order-give": HTMLButtonElement;
+  "request-form": HTMLDialogElement;
+  "request-send": HTMLButtonElement;
   search: HTMLFormElement & HTMLInputElement;
   to: HTMLInputElement;
   "token-text": HTMLInputElement;

@@ -31,7 +31,7 @@ fn console_shows_live_state_and_ignores_cross_site_requests() {
     the_gateway_is_shown(&site, &browser);
     the_fleet_is_shown(&site, &browser);
     a_rollout_obeys_its_buttons(&site, &browser);
-    no_other_page_gives_orders(&site, &browser);
+    no_other_page_sends_requests(&site, &browser);
     what_is_gone_is_told(site, &browser);
 }
 
@@ -93,30 +93,30 @@ fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {
     browser.click("#token");
     browser.type_in("#token-text", &format!("{}{ENTER}", site.clouds[0].token()));
     browser.wait("#acts", |text| text.contains("Start"));
-    let order = |action: &str, state: &str| {
+    let act = |action: &str, state: &str| {
         browser.click(&format!("[data-act={action}]"));
         // Nothing happens before it is confirmed.
-        browser.wait("#order-form", |text| text.contains("push-1"));
-        browser.run("document.querySelector('#order-reason').value = 'a test'");
-        browser.click("#order-give");
+        browser.wait("#request-form", |text| text.contains("push-1"));
+        browser.run("document.querySelector('#request-reason').value = 'a test'");
+        browser.click("#request-send");
         browser.wait("#progress", |text| text.starts_with(state));
     };
-    order("start", "running");
-    order("pause", "paused");
-    let history = site.clouds[0].get("/v1/history").unwrap();
-    assert_eq!(history["lines"][0]["reason"], "a test", "{history:#}");
+    act("start", "running");
+    act("pause", "paused");
+    let log = site.clouds[0].get("/v1/rollout-log").unwrap();
+    assert_eq!(log["lines"][0]["reason"], "a test", "{log:#}");
 }
 
 /// Sends requests from a cross-site page and from a DNS-rebound one.
-fn no_other_page_gives_orders(site: &Site, browser: &Browser) {
+fn no_other_page_sends_requests(site: &Site, browser: &Browser) {
     let (edge, cloud) = (site.gateways[0].url(), site.clouds[0].url());
-    let orders = json!([
+    let requests = json!([
         [format!("{cloud}/v1/rollouts/push-1/abort"), "{}"],
         [format!("{edge}/v1/devices/press-1/commands"), "{\"name\":\"reboot\"}"],
     ]);
     let send = |kind: &str, mode: &str| {
         format!(
-            "return Promise.all({orders}.map(([url, body]) => fetch(url, {{ method: 'POST', mode: '{mode}', body, \
+            "return Promise.all({requests}.map(([url, body]) => fetch(url, {{ method: 'POST', mode: '{mode}', body, \
              headers: {{ 'content-type': '{kind}' }} }}).then((a) => `${{a.type}} ${{a.status}}`, () => 'failed')))"
         )
     };

@@ -23,7 +23,7 @@ const PAGES: [(&str, &str); 10] = [
     ("rollouts", "Rollouts"),
     ("events", "listening"),
     ("audit", "Stored"),
-    ("history", "Changed by"),
+    ("changes", "Changed by"),
 ];
 
 struct Visit {
@@ -113,14 +113,14 @@ impl Visit {
         eventually("the zoom", || span_ms() < 3000 * MINUTE_MS);
 
         browser.click("[data-act=export]");
-        browser.click("#order-give");
+        browser.click("#request-send");
         let download = || fs::read_dir(browser.downloads()).ok()?.flatten().map(|file| file.path()).next();
         eventually("the download", || download().is_some_and(|file| file.extension().is_some_and(|end| end == "csv")));
         let rows = fs::read_to_string(download().unwrap()).unwrap().matches(",press-7,pump,pressure,").count() as i64;
         assert!((rows - span_ms() / (5 * MINUTE_MS)).abs() <= 1, "{rows} rows for {} ms", span_ms());
 
         browser.click("[data-act=command]");
-        browser.type_in("#order-fields [name=name]", &format!("flush{ENTER}"));
+        browser.type_in("#request-fields [name=name]", &format!("flush{ENTER}"));
         browser.wait("#commands", |text| text.contains("flush"));
     }
 
@@ -128,7 +128,7 @@ impl Visit {
         self.open("alerts", "firing");
         assert_eq!(self.browser.text("#firing"), "1");
         self.browser.click("[data-act=silence]");
-        self.browser.type_in("#order-fields [name=reason]", &format!("new valve{ENTER}"));
+        self.browser.type_in("#request-fields [name=reason]", &format!("new valve{ENTER}"));
         self.browser.wait("#alerts", |text| text.contains("silenced") && text.contains("new valve"));
         self.browser.click("[data-act=unsilence]");
         self.browser.wait("#firing", |text| text == "1");
@@ -142,23 +142,23 @@ impl Visit {
             browser.wait("#answer", |answer| answer.contains(text));
         }
         browser.click("[data-act=restart]");
-        browser.click("#order-give");
+        browser.click("#request-send");
         browser.wait("#one", |text| text.contains("1 restart"));
         eventually("the dialog to close", || browser.run("return document.querySelector('dialog').open") == false);
         browser.click("[data-act=revoke]");
-        browser.click("#order-give");
+        browser.click("#request-send");
         browser.wait("#one", |text| text.contains("revoked"));
 
         self.open("fleet", "press-7");
         browser.click("[data-act=add]");
-        browser.click("#order-give");
-        browser.wait("#order-answer", |text| text.contains("tidegate join "));
+        browser.click("#request-send");
+        browser.wait("#request-answer", |text| text.contains("tidegate join "));
         let token = self.server.join_token(&["--require-approval"]);
         let mut second = Gateway::builder().name("press-8").with_join_token(&token).spawn();
-        browser.click("#order-cancel");
+        browser.click("#request-cancel");
         self.open("gateways/press-8", "Approve");
         browser.click("[data-act=approve]");
-        browser.click("#order-give");
+        browser.click("#request-send");
         second.wait_joined();
     }
 }

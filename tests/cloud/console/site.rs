@@ -41,8 +41,9 @@ impl Site {
             "waves": [wave(500_000), wave(1_000_000)], "failures_max": 1, "failures_share_max_ppm": 50_000,
             "successes_share_min_ppm": 900_000, "on_failure": "abort",
         });
-        let order = json!({ "id": id, "document": digest, "gateways": ["press-7"], "plan": plan, "reason": "a test" });
-        let (status, answer) = self.request(0, "POST", "/v1/rollouts", &order.to_string());
+        let request =
+            json!({ "id": id, "document": digest, "gateways": ["press-7"], "plan": plan, "reason": "a test" });
+        let (status, answer) = self.request(0, "POST", "/v1/rollouts", &request.to_string());
         assert_eq!(status, 201, "{answer:#}");
     }
 }

@@ -105,7 +105,7 @@ async fn replay_can_be_paused_resumed_and_stopped() {
     let (mut cloud, mut gateway) = site(&broker, "told", dir.path(), "").await;
     send(&mut gateway, 1..400).await;
     cloud.wait_delivered(2 * 399);
-    let order = |method: &str, path: &str, body: Value| {
+    let send = |method: &str, path: &str, body: Value| {
         let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
         let url = format!("{}{path}", cloud.url());
         let answer = match method {
@@ -118,11 +118,11 @@ async fn replay_can_be_paused_resumed_and_stopped() {
         let mut answer = answer.unwrap();
         (answer.status().as_u16(), answer.body_mut().read_json::<Value>().unwrap())
     };
-    let (status, begun) = order("POST", "/v1/replays", json!({ "lane": "telemetry", "rate": 100 }));
+    let (status, begun) = send("POST", "/v1/replays", json!({ "lane": "telemetry", "rate": 100 }));
     assert_eq!((status, &begun["state"]), (201, &"running".into()), "{begun}");
     let path = format!("/v1/replays/{}", begun["id"].as_str().unwrap());
     let read = |cloud: &Cloud| cloud.get(&path).unwrap()["read"].as_u64().unwrap();
-    assert_eq!(order("POST", &format!("{path}/pause"), json!({})).1["state"], "paused");
+    assert_eq!(send("POST", &format!("{path}/pause"), json!({})).1["state"], "paused");
     // A replay pauses after an entry, and opening the topic for the first one may take long.
     eventually("the first entry", Duration::from_secs(60), || read(&cloud), |read| *read > 0).await;
     // A replay that ignored the pause would stand still only at its end.
@@ -134,14 +134,14 @@ async fn replay_can_be_paused_resumed_and_stopped() {
         }
     };
     assert!(before < 798, "{before}");
-    assert_eq!(order("POST", &format!("{path}/resume"), json!({})).1["state"], "running");
+    assert_eq!(send("POST", &format!("{path}/resume"), json!({})).1["state"], "running");
     while read(&cloud) == before {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    order("DELETE", &path, Value::Null);
+    send("DELETE", &path, Value::Null);
 
     // The short form, which replays the whole topic.
-    let (status, begun) = order("POST", "/trigger/consume?topic=telemetry&partition=1", json!({}));
+    let (status, begun) = send("POST", "/trigger/consume?topic=telemetry&partition=1", json!({}));
     assert_eq!((status, &begun["target"]), (202, &"count".into()), "{begun}");
     let (first, second) = (path, format!("/v1/replays/{}", begun["id"].as_str().unwrap()));
     let ended = cloud.wait_for(&second, |replay| replay["state"] != "running");

@@ -54,8 +54,8 @@ fn the_log_survives_a_crash_and_answers_have_no_secrets() {
         let secret = std::fs::read_to_string(site.gateways[0].data_dir().join(file)).unwrap();
         assert!(!bundle.contains(secret.trim()) && !log.contains(secret.trim()), "{file}");
     }
-    let orders = site.ok("operators log");
-    assert!(orders.contains("support-bundle") && orders.contains("logs"), "{orders}");
+    let operator_log = site.ok("operators log");
+    assert!(operator_log.contains("support-bundle") && operator_log.contains("logs"), "{operator_log}");
 }
 
 #[test]

@@ -55,9 +55,9 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     assert_eq!(gateways.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", gateways.1);
     told(&site.cli(0, &["gateways", "show", "press-9"]), 64, &["press-9", "never reported"]);
 
-    let done = site.cli(0, &["config", "history"]);
+    let done = site.cli(0, &["config", "log"]);
     told(&done, 0, &["first", "created version 1", "aborted", "(unverified)", "controller"]);
-    let done = site.cli(0, &["config", "history", "--gateway", "press-2"]);
+    let done = site.cli(0, &["config", "log", "--gateway", "press-2"]);
     told(&done, 0, &["failure", "not-connected", "version 3", "success"]);
 
     let done = site.cli(0, &["config", "rollback", "--gateway", "press-3", "--wait"]);
@@ -146,18 +146,18 @@ async fn operator_log_names_operator_identified_by_token() {
     let with_token = [&push[..], &["--token-file", &token]].concat();
     told(&site.cli(0, &with_token), 0, &["one", "never reported"]);
     told(&site.cli(0, &with_token), 0, &["one"]);
-    let done = site.cli(0, &["config", "history"]);
+    let done = site.cli(0, &["config", "log"]);
     told(&done, 0, &["anna"]);
     assert!(!done.1.contains("unverified"), "{}", done.1);
-    let orders = site.cli(0, &["operators", "log"]);
-    told(&orders, 0, &["anna", "POST /v1/rollouts", "rollout one", "POST /v1/documents"]);
+    let operator_log = site.cli(0, &["operators", "log"]);
+    told(&operator_log, 0, &["anna", "POST /v1/rollouts", "rollout one", "POST /v1/documents"]);
     // A viewer's change is denied and does not appear in the operator log.
     let (viewer, hash) = (dir.path().join("viewer"), super::site::sha256("ben-s3cret"));
     std::fs::write(&viewer, "ben-s3cret").unwrap();
     std::fs::write(&operators, format!("ben = {{ role = \"viewer\", token = \"{hash}\" }}\n")).unwrap();
     let viewer = viewer.display().to_string();
     told(&site.cli(0, &["rollout", "abort", "one", "--token-file", &viewer]), 64, &["403", "viewer", "operator"]);
-    assert_eq!(site.cli(0, &["operators", "log"]), orders);
+    assert_eq!(site.cli(0, &["operators", "log"]), operator_log);
     // An operator removed from the file loses access.
     std::fs::write(&operators, "").unwrap();
     let abort = ["rollout", "abort", "one", "--token-file", &token];

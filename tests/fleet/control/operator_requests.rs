@@ -14,7 +14,7 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
     let dir = tempfile::tempdir().unwrap();
     let policy = dir.path().join("policy.rego");
     std::fs::write(&policy, include_str!("../../../config/policy.rego")).unwrap();
-    let site = start_site("orders-documents", 1, &format!("policy = {policy:?}"));
+    let site = start_site("requests-documents", 1, &format!("policy = {policy:?}"));
     site.wait_ready(0);
     let post = |body: &str| site.request(0, "POST", "/v1/documents", body);
     let refused = |body: &str, words: &str| {
@@ -52,14 +52,14 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
     assert_eq!(envelope["payloadType"], "application/vnd.tidegate.config.v1+toml");
 
     // The current policy applies, even to a draft that an earlier one allowed.
-    let order = |id: &str, gateway: &str| {
-        let order = json!({ "id": id, "document": sha256(&good), "gateways": [gateway], "plan": plan(&[100], 0) });
-        site.request(0, "POST", "/v1/rollouts", &order.to_string())
+    let create = |id: &str, gateway: &str| {
+        let request = json!({ "id": id, "document": sha256(&good), "gateways": [gateway], "plan": plan(&[100], 0) });
+        site.request(0, "POST", "/v1/rollouts", &request.to_string())
     };
-    assert_eq!(order("draft", "press-7").0, 201);
+    assert_eq!(create("draft", "press-7").0, 201);
     let veto = "package tidegate\n\ndeny contains \"not today\" if { input.http.max_batch == 5 }\n";
     std::fs::write(&policy, veto).unwrap();
-    for (status, answer) in [order("another", "press-8"), site.request(0, "POST", "/v1/rollouts/draft/start", "{}")] {
+    for (status, answer) in [create("another", "press-8"), site.request(0, "POST", "/v1/rollouts/draft/start", "{}")] {
         assert!(status == 422 && answer["detail"].as_str().unwrap().contains("not today"), "{answer:#}");
     }
     assert_eq!(site.get(0, "/v1/rollouts/draft")["stage"], "draft");
@@ -67,19 +67,19 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_api_rejects_invalid_requests_with_a_reason() {
-    let mut site = start_site("orders-rollouts", 1, "");
+    let mut site = start_site("requests-rollouts", 1, "");
     site.wait_ready(0);
     let text = document(1, "max_batch = 5");
     let digest = site.store(0, &text);
-    let order = |change: serde_json::Value| {
-        let mut order = json!({ "id": "r1", "document": digest, "gateways": ["press-7"], "plan": plan(&[100], 0) });
+    let create = |change: serde_json::Value| {
+        let mut request = json!({ "id": "r1", "document": digest, "gateways": ["press-7"], "plan": plan(&[100], 0) });
         for (name, value) in change.as_object().unwrap() {
-            order[name] = value.clone();
+            request[name] = value.clone();
         }
-        site.request(0, "POST", "/v1/rollouts", &order.to_string())
+        site.request(0, "POST", "/v1/rollouts", &request.to_string())
     };
     let refused = |change: serde_json::Value, status: u16, words: &str| {
-        let (is, answer) = order(change);
+        let (is, answer) = create(change);
         assert_eq!(is, status, "{answer:#}");
         assert!(answer["detail"].as_str().unwrap().contains(words), "{answer:#}");
     };
@@ -90,10 +90,10 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
     refused(json!({ "document": "x" }), 400, "invalid request body");
     refused(json!({ "plan": plan(&[50], 0) }), 422, "last wave");
     refused(json!({ "extra": 1 }), 400, "extra");
-    let (status, answer) = order(json!({}));
+    let (status, answer) = create(json!({}));
     assert_eq!((status, &answer["rollout"]["stage"]), (201, &json!("draft")), "{answer:#}");
     assert!(answer["warnings"][0].as_str().unwrap().contains("never reported"), "{answer:#}");
-    assert_eq!(order(json!({})).0, 200, "the same again");
+    assert_eq!(create(json!({})).0, 200, "the same again");
     refused(json!({ "plan": plan(&[10, 100], 0) }), 409, "choose another ID");
     let act = |action: &str, body: &str| site.request(0, "POST", &format!("/v1/rollouts/r1/{action}"), body).0;
     assert_eq!((act("start", ""), act("start", "{}")), (200, 200));
@@ -105,19 +105,17 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
     assert_eq!(site.request(0, "PUT", "/v1/rollouts", "{}").0, 405);
     assert_eq!(site.request(0, "POST", "/v1/gateways", "{}").0, 405);
     // Rejected requests are logged too, with author and reason.
-    let is_refused = |order: &Value| {
-        (&order["by"], &order["order"], &order["status"])
+    let is_refused = |request: &Value| {
+        (&request["by"], &request["request"], &request["status"])
             == (&json!("anna (unverified)"), &json!("POST /v1/rollouts"), &json!(422))
-            && order["what"].as_str().is_some_and(|why| why.contains("selects no gateway"))
+            && request["what"].as_str().is_some_and(|why| why.contains("selects no gateway"))
     };
-    site.wait(0, "/v1/operator-log", |orders| {
-        orders["items"].as_array().is_some_and(|items| items.iter().any(is_refused))
-    });
+    site.wait(0, "/v1/operator-log", |log| log["items"].as_array().is_some_and(|items| items.iter().any(is_refused)));
 
     // Everything is in the log, and read again after kill -9.
     let lines = |site: &Site| {
-        let history = site.get(0, "/v1/history");
-        let lines = history["lines"].as_array().unwrap().iter().filter(|line| line["what"] != "claimed");
+        let rollout_log = site.get(0, "/v1/rollout-log");
+        let lines = rollout_log["lines"].as_array().unwrap().iter().filter(|line| line["what"] != "claimed");
         lines.map(|line| format!("{} {} {}", line["what"], line["by"], line["rejected"])).collect::<Vec<_>>()
     };
     let before = lines(&site);
@@ -136,7 +134,7 @@ const GIVEN_UP: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_request_completes_and_is_logged_after_client_disconnects() {
-    let site = start_site("orders-gone", 1, "");
+    let site = start_site("requests-gone", 1, "");
     site.wait_ready(0);
     assert_eq!(site.request(0, "POST", "/v1/gateways/press-7/set", r#"{"groups":["new"]}"#).0, 200);
     let (path, body) = ("/v1/gateways/press-7/devices/sensor-3/commands", r#"{"name":"reboot"}"#);
@@ -154,10 +152,10 @@ async fn operator_request_completes_and_is_logged_after_client_disconnects() {
         client.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
         client.write_all(body.as_bytes()).unwrap();
     }
-    let all = |orders: &Value| orders["items"].as_array().is_some_and(|items| items.len() == GIVEN_UP + 1);
-    let orders = site.wait(0, "/v1/operator-log", all);
-    let sent = orders["items"].as_array().unwrap().iter().filter(|order| order["status"] == 201);
-    assert_eq!(sent.count(), GIVEN_UP, "{orders:#}");
+    let all = |log: &Value| log["items"].as_array().is_some_and(|items| items.len() == GIVEN_UP + 1);
+    let log = site.wait(0, "/v1/operator-log", all);
+    let sent = log["items"].as_array().unwrap().iter().filter(|request| request["status"] == 201);
+    assert_eq!(sent.count(), GIVEN_UP, "{log:#}");
     let (status, answer) = site.request(0, "POST", path, body);
     assert_eq!(status, 201, "{answer:#}");
 }

@@ -57,9 +57,9 @@ async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
     let gateway =
         gateway["items"].as_array().unwrap().iter().find(|n| n["assignment"]["rollout"] == "two").unwrap().clone();
     assert_eq!(gateway["assignment"]["version"], 1, "{gateway:#}");
-    let history = site.get(0, &format!("/v1/history?gateway={}", gateway["gateway"].as_str().unwrap()));
-    let outcomes: Vec<_> = history["assignments"].as_array().unwrap().iter().map(|a| a["outcome"].clone()).collect();
-    assert_eq!(outcomes, [json!("success"), json!("failure"), json!("success")], "{history:#}");
+    let log = site.get(0, &format!("/v1/rollout-log?gateway={}", gateway["gateway"].as_str().unwrap()));
+    let outcomes: Vec<_> = log["assignments"].as_array().unwrap().iter().map(|a| a["outcome"].clone()).collect();
+    assert_eq!(outcomes, [json!("success"), json!("failure"), json!("success")], "{log:#}");
     assert!(fleet.all().values().all(|g| g.refused.iter().all(|code| code == "replayed")));
 }
 
@@ -91,8 +91,8 @@ async fn rollout_completes_although_leader_is_killed_in_every_wave() {
         assert_eq!((&done["members"], &done["failed"], &done["held"]), (&json!(10), &json!(0), &json!(0)), "{done:#}");
     }
     eventually("all run it", PATIENCE, || fleet.running(Some(1)), |n| *n == 10).await;
-    let history = site.get(0, "/v1/history?limit=1000");
-    let lines = history["lines"].as_array().unwrap();
+    let log = site.get(0, "/v1/rollout-log?limit=1000");
+    let lines = log["lines"].as_array().unwrap();
     let counted = |what: &str| {
         let of = lines.iter().filter(|line| line["what"] == what && line["rejected"].is_null());
         of.map(|line| line["wave"].clone()).collect::<Vec<_>>()

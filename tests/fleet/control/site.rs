@@ -51,11 +51,11 @@ impl Site {
 
     /// Creates and starts a rollout.
     pub fn push(&self, n: usize, id: &str, document: Option<&str>, to: &Value, plan: &Value) -> Value {
-        let mut order = json!({ "id": id, "document": document, "plan": plan, "start": true, "reason": "a test" });
+        let mut request = json!({ "id": id, "document": document, "plan": plan, "start": true, "reason": "a test" });
         for (name, value) in to.as_object().unwrap() {
-            order[name] = value.clone();
+            request[name] = value.clone();
         }
-        let (status, answer) = self.request(n, "POST", "/v1/rollouts", &order.to_string());
+        let (status, answer) = self.request(n, "POST", "/v1/rollouts", &request.to_string());
         assert_eq!(status, 201, "{answer:#}");
         answer
     }

@@ -28,8 +28,8 @@ impl Site {
 }
 
 fn created(site: &Site) -> usize {
-    let history = site.get(0, "/v1/history?limit=1000");
-    history["lines"].as_array().unwrap().iter().filter(|line| line["what"] == "created").count()
+    let log = site.get(0, "/v1/rollout-log?limit=1000");
+    log["lines"].as_array().unwrap().iter().filter(|line| line["what"] == "created").count()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,13 +40,13 @@ async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
     fleet.install(["press-1".to_owned()], "plant-7");
     site.heard(1);
     let digest = site.store(0, &document(1, "max_batch = 5"));
-    let order = |id: &str, to: Value| {
-        let mut order = json!({ "id": id, "document": digest, "plan": plan(&[100], 0), "start": true });
-        to.as_object().unwrap().iter().for_each(|(key, value)| order[key] = value.clone());
-        site.request(0, "POST", "/v1/rollouts", &order.to_string())
+    let create = |id: &str, to: Value| {
+        let mut request = json!({ "id": id, "document": digest, "plan": plan(&[100], 0), "start": true });
+        to.as_object().unwrap().iter().for_each(|(key, value)| request[key] = value.clone());
+        site.request(0, "POST", "/v1/rollouts", &request.to_string())
     };
     for n in 0..20 {
-        let (status, answer) = order(&format!("typo-{n}"), json!({ "groups": ["newplant"] }));
+        let (status, answer) = create(&format!("typo-{n}"), json!({ "groups": ["newplant"] }));
         assert_eq!(status, 409, "{answer:#}");
         assert!(answer["detail"].as_str().unwrap().contains("the rollout has no gateways"), "{answer:#}");
     }
@@ -55,9 +55,9 @@ async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
     assert_eq!(code, 0, "{text}");
     // Rollouts to unknown gateways use up all rollout slots.
     for n in 0..8 {
-        assert_eq!(order(&format!("far-{n}"), json!({ "gateways": [format!("far-{n}")] })).0, 201);
+        assert_eq!(create(&format!("far-{n}"), json!({ "gateways": [format!("far-{n}")] })).0, 201);
     }
-    let (status, answer) = order("one-more", json!({ "gateways": ["press-1"] }));
+    let (status, answer) = create("one-more", json!({ "gateways": ["press-1"] }));
     assert!(status == 409 && answer["detail"].as_str().unwrap().contains("limit of 8 running rollouts"), "{answer:#}");
     let (code, out, err) = site.cli(0, &["config", "rollback", "--gateway", "press-1", "--wait"]);
     assert_eq!(code, 0, "{out}{err}");

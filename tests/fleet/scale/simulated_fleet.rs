@@ -131,8 +131,8 @@ impl SimulatedFleet {
         let at = Instant::now();
         let (status, answer) = tokio::task::block_in_place(|| {
             let document = self.site.store(0, &text);
-            let order = json!({ "id": id, "document": document, "all": true, "plan": plan, "start": true });
-            self.site.request(0, "POST", "/v1/rollouts", &order.to_string())
+            let request = json!({ "id": id, "document": document, "all": true, "plan": plan, "start": true });
+            self.site.request(0, "POST", "/v1/rollouts", &request.to_string())
         });
         assert_eq!(status, 201, "{answer:#}");
         Push { id, max_batch, at, answered: at.elapsed() }
@@ -202,7 +202,7 @@ impl SimulatedFleet {
 
     /// Prints how long after the request the gateways started their trial and committed.
     pub fn print_timing(&self, push: &Push) {
-        println!("push {:?}: the order was answered after {:.2} s", push.id, push.answered.as_secs_f64());
+        println!("push {:?}: the request was answered after {:.2} s", push.id, push.answered.as_secs_f64());
         let of = |at: fn(&SimulatedGateway, usize) -> Option<Instant>| {
             let mut all: Vec<Duration> =
                 self.gateways.iter().filter_map(|g| at(g, push.max_batch)?.checked_duration_since(push.at)).collect();

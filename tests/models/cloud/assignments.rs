@@ -72,7 +72,7 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
         gateway["models"]["assigned"][0],
         json!({"name":"press","version":2,"digest":digest(2),"mode":"active"})
     );
-    let lines = site.clouds[0].get("/v1/history?gateway=press-7").unwrap()["lines"].clone();
+    let lines = site.clouds[0].get("/v1/rollout-log?gateway=press-7").unwrap()["lines"].clone();
     let reasons: Vec<&str> = lines.as_array().unwrap().iter().filter_map(|line| line["reason"].as_str()).collect();
     assert!(reasons.contains(&"saw version 1 active: a test"), "{reasons:?}");
 

@@ -54,7 +54,7 @@ pub struct CommandRequest {
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-pub struct ActionOrder {
+pub struct ActionRequest {
     pub action: Action,
     /// Time for which the request waits for a gateway that is offline, as a duration string. The default is 24h.
     #[serde(default)]
@@ -110,14 +110,14 @@ impl Control {
     pub async fn request(
         &self,
         gateway: &str,
-        order: ActionOrder,
+        request: ActionRequest,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
-        if matches!(order.action, Action::DeviceLists { .. }) {
+        if matches!(request.action, Action::DeviceLists { .. }) {
             return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
         }
-        order.action.check().map_err(RequestError::Invalid)?;
-        self.send_request(gateway, order.action, order.expires_in.as_deref(), by).await
+        request.action.check().map_err(RequestError::Invalid)?;
+        self.send_request(gateway, request.action, request.expires_in.as_deref(), by).await
     }
 
     pub(crate) async fn send_request(

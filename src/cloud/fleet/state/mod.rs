@@ -17,7 +17,7 @@ use serde::Deserialize;
 use self::documents::{DocumentUpdate, Documents, UploadInfo};
 use self::membership::record::{Change, Record};
 use self::membership::{Gateway, Members, Refused};
-use self::recent_changes::History;
+use self::recent_changes::RecentChanges;
 use self::reports::answers::Answers;
 use self::reports::keys::Keys;
 use self::reports::rejection::ReportRejection;
@@ -33,7 +33,7 @@ use tidegate_pulsar::names::Shard;
 pub struct ControlState {
     /// All rollouts and every gateway's assignment.
     pub rollouts: Rollouts,
-    pub history: History,
+    pub recent: RecentChanges,
     pub documents: Documents,
     pub fleet: Fleet,
     pub members: Members,
@@ -83,7 +83,7 @@ impl ControlState {
             return self.skip_unreadable();
         };
         let result = self.rollouts.apply(&event);
-        self.history.apply(&event, &result, &self.rollouts);
+        self.recent.apply(&event, &result, &self.rollouts);
         match (&event.by, &event.what, &result) {
             (_, EventKind::Departed { gateways }, Ok(_)) => {
                 gateways.iter().for_each(|gateway| self.fleet.forget(gateway))
@@ -110,7 +110,7 @@ impl ControlState {
             what: EventKind::Reported { reports: Vec::new() },
         };
         let result = self.rollouts.apply(&nothing);
-        self.history.apply(&nothing, &result, &self.rollouts);
+        self.recent.apply(&nothing, &result, &self.rollouts);
         ApplyResult { index: self.rollouts.index(), result: result.map(|_| ()) }
     }
 
@@ -257,7 +257,7 @@ impl ControlState {
     /// Returns the documents that are assigned to gateways or are their rollback targets.
     pub fn gateway_documents(&self) -> impl Iterator<Item = rollout::TargetDigest> {
         let assigned = self.rollouts.assigned().filter_map(move |gateway| self.rollouts.assignment(gateway));
-        let before = self.rollouts.assigned().flat_map(move |gateway| self.history.previous(gateway));
+        let before = self.rollouts.assigned().flat_map(move |gateway| self.recent.previous(gateway));
         assigned.flat_map(|assigned| assigned.stack.documents()).chain(before.filter_map(|(_, document)| document))
     }
 }

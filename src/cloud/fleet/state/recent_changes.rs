@@ -13,19 +13,19 @@ use super::rollout::{
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 
-/// Maximum number of history entries that are kept.
+/// Maximum number of log entries that are kept.
 pub const LINES_MAX: usize = 10_000;
 
 /// Maximum number of past configuration changes remembered per gateway, for finding a version to roll back to.
 pub const CHANGES_MAX: usize = 8;
 
-/// Maximum number of gateway names stored per history entry. Filtering the history by gateway does not match names
+/// Maximum number of gateway names stored per log entry. Filtering the log by gateway does not match names
 /// beyond this limit.
 const NAMED_MAX: usize = 20;
 
-/// One entry of the rollout history: a change made by an operator, or an automatic decision of the rollout controller.
+/// One entry of the rollout recent: a change made by an operator, or an automatic decision of the rollout controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HistoryEntry {
+pub struct LogEntry {
     /// Index of the event in the rollout log.
     pub index: u64,
     pub at_ms: UnixMs,
@@ -63,8 +63,8 @@ pub struct Change {
 
 /// Recent rollout log events and each gateway's recent assignments.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct History {
-    lines: VecDeque<HistoryEntry>,
+pub struct RecentChanges {
+    lines: VecDeque<LogEntry>,
     gateways: BTreeMap<GatewayName, Changes>,
 }
 
@@ -72,11 +72,11 @@ pub struct History {
 struct Changes {
     /// The gateway's recent assignments, oldest first.
     known: VecDeque<Change>,
-    /// Whether older entries were dropped from the gateway's history to limit its length.
+    /// Whether older entries were dropped from the gateway's list to limit its length.
     is_truncated: bool,
 }
 
-impl History {
+impl RecentChanges {
     /// Records an event that `rollouts` has just applied, together with its result.
     pub fn apply(&mut self, event: &Event, result: &Result<Vec<GatewayName>, EventRejection>, rollouts: &Rollouts) {
         match (&event.what, result) {
@@ -114,7 +114,7 @@ impl History {
         if self.lines.len() >= LINES_MAX {
             self.lines.pop_front();
         }
-        self.lines.push_back(HistoryEntry::of(event, result, rollouts.index()));
+        self.lines.push_back(LogEntry::of(event, result, rollouts.index()));
     }
 
     fn change(&mut self, gateway: &GatewayName, assignment: Option<Assignment>) {
@@ -129,9 +129,9 @@ impl History {
         given.for_each(|change| change.reverted = true);
     }
 
-    /// Returns the history entries, newest first. If `gateway` is given, returns only the entries about that gateway or
+    /// Returns the log entries, newest first. If `gateway` is given, returns only the entries about that gateway or
     /// about its rollouts.
-    pub fn lines(&self, gateway: Option<&GatewayName>) -> impl Iterator<Item = &HistoryEntry> {
+    pub fn lines(&self, gateway: Option<&GatewayName>) -> impl Iterator<Item = &LogEntry> {
         let rollouts: Vec<&RolloutId> = match gateway.and_then(|gateway| self.gateways.get(gateway)) {
             Some(changes) => changes.known.iter().filter_map(|change| change.rollout.as_ref()).collect(),
             None => Vec::new(),
@@ -145,7 +145,7 @@ impl History {
         })
     }
 
-    /// Returns whether older history entries were dropped.
+    /// Returns whether older log entries were dropped.
     pub fn is_truncated(&self) -> bool {
         self.lines.len() >= LINES_MAX
     }
@@ -176,7 +176,7 @@ impl History {
 }
 
 impl Changes {
-    /// Appends a change to the gateway's history. When the history is full, duplicate configurations are evicted first.
+    /// Appends a change to the gateway's list. When the list is full, duplicate configurations are evicted first.
     ///
     /// This keeps older configurations available for rollback. Model assignments cause such duplicates.
     fn push(&mut self, change: Change) {
@@ -201,7 +201,7 @@ impl Change {
     }
 }
 
-impl HistoryEntry {
+impl LogEntry {
     fn of(event: &Event, result: &Result<Vec<GatewayName>, EventRejection>, index: u64) -> Self {
         let by = match &event.by {
             Author::Controller { epoch, name } => format!("controller {name} ({epoch})"),
@@ -276,7 +276,7 @@ mod tests {
     #[derive(Default)]
     struct Log {
         rollouts: Rollouts,
-        history: History,
+        recent: RecentChanges,
     }
 
     fn press() -> GatewayName {
@@ -288,10 +288,10 @@ mod tests {
     }
 
     impl Log {
-        fn order(&mut self, what: EventKind) {
+        fn request(&mut self, what: EventKind) {
             let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
             let result = self.rollouts.apply(&event);
-            self.history.apply(&event, &result, &self.rollouts);
+            self.recent.apply(&event, &result, &self.rollouts);
             result.unwrap();
         }
 
@@ -300,11 +300,11 @@ mod tests {
             let number = self.rollouts.assignment(&press()).unwrap().number;
             let (verdict, reason) = (Verdict::Success, String::new());
             let report = GatewayVerdict { gateway: press(), number, model: None, verdict, reason };
-            self.order(EventKind::Reported { reports: vec![report] });
+            self.request(EventKind::Reported { reports: vec![report] });
         }
 
         fn give(&mut self, n: u8) {
-            self.order(EventKind::Assigned { gateways: vec![press()], target: document(n).into() });
+            self.request(EventKind::Assigned { gateways: vec![press()], target: document(n).into() });
             self.runs();
         }
     }
@@ -316,7 +316,7 @@ mod tests {
         log.give(2);
         let (reason, audience, plan) = (String::new(), Audience::default(), RolloutPlan::default());
         let (rollout, target) = (id.clone(), document(3));
-        log.order(EventKind::Created {
+        log.request(EventKind::Created {
             layer: None,
             rollout,
             target,
@@ -326,28 +326,28 @@ mod tests {
             audience,
             rollback: false,
         });
-        log.order(EventKind::Enrolled { rollout: id.clone(), gateways: vec![press()] });
-        log.order(EventKind::Started { rollout: id.clone() });
+        log.request(EventKind::Enrolled { rollout: id.clone(), gateways: vec![press()] });
+        log.request(EventKind::Started { rollout: id.clone() });
         log.runs();
-        assert_eq!(log.history.previous(&press()), [(Layer::Fleet, document(2))]);
+        assert_eq!(log.recent.previous(&press()), [(Layer::Fleet, document(2))]);
         // The document succeeded on this gateway but failed on others.
-        log.order(EventKind::Aborted { rollout: id, reason: String::new() });
+        log.request(EventKind::Aborted { rollout: id, reason: String::new() });
         log.runs();
-        assert_eq!(log.history.previous(&press()), [(Layer::Fleet, document(1))]);
+        assert_eq!(log.recent.previous(&press()), [(Layer::Fleet, document(1))]);
     }
 
     #[test]
-    fn assignment_history_keeps_previous_document_despite_many_model_assignments() {
+    fn recent_changes_keep_previous_document_despite_many_model_assignments() {
         let mut log = Log::default();
         for (now, before) in [(1, None), (2, document(1))] {
             log.give(now);
             for version in 1..=2 * CHANGES_MAX as u64 {
                 let (name, digest) = (ModelName::parse("press").unwrap(), artifact::Sha256Digest::of(b""));
                 let model = ModelAssignment { name, version, digest, mode: Mode::Active };
-                log.order(EventKind::ModelAssigned { gateways: vec![press()], model, reason: String::new() });
+                log.request(EventKind::ModelAssigned { gateways: vec![press()], model, reason: String::new() });
                 log.runs();
             }
-            assert_eq!(log.history.previous(&press()), [(Layer::Fleet, before)], "document {now}");
+            assert_eq!(log.recent.previous(&press()), [(Layer::Fleet, before)], "document {now}");
         }
     }
 }

@@ -134,7 +134,7 @@ mod tests {
         TrustBundle { artifact_keys: keys(artifact), revoked: keys(revoked), ..TrustBundle::example() }
     }
 
-    fn order(state: &mut ControlState, what: EventKind) {
+    fn request(state: &mut ControlState, what: EventKind) {
         let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
         state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
     }
@@ -157,7 +157,7 @@ mod tests {
         let document = by.iter().fold(unsigned.clone(), |document, n| document.signed_by(&key(*n)));
         store(&mut state, &document);
         let given = Some(target(artifact::Sha256Digest::of(text.as_bytes())));
-        order(&mut state, EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: given.into() });
+        request(&mut state, EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: given.into() });
         (state, unsigned)
     }
 
@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(state.model_signer_warning(&with(&[], &[1])), None, "there are none");
         let name = ModelName::parse("press").unwrap();
         let model = ModelAssignment { name, version: 7, digest: artifact::Sha256Digest::of(b"7"), mode: Mode::Active };
-        order(
+        request(
             &mut state,
             EventKind::ModelAssigned { gateways: vec![GatewayName::from("press-7")], model, reason: String::new() },
         );

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use super::report_snapshot::{decode, encode};
-use crate::fleet::state::recent_changes::History;
+use crate::fleet::state::recent_changes::RecentChanges;
 use crate::fleet::state::rollout::{Rollouts, UnixMs};
 use crate::fleet::{Control, LOG, SharedState};
 use crate::topics::{self, Bookmark, Entry, EntryId, OutgoingMessage, Start, TopicError, Writer};
@@ -51,7 +51,8 @@ pub struct LogSnapshot {
     /// The position and the ID of the last event that it covers.
     last: (EntryId, String),
     rollouts: Rollouts,
-    history: History,
+    #[serde(rename = "history")]
+    recent: RecentChanges,
     aborted_ms: UnixMs,
 }
 
@@ -76,7 +77,7 @@ impl LogSnapshot {
     }
 
     pub(crate) fn restore(self, SharedState { state, unsaved_events, .. }: &mut SharedState) {
-        (state.rollouts, state.history, state.aborted_ms) = (self.rollouts, self.history, self.aborted_ms);
+        (state.rollouts, state.recent, state.aborted_ms) = (self.rollouts, self.recent, self.aborted_ms);
         unsaved_events.bytes = 0;
     }
 
@@ -84,8 +85,8 @@ impl LogSnapshot {
         let (state, unsaved) = (&shared.state, &shared.unsaved_events);
         let is_due = unsaved.bytes >= BYTES_MIN.max(state.rollouts.gateway_count() * BYTES_PER_GATEWAY);
         let last = unsaved.last.clone().filter(|_| is_due && shared.is_leader && state.unknown_event.is_none())?;
-        let (rollouts, history) = (state.rollouts.clone(), state.history.clone());
-        Some((Self { last, rollouts, history, aborted_ms: state.aborted_ms }, unsaved.bytes))
+        let (rollouts, recent) = (state.rollouts.clone(), state.recent.clone());
+        Some((Self { last, rollouts, recent, aborted_ms: state.aborted_ms }, unsaved.bytes))
     }
 }
 

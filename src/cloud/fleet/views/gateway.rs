@@ -207,7 +207,7 @@ struct RejectionView {
 impl RunningView {
     fn of(state: &ControlState, gateway: &GatewayName, running: &RunningConfig) -> Self {
         let digest = running.sha256.map(target);
-        let known = state.history.changes(gateway).map(|change| &change.target).find(|stack| stack.digest() == digest);
+        let known = state.recent.changes(gateway).map(|change| &change.target).find(|stack| stack.digest() == digest);
         let document =
             known.map_or_else(|| NamedDocument::of(state, digest), |stack| NamedDocument::of_stack(state, stack));
         Self { number: running.number, document }
@@ -264,7 +264,7 @@ impl GatewayView {
             }),
             rollout: state.rollouts.rollout_of(name).cloned().map(String::from),
             previous: state
-                .history
+                .recent
                 .previous(name)
                 .iter()
                 .map(|(layer, target)| LayerView::of(state, layer, *target))

@@ -1,4 +1,4 @@
-//! Builds the API's JSON responses for lists of gateways, documents, rollouts and history.
+//! Builds the API's JSON responses for lists of gateways, documents, rollouts and the rollout log.
 
 pub mod gateway;
 pub(crate) mod gateway_filter;
@@ -12,7 +12,7 @@ use self::gateway_filter::GatewayFilter;
 use crate::fleet::Control;
 use crate::fleet::rollouts::gate_monitor::measurements;
 use crate::fleet::state::documents::DocumentInfo;
-use crate::fleet::state::recent_changes::{Change, HistoryEntry};
+use crate::fleet::state::recent_changes::{Change, LogEntry};
 use crate::fleet::state::reports::{ReportedModel, ReportedState};
 use crate::fleet::state::rollout::{
     Audience, GatewayName, Progress, RolloutId, RolloutPlan, Stack, TargetDigest as Target, Verdict,
@@ -168,10 +168,10 @@ struct WaitingView {
     scored: Option<u64>,
 }
 
-/// One entry in the response of `/v1/history`.
+/// One entry in the response of `/v1/rollout-log`.
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "HistoryEntry"))]
-pub struct HistoryEntryView {
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "RolloutLogEntry"))]
+pub struct RolloutLogEntryView {
     number: u64,
     #[cfg_attr(test, schemars(extend("format" = "date-time")))]
     at: String,
@@ -186,11 +186,11 @@ pub struct HistoryEntryView {
     rejected: Option<String>,
 }
 
-/// Response body of `/v1/history`.
+/// Response body of `/v1/rollout-log`.
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "History"))]
-pub struct HistoryView {
-    lines: Vec<HistoryEntryView>,
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "RolloutLog"))]
+pub struct RolloutLogView {
+    lines: Vec<RolloutLogEntryView>,
     /// Whether older entries exist only in the rollout log.
     truncated: bool,
     /// The gateway's recent assignments, if the request has a `gateway` parameter.
@@ -366,11 +366,11 @@ impl Control {
         })
     }
 
-    /// Returns the history of changes, newest first, optionally for one gateway.
-    pub fn history(&self, gateway: Option<&str>, limit: usize) -> HistoryView {
+    /// Returns the events of the rollout log, newest first, optionally for one gateway.
+    pub fn rollout_log(&self, gateway: Option<&str>, limit: usize) -> RolloutLogView {
         let gateway = gateway.map(GatewayName::from);
         self.with(|state| {
-            let line = |line: &HistoryEntry| HistoryEntryView {
+            let line = |line: &LogEntry| RolloutLogEntryView {
                 number: line.index,
                 at: time(line.at_ms),
                 by: line.by.clone(),
@@ -382,12 +382,12 @@ impl Control {
                 gateways: line.gateways,
                 rejected: line.rejection.clone(),
             };
-            HistoryView {
-                lines: state.history.lines(gateway.as_ref()).take(limit).map(line).collect(),
-                truncated: state.history.is_truncated(),
+            RolloutLogView {
+                lines: state.recent.lines(gateway.as_ref()).take(limit).map(line).collect(),
+                truncated: state.recent.is_truncated(),
                 assignments: gateway
                     .iter()
-                    .flat_map(|gateway| state.history.changes(gateway))
+                    .flat_map(|gateway| state.recent.changes(gateway))
                     .map(|change| ChangeView::of(state, change))
                     .collect(),
             }

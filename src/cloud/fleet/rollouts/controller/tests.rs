@@ -31,7 +31,7 @@ impl TestLeader {
         self.event(0, Author::Controller { epoch: 1, name: "cloud-a".into() }, what);
     }
 
-    fn order(&mut self, at_ms: UnixMs, what: EventKind) {
+    fn request(&mut self, at_ms: UnixMs, what: EventKind) {
         self.event(at_ms, Author::Operator { name: "ada".into() }, what);
     }
 
@@ -60,10 +60,10 @@ impl TestLeader {
             audience: Audience { all: true, groups: Vec::new() },
             rollback: false,
         };
-        self.order(at_ms, created);
+        self.request(at_ms, created);
         let gateways = gateways.iter().map(|gateway| GatewayName::from(*gateway)).collect();
-        self.order(at_ms, EventKind::Enrolled { rollout: rollout.clone(), gateways });
-        self.order(at_ms, EventKind::Started { rollout });
+        self.request(at_ms, EventKind::Enrolled { rollout: rollout.clone(), gateways });
+        self.request(at_ms, EventKind::Started { rollout });
     }
 
     /// Applies a report from a gateway that runs `committed`.
@@ -132,14 +132,14 @@ fn replacement_gateway_joins_the_rollouts_of_its_removed_predecessor() {
         lead.hear("press-7", heard_ms + 1, OWN, present());
         assert_eq!(lead.due(), [], "it is tried once");
         lead.decide(joins.clone());
-        lead.order(heard_ms, EventKind::Departed { gateways: vec![press.clone()] });
+        lead.request(heard_ms, EventKind::Departed { gateways: vec![press.clone()] });
     }
 }
 
 /// Assigns `document` to press-7, which reports `verdict`.
 fn assigned(lead: &mut TestLeader, document: TargetDigest, verdict: Verdict) -> u64 {
     let gateway = GatewayName::from("press-7");
-    lead.order(1, EventKind::Assigned { gateways: vec![gateway.clone()], target: Some(document).into() });
+    lead.request(1, EventKind::Assigned { gateways: vec![gateway.clone()], target: Some(document).into() });
     let number = lead.state.rollouts.assignment(&gateway).unwrap().number;
     let report = GatewayVerdict { gateway, number, model: None, verdict, reason: String::new() };
     lead.decide(EventKind::Reported { reports: vec![report] });
@@ -224,7 +224,7 @@ fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
 #[test]
 fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() {
     let away = |lead: &mut TestLeader, document| {
-        lead.order(
+        lead.request(
             1,
             EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(document).into() },
         );
@@ -270,7 +270,7 @@ fn model_storage_failure_fails_only_the_affected_model() {
         lead.hear("press-7", 1, OWN, told);
         number
     };
-    lead.order(
+    lead.request(
         1,
         EventKind::ModelAssigned { gateways: vec![press.clone()], model: model("old"), reason: String::new() },
     );

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::event::{GatewayVerdict, RolloutId, TargetDigest, Verdict, VerdictModel};
-use super::target_history::TargetHistory;
+use super::target_state::TargetState;
 use super::waves::RolloutTarget;
 use super::{Stack, UnixMs};
 use tidegate_config::layers::{Labels, Layer};
@@ -28,7 +28,7 @@ pub(super) struct Gateway {
     /// The gateway's current configuration document and the one to roll back to.
     ///
     /// The gateway must confirm the document again after every update.
-    pub document: TargetHistory<Stack>,
+    pub document: TargetState<Stack>,
     /// Sequence number of the last update that set each layer. One without a layer has set all of them.
     document_assigned: LastAssigned<Vec<(Option<Layer>, u64)>>,
     /// The labels for the next document that a rollout assigns.
@@ -41,7 +41,7 @@ pub(super) struct Gateway {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Model {
-    history: TargetHistory<ModelSlots>,
+    history: TargetState<ModelSlots>,
     /// Sort keys for listing a gateway's models in the order in which they were assigned.
     ///
     /// They are the sequence numbers of the last changes to the primary and the shadow version.
@@ -141,7 +141,7 @@ impl ModelSlots {
 
 /// Returns the versions that replace failed ones. A release has none, because the gateway reverts it by itself, and
 /// the one before a rollback is what the operator wanted to leave.
-fn fallback(name: &ModelName, history: &TargetHistory<ModelSlots>) -> ModelSlots {
+fn fallback(name: &ModelName, history: &TargetState<ModelSlots>) -> ModelSlots {
     if name.as_str() == release::NAME { ModelSlots::default() } else { history.fallback() }
 }
 

@@ -60,7 +60,7 @@
 //! labels for its variables are appended before it ([`EventKind::Labeled`]).
 //!
 //! **Models.** An assignment names the gateway's document and all its models. Each has its own history
-//! ([`target_history`]): the current target, the gateway's verdict, and the last good target. Aborts, reports and late
+//! ([`target_state`]): the current target, the gateway's verdict, and the last good target. Aborts, reports and late
 //! joins concern one of them and leave the others unchanged. A document is decided again under every number, a model
 //! only when it changes. A model verdict ([`VerdictModel`]) counts only for the version and mode in that history, and
 //! accepting the assignment is not yet a success. [`Gates`] evaluate the gateways' measurements. The leader appends the
@@ -86,7 +86,7 @@ mod gateway;
 mod progress;
 mod query;
 mod stack;
-mod target_history;
+mod target_state;
 mod waves;
 
 #[cfg(test)]

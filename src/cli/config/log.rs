@@ -1,4 +1,4 @@
-//! `tidegate config history`: shows who changed which configuration, and when.
+//! `tidegate config log`: shows who changed which configuration, and when.
 
 use serde_json::Value;
 
@@ -8,8 +8,8 @@ use crate::shared::table::table;
 use crate::shared::text::{document_label, text};
 
 pub(super) const AFTER: &str = "\
-  tidegate config history
-  tidegate config history --gateway press-7        includes the outcome of each assignment
+  tidegate config log
+  tidegate config log --gateway press-7    includes the outcome of each assignment
 
 Names marked \"(unverified)\" were supplied by the client; set control.operators_file in cloud.toml to authenticate
 operators.";
@@ -31,13 +31,13 @@ pub struct Args {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let gateway = args.gateway.as_ref().map(|gateway| format!("&gateway={}", encode(gateway))).unwrap_or_default();
-    let answer = args.at.client()?.get(&format!("/v1/history?limit={}{gateway}", args.limit))?;
+    let answer = args.at.client()?.get(&format!("/v1/rollout-log?limit={}{gateway}", args.limit))?;
     if args.json {
         return Ok(format!("{answer}\n"));
     }
     let lines = answer["lines"].as_array().cloned().unwrap_or_default();
     if lines.is_empty() {
-        return Ok("the history is empty\n".to_owned());
+        return Ok("the rollout log is empty\n".to_owned());
     }
     let row = |line: &Value| {
         let mut what = text(line, "what");

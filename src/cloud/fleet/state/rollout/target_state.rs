@@ -8,7 +8,7 @@ use super::event::{GatewayVerdict, Verdict};
 ///
 /// Each is valid from the assignment that set it until the next one that changes it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct TargetHistory<T> {
+pub(super) struct TargetState<T> {
     pub target: T,
     /// Sequence number of the update that set the current configuration or model, or 0 if there was none.
     pub since: u64,
@@ -22,7 +22,7 @@ pub(super) struct TargetHistory<T> {
     unknown: Option<(u64, u64, T)>,
 }
 
-impl<T: Clone + Default> TargetHistory<T> {
+impl<T: Clone + Default> TargetState<T> {
     /// Returns the configuration or model to roll back to: the most recent earlier one that did not fail.
     pub fn fallback(&self) -> T {
         self.unknown.as_ref().unwrap_or(&self.good).2.clone()
