@@ -15,7 +15,7 @@ use crate::fleet::{self, Control};
 use crate::keeper::Keeper;
 use crate::replay::Replays;
 use crate::store::dead_letters::DeadLetters;
-use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
+use crate::store::lane_monitor::{LaneMonitor, LaneStatus, blocking_problem};
 use crate::store::metrics::{CloudMetrics, StoringCollector};
 use crate::store::observer::Observers;
 use crate::store::partition_consumer::{self, Purpose};
@@ -220,7 +220,7 @@ fn status_line(monitors: &[LaneMonitor]) -> String {
             format!("consuming {} lanes", names.len())
         }
         Some(lane) => {
-            let why = lane.blocking_problem().map_or("connecting", |problem| problem.text.as_str());
+            let why = blocking_problem(lane).map_or("connecting", |problem| problem.text.as_str());
             format!("not storing lane {} in {}: {why}", lane.lane, lane.sink)
         }
     }

@@ -5,7 +5,7 @@
 
 use crate::shared::cloud_client::{CloudClient, encode};
 use crate::shared::error::CliError;
-use tidegate_cloud::fleet::views::in_use::{InUse, Origin};
+use tidegate_api::in_use::{InUse, Origin};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::layers::LayerDocument;

@@ -8,7 +8,7 @@ use super::engine::Key;
 use crate::fleet::Control;
 use crate::fleet::views::gateway::GatewayCondition;
 use crate::history::History;
-use crate::store::lane_monitor::LaneMonitor;
+use crate::store::lane_monitor::{LaneMonitor, blocking_problem};
 use crate::store::retention::{self, Forecast};
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::pattern::matches;
@@ -152,7 +152,7 @@ impl Conditions {
 
     fn stopped_storage(&self, rule: &AlertRule, history: &History, found: &mut Found) {
         for status in self.monitors.iter().map(LaneMonitor::status).filter(|status| !status.ready) {
-            let why = status.blocking_problem().map_or("it is connecting", |problem| &problem.text);
+            let why = blocking_problem(&status).map_or("it is connecting", |problem| &problem.text);
             found.add(rule, ["", "", &status.sink], &format!("the sink {} is not storing events: {why}", status.sink));
         }
         if let Some(why) = history.progress().problem {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::history::batch::{Batch, Sample, SeriesBatch};
 use crate::history::follower::NewestMs;
 use crate::history::series::ALARM;
+pub use tidegate_api::alerts::{Alert, Key, Silence, State};
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::text::escape;
 use tidegate_config::history::{AlertRule, When};
@@ -29,53 +30,6 @@ const LOG_MAX: usize = 20_000;
 const SILENCES_MAX: usize = 1000;
 /// Time for which a device must count as silent. Its events may be on their way from a gateway that has returned.
 const SILENT_MS_MAX: i64 = 30_000;
-
-/// What an alert is about. Parts that do not apply are empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Key {
-    pub rule: String,
-    pub gateway: String,
-    pub device: String,
-    pub series: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "AlertState"))]
-#[serde(rename_all = "lowercase")]
-pub enum State {
-    Pending,
-    Firing,
-    Resolved,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Alert {
-    #[serde(flatten)]
-    pub key: Key,
-    pub severity: String,
-    pub summary: String,
-    pub state: State,
-    /// When the condition began, and when it was last seen or ended, in Unix milliseconds.
-    pub since_ms: i64,
-    pub last_ms: i64,
-    /// Whether the receivers know that it fires.
-    pub is_notified: bool,
-}
-
-/// Keeps the alerts that match all three patterns from being sent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Silence {
-    pub id: String,
-    pub rule: String,
-    pub gateway: String,
-    pub device: String,
-    pub until_ms: i64,
-    pub by: String,
-    pub reason: String,
-}
 
 /// The state that survives a restart.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -119,12 +73,6 @@ fn pending_ms(rule: &AlertRule) -> i64 {
         When::Alarm => 0,
         When::Silent => millis(rule).min(SILENT_MS_MAX),
         _ => millis(rule),
-    }
-}
-
-impl Silence {
-    fn covers(&self, key: &Key) -> bool {
-        matches(&self.rule, &key.rule) && matches(&self.gateway, &key.gateway) && matches(&self.device, &key.device)
     }
 }
 
@@ -377,13 +325,6 @@ fn describe(rule: &AlertRule, key: &Key, sample: &Sample, unit: Option<&str>) ->
             _ => format!("{series} is {number}{unit}"),
         };
     escape(&format!("{}: {what}", key.subject())).into_owned()
-}
-
-impl Key {
-    /// Names the device, as in "pump-3 on press-7".
-    pub fn subject(&self) -> String {
-        if self.gateway.is_empty() { self.device.clone() } else { format!("{} on {}", self.device, self.gateway) }
-    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use serde::Serialize;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -21,6 +20,7 @@ use self::engine::{Alert, Engine, Key, State};
 use crate::history::History;
 use crate::history::batch::Batch;
 use crate::history::follower::{BatchObserver, NewestMs};
+use tidegate_api::alerts::{AlertsView, OpenAlert, ReceiverView, RuleView};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, quarantine, random};
@@ -48,45 +48,6 @@ pub struct Alerts {
     saving: Mutex<bool>,
     /// The last error of each receiver that is failing.
     errors: Mutex<BTreeMap<String, String>>,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Alerts"))]
-pub struct AlertsView {
-    /// Number of alerts that fire and are not silenced.
-    firing: usize,
-    /// The first 500 alerts that fire or are pending.
-    items: Vec<OpenAlert>,
-    /// The last notifications, newest first.
-    recent: Vec<Alert>,
-    silences: Vec<Silence>,
-    rules: Vec<RuleView>,
-    receivers: Vec<ReceiverView>,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-struct OpenAlert {
-    #[serde(flatten)]
-    alert: Alert,
-    is_silenced: bool,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "AlertRule"))]
-struct RuleView {
-    name: String,
-    condition: String,
-    severity: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Receiver"))]
-pub struct ReceiverView {
-    name: String,
-    /// Number of notifications that it has not accepted yet.
-    waiting: usize,
-    error: Option<String>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -206,7 +167,7 @@ impl Alerts {
                 true => format!("{} (no reading has matched it since the start)", rule.describe()),
                 false => rule.describe(),
             },
-            severity: rule.severity,
+            severity: rule.severity.to_owned(),
         };
         let receiver = |Receiver { name, .. }: &Receiver| ReceiverView {
             name: name.clone(),

@@ -3,19 +3,21 @@
 //! The response to a change reports its result in the rollout log. 202 means stored but not yet read back, 409 a
 //! conflict with the current state, and 422 an invalid request. Changes are idempotent and safe to retry.
 
-use serde_json::json;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
 use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary, typed};
 use super::{AuthorizedRequest, no_handler};
-use crate::fleet::requests::commands::{ActionRequest, CommandRequest};
-use crate::fleet::rollouts::operator_requests::{RequestError, RolloutActionRequest, RolloutRequest};
+use crate::fleet::rollouts::operator_requests::RequestError;
 use crate::fleet::state::is_gateway;
 use crate::fleet::state::rollout::GatewayName;
 use crate::fleet::views::gateway_filter::{GatewayFilter, GatewayStateFilter};
 use crate::fleet::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
+use tidegate_api::List;
+use tidegate_api::documents::{StoredDeviceList, StoredDocument};
+use tidegate_api::requests::{Answer, AnswerText, CommandRequest, GatewayActionRequest, SentCommand};
+use tidegate_api::rollouts::{CreatedRollout, RolloutActionRequest, RolloutActionResult, RolloutRequest};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::artifact::request::ANSWER_BYTES_MAX;
@@ -45,7 +47,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
             require_loaded(control, REPORTS)?;
             let from = query.get("offset").map_or(Ok(0), str::parse);
             let from = from.map_err(|_| Problem::bad_request("offset must be the index of a part"))?;
-            Ok(json(StatusCode::OK, &json!({ "parts": control.answer_parts(gateway, id, from) })))
+            Ok(json(StatusCode::OK, &Answer { parts: control.answer_parts(gateway, id, from) }))
         }
         // Browsers cannot decompress zstd.
         ["gateways", gateway, "requests", id, "text"] => {
@@ -55,10 +57,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
                 || parts.iter().filter_map(|part| part.content()).flatten().take(ANSWER_BYTES_MAX).collect::<Vec<u8>>();
             let text =
                 parts.last().filter(|part| part.is_last).map(|_| String::from_utf8_lossy(&content()).into_owned());
-            Ok(json(
-                StatusCode::OK,
-                &json!({ "text": text, "error": parts.iter().find_map(|part| part.error.as_ref()) }),
-            ))
+            Ok(json(StatusCode::OK, &AnswerText { text, error: parts.iter().find_map(|part| part.error.clone()) }))
         }
         ["device-lists", owner] => {
             require_loaded(control, DOCUMENTS)?;
@@ -81,7 +80,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
         }
         ["rollouts"] => {
             require_loaded(control, LOG)?;
-            Ok(json(StatusCode::OK, &json!({ "items": control.rollouts() })))
+            Ok(json(StatusCode::OK, &List { items: control.rollouts() }))
         }
         ["rollouts", id] => {
             require_loaded(control, LOG)?;
@@ -104,42 +103,42 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
         ("POST", ["documents"]) => {
             let stored = control.upload(body, by).await?;
             let about = format!("document version {}, {}", stored.version, stored.sha256);
-            let answer = json!({
-                "sha256": stored.sha256,
-                "version": stored.version,
-                "warnings": stored.warnings,
-            });
+            let answer = StoredDocument { sha256: stored.sha256, version: stored.version, warnings: stored.warnings };
             Ok(json_with_summary(status(!stored.already_stored), &answer, about))
         }
         ("POST", ["device-lists"]) => {
             let list = control.upload_device_list(body, by).await?;
             let about = format!("device list of {}, version {}", list.owner, list.version);
-            Ok(json_with_summary(StatusCode::CREATED, &json!({ "version": list.version }), about))
+            Ok(json_with_summary(StatusCode::CREATED, &StoredDeviceList { version: list.version }, about))
         }
         ("POST", ["gateways", gateway, "requests"]) => {
-            let asked: ActionRequest = parse_json(body)?;
+            let asked: GatewayActionRequest = parse_json(body)?;
             let about = asked.action.describe();
             let (id, expires) = Box::pin(control.request(gateway, asked, by)).await?;
-            let answer = json!({ "id": id, "expires": expires.to_string() });
+            let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
         ("POST", ["rollouts"]) => {
             let rollout: RolloutRequest = parse_json(body)?;
             let (is_new, warnings) = Box::pin(control.create(&rollout, by)).await?;
-            let answer = json!({ "rollout": control.rollout(&rollout.id, usize::MAX), "warnings": warnings });
+            let answer = CreatedRollout { rollout: control.rollout(&rollout.id, usize::MAX), warnings };
             Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", rollout.id)))
         }
         ("POST", ["rollouts", id, action]) => {
             let act: RolloutActionRequest =
                 if body.is_empty() { RolloutActionRequest::default() } else { parse_json(body)? };
             control.act(id, action, &act, by).await?;
-            Ok(json_with_summary(StatusCode::OK, &json!({ "rollout": control.rollout(id, usize::MAX) }), act.reason))
+            Ok(json_with_summary(
+                StatusCode::OK,
+                &RolloutActionResult { rollout: control.rollout(id, usize::MAX) },
+                act.reason,
+            ))
         }
         ("POST", ["gateways", gateway, "devices", device, "commands"]) => {
             let command: CommandRequest = parse_json(body)?;
             let about = format!("command {}", command.name);
             let (id, expires) = Box::pin(control.command((gateway, device), command, by)).await?;
-            let answer = json!({ "id": id, "expires": expires.to_string() });
+            let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
         (_, ["gateways", gateway, action @ ..]) => {

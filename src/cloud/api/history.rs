@@ -2,18 +2,18 @@
 
 use hyper::StatusCode;
 use hyper::header::{self, HeaderValue};
-use serde::Deserialize;
-use serde_json::json as object;
 use tokio_stream::wrappers::ReceiverStream;
 use warp::reply::{Reply as _, Response};
 
 use super::body::parse_json;
 use super::response::{Problem, Query, RequestSummary, json, typed};
 use super::{ApiContext, AuthorizedRequest, no_handler, stream};
-use crate::alerts::{self, Silence};
+use crate::alerts::{self};
 use crate::export::{Exports, Format, Plan};
 use crate::history::query::Selection;
 use crate::keeper::Question;
+use tidegate_api::List;
+use tidegate_api::alerts::{Silence, SilenceRequest};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
@@ -22,21 +22,6 @@ const SILENCE_MS_MAX: u128 = 365 * 86_400_000;
 const SILENCE_TEXT_BYTES_MAX: usize = 256;
 /// The range of all times that an event can have: 1900 to 2262.
 const ALL_TIME_MS: (i64, i64) = (-2_208_988_800_000, 9_223_372_036_000);
-
-/// In the three patterns, `*` matches any characters.
-#[derive(Debug, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct SilenceRequest {
-    rule: String,
-    gateway: Option<String>,
-    device: Option<String>,
-    /// A duration such as `2h`.
-    #[serde(rename = "for")]
-    duration: String,
-    #[serde(default)]
-    reason: String,
-}
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let (keeper, query, mut about) = (&shared.keeper, request.query, String::new());
@@ -53,11 +38,11 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
         ("GET", ["alerts"]) => Question::Alerts,
         ("POST", ["alerts", "test"]) => {
             let results = alerts::test(&keeper.config().receivers, request.by, keeper.clock()).await;
-            return Ok(json(StatusCode::OK, &object!({ "items": results })));
+            return Ok(json(StatusCode::OK, &List { items: results }));
         }
         ("POST", ["alerts", "silences"]) => {
             let asked: SilenceRequest = parse_json(body)?;
-            let silence = asked.silence(request.by, keeper.clock().unix_ms())?;
+            let silence = new_silence(&asked, request.by, keeper.clock().unix_ms())?;
             about = format!(
                 "{} of gateway {} and device {} for {}",
                 silence.rule, silence.gateway, silence.device, asked.duration
@@ -73,20 +58,19 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
     Ok(response)
 }
 
-impl SilenceRequest {
-    fn silence(&self, by: &str, now_ms: i64) -> Result<Silence, Problem> {
-        let invalid = |why: &str| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why);
-        let time_ms = parse_duration(&self.duration).map_err(|why| invalid(&why))?.as_millis();
-        let [gateway, device] =
-            [&self.gateway, &self.device].map(|pattern| pattern.clone().unwrap_or_else(|| "*".into()));
-        if !(1..=SILENCE_MS_MAX).contains(&time_ms) {
-            return Err(invalid("the duration is out of range; use more than 0s and at most 365d"));
-        } else if [&self.rule, &gateway, &device, &self.reason].iter().any(|text| text.len() > SILENCE_TEXT_BYTES_MAX) {
-            return Err(invalid("a pattern or the reason has more than 256 bytes; shorten it"));
-        }
-        let (id, rule, reason) = (random::hex16(), self.rule.clone(), self.reason.clone());
-        Ok(Silence { id, rule, gateway, device, until_ms: now_ms + time_ms as i64, by: by.to_owned(), reason })
+fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silence, Problem> {
+    let invalid = |why: &str| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why);
+    let time_ms = parse_duration(&request.duration).map_err(|why| invalid(&why))?.as_millis();
+    let [gateway, device] =
+        [&request.gateway, &request.device].map(|pattern| pattern.clone().unwrap_or_else(|| "*".into()));
+    if !(1..=SILENCE_MS_MAX).contains(&time_ms) {
+        return Err(invalid("the duration is out of range; use more than 0s and at most 365d"));
+    } else if [&request.rule, &gateway, &device, &request.reason].iter().any(|text| text.len() > SILENCE_TEXT_BYTES_MAX)
+    {
+        return Err(invalid("a pattern or the reason has more than 256 bytes; shorten it"));
     }
+    let (id, rule, reason) = (random::hex16(), request.rule.clone(), request.reason.clone());
+    Ok(Silence { id, rule, gateway, device, until_ms: now_ms + time_ms as i64, by: by.to_owned(), reason })
 }
 
 fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {

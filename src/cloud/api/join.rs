@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use serde_json::json;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
@@ -11,6 +10,8 @@ use super::response::{Problem, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use crate::fleet::Control;
 use crate::fleet::joining::JoinError;
+use tidegate_api::List;
+use tidegate_api::members::TokenView;
 use tidegate_common::observe::limit::Limit;
 use tidegate_fleet::join::{JoinRefusal, JoinReply};
 
@@ -35,10 +36,10 @@ pub async fn handle(
             };
             Ok(json(status, &reply))
         }
-        ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &json!({ "items": control.tokens().await? }))),
+        ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &List { items: control.tokens().await? })),
         ("POST", ["join-tokens"]) => {
             let token = control.create_token(&parse_json(body)?, request.by).await?;
-            Ok(json_with_summary(StatusCode::CREATED, &token, token.summary()))
+            Ok(json_with_summary(StatusCode::CREATED, &token, token_summary(&token)))
         }
         ("DELETE", ["join-tokens", id]) => {
             let with_gateways = request.query.get("gateways").map_or(Ok(false), str::parse);
@@ -49,6 +50,12 @@ pub async fn handle(
         ("GET", ["unknown-keys"]) => Ok(json(StatusCode::OK, &control.unknown_keys())),
         _ => Err(no_handler(request)),
     }
+}
+
+/// Describes a token for the operator log.
+fn token_summary(token: &TokenView) -> String {
+    let uses = token.uses_max.map_or_else(|| "unlimited".to_owned(), |max| max.to_string());
+    format!("join token {}, {uses} uses, groups [{}]", token.id, token.groups.join(", "))
 }
 
 impl From<JoinError> for Problem {

@@ -20,7 +20,6 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prometheus_client::metrics::counter::Counter;
-use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -37,15 +36,15 @@ use crate::audit::AuditAction;
 use crate::export::Exports;
 use crate::fleet::Control;
 use crate::fleet::models::Models;
-use crate::fleet::views::StatusView;
 use crate::keeper::Keeper;
 use crate::replay::Replays;
-use crate::store::lane_monitor::{LaneMonitor, LaneStatus};
+use crate::store::lane_monitor::LaneMonitor;
 use crate::stream::LiveStream;
+use tidegate_api::status::{Health, HealthStatus, Status};
 use tidegate_common::listen::{BindError, BoundListener, SharedConnection};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::{self, Metrics};
-use tidegate_common::observe::refusals::{self, RefusalSummary};
+use tidegate_common::observe::refusals::{self};
 use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::security::strangers::Strangers;
@@ -400,11 +399,11 @@ fn get(
     match authorized.path {
         ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
         ["stream"] => stream::subscribe(shared, request, authorized),
-        ["status"] => Ok(json(StatusCode::OK, &Status::of(shared))),
+        ["status"] => Ok(json(StatusCode::OK, &status(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
         ["operator-log"] => Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?)),
         // Liveness ignores the broker: a broker outage must not get the cloud process restarted.
-        ["healthz"] => Ok(json(StatusCode::OK, &serde_json::json!({"status": "alive"}))),
+        ["healthz"] => Ok(json(StatusCode::OK, &Health { status: HealthStatus::Alive })),
         ["readyz"] => ready(shared, request),
         ["metrics"] => metrics_text(shared),
         ["openapi.json"] => Ok(typed(StatusCode::OK, "application/json", OPENAPI.to_owned())),
@@ -418,44 +417,26 @@ fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
     Problem::not_found(format!("no handler for {} {}", request.method, request.path.join("/")))
 }
 
-/// Response body of `/v1/status`.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-struct Status {
-    ready: bool,
-    version: &'static str,
-    /// Whether this process keeps the history and sends the alerts.
-    is_keeper: bool,
-    listeners: usize,
-    lanes: Vec<LaneStatus>,
-    control: StatusView,
-    /// Topics that a client has locked with an exclusive producer, each with the remedy.
-    problems: Vec<String>,
-    refused: Vec<RefusalSummary>,
-}
-
-impl Status {
-    fn of(shared: &ApiContext) -> Self {
-        let lanes: Vec<_> = shared.monitors.iter().map(LaneMonitor::status).collect();
-        let ready = lanes.iter().all(|lane| lane.ready);
-        Self {
-            ready,
-            version: env!("CARGO_PKG_VERSION"),
-            is_keeper: shared.keeper.history().is_some(),
-            listeners: shared.live.listeners(),
-            lanes,
-            control: shared.control.status(),
-            problems: shared.problems.borrow().clone(),
-            refused: refusals::summaries(),
-        }
+fn status(shared: &ApiContext) -> Status {
+    let lanes: Vec<_> = shared.monitors.iter().map(LaneMonitor::status).collect();
+    let ready = lanes.iter().all(|lane| lane.ready);
+    Status {
+        ready,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        is_keeper: shared.keeper.history().is_some(),
+        listeners: shared.live.listeners(),
+        lanes,
+        control: shared.control.status(),
+        problems: shared.problems.borrow().clone(),
+        refused: refusals::summaries(),
     }
 }
 
 /// Handles `/readyz`. The reasons name addresses and paths, so only a client that may read `/v1/status` gets them.
 fn ready(shared: &ApiContext, request: &Request) -> Result<warp::reply::Response, Problem> {
-    let status = Status::of(shared);
+    let status = status(shared);
     if status.ready {
-        return Ok(json(StatusCode::OK, &serde_json::json!({"status": "ready"})));
+        return Ok(json(StatusCode::OK, &Health { status: HealthStatus::Ready }));
     }
     if !shared.access.may_view(request) {
         return Err(Problem::unavailable("not every lane is being stored; send a viewer's token to see the reason"));

@@ -12,8 +12,9 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
-use crate::fleet::models::assignment::{AssignRequest, ModelRolloutRequest};
 use crate::fleet::models::{CatalogRejection, Models, PublishError, UploadError};
+use tidegate_api::models::{AssignRequest, AssignResult, ModelRolloutRequest};
+use tidegate_api::rollouts::CreatedRollout;
 use tidegate_common::observe::limit::Limit;
 use tidegate_fleet::manifest::ModelName;
 
@@ -39,18 +40,17 @@ pub async fn handle(models: &Models, request: &AuthorizedRequest<'_>, body: &[u8
 
 async fn assign(models: &Models, name: &str, request: &AssignRequest, by: &str) -> Result<Response, Problem> {
     let model = models.resolve_version(name, request.version, request.mode)?;
-    let (version, mode) = (model.version, model.mode.text());
+    let (version, mode) = (model.version, model.mode);
     let given = models.control().assign_model(model, request, by).await?;
-    let gateways: Vec<&str> = given.gateways.iter().take(GATEWAYS_SHOWN).map(|gateway| gateway.as_str()).collect();
-    let answer = serde_json::json!({
-        "name": name,
-        "version": version,
-        "mode": mode,
-        "gateways": given.gateways.len(),
-        "named": gateways,
-        "warnings": given.warnings,
-    });
-    Ok(json_with_summary(StatusCode::OK, &answer, format!("version {version}, {mode}")))
+    let answer = AssignResult {
+        name: name.to_owned(),
+        version,
+        mode,
+        gateways: given.gateways.len(),
+        named: given.gateways.iter().take(GATEWAYS_SHOWN).map(ToString::to_string).collect(),
+        warnings: given.warnings,
+    };
+    Ok(json_with_summary(StatusCode::OK, &answer, format!("version {version}, {}", mode.text())))
 }
 
 async fn roll_out(models: &Models, name: &str, request: ModelRolloutRequest, by: &str) -> Result<Response, Problem> {
@@ -58,7 +58,7 @@ async fn roll_out(models: &Models, name: &str, request: ModelRolloutRequest, by:
     let (version, mode, control) = (model.version, model.mode.text(), models.control());
     let request = request.into_request(model);
     let (is_new, warnings) = control.create(&request, by).await?;
-    let answer = serde_json::json!({ "rollout": control.rollout(&request.id, usize::MAX), "warnings": warnings });
+    let answer = CreatedRollout { rollout: control.rollout(&request.id, usize::MAX), warnings };
     let about = format!("rollout {}: version {version}, {mode}", request.id);
     Ok(json_with_summary(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &answer, about))
 }

@@ -3,259 +3,274 @@
 //! Run `TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi` to update the file. `tests/fleet/control/openapi.rs`
 //! checks the responses of a running process against it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use super::audit::{ActionRequest, AuditResponse};
-use super::operators::{Operator, Role};
 use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
-use super::{Status, operator_log};
-use crate::alerts::AlertsView;
-use crate::fleet::joining::approval::UnknownKeyList;
-use crate::fleet::joining::gateway_changes::{
-    ApproveRequest, GatewayChange, JoinTokenRequest, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
+use tidegate_api::operators::Role;
+use tidegate_api::{
+    List, Page, ProblemDocument, alerts, audit, documents, exports, gateways, history, in_use, members, models,
+    operators, replays, requests, rollouts, status,
 };
-use crate::fleet::models::assignment::{AssignRequest, ModelRolloutRequest};
-use crate::fleet::models::views::VersionView;
-use crate::fleet::requests::commands::{ActionRequest, CommandRequest};
-use crate::fleet::rollouts::operator_requests::{RolloutActionRequest, RolloutRequest};
-use crate::fleet::views::gateway::GatewayView;
-use crate::fleet::views::{DocumentView, RolloutLogView, RolloutView};
-use crate::history::query::{Chart, DevicePage, EventPage};
-use crate::replay::{ReplayRequest, ReplayView};
-use tidegate_common::openapi::{self, AddSchema, content, reference};
-use tidegate_common::{schema_types, untyped_bodies};
-use tidegate_fleet::artifact::request::AnswerPart;
-use tidegate_fleet::artifact::{Mode, Sha256Digest};
+use tidegate_common::openapi::{self, AddSchema, reference};
+use tidegate_fleet::artifact::envelope::WireEnvelope;
 use tidegate_fleet::join::{Greeting, JoinReply};
 
-/// The API operations in the OpenAPI document, as (route, summary, request schema, responses).
-///
-/// Responses are comma-separated. Each is a status with an optional schema or media type. The common error responses
-/// are added automatically.
-const OPERATIONS: &[(&str, &str, &str, &str)] = &[
-    ("GET /healthz", "Checks that the process is alive", "", "200 Health"),
-    ("GET /readyz", "Checks that every lane is being written to its sinks", "", "200 Health, 503"),
-    ("GET /openapi.json", "Returns this OpenAPI document", "", "200 application/json"),
-    ("GET /metrics", "Returns the Prometheus metrics", "", "200 application/openmetrics-text"),
-    ("GET /v1/status", "Returns the status of this process", "", "200 Status"),
-    (
-        "GET /v1/audit",
-        "Returns one sink's delivery audit per stream. With a limit, lists the streams that miss the most events",
-        "",
-        "200 Audit, 404",
-    ),
-    (
-        "POST /v1/audit/accept",
-        "Accepts the missing and unchecked events of a gateway's streams. A gateway that ends in * is a prefix",
-        "AuditActionRequest",
-        "200 AuditActionResult, 404",
-    ),
-    (
-        "POST /v1/audit/close",
-        "Removes a gateway's streams from the audit, until they get a new event. A gateway that ends in * is a prefix",
-        "AuditActionRequest",
-        "200 AuditActionResult, 404",
-    ),
-    (
-        "GET /v1/stream",
-        "Streams live events over Server-Sent Events or WebSocket",
-        "",
-        "200 text/event-stream, 101, 404",
-    ),
-    ("GET /v1/devices", "Lists the devices by name, with their first series", "", "200 DevicePage, 404"),
-    ("GET /v1/series", "Returns a device's series between two times in RFC 3339", "", "200 Chart, 404"),
-    ("GET /v1/events", "Returns a device's last stored events between two times", "", "200 EventPage, 404"),
-    ("GET /v1/export", "Streams the stored events between two times as csv, parquet or ndjson", "", "200 */*"),
-    ("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is", "", "200 Export"),
-    ("GET /v1/alerts", "Lists the alerts, silences, rules and receivers", "", "200 Alerts, 404"),
-    ("POST /v1/alerts/test", "Sends a sample to every receiver", "", "200 ReceiverList"),
-    ("POST /v1/alerts/silences", "Keeps matching alerts from being sent", "SilenceRequest", "200 Silence"),
-    ("DELETE /v1/alerts/silences/{silence}", "Ends a silence", "", "200 Silence"),
-    ("GET /v1/operator", "Returns the operator who owns this request's token or certificate", "", "200 Operator"),
-    ("GET /v1/operator-log", "Lists who requested which change and its result, newest first", "", "200 OperatorLog"),
-    ("GET /v1/rollout-log", "Lists the events of the rollout log, newest first", "", "200 RolloutLog"),
-    ("GET /v1/gateways", "Lists the gateways, ordered by name", "", "200 GatewayPage"),
-    ("GET /v1/gateways/{gateway}", "Returns a gateway's reported state and assignment", "", "200 Gateway"),
-    (
-        "DELETE /v1/gateways/{gateway}",
-        "Locks a gateway out, deletes its topics and frees its name",
-        "",
-        "200 GatewayChange",
-    ),
-    (
-        "POST /v1/gateways/{gateway}/approve",
-        "Lets a pending gateway in, or decides about a clone",
-        "ApproveRequest",
-        "200 GatewayChange",
-    ),
-    ("POST /v1/gateways/{gateway}/revoke", "Locks a gateway out, and keeps its name blocked", "", "200 GatewayChange"),
-    (
-        "POST /v1/gateways/{gateway}/replace",
-        "Locks a gateway out, and reserves its name for another",
-        "ReplaceRequest",
-        "200 GatewayChange",
-    ),
-    ("POST /v1/gateways/{gateway}/set", "Changes a gateway's groups and labels", "SetRequest", "200 GatewayChange"),
-    (
-        "GET /v1/join",
-        "Returns a challenge, and the trust bundles unless the newest has the given version",
-        "",
-        "200 Greeting, 404",
-    ),
-    (
-        "POST /v1/join",
-        "Registers a gateway's key, or renews its credentials",
-        "Envelope",
-        "200 JoinReply, 202 JoinReply, 403 JoinReply, 409 JoinReply, 429, 503",
-    ),
-    ("GET /v1/join-tokens", "Lists the join tokens, newest first", "", "200 JoinTokenList"),
-    ("POST /v1/join-tokens", "Creates a join token", "JoinTokenRequest", "201 JoinToken"),
-    ("DELETE /v1/join-tokens/{token}", "Revokes the join token with this ID", "", "200 TokenRevocation"),
-    (
-        "GET /v1/unknown-keys",
-        "Lists the keys that have asked this process, and are not registered",
-        "",
-        "200 UnknownKeyList",
-    ),
-    (
-        "POST /v1/gateways/{gateway}/devices/{device}/commands",
-        "Sends a command to a device",
-        "CommandRequest",
-        "201 SentCommand",
-    ),
-    (
-        "POST /v1/gateways/{gateway}/requests",
-        "Asks a gateway for a diagnosis, or restarts it",
-        "ActionRequest",
-        "201 SentCommand",
-    ),
-    (
-        "GET /v1/gateways/{gateway}/requests/{request}",
-        "Returns the parts of a gateway's answer that have arrived",
-        "",
-        "200 Answer",
-    ),
-    (
-        "GET /v1/gateways/{gateway}/requests/{request}/text",
-        "Returns that answer as text, once it is complete",
-        "",
-        "200 AnswerText",
-    ),
-    (
-        "GET /v1/device-lists/{owner}",
-        "Returns the signed device list of group:NAME or gateway:NAME",
-        "",
-        "200 Envelope",
-    ),
-    (
-        "POST /v1/device-lists",
-        "Stores a signed device list, and sends it to its gateways",
-        "Envelope",
-        "201 StoredDeviceList",
-    ),
-    ("GET /v1/in-use", "Lists the signed items that a rotation of keys must keep valid", "", "200 InUse"),
-    ("GET /v1/documents", "Lists the stored configuration documents, newest first", "", "200 DocumentPage"),
-    ("GET /v1/documents/{sha256}", "Returns one signed configuration document", "", "200 Envelope"),
-    (
-        "POST /v1/documents",
-        "Stores a signed configuration document",
-        "Envelope",
-        "200 StoredDocument, 201 StoredDocument",
-    ),
-    ("GET /v1/rollouts", "Lists the rollouts, newest first", "", "200 RolloutList"),
-    ("GET /v1/rollouts/{rollout}", "Returns a rollout's plan and progress", "", "200 Rollout"),
-    (
-        "POST /v1/rollouts",
-        "Creates a rollout of a document. Repeating the request has no further effect",
-        "RolloutRequest",
-        "200 CreatedRollout, 201 CreatedRollout",
-    ),
-    (
-        "POST /v1/rollouts/{rollout}/{action}",
-        "Applies an action to a rollout",
-        "RolloutActionRequest",
-        "200 RolloutActionResult",
-    ),
-    ("GET /v1/models", "Lists the newest version of each model", "", "200 ModelPage"),
-    ("GET /v1/models/{model}", "Lists all versions of a model", "", "200 Model"),
-    (
-        "POST /v1/models/{model}/versions",
-        "Publishes a model version. The body is one line with the signed manifest, followed by the file",
-        "application/octet-stream",
-        "200 ModelVersion, 201 ModelVersion",
-    ),
-    (
-        "POST /v1/models/{model}/assign",
-        "Assigns a model version to gateways immediately",
-        "AssignRequest",
-        "200 AssignResult",
-    ),
-    (
-        "POST /v1/models/{model}/rollouts",
-        "Creates a rollout of a model version",
-        "ModelRolloutRequest",
-        "200 CreatedRollout, 201 CreatedRollout",
-    ),
-    ("GET /v1/replays", "Lists the replays of this process, newest first", "", "200 ReplayList"),
-    ("GET /v1/replays/{replay}", "Returns a replay's state and progress", "", "200 Replay"),
-    (
-        "POST /v1/replays",
-        "Replays events that Pulsar still holds. With the target \"download\", the response contains the \
-         events, one per line",
-        "ReplayRequest",
-        "200 application/x-ndjson, 201 Replay",
-    ),
-    ("POST /v1/replays/{replay}/{action}", "Pauses or resumes a replay", "", "200 Replay"),
-    ("DELETE /v1/replays/{replay}", "Stops a replay", "", "200 Replay"),
-    ("GET /trigger/consume", "Lists the replays, like /v1/replays", "", "200 ReplayList"),
-    ("POST /trigger/consume", "Replays a whole topic", "", "202 Replay"),
-    ("DELETE /trigger/consume", "Stops a replay", "", "200 Replay, 404"),
-];
-
-untyped_bodies! {
-    Problem { title: String, status: u16, detail: String }
-    Health { #[schemars(extend("enum" = ["alive", "ready"]))] status: String }
-    AuditActionResult { streams: u64, events: u64 }
-    ReceiverList { items: Vec<crate::alerts::ReceiverView> }
-    GatewayPage { items: Vec<GatewayView>, next: Option<String> }
-    JoinTokenList { items: Vec<TokenView> }
-    SentCommand { id: String, #[schemars(extend("format" = "date-time"))] expires: String }
-    DocumentPage { items: Vec<DocumentView>, next: Option<String>, version_max: u64 }
-    Envelope { #[serde(rename = "payloadType")] payload_type: String, payload: String, signatures: Vec<Signature> }
-    Signature { #[serde(default, skip_serializing_if = "String::is_empty")] keyid: String, sig: String }
-    StoredDocument { sha256: Sha256Digest, version: u64, warnings: Vec<String> }
-    Answer { parts: Vec<AnswerPart> }
-    AnswerText { text: Option<String>, error: Option<String> }
-    StoredDeviceList { version: u64 }
-    RolloutList { items: Vec<RolloutView> }
-    CreatedRollout { rollout: Option<RolloutView>, warnings: Vec<String> }
-    RolloutActionResult { rollout: Option<RolloutView> }
-    ModelPage { items: Vec<ModelSummary>, next: Option<String> }
-    ModelSummary { #[serde(flatten)] newest: VersionView, versions: u64 }
-    Model { name: String, highest: u64, publishing: Option<PublishProgress>, versions: Vec<VersionView> }
-    PublishProgress { version: u64, messages: u64, of: u64 }
-    AssignResult { name: String, version: u64, mode: Mode, gateways: u64, named: Vec<String>, warnings: Vec<String> }
-    ReplayList { items: Vec<ReplayView> }
+/// Returns the description of every route.
+fn operations() -> Vec<Operation> {
+    [event_operations(), gateway_operations(), rollout_operations()].into_iter().flatten().collect()
 }
 
-fn schemas() -> Map<String, Value> {
-    let requests: &[AddSchema] = schema_types! {
-        ActionRequest, CommandRequest, RolloutRequest, RolloutActionRequest, AssignRequest,
-        ModelRolloutRequest, ReplayRequest, JoinTokenRequest, ApproveRequest, ReplaceRequest, SetRequest,
-        ActionRequest, super::history::SilenceRequest,
-    };
-    let responses: &[AddSchema] = schema_types! {
-        Problem, Health, Status, AuditResponse, AuditActionResult, Operator, operator_log::View,
-        RolloutLogView, GatewayPage, GatewayChange, SentCommand, DocumentPage, Envelope, StoredDocument,
-        RolloutList, CreatedRollout, RolloutActionResult, ModelPage, Model, AssignResult, ReplayList,
-        Greeting, JoinReply, JoinTokenList, TokenRevocation, UnknownKeyList, crate::fleet::views::in_use::InUse,
-        Answer, AnswerText, StoredDeviceList, DevicePage, Chart, EventPage, AlertsView,
-        ReceiverList, crate::export::Progress,
-    };
-    openapi::schemas(requests, responses)
+/// The process, its events and its operators.
+fn event_operations() -> Vec<Operation> {
+    vec![
+        Operation::new("GET /healthz", "Checks that the process is alive").returns::<status::Health>(200),
+        Operation::new("GET /readyz", "Checks that every lane is being written to its sinks").returns::<status::Health>(200).fails(503),
+        Operation::new("GET /openapi.json", "Returns this OpenAPI document").returns_media(200, "application/json"),
+        Operation::new("GET /metrics", "Returns the Prometheus metrics").returns_media(200, "application/openmetrics-text"),
+        Operation::new("GET /v1/status", "Returns the status of this process").returns::<status::Status>(200),
+        Operation::new("GET /v1/audit", "Returns one sink's delivery audit per stream. With a limit, lists the streams that miss the most events").returns::<audit::AuditResponse>(200).fails(404),
+        Operation::new("POST /v1/audit/accept", "Accepts the missing and unchecked events of a gateway's streams. A gateway that ends in * is a prefix").takes::<audit::ActionRequest>().returns::<audit::ActionResult>(200).fails(404),
+        Operation::new("POST /v1/audit/close", "Removes a gateway's streams from the audit, until they get a new event. A gateway that ends in * is a prefix").takes::<audit::ActionRequest>().returns::<audit::ActionResult>(200).fails(404),
+        Operation::new("GET /v1/stream", "Streams live events over Server-Sent Events or WebSocket").returns_media(200, "text/event-stream").upgrades().fails(404),
+        Operation::new("GET /v1/devices", "Lists the devices by name, with their first series").returns::<history::DevicePage>(200).fails(404),
+        Operation::new("GET /v1/series", "Returns a device's series between two times in RFC 3339").returns::<history::Chart>(200).fails(404),
+        Operation::new("GET /v1/events", "Returns a device's last stored events between two times").returns::<history::EventPage>(200).fails(404),
+        Operation::new("GET /v1/export", "Streams the stored events between two times as csv, parquet or ndjson").returns_media(200, "*/*"),
+        Operation::new("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is").returns::<exports::Progress>(200),
+        Operation::new("GET /v1/alerts", "Lists the alerts, silences, rules and receivers").returns::<alerts::AlertsView>(200).fails(404),
+        Operation::new("POST /v1/alerts/test", "Sends a sample to every receiver").returns::<List<alerts::ReceiverView>>(200),
+        Operation::new("POST /v1/alerts/silences", "Keeps matching alerts from being sent").takes::<alerts::SilenceRequest>().returns::<alerts::Silence>(200),
+        Operation::new("DELETE /v1/alerts/silences/{silence}", "Ends a silence").returns::<alerts::Silence>(200),
+        Operation::new("GET /v1/operator", "Returns the operator who owns this request's token or certificate").returns::<operators::Operator>(200),
+        Operation::new("GET /v1/operator-log", "Lists who requested which change and its result, newest first").returns::<operators::OperatorLogView>(200),
+        Operation::new("GET /v1/rollout-log", "Lists the events of the rollout log, newest first").returns::<rollouts::RolloutLogView>(200),
+]
+}
+
+/// Gateways, and how they join.
+fn gateway_operations() -> Vec<Operation> {
+    vec![
+        Operation::new("GET /v1/gateways", "Lists the gateways, ordered by name")
+            .returns::<Page<gateways::GatewayView>>(200),
+        Operation::new("GET /v1/gateways/{gateway}", "Returns a gateway's reported state and assignment")
+            .returns::<gateways::GatewayView>(200),
+        Operation::new("DELETE /v1/gateways/{gateway}", "Locks a gateway out, deletes its topics and frees its name")
+            .returns::<members::GatewayChange>(200),
+        Operation::new("POST /v1/gateways/{gateway}/approve", "Lets a pending gateway in, or decides about a clone")
+            .takes::<members::ApproveRequest>()
+            .returns::<members::GatewayChange>(200),
+        Operation::new("POST /v1/gateways/{gateway}/revoke", "Locks a gateway out, and keeps its name blocked")
+            .returns::<members::GatewayChange>(200),
+        Operation::new("POST /v1/gateways/{gateway}/replace", "Locks a gateway out, and reserves its name for another")
+            .takes::<members::ReplaceRequest>()
+            .returns::<members::GatewayChange>(200),
+        Operation::new("POST /v1/gateways/{gateway}/set", "Changes a gateway's groups and labels")
+            .takes::<members::SetRequest>()
+            .returns::<members::GatewayChange>(200),
+        Operation::new(
+            "GET /v1/join",
+            "Returns a challenge, and the trust bundles unless the newest has the given version",
+        )
+        .returns::<Greeting>(200)
+        .fails(404),
+        Operation::new("POST /v1/join", "Registers a gateway's key, or renews its credentials")
+            .takes::<WireEnvelope>()
+            .returns::<JoinReply>(200)
+            .returns::<JoinReply>(202)
+            .returns::<JoinReply>(403)
+            .returns::<JoinReply>(409)
+            .fails(429)
+            .fails(503),
+        Operation::new("GET /v1/join-tokens", "Lists the join tokens, newest first")
+            .returns::<List<members::TokenView>>(200),
+        Operation::new("POST /v1/join-tokens", "Creates a join token")
+            .takes::<members::JoinTokenRequest>()
+            .returns::<members::TokenView>(201),
+        Operation::new("DELETE /v1/join-tokens/{token}", "Revokes the join token with this ID")
+            .returns::<members::TokenRevocation>(200),
+        Operation::new("GET /v1/unknown-keys", "Lists the keys that have asked this process, and are not registered")
+            .returns::<members::UnknownKeyList>(200),
+        Operation::new("POST /v1/gateways/{gateway}/devices/{device}/commands", "Sends a command to a device")
+            .takes::<requests::CommandRequest>()
+            .returns::<requests::SentCommand>(201),
+        Operation::new("POST /v1/gateways/{gateway}/requests", "Asks a gateway for a diagnosis, or restarts it")
+            .takes::<requests::GatewayActionRequest>()
+            .returns::<requests::SentCommand>(201),
+        Operation::new(
+            "GET /v1/gateways/{gateway}/requests/{request}",
+            "Returns the parts of a gateway's answer that have arrived",
+        )
+        .returns::<requests::Answer>(200),
+        Operation::new(
+            "GET /v1/gateways/{gateway}/requests/{request}/text",
+            "Returns that answer as text, once it is complete",
+        )
+        .returns::<requests::AnswerText>(200),
+        Operation::new("GET /v1/device-lists/{owner}", "Returns the signed device list of group:NAME or gateway:NAME")
+            .returns::<WireEnvelope>(200),
+        Operation::new("POST /v1/device-lists", "Stores a signed device list, and sends it to its gateways")
+            .takes::<WireEnvelope>()
+            .returns::<documents::StoredDeviceList>(201),
+    ]
+}
+
+/// Documents, rollouts, models and replays.
+fn rollout_operations() -> Vec<Operation> {
+    vec![
+        Operation::new("GET /v1/in-use", "Lists the signed items that a rotation of keys must keep valid")
+            .returns::<in_use::InUse>(200),
+        Operation::new("GET /v1/documents", "Lists the stored configuration documents, newest first")
+            .returns::<documents::DocumentPage>(200),
+        Operation::new("GET /v1/documents/{sha256}", "Returns one signed configuration document")
+            .returns::<WireEnvelope>(200),
+        Operation::new("POST /v1/documents", "Stores a signed configuration document")
+            .takes::<WireEnvelope>()
+            .returns::<documents::StoredDocument>(200)
+            .returns::<documents::StoredDocument>(201),
+        Operation::new("GET /v1/rollouts", "Lists the rollouts, newest first")
+            .returns::<List<rollouts::RolloutView>>(200),
+        Operation::new("GET /v1/rollouts/{rollout}", "Returns a rollout's plan and progress")
+            .returns::<rollouts::RolloutView>(200),
+        Operation::new(
+            "POST /v1/rollouts",
+            "Creates a rollout of a document. Repeating the request has no further effect",
+        )
+        .takes::<rollouts::RolloutRequest>()
+        .returns::<rollouts::CreatedRollout>(200)
+        .returns::<rollouts::CreatedRollout>(201),
+        Operation::new("POST /v1/rollouts/{rollout}/{action}", "Applies an action to a rollout")
+            .takes::<rollouts::RolloutActionRequest>()
+            .returns::<rollouts::RolloutActionResult>(200),
+        Operation::new("GET /v1/models", "Lists the newest version of each model")
+            .returns::<Page<models::ModelSummary>>(200),
+        Operation::new("GET /v1/models/{model}", "Lists all versions of a model").returns::<models::ModelView>(200),
+        Operation::new(
+            "POST /v1/models/{model}/versions",
+            "Publishes a model version. The body is one line with the signed manifest, followed by the file",
+        )
+        .takes_media("application/octet-stream")
+        .returns::<models::VersionView>(200)
+        .returns::<models::VersionView>(201),
+        Operation::new("POST /v1/models/{model}/assign", "Assigns a model version to gateways immediately")
+            .takes::<models::AssignRequest>()
+            .returns::<models::AssignResult>(200),
+        Operation::new("POST /v1/models/{model}/rollouts", "Creates a rollout of a model version")
+            .takes::<models::ModelRolloutRequest>()
+            .returns::<rollouts::CreatedRollout>(200)
+            .returns::<rollouts::CreatedRollout>(201),
+        Operation::new("GET /v1/replays", "Lists the replays of this process, newest first")
+            .returns::<List<replays::ReplayView>>(200),
+        Operation::new("GET /v1/replays/{replay}", "Returns a replay's state and progress")
+            .returns::<replays::ReplayView>(200),
+        Operation::new(
+            "POST /v1/replays",
+            "Replays events that Pulsar still holds. With the target \"download\", the response contains the \
+         events, one per line",
+        )
+        .takes::<replays::ReplayRequest>()
+        .returns_media(200, "application/x-ndjson")
+        .returns::<replays::ReplayView>(201),
+        Operation::new("POST /v1/replays/{replay}/{action}", "Pauses or resumes a replay")
+            .returns::<replays::ReplayView>(200),
+        Operation::new("DELETE /v1/replays/{replay}", "Stops a replay").returns::<replays::ReplayView>(200),
+        Operation::new("GET /trigger/consume", "Lists the replays, like /v1/replays")
+            .returns::<List<replays::ReplayView>>(200),
+        Operation::new("POST /trigger/consume", "Replays a whole topic").returns::<replays::ReplayView>(202),
+        Operation::new("DELETE /trigger/consume", "Stops a replay").returns::<replays::ReplayView>(200).fails(404),
+    ]
+}
+
+/// The description of one route. The error responses that all routes of its kind share are added later.
+struct Operation {
+    /// The method and the path.
+    route: &'static str,
+    summary: &'static str,
+    request: Option<Content>,
+    responses: Vec<(u16, Content)>,
+}
+
+/// The body of a request or a response.
+enum Content {
+    Json {
+        name: String,
+        add_schema: AddSchema,
+    },
+    /// Bytes of this media type, without a schema.
+    Media(&'static str),
+    Problem,
+    Nothing,
+}
+
+impl Operation {
+    fn new(route: &'static str, summary: &'static str) -> Self {
+        Self { route, summary, request: None, responses: Vec::new() }
+    }
+
+    fn takes<T: JsonSchema>(self) -> Self {
+        Self { request: Some(Content::json::<T>()), ..self }
+    }
+
+    fn takes_media(self, media_type: &'static str) -> Self {
+        Self { request: Some(Content::Media(media_type)), ..self }
+    }
+
+    fn returns<T: JsonSchema>(self, status: u16) -> Self {
+        self.responds(status, Content::json::<T>())
+    }
+
+    fn returns_media(self, status: u16, media_type: &'static str) -> Self {
+        self.responds(status, Content::Media(media_type))
+    }
+
+    fn fails(self, status: u16) -> Self {
+        self.responds(status, Content::Problem)
+    }
+
+    fn upgrades(self) -> Self {
+        self.responds(101, Content::Nothing)
+    }
+
+    fn responds(mut self, status: u16, content: Content) -> Self {
+        self.responses.push((status, content));
+        self
+    }
+}
+
+impl Content {
+    fn json<T: JsonSchema>() -> Self {
+        Self::Json { name: T::schema_name().into_owned(), add_schema: SchemaGenerator::subschema_for::<T> }
+    }
+
+    fn add_schema(&self) -> Option<AddSchema> {
+        if let Self::Json { add_schema, .. } = self { Some(*add_schema) } else { None }
+    }
+
+    /// Returns the `content` object of OpenAPI.
+    fn describe(&self) -> Value {
+        match self {
+            Self::Json { name, .. } => openapi::content(name),
+            Self::Media(media_type) => openapi::content(media_type),
+            Self::Problem => {
+                json!({ "application/problem+json": { "schema": reference(&ProblemDocument::schema_name()) } })
+            }
+            Self::Nothing => json!({}),
+        }
+    }
+}
+
+fn schemas(operations: &[Operation]) -> Map<String, Value> {
+    let mut requests = Vec::new();
+    let mut responses: Vec<AddSchema> = vec![SchemaGenerator::subschema_for::<ProblemDocument>];
+    for operation in operations {
+        requests.extend(operation.request.iter().filter_map(Content::add_schema));
+        responses.extend(operation.responses.iter().filter_map(|(_, content)| content.add_schema()));
+    }
+    openapi::schemas(&requests, &responses)
 }
 
 /// Example values for path parameters.
@@ -268,31 +283,56 @@ const EXAMPLES: [(&str, &str); 6] = [
     ("sha256", "0000000000000000000000000000000000000000000000000000000000000000"),
 ];
 
+/// Returns the schema of a parameter of the type `T`.
+fn parameter_schema<T: JsonSchema>() -> Value {
+    let mut schema = T::json_schema(&mut SchemaSettings::draft2020_12().into_generator());
+    // Formats such as `uint64` are Rust's own.
+    schema.remove("format");
+    schema.to_value()
+}
+
+fn path_parameter(route: &Route, name: &str) -> Value {
+    let mut schema = parameter_schema::<String>();
+    schema["minLength"] = 1.into();
+    if name == "action" {
+        schema["enum"] = route.actions.into();
+    }
+    if let Some((_, example)) = EXAMPLES.iter().find(|(parameter, _)| *parameter == name) {
+        schema["examples"] = vec![*example].into();
+    }
+    json!({ "name": name, "in": "path", "required": true, "schema": schema })
+}
+
+fn query_parameter(name: &str) -> Value {
+    let schema = match name {
+        PATHS => return data_conditions(),
+        "limit" => {
+            let mut schema = parameter_schema::<usize>();
+            schema["minimum"] = 1.into();
+            schema["maximum"] = PAGE_MAX.into();
+            schema
+        }
+        "gateways" => parameter_schema::<bool>(),
+        "partition" | "offset" | "bundle" => parameter_schema::<u64>(),
+        _ => parameter_schema::<String>(),
+    };
+    json!({ "name": name, "in": "query", "schema": schema })
+}
+
+/// Describes the query parameters whose names are paths into the event data.
+fn data_conditions() -> Value {
+    let mut schema = parameter_schema::<BTreeMap<String, String>>();
+    schema["propertyNames"]["pattern"] = "^\\$".into();
+    json!({
+        "name": "where", "in": "query", "style": "form", "explode": true, "schema": schema,
+        "description": "Conditions on the event data, such as $.motor.state=on or $.temperature>=70",
+    })
+}
+
 fn parameters(route: &Route) -> Vec<Value> {
-    let in_path = route.path.split('{').skip(1).filter_map(|rest| rest.split('}').next()).map(|name| {
-        let mut schema = json!({ "type": "string", "minLength": 1 });
-        if name == "action" {
-            schema = json!({ "enum": route.actions });
-        }
-        if let Some((_, example)) = EXAMPLES.iter().find(|(of, _)| *of == name) {
-            schema["examples"] = json!([example]);
-        }
-        json!({ "name": name, "in": "path", "required": true, "schema": schema })
-    });
-    let in_query = route.query.iter().map(|name| match *name {
-        PATHS => json!({
-            "name": "where", "in": "query", "style": "form", "explode": true,
-            "description": "Conditions on the event data, such as $.motor.state=on or $.temperature>=70",
-            "schema": { "type": "object", "propertyNames": { "pattern": "^\\$" }, "additionalProperties": { "type": "string" } },
-        }),
-        "limit" => json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 1, "maximum": PAGE_MAX } }),
-        "gateways" => json!({ "type": "boolean" }),
-        "partition" | "offset" | "bundle" => {
-            json!({ "name": name, "in": "query", "schema": { "type": "integer", "minimum": 0 } })
-        }
-        name => json!({ "name": name, "in": "query", "schema": { "type": "string" } }),
-    });
-    in_path.chain(in_query).collect()
+    let placeholders = route.path.split('{').skip(1).filter_map(|rest| rest.split('}').next());
+    let in_path = placeholders.map(|name| path_parameter(route, name));
+    in_path.chain(route.query.iter().map(|name| query_parameter(name))).collect()
 }
 
 /// Returns the error statuses that every route of this kind can respond with.
@@ -313,43 +353,40 @@ fn common_statuses(route: &Route) -> BTreeSet<&'static str> {
     all
 }
 
-fn operation(route: &Route) -> Value {
-    let key = format!("{} {}", route.method, route.path);
-    let (_, summary, body, answers) =
-        OPERATIONS.iter().find(|(of, ..)| *of == key).unwrap_or_else(|| panic!("{key} is not described"));
+fn describe(route: &Route, operation: &Operation) -> Value {
+    let summary = operation.summary;
     let mut responses = Map::new();
     for status in common_statuses(route) {
         responses.insert(status.to_owned(), openapi::error_response());
     }
-    for answer in answers.split(", ") {
-        let (status, what) = answer.split_once(' ').unwrap_or((answer, ""));
-        let content = match (status, what) {
-            ("101", _) => json!({}),
-            (_, "") => json!({ "application/problem+json": { "schema": reference("Problem") } }),
-            _ => content(what),
-        };
-        responses.insert(status.to_owned(), json!({ "description": summary, "content": content }));
+    for (status, content) in &operation.responses {
+        responses.insert(status.to_string(), json!({ "description": summary, "content": content.describe() }));
     }
-    let mut operation = json!({ "summary": summary, "parameters": parameters(route), "responses": responses });
+    let mut described = json!({ "summary": summary, "parameters": parameters(route), "responses": responses });
     if route.role != Role::Guest {
-        operation["description"] = format!("Requires the role {}.", route.role.text()).into();
-        operation["security"] = json!([{ "token": [] }, { "certificate": [] }, {}]);
+        described["description"] = format!("Requires the role {}.", route.role.text()).into();
+        described["security"] = json!([{ "token": [] }, { "certificate": [] }, {}]);
     }
-    if !body.is_empty() {
-        operation["requestBody"] = json!({ "required": true, "content": content(body) });
+    if let Some(content) = &operation.request {
+        described["requestBody"] = json!({ "required": true, "content": content.describe() });
     }
-    operation
+    described
 }
 
 fn document() -> Value {
-    assert_eq!(OPERATIONS.len(), ROUTES.len(), "OPERATIONS and ROUTES must list the same routes");
+    let operations = operations();
+    assert_eq!(operations.len(), ROUTES.len(), "operations() and ROUTES must list the same routes");
     let mut paths = json!({});
     for route in ROUTES {
-        paths[route.path][route.method.to_lowercase()] = operation(route);
+        let name = format!("{} {}", route.method, route.path);
+        let operation = operations.iter().find(|operation| operation.route == name);
+        let operation = operation.unwrap_or_else(|| panic!("{name} is not described"));
+        paths[route.path][route.method.to_lowercase()] = describe(route, operation);
     }
     let security = json!({ "token": { "type": "http", "scheme": "bearer" }, "certificate": { "type": "mutualTLS" } });
-    let (title, error) = ("Tidegate cloud API for operators", "The request was rejected or is still pending");
-    openapi::document(title, &paths, &schemas(), &security, error)
+    let title = "Tidegate cloud API for operators";
+    let error = "The request was rejected or is still pending";
+    openapi::document(title, &paths, &schemas(&operations), &security, error)
 }
 
 #[test]

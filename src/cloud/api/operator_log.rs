@@ -4,16 +4,15 @@
 //! its entry.
 
 use std::collections::VecDeque;
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use warp::reply::Response;
 
 use super::Request;
 use super::response::{Problem, RequestSummary};
 use crate::topics::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, tail};
+use tidegate_api::operators::{OperatorLogEntry, OperatorLogView};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -30,30 +29,6 @@ const TEXT_MAX: usize = 300;
 ///
 /// On timeout, the API responds anyway. The change may then appear only in the process log.
 const WRITE_MAX: Duration = Duration::from_secs(5);
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-struct OperatorLogEntry {
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    at: String,
-    by: String,
-    from: IpAddr,
-    /// The method and the path.
-    request: String,
-    status: u16,
-    /// Details of the requested change, or the reason why the request was rejected.
-    what: String,
-}
-
-/// Response body of `/v1/operator-log`.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "OperatorLog"))]
-pub struct View {
-    items: Vec<OperatorLogEntry>,
-    /// Whether the log has older entries that are no longer cached in memory and can be read only from its Pulsar
-    /// topic.
-    truncated: bool,
-}
 
 /// Writes the operator log and caches its newest entries. Cheap to clone.
 #[derive(Clone)]
@@ -143,7 +118,7 @@ impl OperatorLog {
     }
 
     /// Returns up to `limit` entries, newest first.
-    pub(super) fn newest(&self, limit: usize) -> Result<View, Problem> {
+    pub(super) fn newest(&self, limit: usize) -> Result<OperatorLogView, Problem> {
         let cache = self.cache();
         if !cache.is_read {
             let why = cache.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
@@ -151,6 +126,6 @@ impl OperatorLog {
         }
         let items = cache.lines.iter().rev().take(limit).cloned().collect();
         let truncated = cache.lines.len() >= LINES_MAX;
-        Ok(View { items, truncated })
+        Ok(OperatorLogView { items, truncated })
     }
 }

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use subtle::ConstantTimeEq as _;
 
+pub use tidegate_api::operators::{Operator, Role};
 use tidegate_common::security::local_token::LocalToken;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::files;
@@ -21,43 +22,6 @@ const NAME_BYTES_MAX: usize = 64;
 
 /// Maximum length of a bearer token, in bytes. Longer tokens are ignored without being hashed.
 const TOKEN_BYTES_MAX: usize = 1024;
-
-/// An API client's access level. From lowest to highest: guest, viewer, operator and admin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// An unauthenticated client, which may use only public routes.
-    #[serde(skip_deserializing)]
-    #[cfg_attr(test, schemars(skip))]
-    Guest,
-    /// May read the state of the cloud and the fleet.
-    Viewer,
-    /// Has read access and may make changes, such as starting a rollout.
-    Operator,
-    /// Has full access, including control over which keys and gateways the cloud trusts.
-    Admin,
-}
-
-impl Role {
-    /// Returns the role's name as written in the operators file.
-    pub fn text(self) -> &'static str {
-        match self {
-            Self::Guest => "guest",
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Operator {
-    /// Name under which the operator's changes appear in the operator log.
-    pub name: String,
-    pub role: Role,
-}
 
 /// Where API credentials are looked up: in the configured operators file, or else in a token file on this machine.
 pub enum Operators {

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use serde_json::json as object;
 use tokio_stream::wrappers::ReceiverStream;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::{Reply as _, Response};
@@ -12,6 +11,7 @@ use super::body::parse_json;
 use super::response::{Problem, RequestSummary, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use crate::replay::{RUNNING_MAX, ReplayJob, ReplayRequest, Replays, Target};
+use tidegate_api::List;
 use tidegate_common::observe::limit::Limit;
 
 /// `Retry-After` value of the response that rejects a replay because too many are running.
@@ -22,7 +22,7 @@ const PATH: &str = "/v1/replays";
 pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let by = request.by;
     match (request.method, request.path) {
-        ("GET", ["replays"] | ["trigger", _]) => Ok(json(StatusCode::OK, &object!({ "items": replays.list() }))),
+        ("GET", ["replays"] | ["trigger", _]) => Ok(json(StatusCode::OK, &List { items: replays.list() })),
         ("GET", ["replays", id]) => Ok(json(StatusCode::OK, &require_job(replays, id)?.view())),
         ("POST", ["replays"]) => create(replays, &parse_json(body)?, by, StatusCode::CREATED),
         ("POST", ["replays", id, action]) => {

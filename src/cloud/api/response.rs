@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
-use serde_json::json;
+use tidegate_api::ProblemDocument;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use warp::http::{HeaderValue, StatusCode, header};
@@ -92,8 +92,10 @@ impl Problem {
 
     pub fn response(self) -> Response {
         let title = self.status.canonical_reason().unwrap_or("refused");
-        let document = json!({"title": title, "status": self.status.as_u16(), "detail": self.detail});
-        let mut response = typed(self.status, "application/problem+json", document.to_string());
+        let document = ProblemDocument { title: title.to_owned(), status: self.status.as_u16(), detail: self.detail };
+        // Serializing strings and numbers cannot fail.
+        let body = serde_json::to_string(&document).unwrap_or_default();
+        let mut response = typed(self.status, "application/problem+json", body);
         if let Some(methods) = self.allow.and_then(|methods| HeaderValue::from_str(&methods).ok()) {
             response.headers_mut().insert(header::ALLOW, methods);
         }

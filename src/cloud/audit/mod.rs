@@ -23,11 +23,10 @@ mod tests;
 
 use std::collections::HashMap;
 
-use serde::Serialize;
-
 use self::dedup_cache::DedupCache;
 use self::run::RunKey;
 use self::stream::{Size, StreamAudit};
+pub use tidegate_api::audit::RunSummary;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::names::RunStart;
@@ -128,20 +127,6 @@ pub struct Summary {
     /// Time at which the broker accepted the stream's first event, in Unix milliseconds.
     pub first_ms: i64,
     pub last_ms: i64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct RunSummary {
-    pub run: Box<str>,
-    pub first: u64,
-    /// Highest sequence number that the run is known to have assigned.
-    pub last: u64,
-    /// Whether the gateway stopped cleanly after `last`. A crash looks like a copy of a running gateway.
-    pub end_known: bool,
-    pub missing: u64,
-    /// The first few inclusive ranges of sequence numbers that hold missing events.
-    pub missing_ranges: Vec<(u64, u64)>,
 }
 
 /// Maximum numbers of gaps and of runs that are listed. This is enough to act on, and keeps a response with thousands

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Serialize;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -17,6 +16,7 @@ use crate::keeper::Keeper;
 use crate::store::sinks::postgres::{self, RowSelection};
 use crate::store::stored::{self, StoredEvent};
 use crate::stream::{Filter, FilterInput};
+use tidegate_api::exports::Progress;
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::{random, tasks};
@@ -46,21 +46,6 @@ pub struct Plan {
     /// Exclusive.
     pub to: Timestamp,
     pub format: Format,
-}
-
-#[derive(Clone, Debug, Default, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Export"))]
-pub struct Progress {
-    pub id: String,
-    /// Compressed bytes of stored files. Both are 0 for a database.
-    read_bytes: u64,
-    total_bytes: u64,
-    /// Readings, or events in NDJSON.
-    rows: u64,
-    is_finished: bool,
-    error: Option<String>,
-    /// Says why older events are not included.
-    note: Option<&'static str>,
 }
 
 /// Cheap to clone.
@@ -96,7 +81,8 @@ impl Exports {
     pub fn start(&self, plan: Plan) -> Result<(String, Body), String> {
         let (source, id) = (self.source()?, random::hex16());
         let is_copy = matches!(&source, Source::Files(files) if files.name == COPY);
-        let note = is_copy.then_some("this cloud can read only the last days again; query its sink for older events");
+        let note =
+            is_copy.then(|| "this cloud can read only the last days again; query its sink for older events".to_owned());
         let progress = Arc::new(Mutex::new(Progress { id: id.clone(), note, ..Progress::default() }));
         let mut jobs = lock(&self.jobs);
         if jobs.iter().filter(|job| !lock(job).is_finished).count() >= RUNNING_MAX {

@@ -10,10 +10,9 @@
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use serde::Serialize;
-
 use self::database::Database;
 use crate::store::stored::{self, StoredFile};
+use tidegate_api::history::Progress;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::QuarantineError;
 use tidegate_config::history::History as Settings;
@@ -55,18 +54,6 @@ pub struct History {
     /// `None` while the follower has failed.
     database: Mutex<Option<Database>>,
     progress: Mutex<Progress>,
-}
-
-#[derive(Clone, Debug, Default, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "HistoryProgress"))]
-pub struct Progress {
-    /// Compressed size of the stored events that history has yet to read, in bytes.
-    pub behind_bytes: u64,
-    /// History has all events that were stored before this time, in Unix milliseconds.
-    pub complete_ms: Option<i64>,
-    pub problem: Option<String>,
-    /// The files of history and alerts that could not be read. History has started without them.
-    pub quarantined: Vec<String>,
 }
 
 /// Whole frames of a stored file.

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use memchr::memmem::Finder;
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
 use super::batch::{Batch, Bucket};
 use super::database::{Database, LEVELS};
 use super::{History, HistoryError, Part, Progress};
 use crate::store::stored::StoredEvent;
+use tidegate_api::history::{Chart, DevicePage, DeviceView, EventPage, SeriesView};
 use tidegate_common::event::Timestamp;
 
 /// Sizes of a page of devices, series and events.
@@ -42,70 +42,6 @@ pub struct Selection {
     pub to_ms: Option<i64>,
 }
 
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct DevicePage {
-    total: i64,
-    page: i64,
-    items: Vec<DeviceView>,
-    /// Gateways whose new devices or series were left out within the last day, because of `history.max_bytes`.
-    crowded: Vec<String>,
-    #[serde(flatten)]
-    progress: Progress,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Device"))]
-pub struct DeviceView {
-    pub device: String,
-    /// Empty for events of other producers.
-    pub gateway: String,
-    /// When its last event was stored, in Unix milliseconds.
-    pub seen_ms: i64,
-    /// The last event's time minus its arrival, if that time cannot be right.
-    clock_offset_ms: Option<i64>,
-    /// Number of its series that match.
-    total: i64,
-    series: Vec<SeriesView>,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Series"))]
-struct SeriesView {
-    #[serde(skip)]
-    id: i64,
-    name: String,
-    unit: Option<String>,
-    /// The latest value: its time, its text as it was sent, and its number. A boolean is 1 or 0.
-    at_ms: i64,
-    text: String,
-    number: Option<f64>,
-    step_ms: i64,
-    /// The start, minimum, mean, maximum and count of each step that has numbers.
-    points: Vec<(i64, f64, f64, f64, i64)>,
-    /// The time and the text of each change of state. A step has only its last state.
-    states: Vec<(i64, Box<str>)>,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Chart {
-    #[serde(flatten)]
-    device: DeviceView,
-    page: i64,
-    from_ms: i64,
-    to_ms: i64,
-    #[serde(flatten)]
-    progress: Progress,
-}
-
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct EventPage {
-    /// Newest first, as in the stored files. Events of more than 16 KiB are left out.
-    items: Vec<Box<RawValue>>,
-}
-
 type DeviceRow = (i64, String, String, i64, Option<i64>);
 
 impl History {
@@ -127,7 +63,7 @@ impl History {
                 for series in &mut device.series {
                     let step_ms = LEVELS[0].0;
                     let end = series.at_ms.div_euclid(step_ms) + 1;
-                    series.draw(step_ms, database.buckets(series.id, 0, end - TREND_POINTS * 2..end, 2)?, 2);
+                    draw(series, step_ms, database.buckets(series.id, 0, end - TREND_POINTS * 2..end, 2)?, 2);
                 }
                 items.push(device);
             }
@@ -204,7 +140,7 @@ impl History {
             );
             if counts.0 >= counts.1 && !buckets.is_empty() {
                 buckets.retain(|slot, _| (chart.from_ms - step_ms + 1..chart.to_ms).contains(&(slot * step_ms)));
-                series.draw(step_ms, buckets, 1);
+                draw(series, step_ms, buckets, 1);
             }
         }
         Ok(())
@@ -314,7 +250,7 @@ impl Database {
                 from_ms.div_euclid(step_ms)..(to_ms - 1).div_euclid(step_ms) + 1,
                 ((wanted_ms + step_ms - 1) / step_ms).max(1),
             );
-            series.draw(step_ms, self.buckets(series.id, level, slots, group)?, group);
+            draw(series, step_ms, self.buckets(series.id, level, slots, group)?, group);
         }
         Ok(Some(Chart { device, page: SERIES, from_ms, to_ms, progress: Progress::default() }))
     }
@@ -334,14 +270,12 @@ impl Database {
     }
 }
 
-impl SeriesView {
-    fn draw(&mut self, step_ms: i64, buckets: BTreeMap<i64, Bucket>, group: i64) {
-        self.step_ms = step_ms * group;
-        let numbers = buckets.iter().filter(|(_, bucket)| bucket.count > 0);
-        self.points =
-            numbers.map(|(slot, own)| (slot * self.step_ms, own.min, own.mean(), own.max, own.count)).collect();
-        self.states =
-            buckets.into_iter().filter_map(|(slot, bucket)| Some((slot * self.step_ms, bucket.state?.1))).collect();
-        self.states.dedup_by(|later, earlier| later.1 == earlier.1);
-    }
+fn draw(series: &mut SeriesView, step_ms: i64, buckets: BTreeMap<i64, Bucket>, group: i64) {
+    series.step_ms = step_ms * group;
+    let numbers = buckets.iter().filter(|(_, bucket)| bucket.count > 0);
+    series.points =
+        numbers.map(|(slot, own)| (slot * series.step_ms, own.min, own.mean(), own.max, own.count)).collect();
+    series.states =
+        buckets.into_iter().filter_map(|(slot, bucket)| Some((slot * series.step_ms, bucket.state?.1))).collect();
+    series.states.dedup_by(|later, earlier| later.1 == earlier.1);
 }

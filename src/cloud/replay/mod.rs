@@ -15,7 +15,6 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -25,6 +24,7 @@ use self::run::{ReplayError, ReplayTask};
 use self::target::{CHUNKS_MAX, Copier, Sink};
 use crate::store::senders::Senders;
 use crate::topics::{Cluster, EntryId, TopicError};
+use tidegate_api::replays::{ReplayState, ReplayView};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -77,40 +77,7 @@ struct Progress {
     unreadable: u64,
     forged: u64,
     problem: Option<String>,
-    ended: Option<(&'static str, i64)>,
-}
-
-/// JSON representation of a replay in the API.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Replay"))]
-pub struct ReplayView {
-    id: String,
-    /// One of `running`, `paused`, `done`, `stopped` or `failed`.
-    #[cfg_attr(test, schemars(extend("enum" = ["running", "paused", "done", "stopped", "failed"])))]
-    state: &'static str,
-    topic: String,
-    /// Index of the partition that is being read.
-    partition: Option<u32>,
-    /// Last entry (`ledger:entry`) up to which all events have reached the target. Pass it as `from` to continue in a
-    /// new replay.
-    at: Option<String>,
-    target: String,
-    /// Number of events read within the requested range.
-    read: u64,
-    /// Number of events that matched the filters.
-    events: u64,
-    /// Total payload size of the matching events, in bytes.
-    bytes: u64,
-    /// Number of entries that were skipped because they could not be decoded.
-    unreadable: u64,
-    /// Number of events of a lane that were skipped because they failed the check of their sender.
-    forged: u64,
-    problem: Option<String>,
-    by: String,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    began: String,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    ended: Option<String>,
+    ended: Option<(ReplayState, i64)>,
 }
 
 impl ReplayJob {
@@ -146,7 +113,7 @@ impl ReplayJob {
     pub fn view(&self) -> ReplayView {
         let progress = self.progress().clone();
         let time = |ms| Timestamp::from_unix_ms(ms).to_string();
-        let now = if self.is_paused() { "paused" } else { "running" };
+        let now = if self.is_paused() { ReplayState::Paused } else { ReplayState::Running };
         ReplayView {
             id: self.id.clone(),
             state: progress.ended.map_or(now, |(state, _)| state),
@@ -191,7 +158,7 @@ impl Replays {
     /// Validates `request` against the tenant and the lanes of this process.
     pub fn plan(&self, request: &ReplayRequest) -> Result<ReplayPlan, String> {
         let lanes: Vec<&str> = self.0.lanes.iter().map(String::as_str).collect();
-        request.plan(&self.0.tenant, &lanes)
+        request::plan(request, &self.0.tenant, &lanes)
     }
 
     /// Starts a replay, or returns `None` if [`RUNNING_MAX`] replays are already running.
@@ -251,17 +218,17 @@ async fn run_replay(mut run: ReplayTask, clock: Clock) {
     let job = run.job.clone();
     let ended = job.stop.run_until_cancelled(run.run()).await;
     let (state, problem) = match ended {
-        Some(Ok(())) => ("done", None),
-        None => ("stopped", None),
-        Some(Err(e @ ReplayError::ClientClosed)) => ("stopped", Some(e.to_string())),
-        Some(Err(e)) => ("failed", Some(e.to_string())),
+        Some(Ok(())) => (ReplayState::Done, None),
+        None => (ReplayState::Stopped, None),
+        Some(Err(e @ ReplayError::ClientClosed)) => (ReplayState::Stopped, Some(e.to_string())),
+        Some(Err(e)) => (ReplayState::Failed, Some(e.to_string())),
     };
     let (id, by) = (&job.id, &job.by);
     job.update_progress(|progress| {
-        tracing::info!(replay = id, by, events = progress.events, problem, "replay ended with state {state}");
+        tracing::info!(replay = id, by, events = progress.events, problem, "replay ended with state {}", state.text());
         (progress.ended, progress.problem) = (Some((state, clock.unix_ms())), problem.clone());
     });
-    if state != "done" {
+    if state != ReplayState::Done {
         let why = problem.unwrap_or_else(|| "the replay was stopped".to_owned());
         // The timeout keeps a client that has stopped reading from blocking shutdown.
         let _ = tokio::time::timeout(std::time::Duration::from_secs(5), run.sink.abort(&why)).await;

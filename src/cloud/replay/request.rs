@@ -1,11 +1,8 @@
 //! Validates a replay request and turns it into a [`ReplayPlan`]. [pure]
 
-use std::collections::BTreeMap;
-
-use serde::Deserialize;
-
 use crate::stream::Filter;
 use crate::topics::EntryId;
+pub use tidegate_api::replays::ReplayRequest;
 use tidegate_common::event::Timestamp;
 use tidegate_pulsar::names;
 
@@ -14,35 +11,6 @@ const DEFAULT_RATE: u32 = 10_000;
 
 /// Highest rate that a replay may request, in events per second.
 const RATE_MAX: u32 = 1_000_000;
-
-/// Body of a request to start a replay, before validation.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct ReplayRequest {
-    /// Lane to replay. Mutually exclusive with `topic`.
-    pub lane: Option<String>,
-    /// Topic to replay. Mutually exclusive with `lane`.
-    pub topic: Option<String>,
-    /// Restricts the replay to one partition.
-    pub partition: Option<u32>,
-    /// Start of the range: a timestamp, or an entry (`ledger:entry`, exclusive).
-    pub from: Option<String>,
-    /// End of the range: a timestamp, or an entry (`ledger:entry`, inclusive).
-    pub to: Option<String>,
-    /// Selects only events from the gateway with this name.
-    pub gateway: Option<String>,
-    pub device: Option<String>,
-    #[serde(rename = "type")]
-    pub ty: Option<String>,
-    /// Selects only events whose data has the given value at each path.
-    #[serde(rename = "where")]
-    pub conditions: BTreeMap<String, String>,
-    /// Destination of the events: `count` (the default), `download`, or a topic name.
-    pub target: Option<String>,
-    /// Maximum number of events to read per second.
-    pub rate: Option<u32>,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeBound {
@@ -86,65 +54,67 @@ impl ReplayPlan {
     }
 }
 
-impl ReplayRequest {
-    /// Validates the request against the configured `lanes`. The error is a message for the client.
-    pub fn plan(&self, tenant: &str, lanes: &[&str]) -> Result<ReplayPlan, String> {
-        let topic = self.source(tenant, lanes)?;
-        // An unset variable in a script must not start a replay of the whole topic.
-        let fields = [
-            ("from", &self.from),
-            ("to", &self.to),
-            ("gateway", &self.gateway),
-            ("device", &self.device),
-            ("type", &self.ty),
-        ];
-        if let Some((name, _)) = fields.iter().find(|(_, value)| value.as_deref() == Some("")) {
-            return Err(format!("`{name}` is empty; give a value, or omit it"));
-        }
-        let own = |text: &Option<String>| text.as_deref().map(Into::into);
-        let mut filter =
-            Filter { gateway: own(&self.gateway), device: own(&self.device), ty: own(&self.ty), ..Filter::default() };
-        for (path, value) in &self.conditions {
-            filter.require(path, value).map_err(|e| e.to_string())?;
-        }
-        let rate = self.rate.unwrap_or(DEFAULT_RATE);
-        if !(1..=RATE_MAX).contains(&rate) {
-            return Err(format!("the replay rate {rate} is out of range; use 1 to {RATE_MAX} events per second"));
-        }
-        let (from, to) = (parse_bound(self.from.as_deref())?, parse_bound(self.to.as_deref())?);
-        if let (RangeBound::Time(from), RangeBound::Time(to)) = (from, to)
-            && from >= to
-        {
-            return Err("the time range is empty: `from` must be earlier than `to`".to_owned());
-        }
-        let target = match self.target.as_deref() {
-            None | Some("count") => Target::Count,
-            Some("download") => Target::Download,
-            Some(name) => Target::Topic(validate_target(name, tenant, &topic)?),
-        };
-        let is_whole = (from, to) == (RangeBound::Open, RangeBound::Open) && filter == Filter::default();
-        if is_whole && self.lane.is_none() && self.topic.is_none() && self.target.is_none() {
-            return Err(format!(
-                "the request names no lane, topic, range, filter or target; to count all events of {topic}, name it"
-            ));
-        }
-        Ok(ReplayPlan { topic, partition: self.partition, from, to, filter, target, rate })
+/// Validates the request against the configured `lanes`. The error is a message for the client.
+pub fn plan(request: &ReplayRequest, tenant: &str, lanes: &[&str]) -> Result<ReplayPlan, String> {
+    let topic = source(request, tenant, lanes)?;
+    // An unset variable in a script must not start a replay of the whole topic.
+    let fields = [
+        ("from", &request.from),
+        ("to", &request.to),
+        ("gateway", &request.gateway),
+        ("device", &request.device),
+        ("type", &request.ty),
+    ];
+    if let Some((name, _)) = fields.iter().find(|(_, value)| value.as_deref() == Some("")) {
+        return Err(format!("`{name}` is empty; give a value, or omit it"));
     }
+    let own = |text: &Option<String>| text.as_deref().map(Into::into);
+    let mut filter = Filter {
+        gateway: own(&request.gateway),
+        device: own(&request.device),
+        ty: own(&request.ty),
+        ..Filter::default()
+    };
+    for (path, value) in &request.conditions {
+        filter.require(path, value).map_err(|e| e.to_string())?;
+    }
+    let rate = request.rate.unwrap_or(DEFAULT_RATE);
+    if !(1..=RATE_MAX).contains(&rate) {
+        return Err(format!("the replay rate {rate} is out of range; use 1 to {RATE_MAX} events per second"));
+    }
+    let (from, to) = (parse_bound(request.from.as_deref())?, parse_bound(request.to.as_deref())?);
+    if let (RangeBound::Time(from), RangeBound::Time(to)) = (from, to)
+        && from >= to
+    {
+        return Err("the time range is empty: `from` must be earlier than `to`".to_owned());
+    }
+    let target = match request.target.as_deref() {
+        None | Some("count") => Target::Count,
+        Some("download") => Target::Download,
+        Some(name) => Target::Topic(validate_target(name, tenant, &topic)?),
+    };
+    let is_whole = (from, to) == (RangeBound::Open, RangeBound::Open) && filter == Filter::default();
+    if is_whole && request.lane.is_none() && request.topic.is_none() && request.target.is_none() {
+        return Err(format!(
+            "the request names no lane, topic, range, filter or target; to count all events of {topic}, name it"
+        ));
+    }
+    Ok(ReplayPlan { topic, partition: request.partition, from, to, filter, target, rate })
+}
 
-    fn source(&self, tenant: &str, lanes: &[&str]) -> Result<String, String> {
-        let known = || lanes.join(", ");
-        match (&self.lane, &self.topic) {
-            (Some(_), Some(_)) => Err("specify either a lane or a topic to replay, not both".to_owned()),
-            (None, Some(topic)) if topic.contains('/') => replayable_topic(topic, tenant),
-            (Some(lane), None) | (None, Some(lane)) => match lanes.contains(&lane.as_str()) {
-                true => Ok(names::lane_topic(tenant, lane)),
-                false => Err(format!("lane {lane:?} does not exist; use one of: {}", known())),
-            },
-            (None, None) => match lanes {
-                [lane] => Ok(names::lane_topic(tenant, lane)),
-                _ => Err(format!("the lane to replay is missing; use one of: {}", known())),
-            },
-        }
+fn source(request: &ReplayRequest, tenant: &str, lanes: &[&str]) -> Result<String, String> {
+    let known = || lanes.join(", ");
+    match (&request.lane, &request.topic) {
+        (Some(_), Some(_)) => Err("specify either a lane or a topic to replay, not both".to_owned()),
+        (None, Some(topic)) if topic.contains('/') => replayable_topic(topic, tenant),
+        (Some(lane), None) | (None, Some(lane)) => match lanes.contains(&lane.as_str()) {
+            true => Ok(names::lane_topic(tenant, lane)),
+            false => Err(format!("lane {lane:?} does not exist; use one of: {}", known())),
+        },
+        (None, None) => match lanes {
+            [lane] => Ok(names::lane_topic(tenant, lane)),
+            _ => Err(format!("the lane to replay is missing; use one of: {}", known())),
+        },
     }
 }
 
@@ -219,7 +189,7 @@ mod tests {
     use super::*;
 
     fn plan(json: &str) -> Result<ReplayPlan, String> {
-        serde_json::from_str::<ReplayRequest>(json).map_err(|e| e.to_string())?.plan("t", &["alarms", "telemetry"])
+        super::plan(&serde_json::from_str(json).map_err(|e| e.to_string())?, "t", &["alarms", "telemetry"])
     }
 
     #[test]

@@ -286,7 +286,11 @@ mod tests {
         let message = Payload { metadata, data: b"1".to_vec().into() };
         let is_wanted = |device: &str| {
             let order = ReplayRequest { device: Some(device.to_owned()), ..ReplayRequest::default() };
-            encode_and_match(&mut Vec::new(), &order.plan("t", &["telemetry"]).unwrap(), &message)
+            encode_and_match(
+                &mut Vec::new(),
+                &crate::replay::request::plan(&order, "t", &["telemetry"]).unwrap(),
+                &message,
+            )
         };
         assert!(is_wanted("dev-2") && !is_wanted("dev-1"));
     }

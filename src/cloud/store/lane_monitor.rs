@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -13,6 +12,7 @@ use super::retention;
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
 use crate::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary};
+pub use tidegate_api::status::{LaneStatus, Problem};
 use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::murmur;
@@ -124,43 +124,9 @@ impl ReportQueue {
     }
 }
 
-/// A current or past failure of one of a lane's components.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "LaneProblem"))]
-pub struct Problem {
-    /// Description of the failure and its remedy.
-    pub text: String,
-    /// Start of the failure, in Unix milliseconds.
-    pub since_ms: i64,
-}
-
-/// Status of a lane in one sink, as returned by the API.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct LaneStatus {
-    pub lane: String,
-    pub sink: String,
-    /// Whether the lane has no blocking problem, and is either fully connected or on standby.
-    pub ready: bool,
-    /// Whether another cloud process is writing the lane's events to the sink. This process takes over when the other
-    /// one exits.
-    pub standby: bool,
-    /// Number of partitions of the lane's topic, or `None` until it is known.
-    pub partitions: Option<u32>,
-    /// Number of partitions that are being consumed.
-    pub connected: usize,
-    /// Number of those that Pulsar has assigned to other processes, which share the sink with this one.
-    pub elsewhere: usize,
-    pub problems: BTreeMap<String, Problem>,
-    /// The most recent problem, even if it has been resolved.
-    pub last_problem: Option<Problem>,
-}
-
-impl LaneStatus {
-    /// Returns the first problem that keeps the lane from storing events.
-    pub fn blocking_problem(&self) -> Option<&Problem> {
-        self.problems.iter().find(|(part, _)| is_blocking(part)).map(|(_, problem)| problem)
-    }
+/// Returns the first problem that keeps the lane from storing events.
+pub fn blocking_problem(lane: &LaneStatus) -> Option<&Problem> {
+    lane.problems.iter().find(|(part, _)| is_blocking(part)).map(|(_, problem)| problem)
 }
 
 /// Returns whether a problem of the component `part` keeps events from being stored.

@@ -16,6 +16,7 @@ use tokio::sync::{Mutex, watch};
 use super::ndjson::parse_position;
 use crate::audit::gateway_of;
 use crate::topics::{self, Cluster, Cut, EntryId, TopicError};
+pub use tidegate_api::audit::ForgeryReason;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::{CloudConfig, gateway_name};
 use tidegate_fleet::join::{BatchContent, SharedSecret, TAG_PROPERTY};
@@ -77,39 +78,6 @@ pub struct Forgery {
     /// The gateway that the entry names, or an empty string if it names no valid one.
     pub gateway: String,
     pub reason: ForgeryReason,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ForgeryReason {
-    Untagged,
-    WrongTag,
-    Revoked,
-    NotJoined,
-}
-
-impl ForgeryReason {
-    /// Returns the machine-readable reason.
-    pub fn code(self) -> &'static str {
-        match self {
-            Self::Untagged => "untagged",
-            Self::WrongTag => "wrong-tag",
-            Self::Revoked => "revoked",
-            Self::NotJoined => "not-joined",
-        }
-    }
-
-    /// Returns the cause and the remedy.
-    pub fn advice(self) -> &'static str {
-        match self {
-            Self::Untagged | Self::WrongTag => {
-                "another client of the broker uses this gateway's name; look for a stolen or misnamed gateway"
-            }
-            Self::Revoked => {
-                "somebody with a revoked or replaced tag secret can still write to the broker; check its permissions"
-            }
-            Self::NotJoined => "the sender has not joined; let it join, or set join.required = false",
-        }
-    }
 }
 
 impl Proof {

@@ -113,14 +113,16 @@ pub struct Envelope {
 /// The JSON form of a DSSE envelope (DSSE envelope.md). Unknown fields are rejected, because they could change its
 /// meaning.
 #[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Envelope"))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct WireEnvelope {
+pub struct WireEnvelope {
     payload_type: String,
     payload: String,
     signatures: Vec<WireSignature>,
 }
 
 #[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Signature"))]
 #[serde(deny_unknown_fields)]
 struct WireSignature {
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -2,8 +2,6 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
-use serde::Serialize;
-
 use super::Joining;
 use super::unknown_keys::{UnknownKey, UnknownKeys};
 use crate::fleet::Control;
@@ -11,32 +9,9 @@ use crate::fleet::rollouts::operator_requests::RequestError;
 use crate::fleet::state::membership::record::{Change, Join, Permit};
 use crate::fleet::state::rollout::GatewayName;
 use crate::fleet::views::time;
+use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_common::sys::random;
 use tidegate_fleet::join::SharedSecret;
-
-/// Response of `GET /v1/unknown-keys`.
-#[derive(Default, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct UnknownKeyList {
-    /// Newest first, but those on the hardware of a known gateway before all others.
-    items: Vec<UnknownKeyView>,
-    /// Number of keys that this process has dropped because the list was full.
-    dropped: u64,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "UnknownKey"))]
-struct UnknownKeyView {
-    key: String,
-    /// The name and the hardware ID that the machine claims to have.
-    gateway: String,
-    hardware: String,
-    /// The gateway that has last joined with that hardware ID.
-    hardware_of: Option<String>,
-    from: String,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    last_seen_at: String,
-}
 
 impl Joining {
     pub(super) fn unknown_keys(&self) -> MutexGuard<'_, UnknownKeys> {

@@ -1,10 +1,8 @@
 //! Handles the operators' requests about join tokens and about which machine has which name.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
 
 use super::{JoinError, Joining};
 use crate::audit::AuditAction;
@@ -12,12 +10,15 @@ use crate::fleet::rollouts::operator_requests::RequestError;
 use crate::fleet::state::membership::record::{
     Change, Exclusion, ExclusionKind, Mover, Profile, Record, TokenSpec, token_id,
 };
-use crate::fleet::state::membership::{Gateway, Refused, Registration, Standing, Token, TokenState};
+use crate::fleet::state::membership::{Gateway, Refused, Registration, Standing, Token};
 use crate::fleet::state::rollout::{EventKind, GatewayName};
 use crate::fleet::views::time;
 use crate::fleet::{AppendError, Control, KEYS};
 use crate::store::lane_monitor::GatewayPattern;
 use crate::topics::{Cut, OutgoingMessage};
+use tidegate_api::members::{
+    ApproveRequest, GatewayChange, JoinTokenRequest, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
+};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_config::gateway_name;
@@ -36,128 +37,26 @@ const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Time for which a removal waits until the sinks have closed the gateway's streams.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Request body of `POST /v1/join-tokens`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct JoinTokenRequest {
-    /// The groups of the gateways that join with the token.
-    groups: Vec<String>,
-    labels: BTreeMap<String, String>,
-    /// Number of gateways that may join with it. Unlimited by default.
-    uses: Option<u32>,
-    /// Time until it expires, as a duration string. The default is 30d.
-    expires_in: Option<String>,
-    /// Whether each gateway waits for an operator's approval.
-    require_approval: bool,
-}
-
-/// Request body of `POST /v1/gateways/{gateway}/approve`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct ApproveRequest {
-    /// A hardware ID. Without `as`, this machine becomes the gateway's only one.
-    machine: Option<String>,
-    /// A new name for that machine, or for the whole gateway if it has only one.
-    #[serde(rename = "as")]
-    new_name: Option<String>,
-    /// The ID of a key from `/v1/unknown-keys`. It gets the name, whose former key is revoked.
-    key: Option<String>,
-}
-
-/// Request body of `POST /v1/gateways/{gateway}/replace`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct ReplaceRequest {
-    /// A joined gateway that takes the name. Without one, the response has a join token for the name.
-    with: Option<String>,
-}
-
-/// Request body of `POST /v1/gateways/{gateway}/set`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct SetRequest {
-    /// Replaces the groups, if given.
-    groups: Option<Vec<String>>,
-    /// Adds or changes labels. An empty value deletes one.
-    labels: BTreeMap<String, String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "JoinToken"))]
-pub struct TokenView {
-    id: String,
-    /// The string for `tidegate join`. Only the response that creates the token has it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    token: Option<String>,
-    state: TokenState,
-    groups: Vec<String>,
-    labels: BTreeMap<String, String>,
-    uses: u32,
-    uses_max: Option<u32>,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    expires_at: Option<String>,
-    require_approval: bool,
-    /// The only name that it is valid for.
-    gateway: Option<String>,
-    by: String,
-    #[cfg_attr(test, schemars(extend("format" = "date-time")))]
-    at: String,
-}
-
-/// Response to the revocation of a join token.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct TokenRevocation {
-    /// The gateways that came with the token, and were not revoked before this request.
-    gateways: Vec<String>,
-    warnings: Vec<String>,
-}
-
-/// Response to a change of a gateway.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct GatewayChange {
-    gateway: String,
-    /// The join token for a replacement.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    token: Option<String>,
-    warnings: Vec<String>,
-}
-
-impl TokenView {
-    /// Describes the token for the operator log.
-    pub fn summary(&self) -> String {
-        let uses = self.uses_max.map_or_else(|| "unlimited".to_owned(), |max| max.to_string());
-        format!("join token {}, {uses} uses, groups [{}]", self.id, self.groups.join(", "))
-    }
-
-    fn of(token: &Token, now_ms: u64) -> Self {
-        let spec = &token.spec;
-        Self {
-            id: spec.id(),
-            token: None,
-            state: token.state(now_ms),
-            groups: spec.profile.groups.clone(),
-            labels: spec.profile.labels.clone(),
-            uses: token.uses,
-            uses_max: spec.uses_max,
-            expires_at: spec.expires_ms.map(time),
-            require_approval: spec.needs_approval,
-            gateway: spec.gateway.as_ref().map(GatewayName::to_string),
-            by: token.by.clone(),
-            at: time(token.created_ms),
-        }
+fn token_view(token: &Token, now_ms: u64) -> TokenView {
+    let spec = &token.spec;
+    TokenView {
+        id: spec.id(),
+        token: None,
+        state: token.state(now_ms),
+        groups: spec.profile.groups.clone(),
+        labels: spec.profile.labels.clone(),
+        uses: token.uses,
+        uses_max: spec.uses_max,
+        expires_at: spec.expires_ms.map(time),
+        require_approval: spec.needs_approval,
+        gateway: spec.gateway.as_ref().map(GatewayName::to_string),
+        by: token.by.clone(),
+        at: time(token.created_ms),
     }
 }
 
-impl GatewayChange {
-    fn of(gateway: &GatewayName, warnings: Vec<String>) -> Self {
-        Self { gateway: gateway.to_string(), token: None, warnings }
-    }
+fn gateway_change(gateway: &GatewayName, warnings: Vec<String>) -> GatewayChange {
+    GatewayChange { gateway: gateway.to_string(), token: None, warnings }
 }
 
 impl Control {
@@ -185,7 +84,7 @@ impl Control {
         };
         self.catch_up_with_keys().await?;
         self.change(by, Change::TokenCreated(spec.clone())).await?;
-        let view = TokenView::of(&self.token(&spec.id())?, self.now_ms());
+        let view = token_view(&self.token(&spec.id())?, self.now_ms());
         Ok(TokenView { token: Some(joining.token(secret, None).reveal()), ..view })
     }
 
@@ -195,7 +94,7 @@ impl Control {
         Ok(self.with(|state| {
             let mut all: Vec<&Token> = state.members.tokens().collect();
             all.sort_by_key(|token| std::cmp::Reverse(token.created_ms));
-            all.into_iter().map(|token| TokenView::of(token, self.now_ms())).collect()
+            all.into_iter().map(|token| token_view(token, self.now_ms())).collect()
         }))
     }
 
@@ -229,7 +128,7 @@ impl Control {
         self.change(by, Change::Described { gateway: gateway.clone(), groups, labels }).await?;
         let problem = self.with(|state| state.layer_change(gateway).err());
         warnings.extend(problem.map(|why| format!("{gateway} keeps its configuration, because {why}")));
-        Ok(GatewayChange::of(gateway, warnings))
+        Ok(gateway_change(gateway, warnings))
     }
 
     pub async fn approve(
@@ -252,7 +151,7 @@ impl Control {
                 ));
             }
             warnings.extend(self.wait_for_cleanup().await);
-            return Ok(GatewayChange::of(name, warnings));
+            return Ok(gateway_change(name, warnings));
         }
         let claimant = self.with(|state| {
             let gateway = state.members.get(name).filter(|gateway| gateway.standing != Standing::Pending)?;
@@ -262,7 +161,7 @@ impl Control {
             let mut warnings = vec![format!("{name} now has the key {}, and its former key is revoked", key.id())];
             self.change(by, Change::ClaimApproved { gateway: name.clone(), key, cut: self.cut().await? }).await?;
             warnings.extend(self.wait_for_cleanup().await);
-            return Ok(GatewayChange::of(name, warnings));
+            return Ok(gateway_change(name, warnings));
         }
         let (gateway, registration) = self.registered(name)?;
         let has_clones = registration.machines.len() > 1;
@@ -278,7 +177,7 @@ impl Control {
         let Some(new_name) = &request.new_name else {
             let cut = if self.may_have_untagged_events(name) { Some(self.cut().await?) } else { None };
             self.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
-            return Ok(GatewayChange::of(name, Vec::new()));
+            return Ok(gateway_change(name, Vec::new()));
         };
         let new_name = GatewayName::from(gateway_name(new_name).map_err(RequestError::Invalid)?);
         let is_only = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
@@ -292,7 +191,7 @@ impl Control {
         if let Some(spec) = self.move_token(name, &registration, hardware, &new_name)? {
             self.change(by, Change::Renamed(spec)).await?;
         }
-        Ok(GatewayChange::of(name, keeps_key.into_iter().chain(self.wait_for_cleanup().await).collect()))
+        Ok(gateway_change(name, keeps_key.into_iter().chain(self.wait_for_cleanup().await).collect()))
     }
 
     pub async fn revoke_gateway(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
@@ -324,7 +223,7 @@ impl Control {
                     self.renumber_above(gateway, &other, by).await?;
                     self.exclude(gateway, ExclusionKind::Replace(Some(spec.into())), by).await
                 }
-                None => Ok(GatewayChange::of(gateway, self.wait_for_cleanup().await)),
+                None => Ok(gateway_change(gateway, self.wait_for_cleanup().await)),
             };
         }
         let secret = SharedSecret::new(random::bytes());
@@ -355,7 +254,7 @@ impl Control {
         let exclusion = Exclusion { gateway: gateway.clone(), kind, cut: self.cut().await? };
         self.change(by, Change::Excluded(Box::new(exclusion))).await?;
         warnings.extend(self.wait_for_cleanup().await);
-        Ok(GatewayChange::of(gateway, warnings))
+        Ok(gateway_change(gateway, warnings))
     }
 
     /// Returns the token with which a machine of `from` takes the name `to`, or `None` if it has one already.

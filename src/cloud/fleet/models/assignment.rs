@@ -2,93 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use serde::Deserialize;
-
-use crate::fleet::rollouts::operator_requests::{NAMED_MAX, RequestError, RolloutRequest, rejection_error};
-use crate::fleet::state::rollout::{Audience, BATCH_MAX, EventKind, GatewayName, RolloutPlan};
+use crate::fleet::rollouts::operator_requests::{NAMED_MAX, RequestError, rejection_error};
+use crate::fleet::state::rollout::{Audience, BATCH_MAX, EventKind, GatewayName};
 use crate::fleet::state::{ControlState, is_gateway};
 use crate::fleet::{Control, LOG, REPORTS};
+use tidegate_api::models::AssignRequest;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::ModelOutcome;
 
 /// Maximum number of gateway names listed in a warning about skipped or unknown gateways.
 const WARNING_NAMES_MAX: usize = 5;
-
-/// Request body of `POST /v1/models/{name}/assign`.
-#[derive(Clone, Debug, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct AssignRequest {
-    /// The published model version to deploy. May be omitted when the request turns the model off.
-    #[serde(default)]
-    pub version: Option<u64>,
-    #[serde(default = "active")]
-    pub mode: Mode,
-    #[serde(default)]
-    pub gateways: Vec<String>,
-    /// Selects the currently known gateways of these groups.
-    #[serde(default)]
-    pub groups: Vec<String>,
-    /// Selects all currently known gateways.
-    #[serde(default)]
-    pub all: bool,
-    #[serde(default)]
-    pub reason: String,
-}
-
-/// Request body of `POST /v1/models/{name}/rollouts`. See `RolloutRequest` for the shared fields.
-#[derive(Clone, Debug, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct ModelRolloutRequest {
-    /// The published model version to roll out. May be omitted when the request turns the model off.
-    #[serde(default)]
-    pub version: Option<u64>,
-    #[serde(default = "active")]
-    pub mode: Mode,
-    pub id: String,
-    #[serde(default)]
-    pub gateways: Vec<String>,
-    #[serde(default)]
-    pub groups: Vec<String>,
-    #[serde(default)]
-    pub all: bool,
-    #[serde(default)]
-    pub plan: RolloutPlan,
-    #[serde(default)]
-    pub reason: String,
-    #[serde(default)]
-    pub start: bool,
-    #[serde(default)]
-    pub rollback: bool,
-    #[serde(default)]
-    pub skip_busy: bool,
-}
-
-impl ModelRolloutRequest {
-    pub fn into_request(self, model: ModelAssignment) -> RolloutRequest {
-        let Self { id, gateways, groups, all, plan, reason, start, rollback, skip_busy, .. } = self;
-        let (document, model) = (None, Some(model));
-        RolloutRequest {
-            id,
-            document,
-            layer: None,
-            model,
-            gateways,
-            groups,
-            all,
-            plan,
-            reason,
-            start,
-            rollback,
-            skip_busy,
-        }
-    }
-}
-
-fn active() -> Mode {
-    Mode::Active
-}
 
 #[derive(Debug)]
 pub struct AssignResult {

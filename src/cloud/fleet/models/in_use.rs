@@ -7,7 +7,8 @@ use super::catalog::Version;
 use super::retire::assigned;
 use crate::fleet::REPORTS;
 use crate::fleet::rollouts::operator_requests::RequestError;
-use crate::fleet::views::in_use::{InUse, ManifestInUse, Origin};
+use crate::fleet::views::in_use::origin;
+use tidegate_api::in_use::{InUse, ManifestInUse};
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 
@@ -21,7 +22,7 @@ impl Models {
             // No gateway can fetch a version without a header.
             if let Some(header) = header.map_err(|e| RequestError::Unavailable(e.to_string()))? {
                 let envelope = String::from_utf8_lossy(&header.manifest).into_owned();
-                in_use.manifests.push(ManifestInUse { envelope, origin: Origin::new(&by, at_ms) });
+                in_use.manifests.push(ManifestInUse { envelope, origin: origin(&by, at_ms) });
             }
         }
         Ok(in_use)

@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use crate::fleet::rollouts::operator_requests::RequestError;
 use crate::fleet::state::is_gateway;
@@ -15,6 +13,7 @@ use crate::fleet::state::membership::Standing;
 use crate::fleet::state::rollout::GatewayName;
 use crate::fleet::{COMMAND_LOCKS, Control, REPORTS};
 use crate::topics::OutgoingMessage;
+use tidegate_api::requests::{CommandRequest, GatewayActionRequest};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
@@ -26,40 +25,6 @@ use tidegate_fleet::artifact::{Action, Command, Envelope, GatewayRequest, Payloa
 const EXPIRES_IN: Duration = Duration::from_secs(24 * 3600);
 
 const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
-
-/// Request body of `POST /v1/gateways/{gateway}/devices/{device}/commands`, in the same format as on a gateway.
-#[derive(Debug, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct CommandRequest {
-    pub name: String,
-    /// Idempotency key, unique per device. Defaults to a random UUID.
-    #[serde(default)]
-    id: Option<String>,
-    /// Time from now until the command expires, as a duration string.
-    #[serde(default)]
-    expires_in: Option<String>,
-    /// The command's parameters as JSON.
-    #[serde(default)]
-    data: Option<Box<RawValue>>,
-    /// The command's parameters as Base64-encoded bytes.
-    #[serde(default)]
-    data_base64: Option<String>,
-    /// Media type of the parameters.
-    #[serde(default)]
-    datacontenttype: Option<String>,
-}
-
-/// Request body of `POST /v1/gateways/{gateway}/requests`.
-#[derive(Debug, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct ActionRequest {
-    pub action: Action,
-    /// Time for which the request waits for a gateway that is offline, as a duration string. The default is 24h.
-    #[serde(default)]
-    expires_in: Option<String>,
-}
 
 impl Control {
     /// Signs a command and publishes it to the gateway's command topic. Returns its ID and expiry time.
@@ -110,7 +75,7 @@ impl Control {
     pub async fn request(
         &self,
         gateway: &str,
-        request: ActionRequest,
+        request: GatewayActionRequest,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
         if matches!(request.action, Action::DeviceLists { .. }) {

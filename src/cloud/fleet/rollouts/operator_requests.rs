@@ -4,19 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::Deserialize;
-
 use crate::fleet::state::rollout::{
-    Audience, Author, BATCH_MAX, EventKind, EventRejection, GatewayName, RolloutId, RolloutPlan, Stage,
+    Audience, Author, BATCH_MAX, EventKind, EventRejection, GatewayName, RolloutId, Stage,
 };
 use crate::fleet::state::{is_gateway, target};
 use crate::fleet::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::topics::OutgoingMessage;
+pub use tidegate_api::rollouts::{RolloutActionRequest, RolloutRequest};
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::limit::Limit;
-use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::acceptance::verify_document;
-use tidegate_fleet::artifact::{Envelope, ModelAssignment, Rejection, Sha256Digest};
+use tidegate_fleet::artifact::{Envelope, Rejection, Sha256Digest};
 
 /// Maximum number of gateways named in one request, equal to the maximum size of a rollout.
 pub const NAMED_MAX: usize = crate::fleet::state::rollout::MEMBERS_MAX;
@@ -72,68 +70,16 @@ pub struct UploadResult {
     pub warnings: Vec<String>,
 }
 
-/// Request body of `POST /v1/rollouts`.
-#[derive(Clone, Debug, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct RolloutRequest {
-    /// Name of the rollout, which also serves as the idempotency key.
-    pub id: String,
-    /// SHA-256 of the document, which names its layer. Null removes a layer.
-    pub document: Option<Sha256Digest>,
-    /// The layer to remove: `fleet`, `group:NAME` or `gateway`. Without it, a null document removes all layers.
-    #[serde(default)]
-    #[cfg_attr(test, schemars(with = "Option<String>"))]
-    pub layer: Option<Layer>,
-    /// The model version to roll out instead of a configuration document.
-    ///
-    /// Set only by the `/v1/models` routes, which validate the version first.
-    #[serde(skip)]
-    pub model: Option<ModelAssignment>,
-    #[serde(default)]
-    pub gateways: Vec<String>,
-    /// Selects the gateways of these groups, including gateways that first appear after the rollout has started.
-    #[serde(default)]
-    pub groups: Vec<String>,
-    /// Selects all gateways, including gateways that first appear after the rollout has started.
-    #[serde(default)]
-    pub all: bool,
-    /// Wave sizes and failure thresholds.
-    #[serde(default)]
-    pub plan: RolloutPlan,
-    #[serde(default)]
-    pub reason: String,
-    /// Whether to start the rollout immediately.
-    #[serde(default)]
-    pub start: bool,
-    /// Whether this rollout is a rollback. Rollbacks are exempt from the limit on concurrent rollouts.
-    #[serde(default)]
-    pub rollback: bool,
-    /// Whether to skip named gateways that are in another rollout, instead of rejecting the request.
-    #[serde(default)]
-    pub skip_busy: bool,
-}
-
-impl RolloutRequest {
-    fn id(&self) -> RolloutId {
-        RolloutId::from(self.id.as_str())
-    }
-
-    fn audience(&self) -> Audience {
-        Audience { all: self.all, groups: self.groups.clone() }
-    }
-
-    fn created(&self) -> EventKind {
-        EventKind::Created {
-            rollout: self.id(),
-            target: self.document.map(target),
-            layer: self.layer.clone(),
-            model: self.model.clone(),
-            plan: self.plan.clone(),
-            reason: self.reason.clone(),
-            audience: self.audience(),
-            rollback: self.rollback,
-        }
+fn created_event(request: &RolloutRequest) -> EventKind {
+    EventKind::Created {
+        rollout: RolloutId::from(request.id.as_str()),
+        target: request.document.map(target),
+        layer: request.layer.clone(),
+        model: request.model.clone(),
+        plan: request.plan.clone(),
+        reason: request.reason.clone(),
+        audience: request.audience(),
+        rollback: request.rollback,
     }
 }
 
@@ -143,45 +89,29 @@ struct ResolvedGateways {
     warnings: Vec<String>,
 }
 
-/// Request body of `POST /v1/rollouts/{id}/{action}`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields, default)]
-pub struct RolloutActionRequest {
-    pub reason: String,
-    /// Zero-based wave to approve or promote. Defaults to the next wave for approval, and to the current one for
-    /// promotion.
-    pub wave: Option<usize>,
-    /// For the `close` action: the groups whose future members should not receive the rollout. Empty means all
-    /// gateways.
-    pub groups: Vec<String>,
-}
-
 /// Valid values of `{action}` in `POST /v1/rollouts/{id}/{action}`.
 pub const ACTIONS: [&str; 7] = ["start", "pause", "resume", "abort", "approve", "pass", "retire"];
 
-impl RolloutRequest {
-    fn check(&self) -> Result<(), RequestError> {
-        let refused = |text: String| Err(RequestError::Invalid(text));
-        self.created().check().map_err(|e| RequestError::Invalid(e.to_string()))?;
-        if self.id.chars().any(|c| !(c.is_ascii_alphanumeric() || "-_.".contains(c))) {
-            return refused(format!("invalid rollout ID {:?}; use only letters, digits and -_.", self.id));
-        }
-        if self.gateways.len() > NAMED_MAX {
-            return refused(format!(
-                "the request names {} gateways, the limit for a rollout is {NAMED_MAX}",
-                self.gateways.len()
-            ));
-        }
-        if let Some(name) = self.gateways.iter().find(|name| !is_gateway(name)) {
-            let shown: String = name.chars().take(64).collect();
-            return refused(format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _"));
-        }
-        if self.gateways.is_empty() && self.groups.is_empty() && !self.all {
-            return refused("the request selects no gateway; specify gateways, groups, or all".to_owned());
-        }
-        Ok(())
+fn check_rollout(request: &RolloutRequest) -> Result<(), RequestError> {
+    let refused = |text: String| Err(RequestError::Invalid(text));
+    created_event(request).check().map_err(|e| RequestError::Invalid(e.to_string()))?;
+    if request.id.chars().any(|c| !(c.is_ascii_alphanumeric() || "-_.".contains(c))) {
+        return refused(format!("invalid rollout ID {:?}; use only letters, digits and -_.", request.id));
     }
+    if request.gateways.len() > NAMED_MAX {
+        return refused(format!(
+            "the request names {} gateways, the limit for a rollout is {NAMED_MAX}",
+            request.gateways.len()
+        ));
+    }
+    if let Some(name) = request.gateways.iter().find(|name| !is_gateway(name)) {
+        let shown: String = name.chars().take(64).collect();
+        return refused(format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _"));
+    }
+    if request.gateways.is_empty() && request.groups.is_empty() && !request.all {
+        return refused("the request selects no gateway; specify gateways, groups, or all".to_owned());
+    }
+    Ok(())
 }
 
 impl Control {
@@ -229,8 +159,8 @@ impl Control {
     /// warnings.
     pub async fn create(&self, request: &RolloutRequest, by: &str) -> Result<(bool, Vec<String>), RequestError> {
         self.require_read(LOG, "the rollout log")?;
-        request.check()?;
-        let id = request.id();
+        check_rollout(request)?;
+        let id = RolloutId::from(request.id.as_str());
         let is_finished = |state: &crate::fleet::state::ControlState| {
             state.rollouts.progress(&id).is_some_and(|p| !p.stage.is_active())
         };
@@ -273,7 +203,7 @@ impl Control {
         gateways: &[GatewayName],
         by: &str,
     ) -> Result<(), RequestError> {
-        let id = request.id();
+        let id = RolloutId::from(request.id.as_str());
         let is_in = |gateway: &GatewayName| self.with(|state| state.rollouts.rollout_of(gateway) == Some(&id));
         let gateways: Vec<GatewayName> = gateways.iter().filter(|gateway| !is_in(gateway)).cloned().collect();
         for gateways in gateways.chunks(BATCH_MAX) {
@@ -299,7 +229,7 @@ impl Control {
             Some(false) => return Err(rejection_error(EventRejection::Exists(id.clone()))),
             None => {}
         }
-        match self.append_as_operator(by, request.created()).await? {
+        match self.append_as_operator(by, created_event(request)).await? {
             Ok(()) => Ok(true),
             Err(EventRejection::Stage(_)) => Ok(false),
             Err(void) => Err(rejection_error(void)),
@@ -311,7 +241,7 @@ impl Control {
     /// A request to start immediately fails if it selects no gateways or too many rollouts are active. This check runs
     /// before anything is stored.
     fn resolve_gateways(&self, request: &RolloutRequest) -> Result<ResolvedGateways, RequestError> {
-        let (id, audience) = (request.id(), request.audience());
+        let (id, audience) = (RolloutId::from(request.id.as_str()), request.audience());
         if !audience.is_empty() {
             self.require_read(REPORTS, "the reports topic")?;
         }

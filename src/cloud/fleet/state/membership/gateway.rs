@@ -1,33 +1,14 @@
 //! What the keys topic says about one name and one join token. [pure]
 
-use serde::Serialize;
-
 use super::MACHINES_MAX;
 use super::record::{Join, Profile, TokenSpec};
 use crate::fleet::state::rollout::GatewayName;
 use crate::store::senders::{Sender, SenderKey};
 use crate::topics::Cut;
+pub use tidegate_api::members::{Standing, TokenState};
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::names::{self, Shard};
-
-/// A gateway's place in the fleet.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum Standing {
-    /// No gateway has joined under the name, or it was removed. The name may have groups already.
-    #[default]
-    Free,
-    /// Waits for an operator's approval.
-    Pending,
-    Joined,
-    Revoked,
-    /// Reserved for a replacement, or for a clone that gets its own name.
-    Reserved,
-    /// The machine has taken another name. Its backlog may still arrive under this one.
-    Retired,
-}
 
 #[derive(Clone, Debug, Default)]
 pub struct Gateway {
@@ -90,16 +71,6 @@ pub struct Token {
     pub uses: u32,
     pub(super) last_used_ms: u64,
     pub(super) is_revoked: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum TokenState {
-    Valid,
-    UsedUp,
-    Revoked,
-    Expired,
 }
 
 impl Gateway {

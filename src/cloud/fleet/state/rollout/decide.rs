@@ -2,9 +2,9 @@
 
 use super::event::{EventKind, RolloutId};
 use super::fold::Rollouts;
-use super::progress::Stage;
 use super::waves::Rollout;
 use super::{ALL_PPM, DRAFT_MS_MAX, OnFailure, UnixMs};
+use tidegate_api::rollouts::Stage;
 
 impl Rollouts {
     /// Decides the next step of each rollout, such as advancing or aborting, and returns the steps as log events.

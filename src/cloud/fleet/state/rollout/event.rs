@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{BATCH_MAX, GROUPS_MAX, ID_BYTES_MAX, PlanError, REASON_BYTES_MAX, RolloutPlan, Stack, UnixMs};
+pub use tidegate_api::rollouts::{Audience, Verdict};
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_config::layers::{Labels, Layer};
 use tidegate_fleet::artifact::model::ModelName;
@@ -15,7 +16,6 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-        #[cfg_attr(test, derive(schemars::JsonSchema))]
         #[serde(from = "String", into = "String")]
         pub struct $name(Arc<str>);
 
@@ -66,7 +66,6 @@ id! {
 
 /// SHA-256 of a document that is rolled out. Serialized as hex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct TargetDigest(pub [u8; 32]);
 
@@ -114,18 +113,6 @@ pub enum Author {
     Operator { name: String },
 }
 
-/// Whether a gateway succeeded or failed in applying the configuration or model assigned to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum Verdict {
-    /// The gateway is running the configuration or model assigned to it.
-    Success,
-    /// The gateway rejected the update or rolled it back. This overrides a success reported for the same update,
-    /// regardless of which report arrives first.
-    Failure,
-}
-
 /// The model version for which a gateway reports success or failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -158,32 +145,6 @@ pub struct GatewayVerdict {
     /// Human-readable explanation for operators.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-}
-
-/// The groups of gateways that a rollout targets, or all gateways.
-///
-/// Matching gateways that appear later are added to the rollout automatically. Gateways can also be listed by name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct Audience {
-    /// Whether all gateways are included.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub all: bool,
-    /// Groups whose gateways are included.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub groups: Vec<String>,
-}
-
-impl Audience {
-    pub fn is_empty(&self) -> bool {
-        !self.all && self.groups.is_empty()
-    }
-
-    /// Returns whether this selection covers a gateway that is a member of `groups`.
-    pub fn includes(&self, groups: &[String]) -> bool {
-        self.all || self.groups.iter().any(|group| groups.contains(group))
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

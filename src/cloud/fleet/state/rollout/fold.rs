@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use super::event::{Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId};
 use super::event_rejection::EventRejection;
 use super::gateway::{Gateway, GatewayTarget};
-use super::progress::Stage;
 use super::query::TargetSlot;
 use super::waves::{Rollout, RolloutTarget};
 use super::{
     ACTIVE_MAX, DRAFTS_MAX, GATEWAYS_MAX, MEMBERS_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, STANDING_MAX, Stack, UnixMs,
 };
+use tidegate_api::rollouts::Stage;
 use tidegate_config::layers::Labels;
 use tidegate_fleet::artifact::ModelAssignment;
 

@@ -83,7 +83,6 @@ mod event;
 mod event_rejection;
 mod fold;
 mod gateway;
-mod progress;
 mod query;
 mod stack;
 mod target_state;
@@ -97,9 +96,9 @@ pub use event::{
 };
 pub use event_rejection::EventRejection;
 pub use fold::Rollouts;
-pub use progress::{Progress, Stage};
 pub use query::{Assignment, RolloutSpec};
 pub use stack::Stack;
+pub use tidegate_api::rollouts::{Progress, Stage};
 pub use tidegate_fleet::gates::{GateResult, Gates, Measurements};
 pub use tidegate_fleet::plan::{ALL_PPM, OnFailure, PlanError, RolloutPlan, Wave};
 

@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Audience, GatewayName, GatewayVerdict, RolloutId, TargetDigest, Verdict};
 use super::gateway::{Gateway, GatewayTarget};
-use super::progress::{Progress, Stage};
 use super::{ALL_PPM, FAILURES_KEPT, GROUPS_MAX, RolloutPlan, UnixMs, Wave};
+use tidegate_api::rollouts::{Progress, Stage};
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
+use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::plan::share_of;
 
 /// Sort key that determines the order in which a rollout updates gateways.
@@ -408,7 +409,7 @@ impl Rollout {
     pub fn progress(&self) -> Progress {
         Progress {
             stage: self.stage.clone(),
-            target: self.target.document(),
+            target: self.target.document().map(|digest| Sha256Digest::from_bytes(digest.0)),
             layer: self.target.layer().cloned(),
             model: self.target.model().cloned(),
             paused: self.paused.clone(),
@@ -423,7 +424,7 @@ impl Rollout {
             needed: self.needed(),
             soaks_until_ms: self.soaked_at_ms().filter(|_| self.stage == Stage::Running),
             waits_for_approval: self.stage == Stage::Running && self.waits_for_approval(),
-            failures: self.failures.clone(),
+            failures: self.failures.iter().map(|(gateway, reason)| (gateway.to_string(), reason.clone())).collect(),
         }
     }
 }

@@ -127,7 +127,7 @@ fn rollout_aborts_and_reverts_its_gateways_when_failures_exceed_threshold() {
     assert_eq!(lead(&mut state, MINUTE, decided[0].clone()), Ok(2));
     let after = state.assignment(&exposed[0]).unwrap();
     assert!(after.number > before.number && after.target.is_none());
-    assert_eq!(progress(&state).failures, [(exposed[0].clone(), "unhealthy".to_owned())]);
+    assert_eq!(progress(&state).failures, [(exposed[0].to_string(), "unhealthy".to_owned())]);
     assert!(state.outstanding().eq(&exposed));
 }
 

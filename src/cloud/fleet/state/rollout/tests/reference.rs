@@ -183,7 +183,14 @@ impl Model {
     fn enrolled(&mut self, id: &RolloutId, gateways: &[GatewayName], changed: &[GatewayName], state: &Rollouts) {
         let progress = state.progress(id).unwrap();
         if progress.stage == Stage::Completed {
-            changed.iter().for_each(|gateway| self.given(gateway, progress.model.as_ref(), progress.target, state));
+            changed.iter().for_each(|gateway| {
+                self.given(
+                    gateway,
+                    progress.model.as_ref(),
+                    progress.target.map(|digest| TargetDigest(digest.bytes())),
+                    state,
+                )
+            });
             return;
         }
         for gateway in gateways {
@@ -206,7 +213,12 @@ impl Model {
             assert!(self.members.get(id).is_some_and(|m| m.contains(gateway)));
             let is_new = self.exposed.entry(id.clone()).or_default().insert(gateway.clone());
             assert!(is_new, "{gateway} is exposed twice");
-            self.given(gateway, progress.model.as_ref(), progress.target, state);
+            self.given(
+                gateway,
+                progress.model.as_ref(),
+                progress.target.map(|digest| TargetDigest(digest.bytes())),
+                state,
+            );
         }
         let members = self.members.get(id).map_or(0, BTreeSet::len);
         let exposed = self.exposed.get(id).map_or(0, BTreeSet::len);

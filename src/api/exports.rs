@@ -1,0 +1,19 @@
+//! The progress of an export: `/v1/exports`. [pure]
+
+use serde::{Deserialize, Serialize};
+
+/// Response of `GET /v1/exports/{export}`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Export"))]
+pub struct Progress {
+    pub id: String,
+    /// Compressed bytes of stored files. Both are 0 for a database.
+    pub read_bytes: u64,
+    pub total_bytes: u64,
+    /// Readings, or events in NDJSON.
+    pub rows: u64,
+    pub is_finished: bool,
+    pub error: Option<String>,
+    /// Says why older events are not included.
+    pub note: Option<String>,
+}

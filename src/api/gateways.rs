@@ -1,0 +1,184 @@
+//! The state of a gateway: `/v1/gateways`. [pure]
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::documents::{LayerView, NamedDocument};
+use crate::members::Standing;
+use tidegate_fleet::artifact::ModelAssignment;
+use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::assignment_number::AssignmentNumber;
+use tidegate_fleet::health::{Health, Problem};
+use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome};
+
+/// One gateway in the response of `/v1/gateways`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Gateway"))]
+pub struct GatewayView {
+    pub gateway: String,
+    /// Whether the gateway is online.
+    pub present: bool,
+    /// Time of the last report, or null if the gateway has never reported.
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub last_seen_at: Option<String>,
+    /// Whether its last report said that it stops.
+    pub stopped: bool,
+    pub standing: Standing,
+    pub groups: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+    /// ID of the join token with which the gateway's machine came into the fleet.
+    pub join_token: Option<String>,
+    /// The machines that have used the key of a joined gateway. All but the first are clones.
+    pub machines: Vec<MachineView>,
+    /// ID of another key that has shown a receipt for this name. Approval gives it the name.
+    pub claimed_by: Option<String>,
+    /// The version of Tidegate that it runs.
+    pub software: Option<String>,
+    pub incarnation: Option<String>,
+    /// Time since its start, in seconds, as of its last heartbeat.
+    pub uptime_s: Option<u64>,
+    /// Maximum time between the gateway's heartbeats, in seconds. It counts as online for at least twice as long.
+    pub heartbeat_interval_s: Option<u64>,
+    pub lanes: Vec<LaneBacklog>,
+    /// What is wrong with a gateway that is online, errors first.
+    pub problems: Vec<Problem>,
+    /// The gateway's own figures and problems, as of its last heartbeat.
+    pub health: Option<Box<Health>>,
+    /// The gateway's clock minus the cloud's, in milliseconds. Null while the gateway does not trust its clock.
+    pub clock_offset_ms: Option<i64>,
+    /// Whether the gateway has not confirmed the newest device lists yet.
+    pub lacks_device_lists: bool,
+    /// The owners of the gateway's device lists that this cloud does not know. It replaces them only in a new epoch.
+    pub unknown_device_lists: Vec<String>,
+    /// Whether the gateway last reported another trust bundle than the cloud has.
+    pub lacks_trust_bundle: bool,
+    /// The configuration that the gateway has adopted permanently, as opposed to one that it is still testing.
+    pub committed: Option<RunningView>,
+    /// The configuration that it is testing.
+    pub trial: Option<RunningView>,
+    /// The gateway's desired state.
+    pub assignment: Option<AssignmentView>,
+    /// The active rollout that includes the gateway.
+    pub rollout: Option<String>,
+    /// For each layer, the last document that the gateway ran successfully before the current one. The layer that has
+    /// changed last comes first.
+    pub previous: Vec<LayerView>,
+    /// The result of the last assignment that it has reported on.
+    pub decided: Option<AssignmentResultView>,
+    /// The last cloud message that the gateway rejected. Cleared when the gateway is assigned a new configuration.
+    pub refused: Option<RejectionView>,
+    /// ID of the key with which the gateway signs its status reports.
+    pub key: Option<String>,
+    /// Whether a second gateway is trying to deliver events under the same identity, for example from a cloned disk.
+    pub duplicate_identity: bool,
+    /// Set if status reports with this gateway's name were rejected because they were not signed with its registered
+    /// key.
+    pub key_conflict: Option<KeyConflictView>,
+    /// Sequence number of the last configuration assignment that the gateway accepted, if the gateway reports it.
+    pub accepted: Option<AssignmentNumber>,
+    /// Whether the gateway reports an assignment or a device list that this cloud does not know, as after a restore.
+    pub ahead: bool,
+    /// Whether a gateway that is ahead rejects this cloud's changes until a new epoch begins.
+    pub needs_epoch: bool,
+    /// The gateway's assigned models, installed models and reported results.
+    #[serde(default, skip_serializing_if = "ModelsView::is_empty")]
+    pub models: ModelsView,
+}
+
+/// A machine that has used a gateway's key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Machine"))]
+pub struct MachineView {
+    pub hardware: String,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub first_seen_at: String,
+    /// The name that it takes at its next contact.
+    pub new_name: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayModels"))]
+pub struct ModelsView {
+    pub assigned: Vec<ModelAssignment>,
+    pub present: Vec<ModelStatus>,
+    pub reported: Vec<ModelResultView>,
+}
+
+impl ModelsView {
+    pub fn is_empty(&self) -> bool {
+        self.assigned.is_empty() && self.present.is_empty() && self.reported.is_empty()
+    }
+}
+
+/// A gateway's report on a model version.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ModelResult"))]
+pub struct ModelResultView {
+    pub name: ModelName,
+    pub version: u64,
+    /// Number of the assignment.
+    pub number: u64,
+    pub outcome: ModelOutcome,
+    pub reason: String,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub at: String,
+}
+
+/// Reports under a gateway's name that another key has signed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "KeyConflict"))]
+pub struct KeyConflictView {
+    pub key: String,
+    pub reports: u64,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub at: String,
+}
+
+/// A configuration that a gateway runs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "RunningConfig"))]
+pub struct RunningView {
+    /// Number of the assignment.
+    pub number: u64,
+    #[serde(flatten)]
+    pub document: NamedDocument,
+}
+
+/// The configuration that a gateway should run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Assignment"))]
+pub struct AssignmentView {
+    /// Number of the assignment.
+    pub number: u64,
+    #[serde(flatten)]
+    pub document: NamedDocument,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub at: String,
+    pub rollout: Option<String>,
+    /// The rollout that installed this configuration document, either as an update or by rolling back to it.
+    pub document_rollout: Option<String>,
+    /// Whether the gateway has not yet reported success or failure for this configuration.
+    pub outstanding: bool,
+}
+
+/// A gateway's report on a configuration.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "AssignmentResult"))]
+pub struct AssignmentResultView {
+    /// Number of the assignment.
+    pub number: u64,
+    pub outcome: Outcome,
+    pub reason: String,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub at: String,
+}
+
+/// A message of the cloud that a gateway has rejected.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Rejection"))]
+pub struct RejectionView {
+    pub reason: String,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub at: String,
+}

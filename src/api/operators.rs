@@ -1,0 +1,69 @@
+//! Operators, their roles and the log of their requests: `/v1/operator` and `/v1/operator-log`. [pure]
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// Response of `GET /v1/operator`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Operator {
+    /// Name under which the operator's changes appear in the operator log.
+    pub name: String,
+    pub role: Role,
+}
+
+/// An API client's access level. From lowest to highest: guest, viewer, operator and admin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// An unauthenticated client, which may use only public routes.
+    #[serde(skip_deserializing)]
+    #[cfg_attr(feature = "testing", schemars(skip))]
+    Guest,
+    /// May read the state of the cloud and the fleet.
+    Viewer,
+    /// Has read access and may make changes, such as starting a rollout.
+    Operator,
+    /// Has full access, including control over which keys and gateways the cloud trusts.
+    Admin,
+}
+
+impl Role {
+    /// Returns the role's name as written in the operators file.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Guest => "guest",
+            Self::Viewer => "viewer",
+            Self::Operator => "operator",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+/// Response body of `/v1/operator-log`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "OperatorLog"))]
+pub struct OperatorLogView {
+    pub items: Vec<OperatorLogEntry>,
+    /// Whether the log has older entries that are no longer cached in memory and can be read only from its Pulsar
+    /// topic.
+    pub truncated: bool,
+}
+
+/// A change that an operator has requested. The log's topic stores it in this form.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct OperatorLogEntry {
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub at: String,
+    pub by: String,
+    pub from: IpAddr,
+    /// The method and the path.
+    pub request: String,
+    /// The HTTP status of the response.
+    pub status: u16,
+    /// Details of the requested change, or the reason why the request was rejected.
+    pub what: String,
+}

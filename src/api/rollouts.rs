@@ -1,0 +1,279 @@
+//! Rollouts and their log: `/v1/rollouts`. The log and its snapshots also store [`Audience`], [`Stage`] and
+//! [`Verdict`]. [pure]
+
+use serde::{Deserialize, Serialize};
+
+use crate::documents::NamedDocument;
+use tidegate_config::layers::Layer;
+use tidegate_fleet::artifact::{ModelAssignment, Sha256Digest};
+use tidegate_fleet::plan::RolloutPlan;
+use tidegate_fleet::report::ModelOutcome;
+
+/// Request body of `POST /v1/rollouts`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RolloutRequest {
+    /// Name of the rollout, which also serves as the idempotency key.
+    pub id: String,
+    /// SHA-256 of the document, which names its layer. Null removes a layer.
+    pub document: Option<Sha256Digest>,
+    /// The layer to remove: `fleet`, `group:NAME` or `gateway`. Without it, a null document removes all layers.
+    #[serde(default)]
+    #[cfg_attr(feature = "testing", schemars(with = "Option<String>"))]
+    pub layer: Option<Layer>,
+    /// The model version to roll out instead of a configuration document.
+    ///
+    /// Set only by the `/v1/models` routes, which validate the version first.
+    #[serde(skip)]
+    pub model: Option<ModelAssignment>,
+    #[serde(default)]
+    pub gateways: Vec<String>,
+    /// Selects the gateways of these groups, including gateways that first appear after the rollout has started.
+    #[serde(default)]
+    pub groups: Vec<String>,
+    /// Selects all gateways, including gateways that first appear after the rollout has started.
+    #[serde(default)]
+    pub all: bool,
+    /// Wave sizes and failure thresholds.
+    #[serde(default)]
+    pub plan: RolloutPlan,
+    #[serde(default)]
+    pub reason: String,
+    /// Whether to start the rollout immediately.
+    #[serde(default)]
+    pub start: bool,
+    /// Whether this rollout is a rollback. Rollbacks are exempt from the limit on concurrent rollouts.
+    #[serde(default)]
+    pub rollback: bool,
+    /// Whether to skip named gateways that are in another rollout, instead of rejecting the request.
+    #[serde(default)]
+    pub skip_busy: bool,
+}
+
+impl RolloutRequest {
+    pub fn audience(&self) -> Audience {
+        Audience { all: self.all, groups: self.groups.clone() }
+    }
+}
+
+/// Response to the creation of a rollout.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct CreatedRollout {
+    pub rollout: Option<RolloutView>,
+    pub warnings: Vec<String>,
+}
+
+/// Request body of `POST /v1/rollouts/{id}/{action}`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct RolloutActionRequest {
+    pub reason: String,
+    /// Zero-based wave to approve or promote. Defaults to the next wave for approval, and to the current one for
+    /// promotion.
+    pub wave: Option<usize>,
+    /// For the `close` action: the groups whose future members should not receive the rollout. Empty means all
+    /// gateways.
+    pub groups: Vec<String>,
+}
+
+/// Response of `POST /v1/rollouts/{id}/{action}`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct RolloutActionResult {
+    pub rollout: Option<RolloutView>,
+}
+
+/// Response body of `/v1/rollouts/{id}`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Rollout"))]
+pub struct RolloutView {
+    pub id: String,
+    pub document: NamedDocument,
+    pub reason: String,
+    pub audience: Audience,
+    /// Gateway groups whose new members are no longer added to this rollout automatically.
+    pub retired: Audience,
+    pub rollback: bool,
+    pub plan: RolloutPlan,
+    /// Log index of the event that created the rollout.
+    pub number: u64,
+    #[serde(flatten)]
+    pub progress: Progress,
+    /// The first few gateways that were sent the update but have not reported success or failure.
+    pub waiting: Vec<WaitingView>,
+    /// Total number of gateways that were sent the update but have not reported success or failure.
+    pub waiting_for: usize,
+    /// Explanations of why gateways cannot accept this rollout or its rollback, each with a suggested fix.
+    pub problems: Vec<String>,
+}
+
+/// The groups of gateways that a rollout targets, or all gateways.
+///
+/// Matching gateways that appear later are added to the rollout automatically. Gateways can also be listed by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Audience {
+    /// Whether all gateways are included.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all: bool,
+    /// Groups whose gateways are included.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<String>,
+}
+
+impl Audience {
+    pub fn is_empty(&self) -> bool {
+        !self.all && self.groups.is_empty()
+    }
+
+    /// Returns whether this selection covers a gateway that is a member of `groups`.
+    pub fn includes(&self, groups: &[String]) -> bool {
+        self.all || self.groups.iter().any(|group| groups.contains(group))
+    }
+}
+
+/// Progress counters of a rollout. They stop changing once the rollout has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Progress {
+    pub stage: Stage,
+    /// Hash of the document being rolled out.
+    pub target: Option<Sha256Digest>,
+    /// The layer that the rollout changes: `fleet`, `group:NAME` or `gateway`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "testing", schemars(with = "Option<String>"))]
+    pub layer: Option<Layer>,
+    /// The model version being rolled out, if this is a model rollout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<ModelAssignment>,
+    /// The reason for the pause, if the rollout is paused.
+    pub paused: Option<String>,
+    /// Zero-based index of the current wave.
+    pub wave: usize,
+    pub waves: usize,
+    /// Number of gateways included in the rollout, whether or not they have received the update yet.
+    pub members: usize,
+    /// Number of gateways left out of this rollout, for example because they are already in another one.
+    ///
+    /// Also counts gateways that were left out because a limit was reached.
+    pub held: usize,
+    /// Number of gateways to which the rollout has assigned its document or model so far.
+    pub exposed: usize,
+    /// Number of gateways that report running the new document or model.
+    pub succeeded: usize,
+    /// Number of gateways that rejected or reverted the new document or model.
+    pub failed: usize,
+    /// Number of gateways that were assigned the update but have been offline for a long time.
+    pub absent: usize,
+    /// Number of gateways that must report success before the rollout can move past the current wave.
+    pub needed: usize,
+    /// Time at which the waiting period before the next rollout wave ends, on the leader's clock.
+    ///
+    /// Zero if no wait remains, and `None` if the wait has not started.
+    pub soaks_until_ms: Option<u64>,
+    /// Whether the next wave is waiting for an operator's approval.
+    pub waits_for_approval: bool,
+    /// The first few gateways that failed to apply the update, each with the reason that it reported.
+    pub failures: Vec<(String, String)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "RolloutStage"))]
+#[serde(rename_all = "kebab-case")]
+pub enum Stage {
+    /// The rollout has not started. Gateways can be added to it, but none has received the update.
+    Draft,
+    /// The rollout advances through its waves, unless it is paused.
+    Running,
+    /// All waves have succeeded, and the gateways keep the update.
+    Completed,
+    /// The rollout was stopped, and the gateways that it had updated are reverted.
+    Aborted { reason: String },
+}
+
+impl Stage {
+    /// Returns whether the rollout is neither completed nor aborted.
+    pub fn is_active(&self) -> bool {
+        matches!(self, Self::Draft | Self::Running)
+    }
+}
+
+/// A gateway that was sent a rollout's update but has not reported success or failure.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "PendingGateway"))]
+pub struct WaitingView {
+    pub gateway: String,
+    pub present: bool,
+    /// The reason why the gateway rejected a message from the cloud, if it has done so since the update was sent.
+    pub refused: Option<String>,
+    /// The latest outcome that the gateway reported for the model being rolled out.
+    pub model: Option<ModelOutcome>,
+    /// Number of events that the new model has scored on this gateway. Only set if the rollout has quality checks for
+    /// the model.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scored: Option<u64>,
+}
+
+/// Response body of `/v1/rollout-log`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "RolloutLog"))]
+pub struct RolloutLogView {
+    pub lines: Vec<RolloutLogEntryView>,
+    /// Whether older entries exist only in the rollout log.
+    pub truncated: bool,
+    /// The gateway's recent assignments, if the request has a `gateway` parameter.
+    pub assignments: Vec<ChangeView>,
+}
+
+/// One entry in the response of `/v1/rollout-log`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "RolloutLogEntry"))]
+pub struct RolloutLogEntryView {
+    /// Index of the event in the rollout log.
+    pub number: u64,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub at: String,
+    pub by: String,
+    /// The kind of the event, as one word.
+    pub what: String,
+    pub rollout: Option<String>,
+    pub document: Option<NamedDocument>,
+    /// Zero-based index of the wave.
+    pub wave: Option<usize>,
+    pub reason: String,
+    /// Number of gateways that the event names.
+    pub gateways: usize,
+    /// The reason why the event had no effect, if it was rejected.
+    pub rejected: Option<String>,
+}
+
+/// An assignment of one gateway, and its result.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "AssignmentChange"))]
+pub struct ChangeView {
+    pub number: u64,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub at: String,
+    pub document: NamedDocument,
+    pub rollout: Option<String>,
+    pub outcome: Option<Verdict>,
+    pub reason: Option<String>,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub outcome_at: Option<String>,
+}
+
+/// Whether a gateway succeeded or failed in applying the configuration or model assigned to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum Verdict {
+    /// The gateway is running the configuration or model assigned to it.
+    Success,
+    /// The gateway rejected the update or rolled it back. This overrides a success reported for the same update,
+    /// regardless of which report arrives first.
+    Failure,
+}

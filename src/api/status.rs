@@ -1,0 +1,103 @@
+//! The state of one cloud process: `/v1/status`, `/healthz` and `/readyz`. [pure]
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use tidegate_common::observe::refusals::RefusalSummary;
+
+/// Response body of `/v1/status`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Status {
+    /// Whether every lane is being stored.
+    pub ready: bool,
+    pub version: String,
+    /// Whether this process keeps the history and sends the alerts.
+    pub is_keeper: bool,
+    /// Number of subscribers of the live stream.
+    pub listeners: usize,
+    pub lanes: Vec<LaneStatus>,
+    pub control: ControlStatus,
+    /// Topics that a client has locked with an exclusive producer, each with the remedy.
+    pub problems: Vec<String>,
+    pub refused: Vec<RefusalSummary>,
+}
+
+/// Status of a lane in one sink, as returned by the API.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct LaneStatus {
+    pub lane: String,
+    pub sink: String,
+    /// Whether the lane has no blocking problem, and is either fully connected or on standby.
+    pub ready: bool,
+    /// Whether another cloud process is writing the lane's events to the sink. This process takes over when the other
+    /// one exits.
+    pub standby: bool,
+    /// Number of partitions of the lane's topic, or `None` until it is known.
+    pub partitions: Option<u32>,
+    /// Number of partitions that are being consumed.
+    pub connected: usize,
+    /// Number of those that Pulsar has assigned to other processes, which share the sink with this one.
+    pub elsewhere: usize,
+    /// The current problems, by the component that has them.
+    pub problems: BTreeMap<String, Problem>,
+    /// The most recent problem, even if it has been resolved.
+    pub last_problem: Option<Problem>,
+}
+
+/// A current or past failure of one of a lane's components.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "LaneProblem"))]
+pub struct Problem {
+    /// Description of the failure and its remedy.
+    pub text: String,
+    /// Start of the failure, in Unix milliseconds.
+    pub since_ms: i64,
+}
+
+/// The control plane section of `/v1/status`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct ControlStatus {
+    pub has_controller_key: bool,
+    pub is_leader: bool,
+    /// Name of the cloud process that most recently became the leader.
+    pub leader: Option<String>,
+    /// The leader's term.
+    pub epoch: u64,
+    pub gateways: usize,
+    /// Number of gateways that are online.
+    pub present: usize,
+    pub documents: usize,
+    /// Version of the trust bundle, or null if gateways cannot join.
+    pub bundle: Option<String>,
+    /// Number of events read from the rollout log.
+    ///
+    /// No update sent to a gateway has a higher sequence number.
+    pub log: u64,
+    /// Random ID of the rollout log, or null if its first event is missing.
+    pub log_id: Option<String>,
+    pub bundle_epoch: u64,
+    /// Number of gateways that have not yet been sent their current configuration assignment.
+    pub to_send: usize,
+    pub problems: Vec<String>,
+    /// Whether the process is still reading its control topics for the first time.
+    pub reading: bool,
+}
+
+/// Response of `/healthz` and `/readyz`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Health {
+    pub status: HealthStatus,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum HealthStatus {
+    Alive,
+    Ready,
+}
