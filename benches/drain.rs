@@ -118,8 +118,8 @@ fn drain(program: &Path, broker: &Broker, backlog: Backlog, is_tagged: bool) -> 
         // Only the settings of a membership file, so the gateway contacts no cloud.
         let tag_secrets = [("bench".to_owned(), "07".repeat(32))].into();
         let settings = Joined { gateway: "bench".to_owned(), is_admitted: true, tag_secrets, ..Joined::default() };
-        let text = joined::file_text(&serde_json::json!({ "settings": settings }).to_string());
-        std::fs::write(dir.join("data").join(joined::FILES[0]), text).expect("the membership file");
+        let content = serde_json::json!({ "settings": settings });
+        joined::FORMAT.write(&dir.join("data").join(joined::FILES[0]), &content).expect("the membership file");
     }
     let with_uplink = setup::edge_toml_in(&dir.join("data"), "bench", broker) + ROOM;
     let mut edge = Tidegate::start(program, "edge", dir, &with_uplink);

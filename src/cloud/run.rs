@@ -199,7 +199,7 @@ fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {
 fn collector(config: &CloudConfig, port: u16) -> Collector {
     let Trace { otlp, token_file, ca_file } = config.trace.clone();
     let instance = format!("{}:{port}", machine::name().unwrap_or_default());
-    let trust = move || tls::web(ca_file.as_deref()).map_err(|e| format!("{e}; check trace.ca_file"));
+    let trust = move || tls::web(ca_file.as_deref());
     Collector {
         url: otlp,
         token_file,

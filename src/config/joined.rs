@@ -4,16 +4,16 @@
 //! service owns that directory, and root's commands read it too. So no link is followed, and no setting is a path.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
-use std::{fmt, io};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::edge::Downlink;
-use tidegate_common::sys::crc32c::CRC32C;
-use tidegate_common::sys::files;
+use tidegate_common::sys::state_file::{FormatError, ReadError, StateFormat};
 
-/// The two copies of the membership file. Each has a line with a checksum, and a line of JSON.
+/// The two copies of the membership file.
 pub const FILES: [&str; 2] = ["membership", "membership.copy"];
 
 /// The files in the data directory that stand in for `uplink.token_file` and `uplink.ca_file`.
@@ -22,8 +22,8 @@ pub const CA_FILE: &str = "broker-ca.pem";
 /// The empty file that `tidegate join --no-upgrades` leaves in the data directory.
 pub const NO_UPGRADES_FILE: &str = "no-upgrades";
 
-/// Enough for a trust bundle of the maximum size in both its signed and its parsed form.
-const FILE_BYTES_MAX: u64 = 512 << 10;
+/// The format of [`FILES`]. The size is enough for the largest trust bundle in both its signed and its parsed form.
+pub const FORMAT: StateFormat = StateFormat::new("membership", 1, 512 << 10);
 
 /// The settings of a gateway that has joined, or is about to.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ impl Joined {
         struct File {
             settings: Joined,
         }
-        let File { settings } = serde_json::from_str(&read_file(data_dir).ok()??).ok()?;
+        let File { settings } = read_file(data_dir).ok()??;
         super::gateway_name(&settings.gateway).is_ok().then_some(settings)
     }
 
@@ -133,32 +133,20 @@ impl fmt::Debug for Joined {
     }
 }
 
-/// Returns the JSON in the first intact copy of the membership file, or `None` if there is no such file.
+/// Reads the first intact copy of the membership file. Returns `None` if neither exists.
 ///
-/// The error has the kind `InvalidData` if the disk works but no copy is intact.
-pub fn read_file(data_dir: &Path) -> io::Result<Option<String>> {
-    let mut failure: Option<io::Error> = None;
+/// The error is [`FormatError::Damaged`] only if no copy has another fault, because such a copy may be intact.
+pub fn read_file<T: DeserializeOwned>(data_dir: &Path) -> Result<Option<T>, ReadError> {
+    let mut failure = None;
     for name in FILES {
-        match read_copy(&data_dir.join(name)) {
-            Ok(json) => return Ok(Some(json)),
-            Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
-            Err(e) => failure = failure.filter(|first| first.kind() != io::ErrorKind::InvalidData).or(Some(e)),
+        match FORMAT.read(&data_dir.join(name)) {
+            Ok(Some(content)) => return Ok(Some(content)),
+            Ok(None) => {}
+            Err(ReadError::Format(FormatError::Damaged)) if failure.is_some() => {}
+            Err(error) => failure = Some(error),
         }
     }
     failure.map_or(Ok(None), Err)
-}
-
-/// Returns the JSON in one copy of the membership file.
-pub fn read_copy(path: &Path) -> io::Result<String> {
-    let bytes = files::read_regular(path, FILE_BYTES_MAX)?;
-    let text = String::from_utf8_lossy(&bytes);
-    let json = text.lines().nth(1).filter(|json| text.starts_with(&file_text(json)));
-    json.map(str::to_owned).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the file is damaged"))
-}
-
-/// Returns the content of a membership file for one line of JSON.
-pub fn file_text(json: &str) -> String {
-    format!("tidegate membership {:08x}\n{json}\n", CRC32C.checksum(json.as_bytes()))
 }
 
 #[cfg(test)]
@@ -183,7 +171,7 @@ mod tests {
     }
 
     fn save(dir: &Path, name: &str, joined: &Joined) {
-        fs::write(dir.join(name), file_text(&serde_json::json!({ "settings": joined }).to_string())).unwrap();
+        FORMAT.write(&dir.join(name), &serde_json::json!({ "settings": joined })).unwrap();
     }
 
     fn load(dir: &Path, text: &str) -> LocalConfig {

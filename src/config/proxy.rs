@@ -39,7 +39,7 @@ pub(super) fn apply_variables(uplink: &mut Uplink, reader: &mut ConfigReader<'_>
     if !reader.is_set(key) {
         match Proxy::from_variables(variable) {
             Ok(proxy) => uplink.proxy = proxy,
-            Err(text) => reader.warn(key, text),
+            Err(error) => reader.warn(key, error.to_string()),
         }
     }
     if uplink.proxy.is_some() {

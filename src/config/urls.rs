@@ -191,7 +191,7 @@ impl ValueType for ProxyUrl {
             let remedy = "write http://host:port and give them as proxy_user and proxy_password_file";
             return Err(format!("contains credentials; {remedy}"));
         }
-        Proxy::parse(text, PROXY_KEY).map_err(str::to_owned)
+        Proxy::parse(text, PROXY_KEY).map_err(|e| e.to_string())
     }
 
     fn render(&self, value: &Proxy) -> Option<String> {

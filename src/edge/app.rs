@@ -123,7 +123,7 @@ impl PreparedGateway {
             logs.archive().open(&source.local.config().gateway.data_dir);
         }
         if plan.startup.config.log != source.local.config().log {
-            logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;
+            logs.set(&plan.startup.config.log.level).map_err(|e| AppError::Setup(e.to_string()))?;
         }
         Ok(Self { source, plan, http, mqtt, logs, own_cloud: None })
     }
@@ -424,7 +424,7 @@ fn server_tls(
 
 fn collector(config: &EdgeConfig) -> Collector {
     let Trace { otlp, token_file, ca_file, sample } = config.trace.clone();
-    let trust = move || tls::web(ca_file.as_deref()).map_err(|e| format!("{e}; check trace.ca_file"));
+    let trust = move || tls::web(ca_file.as_deref());
     Collector {
         url: otlp,
         token_file,

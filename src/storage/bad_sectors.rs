@@ -40,7 +40,7 @@ struct DiskDownError(io::Error);
 
 /// Returns whether `error` means that the disk or the file system cannot return the data.
 pub fn is_unreadable(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG))
+    tidegate_common::sys::files::is_bad_sector(error)
 }
 
 /// Returns whether a read failed because the whole disk does not work. The data may be intact.

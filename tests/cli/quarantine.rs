@@ -20,6 +20,8 @@ fn gateway_starts_and_quarantines_the_state_that_it_cannot_read() {
     let unknown = [
         "link-usage.json",
         "device-lists",
+        "starts",
+        "downlink/accepted",
         "downlink/trial",
         "downlink/slot-a",
         "models/assigned.json",

@@ -156,8 +156,8 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
         site.wait_refused(reason).await;
     }
     // Only a root key revokes a key, which is then rejected.
-    let membership = tidegate_config::joined::read_file(&site.gateways[0].data_dir()).unwrap().unwrap();
-    let membership: serde_json::Value = serde_json::from_str(&membership).unwrap();
+    let membership: serde_json::Value =
+        tidegate_config::joined::read_file(&site.gateways[0].data_dir()).unwrap().unwrap();
     let mut bundle: TrustBundle = serde_json::from_value(membership["state"]["fleet"]["bundle"].clone()).unwrap();
     bundle.revoked = std::mem::replace(&mut bundle.controller_keys, vec![stranger.public().clone()]);
     for (version, signer) in [(3, &stranger), (2, &keys.root)] {

@@ -64,7 +64,8 @@ impl Gateway {
         match step {
             Step::Accepted => {
                 let text = fs::read_to_string(pushed.join("accepted")).unwrap_or_default();
-                let accepted: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+                let accepted: serde_json::Value =
+                    serde_json::from_str(text.lines().nth(1).unwrap_or_default()).unwrap_or_default();
                 accepted["number"].as_u64().is_some_and(|n| n >= number)
             }
             Step::Stored => found().slots.iter().flatten().any(|stored| stored.number >= number.into()),

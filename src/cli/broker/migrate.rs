@@ -21,7 +21,7 @@ use crate::shared::service::act_as_service;
 use crate::shared::terminal::print;
 use tidegate_cloud::migrate::{Copied, Migration};
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::files;
+use tidegate_common::sys::state_file::StateFormat;
 use tidegate_config::{CloudConfig, cloud};
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::Address;
@@ -42,7 +42,7 @@ Exit codes: 0 migrated; 64 the configuration or the target must be fixed first; 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum size of the file that records the migration, enough for the names of 100,000 gateways.
-const RECORD_BYTES_MAX: u64 = 8 << 20;
+const RECORD_FORMAT: StateFormat = StateFormat::new("migrated", 1, 8 << 20);
 
 #[derive(Args, Clone, Debug)]
 pub struct MigrateArgs {
@@ -245,15 +245,11 @@ fn next_steps_with_bundle(config: &CloudConfig, of_cloud: &str, of_gateway: &str
 impl Record {
     fn read(broker_dir: &Path) -> Result<Option<Self>, CliError> {
         let path = broker_dir.join(tidegate_broker::MIGRATED_FILE);
-        match files::read_prefix(&path, RECORD_BYTES_MAX).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map(Some).map_err(|e| CliError::cannot_read(&path, &e)),
-        }
+        RECORD_FORMAT.read(&path).map_err(|e| CliError::cannot_read(&path, &io::Error::other(e)))
     }
 
     fn write(&self, broker_dir: &Path) -> Result<(), CliError> {
         let path = broker_dir.join(tidegate_broker::MIGRATED_FILE);
-        let bytes = serde_json::to_vec(self).map_err(CliError::internal)?;
-        files::replace(&path, &bytes).map_err(|e| CliError::cannot_write(&path, &e))
+        RECORD_FORMAT.write(&path, self).map_err(|e| CliError::cannot_write(&path, &e))
     }
 }

@@ -23,7 +23,8 @@ use crate::history::follower::{BatchObserver, NewestMs};
 use tidegate_api::alerts::{AlertsView, OpenAlert, ReceiverView, RuleView};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::{files, quarantine, random};
+use tidegate_common::sys::state_file::StateFormat;
+use tidegate_common::sys::{files, random};
 use tidegate_config::CloudConfig;
 use tidegate_config::history::{AlertRule, NotifyFormat, Receiver, When};
 
@@ -32,7 +33,7 @@ mod engine;
 mod receiver;
 
 const FILE: &str = "alerts.json";
-const FILE_BYTES_MAX: u64 = 128 << 20;
+const FORMAT: StateFormat = StateFormat::new("alerts", 1, 128 << 20);
 /// Minimum time between two checks of the conditions. With a large fleet, they get a twentieth of the time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,7 +59,7 @@ impl Alerts {
     /// Loads the state from `dir`. Without it, alerts fire anew and nothing is silenced. Blocks on disk I/O.
     pub fn open(dir: &Path, config: &CloudConfig, clock: Clock) -> Self {
         let (path, rules, receivers) = (dir.join(FILE), config.alert_rules(), config.receivers.clone());
-        let saved = quarantine::load(&path, FILE_BYTES_MAX, |bytes| serde_json::from_slice(bytes));
+        let saved = FORMAT.load(&path);
         let mut engine: Engine = saved.unwrap_or_default();
         engine.restore(&rules, receivers.iter().map(|receiver| receiver.name.as_str()), clock.unix_ms());
         Self {
@@ -213,7 +214,7 @@ impl BatchObserver for Alerts {
         let bytes = {
             let mut engine = lock(&self.engine);
             engine.needs_saving = false;
-            serde_json::to_vec(&*engine).unwrap_or_default()
+            FORMAT.encode_json(&*engine)
         };
         let saved = files::replace(&self.path, &bytes);
         lock(&self.engine).needs_saving |= saved.is_err();

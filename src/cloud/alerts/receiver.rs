@@ -34,7 +34,7 @@ pub fn post(receiver: &Receiver, alerts: &[Alert], now_ms: i64) -> Result<(), Po
     let failed = |text: String| PostError { text: text.replace(receiver.url.reveal(), "its URL"), is_final: false };
     let agent =
         http::agent(receiver.ca_file.as_deref(), TIMEOUT).map_err(|e| failed(format!("{e}; check its ca_file")))?;
-    let proxy = ProxyRule::of_process().for_ureq(receiver.url.reveal()).map_err(failed)?;
+    let proxy = ProxyRule::of_process().for_ureq(receiver.url.reveal()).map_err(|e| failed(e.to_string()))?;
     let (content_type, body) = body(receiver, alerts, now_ms);
     let mut request =
         agent.post(receiver.url.reveal()).config().proxy(proxy).build().header("content-type", content_type);

@@ -14,7 +14,7 @@ pub mod trace;
 use bytes::Bytes;
 
 pub use record::{EventRef, RecordError};
-pub use time::Timestamp;
+pub use time::{TimeError, Timestamp};
 
 /// Maximum length of an attribute value (id, source, type, subject, …) in UTF-8 bytes.
 ///
@@ -62,6 +62,27 @@ pub struct Event {
     pub data: Bytes,
 }
 
+/// The reason why the attributes of an event are invalid. The message is meant for the sender.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AttributeError {
+    #[error("attribute {0:?} is empty; CloudEvents 1.0 requires a value")]
+    Empty(String),
+    #[error("attribute {name:?} has {bytes} bytes, the limit is {ATTRIBUTE_BYTES_MAX}")]
+    TooLong { name: String, bytes: usize },
+    #[error("attribute {0:?} contains a control character")]
+    ControlCharacter(String),
+    #[error("the event has {0} extension attributes, the limit is {EXTENSIONS_MAX}")]
+    TooManyExtensions(usize),
+    #[error("duplicate extension attribute {0:?}")]
+    Duplicate(String),
+    #[error(
+        "invalid extension attribute name {0:?}; use 1 to {EXTENSION_NAME_BYTES_MAX} lower-case letters and digits"
+    )]
+    InvalidName(String),
+    #[error("CloudEvents 1.0 reserves the attribute name {0:?}; rename the attribute")]
+    ReservedName(String),
+}
+
 impl Event {
     /// Returns the ordering key: the subject, or the source if there is no subject.
     pub fn key(&self) -> &str {
@@ -69,9 +90,7 @@ impl Event {
     }
 
     /// Validates required attributes, size limits and extension names. Every ingest path must call this.
-    ///
-    /// The error message is meant for the sender.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), AttributeError> {
         required("id", &self.id)?;
         required("source", &self.source)?;
         required("type", &self.ty)?;
@@ -83,54 +102,48 @@ impl Event {
             }
         }
         if self.extensions.len() > EXTENSIONS_MAX {
-            return Err(format!(
-                "the event has {} extension attributes, the limit is {EXTENSIONS_MAX}",
-                self.extensions.len()
-            ));
+            return Err(AttributeError::TooManyExtensions(self.extensions.len()));
         }
         for (i, (name, value)) in self.extensions.iter().enumerate() {
             extension_name(name)?;
             text(name, value)?;
             if self.extensions[..i].iter().any(|(earlier, _)| earlier == name) {
-                return Err(format!("duplicate extension attribute {name:?}"));
+                return Err(AttributeError::Duplicate(name.clone()));
             }
         }
         Ok(())
     }
 }
 
-fn required(name: &str, value: &str) -> Result<(), String> {
+fn required(name: &str, value: &str) -> Result<(), AttributeError> {
     if value.is_empty() {
-        return Err(format!("attribute {name:?} is empty; CloudEvents 1.0 requires a value"));
+        return Err(AttributeError::Empty(name.to_owned()));
     }
     text(name, value)
 }
 
-fn text(name: &str, value: &str) -> Result<(), String> {
+fn text(name: &str, value: &str) -> Result<(), AttributeError> {
     if value.len() > ATTRIBUTE_BYTES_MAX {
-        return Err(format!("attribute {name:?} has {} bytes, the limit is {ATTRIBUTE_BYTES_MAX}", value.len()));
+        return Err(AttributeError::TooLong { name: name.to_owned(), bytes: value.len() });
     }
     // Unlike `all`, `fold` has no early exit, so the compiler can check many bytes at once.
     let is_printable_ascii = value.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
     // CloudEvents 1.0 §"Type System": no control characters in strings.
     if !is_printable_ascii && value.chars().any(char::is_control) {
-        return Err(format!("attribute {name:?} contains a control character"));
+        return Err(AttributeError::ControlCharacter(name.to_owned()));
     }
     Ok(())
 }
 
-fn extension_name(name: &str) -> Result<(), String> {
+fn extension_name(name: &str) -> Result<(), AttributeError> {
     let well_formed = !name.is_empty()
         && name.len() <= EXTENSION_NAME_BYTES_MAX
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     if !well_formed {
-        return Err(format!(
-            "invalid extension attribute name {name:?}; use 1 to {EXTENSION_NAME_BYTES_MAX} lower-case letters and \
-             digits"
-        ));
+        return Err(AttributeError::InvalidName(name.to_owned()));
     }
     if RESERVED_NAMES.contains(&name) {
-        return Err(format!("CloudEvents 1.0 reserves the attribute name {name:?}; rename the attribute"));
+        return Err(AttributeError::ReservedName(name.to_owned()));
     }
     Ok(())
 }
@@ -149,7 +162,7 @@ mod tests {
 
     #[test]
     fn event_validation_error_identifies_the_invalid_attribute_or_exceeded_limit() {
-        let refused = |e: Event| e.check().unwrap_err();
+        let refused = |e: Event| e.check().unwrap_err().to_string();
         assert!(refused(Event { id: String::new(), ..sample("") }).contains("\"id\""));
         assert!(refused(Event { source: "x".repeat(1025), ..sample("1") }).contains("1025"));
         assert!(refused(Event { ty: "a\nb".into(), ..sample("1") }).contains("control"));

@@ -13,6 +13,14 @@ const EVENT_TIME_MS_MIN: i64 = -2_208_988_800_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(i64);
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TimeError {
+    #[error("time {text:?} is not an RFC 3339 time such as 2026-01-31T12:00:00Z: {reason}")]
+    Malformed { text: String, reason: chrono::ParseError },
+    #[error("time {0:?} is outside the years 1678 to 2262")]
+    OutOfRange(String),
+}
+
 impl Timestamp {
     /// Converts milliseconds since the Unix epoch, saturating at the ends of the range.
     pub fn from_unix_ms(ms: i64) -> Self {
@@ -33,10 +41,10 @@ impl Timestamp {
     }
 
     /// Parses an RFC 3339 time with any UTC offset. The error message is meant for the sender.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, TimeError> {
         let time = DateTime::parse_from_rfc3339(text)
-            .map_err(|e| format!("time {text:?} is not an RFC 3339 time such as 2026-01-31T12:00:00Z: {e}"))?;
-        time.timestamp_nanos_opt().map(Self).ok_or_else(|| format!("time {text:?} is outside the years 1678 to 2262"))
+            .map_err(|reason| TimeError::Malformed { text: text.to_owned(), reason })?;
+        time.timestamp_nanos_opt().map(Self).ok_or_else(|| TimeError::OutOfRange(text.to_owned()))
     }
 
     /// Converts `count` units of `unit_ns` nanoseconds since the Unix epoch into the time of an event. Returns `None`
@@ -49,7 +57,7 @@ impl Timestamp {
     /// can store.
     ///
     /// Programs send such times for "not set": the year 1 in Go and .NET, 1601 in OPC UA, 1899 in Delphi, or 9999.
-    pub fn parse_event_time(text: &str) -> Result<Option<Self>, String> {
+    pub fn parse_event_time(text: &str) -> Result<Option<Self>, TimeError> {
         // .NET writes its zero time without an offset, and MySQL's has the month 0. So the year alone decides.
         let year = text.split_once('-').and_then(|(year, _)| year.parse::<u32>().ok().filter(|_| year.len() >= 4));
         match Self::parse(text) {
@@ -89,8 +97,8 @@ mod tests {
         let t = Timestamp::parse("2026-01-31T12:00:00.25+02:00").unwrap();
         assert_eq!(t.to_string(), "2026-01-31T10:00:00.250Z");
         assert_eq!(Timestamp::from_unix_ms(-1).unix_ms(), -1);
-        assert!(Timestamp::parse("yesterday").unwrap_err().contains("yesterday"));
-        assert!(Timestamp::parse("0001-01-01T00:00:00Z").unwrap_err().contains("1678"));
+        assert!(Timestamp::parse("yesterday").unwrap_err().to_string().contains("yesterday"));
+        assert!(Timestamp::parse("0001-01-01T00:00:00Z").unwrap_err().to_string().contains("1678"));
     }
 
     #[test]

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
+use crate::sys::BoxError;
+
 /// Counts IP bytes in both directions. Clones share the count.
 ///
 /// A counter does not enforce its limit. Call [`ByteCounter::available`] before causing traffic.
@@ -17,8 +19,8 @@ pub struct ByteCounter {
 
 /// Decides how many more bytes a user of the link may cause.
 pub trait DataLimit: Send + Sync {
-    /// Returns the bytes that are available now, or the human-readable reason why they are fewer than `needed`.
-    fn available(&self, needed: u64) -> Result<u64, String>;
+    /// Returns the bytes that are available now, or the reason why they are fewer than `needed`.
+    fn available(&self, needed: u64) -> Result<u64, BoxError>;
 
     /// Returns a receiver that changes when time or a new configuration may have changed the answer.
     fn changes(&self) -> watch::Receiver<()>;
@@ -39,7 +41,7 @@ impl ByteCounter {
     }
 
     /// See [`DataLimit::available`]. Returns `u64::MAX` without a limit.
-    pub fn available(&self, needed: u64) -> Result<u64, String> {
+    pub fn available(&self, needed: u64) -> Result<u64, BoxError> {
         self.limit.as_ref().map_or(Ok(u64::MAX), |limit| limit.available(needed))
     }
 

@@ -75,7 +75,7 @@ impl ProxyRule {
 
     /// Returns the setting for a ureq client that requests `url`. Blocks while it reads the password file, and fails if
     /// it cannot.
-    pub fn for_ureq(&self, url: &str) -> Result<Option<ureq::Proxy>, String> {
+    pub fn for_ureq(&self, url: &str) -> Result<Option<ureq::Proxy>, ProxySettingError> {
         let uri = url.parse::<Uri>().ok();
         let Some(proxy) = self.proxy_for(uri.as_ref().and_then(Uri::host).unwrap_or_default()) else { return Ok(None) };
         let mut builder =
@@ -83,27 +83,47 @@ impl ProxyRule {
         if let Some((user, password)) = proxy.login()? {
             builder = builder.username(user).password(&password);
         }
-        builder.build().map(Some).map_err(|e| format!("cannot use the proxy {proxy}: {e}"))
+        builder.build().map(Some).map_err(|reason| ProxySettingError::Unusable { proxy: proxy.to_string(), reason })
     }
 }
 
+/// The reason why a text is not the address of a proxy. It never quotes the text, which may have a password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProxyAddressError {
+    #[error("is not a proxy's address; write http://host:port")]
+    Malformed,
+    #[error("is not an HTTP proxy; write http://host:port, which carries TLS too")]
+    NotHttp,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ProxySettingError {
+    #[error("{name} is ignored: it {reason}")]
+    Variable { name: &'static str, reason: ProxyAddressError },
+    #[error("cannot read the proxy's password from {}: {reason}", path.display())]
+    PasswordFile { path: PathBuf, reason: std::io::Error },
+    #[error("cannot use the proxy {proxy}: {reason}")]
+    Unusable { proxy: String, reason: ureq::Error },
+}
+
 impl Proxy {
-    /// Parses `[http://][user[:password]@]host[:port]`. The error never quotes the text, which may have a password.
-    pub fn parse(text: &str, source: &'static str) -> Result<Self, &'static str> {
-        const INVALID: &str = "is not a proxy's address; write http://host:port";
+    /// Parses `[http://][user[:password]@]host[:port]`.
+    pub fn parse(text: &str, source: &'static str) -> Result<Self, ProxyAddressError> {
         let (scheme, rest) = text.trim().split_once("://").unwrap_or(("http", text.trim()));
         if !scheme.eq_ignore_ascii_case("http") {
-            return Err("is not an HTTP proxy; write http://host:port, which carries TLS too");
+            return Err(ProxyAddressError::NotHttp);
         }
         let (login, address) = rest.rsplit_once('@').map_or((None, rest), |(login, address)| (Some(login), address));
         let address = address.trim_end_matches('/');
         let (host, port) = match address.rsplit_once(':') {
-            Some((host, port)) if !port.ends_with(']') => (host, port.parse().map_err(|_| INVALID)?),
+            Some((host, port)) if !port.ends_with(']') => {
+                (host, port.parse().map_err(|_| ProxyAddressError::Malformed)?)
+            }
             _ => (address, DEFAULT_PORT),
         };
         let host = normalize(host);
         if !is_host(&host) {
-            return Err(INVALID);
+            return Err(ProxyAddressError::Malformed);
         }
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let (user, password) = login.map(|login| login.split_once(':').unwrap_or((login, ""))).unzip();
@@ -112,18 +132,18 @@ impl Proxy {
     }
 
     /// Returns the proxy that the first of [`PROXY_VARIABLES`] with a value names, without exceptions.
-    pub fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, String> {
+    pub fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, ProxySettingError> {
         let Some((name, text)) = first_set(&PROXY_VARIABLES, variable) else { return Ok(None) };
-        Self::parse(&text, name).map(Some).map_err(|error| format!("{name} is ignored: it {error}"))
+        Self::parse(&text, name).map(Some).map_err(|reason| ProxySettingError::Variable { name, reason })
     }
 
     /// Returns the user and the password, if there is a user. Blocks while it reads the password file.
-    pub(super) fn login(&self) -> Result<Option<(&str, String)>, String> {
+    pub(super) fn login(&self) -> Result<Option<(&str, String)>, ProxySettingError> {
         let Some(user) = &self.user else { return Ok(None) };
         let password = match &self.password {
             Password::Text(text) => text.clone(),
             Password::File(path) => files::read_text_prefix(path, PASSWORD_BYTES_MAX)
-                .map_err(|e| format!("cannot read the proxy's password from {}: {e}", path.display()))?
+                .map_err(|reason| ProxySettingError::PasswordFile { path: path.clone(), reason })?
                 .trim_end_matches(['\r', '\n'])
                 .to_owned(),
         };

@@ -50,6 +50,19 @@ struct Response {
     other_scheme: Option<String>,
 }
 
+/// The reason why no HTTP response arrived from the proxy.
+#[derive(Debug, thiserror::Error)]
+enum ResponseError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("it closed the connection without an answer")]
+    Closed,
+    #[error("the head of its answer has more than {HEAD_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("its answer is not HTTP ({0})")]
+    NotHttp(httparse::Error),
+}
+
 impl Proxy {
     async fn tunnel(
         &self,
@@ -81,7 +94,7 @@ impl Proxy {
         match timeout_at(deadline, exchange(&mut stream, &request)).await {
             Ok(Ok(Response { status: 200..=299, .. })) => Ok(stream),
             Ok(Ok(response)) => Err(self.refusal(&server, port, response)),
-            Ok(Err(reason)) => Err(self.not_a_proxy(&reason)),
+            Ok(Err(reason)) => Err(self.not_a_proxy(&reason.to_string())),
             Err(_) => Err(of_server(
                 format!("the proxy {self} opened no tunnel to {server} within {} ms", limit.as_millis()),
                 format!("check that the proxy can reach that server, and that {source} names an HTTP proxy"),
@@ -93,8 +106,9 @@ impl Proxy {
     async fn authorization(&self) -> Result<String, ProxyError> {
         let proxy = self.clone();
         let read = move || proxy.login().map(|login| login.map(|(user, password)| format!("{user}:{password}")));
-        let login = tokio::task::spawn_blocking(read).await.unwrap_or_else(|e| Err(e.to_string()));
-        let login = login.map_err(|problem| of_proxy(problem, "check uplink.proxy_password_file"))?;
+        let unreadable = |problem: String| of_proxy(problem, "check uplink.proxy_password_file");
+        let login = tokio::task::spawn_blocking(read).await.map_err(|e| unreadable(e.to_string()))?;
+        let login = login.map_err(|e| unreadable(e.to_string()))?;
         Ok(login.map(|login| format!("Proxy-Authorization: Basic {}\r\n", STANDARD.encode(login))).unwrap_or_default())
     }
 
@@ -155,26 +169,27 @@ fn of_server(problem: String, remedy: impl Into<String>) -> ProxyError {
 
 /// Sends `request` and reads the head of the response. No byte of the tunnel is lost, because in TLS, Pulsar's protocol
 /// and MQTT the client speaks first.
-async fn exchange(stream: &mut CountingStream, request: &str) -> Result<Response, String> {
-    stream.write_all(request.as_bytes()).await.map_err(|e| e.to_string())?;
-    let (mut head, mut filled) = (vec![0; HEAD_BYTES_MAX], 0);
+async fn exchange(stream: &mut CountingStream, request: &str) -> Result<Response, ResponseError> {
+    stream.write_all(request.as_bytes()).await?;
+    let mut head = vec![0; HEAD_BYTES_MAX];
+    let mut filled = 0;
     while filled < HEAD_BYTES_MAX {
-        match stream.read(&mut head[filled..]).await.map_err(|e| e.to_string())? {
-            0 => return Err("it closed the connection without an answer".to_owned()),
+        match stream.read(&mut head[filled..]).await? {
+            0 => return Err(ResponseError::Closed),
             bytes => filled += bytes,
         }
         if let Some(response) = parse(&head[..filled])? {
             return Ok(response);
         }
     }
-    Err(format!("the head of its answer has more than {HEAD_BYTES_MAX} bytes"))
+    Err(ResponseError::TooLarge)
 }
 
 /// Returns `None` while the head is incomplete.
-fn parse(bytes: &[u8]) -> Result<Option<Response>, String> {
+fn parse(bytes: &[u8]) -> Result<Option<Response>, ResponseError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
-    if response.parse(bytes).map_err(|e| format!("its answer is not HTTP ({e})"))?.is_partial() {
+    if response.parse(bytes).map_err(ResponseError::NotHttp)?.is_partial() {
         return Ok(None);
     }
     let offers = response.headers.iter().filter(|header| header.name.eq_ignore_ascii_case("proxy-authenticate"));

@@ -23,20 +23,26 @@ pub enum LogFormat {
     Json,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum LogsError {
+    #[error("invalid log.level {level:?}: {reason}; use a level such as \"info\", or \"info,tidegate::uplink=debug\"")]
+    Level { level: String, reason: tracing_subscriber::filter::ParseError },
+    #[error(transparent)]
+    Install(#[from] tracing_subscriber::util::TryInitError),
+    #[error(transparent)]
+    Reload(#[from] reload::Error),
+}
+
 /// Handle for changing the log level at run time. Cheap to clone.
 #[derive(Clone)]
 pub struct Logs(reload::Handle<Targets, Registry>, Archive);
 
 impl Logs {
     /// Installs the global `tracing` subscriber. Fails if `level`, the value of `log.level`, is invalid.
-    pub fn start(format: LogFormat, level: &str) -> Result<Self, String> {
+    pub fn start(format: LogFormat, level: &str) -> Result<Self, LogsError> {
         let (filter, handle) = reload::Layer::new(filter(level)?);
         let archive = Archive::default();
-        tracing_subscriber::registry()
-            .with(filter)
-            .with(Output::new(format, archive.clone()))
-            .try_init()
-            .map_err(|e| e.to_string())?;
+        tracing_subscriber::registry().with(filter).with(Output::new(format, archive.clone())).try_init()?;
         log_panics();
         Ok(Self(handle, archive))
     }
@@ -51,8 +57,8 @@ impl Logs {
         &self.1
     }
 
-    pub fn set(&self, level: &str) -> Result<(), String> {
-        self.0.reload(filter(level)?).map_err(|e| e.to_string())
+    pub fn set(&self, level: &str) -> Result<(), LogsError> {
+        Ok(self.0.reload(filter(level)?)?)
     }
 }
 
@@ -106,16 +112,14 @@ const PARTS: [(&str, &[&str]); 18] = [
 
 /// Parses `log.level` into a filter of targets and levels. `EnvFilter` is avoided because its extra features pull in a
 /// regex engine.
-fn filter(level: &str) -> Result<Targets, String> {
+fn filter(level: &str) -> Result<Targets, LogsError> {
     // `Targets` would treat whitespace as part of a target name.
     let bare: String = level.split_whitespace().collect();
     // `tidegate::edge` and `tidegate::uplink` share a target. Of two equal targets the last one counts, so the narrower
     // name must come last.
     let mut directives: Vec<Vec<String>> = bare.split(',').map(expand).collect();
     directives.sort_by_key(|targets| std::cmp::Reverse(targets.len()));
-    directives.concat().join(",").parse().map_err(|e| {
-        format!("invalid log.level {level:?}: {e}; use a level such as \"info\", or \"info,tidegate::uplink=debug\"")
-    })
+    directives.concat().join(",").parse().map_err(|reason| LogsError::Level { level: level.to_owned(), reason })
 }
 
 /// Replaces a directive for `tidegate::NAME` with directives for real log targets, so operators need not know the crates.

@@ -10,6 +10,16 @@ use std::time::{Duration, Instant};
 /// Maximum size of a secret read from a file, because web servers limit headers to about 8 KiB.
 const SECRET_BYTES_MAX: u64 = 8 << 10;
 
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("the file has more than 8 KiB")]
+    TooLarge,
+    #[error("the file must hold the secret alone, in printable ASCII")]
+    NotPrintable,
+}
+
 /// Reads a file up to `bytes_max` and ignores the rest, so that an endless file such as a device cannot exhaust memory.
 pub fn read_prefix(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
@@ -50,16 +60,16 @@ pub fn read_secret_into(path: &Path, bytes_max: usize, buffer: &mut Vec<u8>) -> 
 }
 
 /// Reads a secret from a file and checks that it is usable as an HTTP header value.
-pub fn secret(path: &Path) -> Result<String, String> {
-    let text = read_text_prefix(path, SECRET_BYTES_MAX + 1).map_err(|e| e.to_string())?;
+pub fn secret(path: &Path) -> Result<String, SecretError> {
+    let text = read_text_prefix(path, SECRET_BYTES_MAX + 1)?;
     if text.len() as u64 > SECRET_BYTES_MAX {
-        return Err("the file has more than 8 KiB".to_owned());
+        return Err(SecretError::TooLarge);
     }
     let text = text.trim_end_matches(['\r', '\n']);
-    let is_header = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
-    is_header
-        .then(|| text.to_owned())
-        .ok_or_else(|| "the file must hold the secret alone, in printable ASCII".to_owned())
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
+        return Err(SecretError::NotPrintable);
+    }
+    Ok(text.to_owned())
 }
 
 pub fn remove_if_exists(path: &Path) -> io::Result<()> {
@@ -153,6 +163,16 @@ pub fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns whether `error` means that there is no such file.
+pub fn is_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}
+
+/// Returns whether `error` means that the disk or its file system cannot read the data.
+pub fn is_bad_sector(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG))
+}
+
 /// Returns whether `error` means that the disk is full or the user's disk quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
@@ -162,9 +182,7 @@ pub fn is_full(error: &io::Error) -> bool {
 ///
 /// A new file gets `mode` and the owner of its directory. An existing file keeps its mode and owner.
 pub fn replace_private(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let mut name = path.file_name().unwrap_or_default().to_os_string();
-    name.push(".new");
-    let temporary = path.with_file_name(name);
+    let temporary = staged(path);
     remove_if_exists(&temporary)?;
     let (owner, mode) = match fs::metadata(path) {
         Ok(old) => {
@@ -309,7 +327,7 @@ fn parent_of(path: &Path) -> PathBuf {
 
 /// Returns the value of an `Authorization` header from a file. A bare token becomes a bearer token (RFC 6750), and a
 /// value with a scheme stays as it is.
-pub fn authorization(path: &Path) -> Result<String, String> {
+pub fn authorization(path: &Path) -> Result<String, SecretError> {
     let secret = secret(path)?;
     Ok(if secret.trim().contains(' ') { secret.trim().to_owned() } else { format!("Bearer {}", secret.trim()) })
 }

@@ -24,7 +24,11 @@ mod retry;
 pub mod run;
 pub mod sd_notify;
 pub mod service;
+pub mod state_file;
 pub mod tasks;
 pub mod text;
 pub mod token_bucket;
 pub mod watchdog;
+
+/// An error of any type, for a trait whose implementations live in other crates and whose caller only shows it.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

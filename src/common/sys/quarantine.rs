@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::files;
+use super::files::{self, is_missing};
 
 const MARK: &str = ".quarantined-";
 
@@ -119,10 +119,6 @@ pub fn recent(dir: &Path, span: Duration) -> Vec<PathBuf> {
 /// Counts a name as taken if the disk cannot tell.
 fn exists(path: &Path) -> bool {
     !fs::symlink_metadata(path).is_err_and(|error| is_missing(&error))
-}
-
-fn is_missing(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

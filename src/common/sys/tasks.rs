@@ -60,17 +60,17 @@ impl Tasks {
         name: &'static str,
         work: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
-        self.supervise(name, async move { work.await.map_err(|e| e.to_string()) }.boxed());
+        self.supervise(name, async move { work.await.map_err(|e| TaskError { name, reason: e.to_string() }) }.boxed());
     }
 
     /// Spawns and supervises a boxed task. Not generic, so that it is compiled only once.
     #[allow(clippy::disallowed_methods)]
-    fn supervise(&self, name: &'static str, work: BoxFuture<'static, Result<(), String>>) {
+    fn supervise(&self, name: &'static str, work: BoxFuture<'static, Result<(), TaskError>>) {
         let group = self.clone();
         tokio::spawn(self.track(async move {
             match AssertUnwindSafe(work).catch_unwind().await {
                 Ok(Ok(())) => tracing::debug!(task = name, "task finished"),
-                Ok(Err(e)) => group.fail(name, e),
+                Ok(Err(error)) => group.fail(name, error.reason),
                 Err(panic) => group.fail(name, panic_message(panic.as_ref())),
             }
         }));
@@ -209,7 +209,7 @@ mod tests {
         assert!(one.stop(Duration::from_secs(20)).await);
         assert!(!whole.stopping().is_cancelled() && !other.stopping().is_cancelled());
         let pending = whole.child();
-        pending.spawn("hangs", std::future::pending::<Result<(), String>>());
+        pending.spawn("hangs", std::future::pending::<Result<(), std::convert::Infallible>>());
         assert!(!whole.stop(Duration::from_millis(10)).await, "the whole waits for its parts");
 
         let whole = Tasks::new();

@@ -7,13 +7,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
 use tidegate_common::sys::clock::{Clock, EARLIEST_MS, KnownTime};
-use tidegate_common::sys::{files, quarantine};
+use tidegate_common::sys::state_file::StateFormat;
 
-/// Name of the file in the data directory. It holds the three numbers of a [`KnownTime`] as text of fixed
-/// width.
+/// Name of the file in the data directory. It holds the three numbers of a [`KnownTime`].
 const FILE: &str = "known-time";
-
-const FILE_BYTES_MAX: u64 = 64;
+const FORMAT: StateFormat = StateFormat::new("known-time", 1, 128);
 
 /// Interval for checking whether the clock has been set or a signed time has arrived.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -23,12 +21,12 @@ const SAVE_AFTER_MS: u64 = 600_000;
 
 /// Raises `clock` to the saved time, with blocking I/O. A missing or damaged file counts as the earliest plausible time.
 pub(super) fn restore(data_dir: &Path, clock: &Clock) {
-    quarantine::keep_if_unreadable(&data_dir.join(FILE));
-    let text = files::read_text_prefix(&data_dir.join(FILE), FILE_BYTES_MAX).unwrap_or_default();
-    let mut numbers = text.split_whitespace().map(|number| number.parse::<i64>().unwrap_or(0));
-    let [own_ms, estimate_ms, confirmed_ms] =
-        [EARLIEST_MS, EARLIEST_MS, 0].map(|min| numbers.next().unwrap_or(0).max(min));
-    clock.raise_to(KnownTime { own_ms, estimate_ms, confirmed_ms });
+    let [own_ms, estimate_ms, confirmed_ms]: [i64; 3] = FORMAT.load(&data_dir.join(FILE)).unwrap_or_default();
+    clock.raise_to(KnownTime {
+        own_ms: own_ms.max(EARLIEST_MS),
+        estimate_ms: estimate_ms.max(EARLIEST_MS),
+        confirmed_ms: confirmed_ms.max(0),
+    });
 }
 
 /// Saves the known time now, whenever it has moved by [`SAVE_AFTER_MS`], and once more when `stopping` is canceled.
@@ -37,8 +35,9 @@ pub(super) async fn keep_saved(data_dir: PathBuf, clock: Clock, stopping: Cancel
     loop {
         let (is_last, KnownTime { own_ms, estimate_ms, confirmed_ms }) = (stopping.is_cancelled(), clock.known_time());
         if is_last || estimate_ms.abs_diff(saved_ms) >= SAVE_AFTER_MS {
-            let (path, text) = (data_dir.join(FILE), format!("{own_ms:20} {estimate_ms:20} {confirmed_ms:20}\n"));
-            if let Err(reason) = run_blocking(move || files::overwrite(&path, text.as_bytes())).await {
+            let path = data_dir.join(FILE);
+            let times = [own_ms, estimate_ms, confirmed_ms];
+            if let Err(reason) = run_blocking(move || FORMAT.write_in_place(&path, &times)).await {
                 tracing::debug!(reason, "cannot save the current time; retrying in ten minutes");
             }
             saved_ms = estimate_ms;

@@ -161,7 +161,7 @@ impl RunningEdge {
             self.router.set(&new.lanes, &self.outbox).map_err(|e| e.to_string())?;
         }
         if changes.log_level {
-            self.logs.set(&new.log.level)?;
+            self.logs.set(&new.log.level).map_err(|e| e.to_string())?;
         }
         if changes.mappings {
             self.forwarder.set(&new, &self.router);

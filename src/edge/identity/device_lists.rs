@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::devices_file::{self, Device};
 use super::devices_file_guard::LoadedDevices;
-use tidegate_common::sys::{files, quarantine};
+use tidegate_common::sys::state_file::StateFormat;
 
 /// The file in `gateway.data_dir`. It holds a JSON object with one [`StoredList`] per owner.
 const FILE: &str = "device-lists";
-const FILE_BYTES_MAX: u64 = 32 << 20;
+const FORMAT: StateFormat = StateFormat::new("device-lists", 1, 32 << 20);
 
 #[derive(Debug, Default)]
 pub struct DeviceLists {
@@ -54,7 +54,7 @@ impl DeviceLists {
     /// Reads the stored lists, with blocking I/O. The cloud sends damaged ones again.
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
-        let stored = quarantine::load(&path, FILE_BYTES_MAX, |bytes| serde_json::from_slice(bytes));
+        let stored = FORMAT.load(&path);
         Self { path: Some(path), lists: Mutex::new(stored.unwrap_or_default()) }
     }
 
@@ -89,8 +89,7 @@ impl DeviceLists {
             return Ok(false);
         }
         if let Some(path) = &self.path {
-            let bytes = serde_json::to_vec(&lists).unwrap_or_default();
-            files::replace_private(path, &bytes, 0o600).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
+            FORMAT.write_private(path, &lists).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
         }
         *self.lock() = lists;
         Ok(true)

@@ -13,14 +13,16 @@ use std::sync::{Mutex, PoisonError};
 
 use super::device_lists::DeviceLists;
 use super::devices_file::{self, DEVICES_MAX, Device, DevicesError};
+use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
 use tidegate_mqtt::permissions::is_valid_name;
 
 /// Name of the file in `gateway.data_dir` that remembers which devices have been listed, so that removals can be
 /// detected.
 ///
-/// It holds the devices file's path, then one name per line.
+/// Its body has the devices file's path, then one name per line.
 const NAME: &str = "devices-file";
+const FORMAT: StateFormat = StateFormat::new("device-names", 1, 64 << 20);
 
 /// Maximum number of device and certificate names remembered for detecting removed devices.
 ///
@@ -58,8 +60,7 @@ impl DevicesFileGuard {
     /// Reads the previously seen device names from `data_dir`, with blocking I/O. A missing file counts as empty.
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(NAME);
-        quarantine::keep_if_unreadable(&path);
-        let noted = std::fs::read(&path).map(|bytes| NameRecord::read(&bytes)).unwrap_or_default();
+        let noted = NameRecord::load(&path);
         Self {
             record_path: Some(path),
             record: Mutex::new(noted),
@@ -99,12 +100,34 @@ impl DevicesFileGuard {
     fn write(&self, record: &NameRecord) -> io::Result<()> {
         let Some(path) = &self.record_path else { return Ok(()) };
         path.parent().map_or(Ok(()), files::create_data_dir)?;
-        files::replace(path, &record.bytes())
+        record.save(path)
     }
 }
 
 impl NameRecord {
-    fn read(bytes: &[u8]) -> Self {
+    /// Reads the record. The legible names of a damaged one still count, or one bad bit would admit removed devices.
+    fn load(path: &Path) -> Self {
+        let mut salvaged = None;
+        let intact = quarantine::load(path, FORMAT.file_bytes_max(), |file| {
+            let body = FORMAT.decode(file);
+            if body.is_err() {
+                salvaged = Some(Self { file: None, ..Self::parse(file) });
+            }
+            body.map(Self::parse)
+        });
+        if let Some(record) = &salvaged
+            && let Err(error) = record.save(path)
+        {
+            tracing::warn!(%error, "cannot save the names that are left of a damaged list of known devices");
+        }
+        intact.or(salvaged).unwrap_or_default()
+    }
+
+    fn save(&self, path: &Path) -> io::Result<()> {
+        files::replace(path, &FORMAT.encode(&self.bytes()))
+    }
+
+    fn parse(bytes: &[u8]) -> Self {
         let mut lines = bytes.split(|byte| *byte == b'\n');
         let file = lines.next().map(|path| PathBuf::from(OsStr::from_bytes(path)));
         let names = lines.filter_map(|line| std::str::from_utf8(line).ok()).filter(|name| is_valid_name(name));
@@ -163,12 +186,28 @@ mod tests {
                 removed
             })
         };
-        std::fs::write(dir.path().join(NAME), file.as_os_str().as_bytes()).unwrap();
+        std::fs::write(dir.path().join(NAME), FORMAT.encode(file.as_os_str().as_bytes())).unwrap();
         assert!(load("").is_err(), "the file has named somebody");
         assert_eq!(load("[[device]]\nname = \"a\"\ncertificate = \"a.example\"\n").unwrap(), [""; 0]);
         assert_eq!(load("[[device]]\nname = \"b\"\n").unwrap(), ["a", "a.example"]);
         assert_eq!(load("# nobody\n").unwrap(), ["a", "a.example", "b"]);
         assert_eq!(load("[[device]]\nname = \"a\"\n").unwrap(), ["a.example", "b"]);
         assert!(load("").is_err());
+    }
+
+    #[test]
+    fn removed_device_stays_denied_if_the_record_is_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("devices.toml");
+        std::fs::write(&file, "[[device]]\nname = \"a\"\n").unwrap();
+        DevicesFileGuard::open(dir.path()).load(&file).unwrap();
+        let mut record = std::fs::read(dir.path().join(NAME)).unwrap();
+        record[0] ^= 1;
+        std::fs::write(dir.path().join(NAME), record).unwrap();
+        std::fs::write(&file, "# nobody\n").unwrap();
+        for _restart in 0..2 {
+            assert!(DevicesFileGuard::open(dir.path()).load(&file).unwrap().removed.contains("a"));
+        }
+        assert_eq!(quarantine::list(dir.path()).len(), 1);
     }
 }

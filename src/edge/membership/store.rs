@@ -12,9 +12,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::state::State;
+use tidegate_common::sys::state_file::{FormatError, ReadError};
 use tidegate_common::sys::{files, quarantine, random};
 use tidegate_config::edge::Gateway;
 use tidegate_config::joined::{self, CA_FILE, FILES, Joined, TOKEN_FILE};
@@ -22,9 +24,6 @@ use tidegate_fleet::artifact::{CaCertificate, SecretKey};
 use tidegate_fleet::join::{JoinToken, TokenKind};
 
 pub const JOIN_TOKEN_FILE: &str = "join-token";
-
-/// The newest format of the membership file that this release reads.
-const FORMAT: u32 = 1;
 
 const MODE: u32 = 0o600;
 
@@ -35,7 +34,6 @@ const LOCK_POLL: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize)]
 struct Content<S> {
-    format: u32,
     settings: Joined,
     state: S,
 }
@@ -66,19 +64,15 @@ impl Store {
 
     /// Writes each copy of the state that differs.
     pub fn save(&self, state: &State) -> Result<(), String> {
-        // Serializing strings and numbers cannot fail.
-        let json = serde_json::to_string(&Content { format: FORMAT, settings: state.settings(), state });
-        let text = joined::file_text(&json.unwrap_or_default());
-        if let Err(error) = joined::read_file(&self.dir)
-            && error.kind() == io::ErrorKind::InvalidData
-        {
+        let file = joined::FORMAT.encode_json(&Content { settings: state.settings(), state });
+        if let Err(ReadError::Format(error)) = joined::read_file::<IgnoredAny>(&self.dir) {
             // No copy is intact, but the gateway's key may still be legible.
-            FILES.iter().for_each(|name| quarantine::keep(&self.dir.join(name), &error));
+            FILES.iter().for_each(|name| quarantine::keep(&self.dir.join(name), error));
         }
         let mut names = FILES;
         // A damaged copy comes first, so that one is intact at any time.
-        names.sort_by_cached_key(|name| joined::read_copy(&self.dir.join(name)).is_ok());
-        names.into_iter().try_for_each(|name| self.write(name, &text))
+        names.sort_by_cached_key(|name| matches!(joined::FORMAT.read(&self.dir.join(name)), Ok(Some(IgnoredAny))));
+        names.into_iter().try_for_each(|name| self.write(name, &file))
     }
 
     pub fn remove_state(&self) -> Result<(), String> {
@@ -90,28 +84,29 @@ impl Store {
     pub fn publish(&self, state: &State) -> Result<(), String> {
         let cas = state.fleet.iter().flat_map(|fleet| &fleet.bundle.broker.cas);
         let pem: String = cas.map(CaCertificate::to_pem).collect();
-        if pem.is_empty() { Ok(()) } else { self.write(CA_FILE, &pem) }
+        if pem.is_empty() { Ok(()) } else { self.write(CA_FILE, pem.as_bytes()) }
     }
 
     pub fn save_broker_token(&self, token: &str) -> Result<(), String> {
-        self.write(TOKEN_FILE, &format!("{token}\n"))
+        self.write(TOKEN_FILE, format!("{token}\n").as_bytes())
     }
 
     pub fn save_join_token(&self, token: &JoinToken) -> Result<(), String> {
-        self.write(JOIN_TOKEN_FILE, &format!("{}\n", token.reveal()))
+        self.write(JOIN_TOKEN_FILE, format!("{}\n", token.reveal()).as_bytes())
     }
 
-    fn write(&self, name: &str, text: &str) -> Result<(), String> {
+    fn write(&self, name: &str, content: &[u8]) -> Result<(), String> {
         let path = self.dir.join(name);
         let old = files::read_regular(&path, FILE_BYTES_MAX).unwrap_or_default();
-        if old.trim_ascii_end() == text.trim_ascii_end().as_bytes() {
+        if old.strip_prefix(content).is_some_and(|padding| padding.iter().all(|byte| *byte == b'\n')) {
             return Ok(());
         }
-        let written = match files::replace_private(&path, text.as_bytes(), MODE) {
+        let written = match files::replace_private(&path, content, MODE) {
             // A full disk drains only with a valid token. If a power cut tears this write, the file is repaired.
             Err(e) if files::is_full(&e) && !old.is_empty() => {
-                let padding = "\n".repeat(old.len().saturating_sub(text.len()));
-                files::overwrite(&path, (text.to_owned() + &padding).as_bytes())
+                let mut padded = content.to_vec();
+                padded.resize(content.len().max(old.len()), b'\n');
+                files::overwrite(&path, &padded)
             }
             written => written,
         };
@@ -124,15 +119,14 @@ pub fn load(dir: &Path, has_token: bool) -> Result<Option<State>, String> {
     let path = dir.join(FILES[0]);
     let damaged =
         || format!("{} and its copy are damaged; restore one of them, or join with a new token", path.display());
-    let json = match joined::read_file(dir) {
-        Ok(Some(json)) => json,
-        Ok(None) => return Ok(None),
-        Err(e) if e.kind() == io::ErrorKind::InvalidData => return if has_token { Ok(None) } else { Err(damaged()) },
-        Err(e) => return Err(cannot("read", &path, &e)),
-    };
-    match serde_json::from_str(&json) {
-        Ok(Content { format: ..=FORMAT, state, .. }) => Ok(Some(state)),
-        _ => Err(format!("{} was written by another version of Tidegate; install that version again", path.display())),
+    match joined::read_file::<Content<State>>(dir) {
+        Ok(content) => Ok(content.map(|content| content.state)),
+        Err(ReadError::Format(FormatError::Damaged)) if has_token => Ok(None),
+        Err(ReadError::Format(FormatError::Damaged)) => Err(damaged()),
+        Err(ReadError::Format(_)) => {
+            Err(format!("{} was written by another version of Tidegate; install that version again", path.display()))
+        }
+        Err(ReadError::Io(error)) => Err(cannot("read", &path, &error)),
     }
 }
 

@@ -261,7 +261,7 @@ impl Task {
             has_sent: false,
         };
         let result = match self.traffic.available(1) {
-            Err(reason) if !self.schedule.overrides_data_limit(Instant::now()) => Err(reason.into()),
+            Err(reason) if !self.schedule.overrides_data_limit(Instant::now()) => Err(reason.to_string().into()),
             _ => contact.run(&mut state).await,
         };
         let (name, saved) = (config.gateway.clone(), state.clone());

@@ -15,6 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::store::Version;
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::text;
 use tidegate_downlink::trial::STARTS_MAX;
 use tidegate_fleet::artifact::model::MODELS_MAX;
@@ -27,6 +28,8 @@ use tidegate_fleet::report::{ModelOutcome, ReportBody};
 /// Maximum size in bytes of a serialized [`DesiredModels`]. Fits two lists of [`VERSIONS_MAX`] model versions plus all
 /// pending status reports.
 pub const RECORD_BYTES_MAX: usize = 512 * 1024;
+
+const FORMAT: StateFormat = StateFormat::new("assigned-models", 1, RECORD_BYTES_MAX as u64);
 
 /// Maximum number of model versions that the gateway tracks.
 ///
@@ -318,21 +321,12 @@ impl DesiredModels {
         self.reports.retain(|report| report.seq != seq);
     }
 
-    /// Encodes the state as one line of JSON followed by its CRC-32.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = serde_json::to_vec(self).unwrap_or_default(); // serializing strings and numbers cannot fail
-        let crc = crc32fast::hash(&bytes);
-        bytes.extend_from_slice(format!("\n{crc:08x}\n").as_bytes());
-        bytes
+        FORMAT.encode_json(self)
     }
 
-    /// Decodes the output of [`DesiredModels::encode`]. Returns `None` if it is malformed or the checksum does not
-    /// match.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let end = bytes.iter().position(|byte| *byte == b'\n')?;
-        let json = bytes.get(..end)?;
-        let read: Self = serde_json::from_slice(json).ok()?;
-        (bytes.get(end..)? == format!("\n{:08x}\n", crc32fast::hash(json)).as_bytes()).then_some(read)
+    pub fn decode(file: &[u8]) -> Result<Self, FormatError> {
+        FORMAT.decode_json(file)
     }
 
     fn set(&mut self, desired: &DesiredVersion, step: Step) -> bool {
@@ -442,7 +436,7 @@ mod tests {
                         seq.into_iter().for_each(|seq| desired.acknowledged(seq));
                     }
                 }
-                prop_assert_eq!(DesiredModels::decode(&desired.encode()), Some(desired.clone()));
+                prop_assert_eq!(DesiredModels::decode(&desired.encode()), Ok(desired.clone()));
                 prop_assert!(desired.encode().len() <= RECORD_BYTES_MAX);
                 prop_assert!(desired.last_report >= told && desired.reports().all(|r| r.seq <= desired.last_report));
                 told = desired.last_report;
@@ -477,7 +471,7 @@ mod tests {
             desired.assign(3.into(), &[model(1, 2, 0)], |_| true);
             let mut bytes = desired.encode();
             *at.get_mut(&mut bytes) ^= flip;
-            prop_assert_eq!(DesiredModels::decode(&bytes), None);
+            prop_assert_eq!(DesiredModels::decode(&bytes), Err(FormatError::Damaged));
         }
     }
 
@@ -517,9 +511,9 @@ mod tests {
         let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[model(1, 1, 0)], |_| false);
         let text = String::from_utf8(desired.encode()).unwrap();
-        let json = text.lines().next().unwrap().replace(",\"starts\":0", "");
-        let before = format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes()));
-        assert!(before.len() < text.len() && DesiredModels::decode(before.as_bytes()) == Some(desired));
+        let json = text.lines().nth(1).unwrap().replace(",\"starts\":0", "");
+        let before = FORMAT.encode(json.as_bytes());
+        assert!(before.len() + 1 < text.len() && DesiredModels::decode(&before) == Ok(desired));
     }
 
     #[test]

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use super::running_version;
 use super::state::UpgradeState;
 use tidegate_common::sys::run::RELEASE_VARIABLE;
+use tidegate_common::sys::state_file::{ReadError, StateFormat};
 use tidegate_common::sys::{files, quarantine};
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::hash::{Hash, Hasher};
 
 const STATE: &str = "state";
 /// Enough for a release and its manifest of the maximum size.
-const STATE_BYTES_MAX: u64 = 512 << 10;
+const STATE_FORMAT: StateFormat = StateFormat::new("upgrade", 1, 512 << 10);
 
 #[derive(Clone, Debug)]
 pub struct Programs(PathBuf);
@@ -34,23 +35,26 @@ impl Programs {
         fs::symlink_metadata(&self.0).is_ok_and(|dir| dir.is_dir() && dir.uid() == rustix::process::geteuid().as_raw())
     }
 
-    /// Reads the state. A missing or damaged file counts as no upgrade at all.
+    /// Reads the state for a caller that only chooses what to run. Without it, the installed program runs.
+    ///
+    /// [`Self::fallback`] reports a state that cannot be read, and [`Self::prune`] then deletes nothing.
     pub fn state(&self) -> UpgradeState {
         self.read_state().unwrap_or_default()
     }
 
-    fn read_state(&self) -> io::Result<UpgradeState> {
-        match files::read_regular(&self.0.join(STATE), STATE_BYTES_MAX) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(UpgradeState::default()),
-            bytes => Ok(serde_json::from_slice(&bytes?)?),
-        }
+    fn read_state(&self) -> Result<UpgradeState, ReadError> {
+        Ok(STATE_FORMAT.read(&self.0.join(STATE))?.unwrap_or_default())
     }
 
     /// Changes the state durably, and returns it. The launcher and its child take turns.
     pub fn update(&self, change: impl FnOnce(&mut UpgradeState)) -> io::Result<UpgradeState> {
         files::create_dir_durable(&self.0)?;
         let _turn = files::lock_dir(&self.0)?;
-        let read = self.read_state();
+        let read = match self.read_state() {
+            // The file may be intact, so it must not be replaced.
+            Err(error) if error.may_pass() => return Err(io::Error::other(error)),
+            read => read,
+        };
         let before = read.as_ref().cloned().unwrap_or_default();
         let mut state = before.clone();
         change(&mut state);
@@ -58,7 +62,7 @@ impl Programs {
             if let Err(error) = read {
                 quarantine::keep(&self.0.join(STATE), error);
             }
-            files::replace(&self.0.join(STATE), &serde_json::to_vec(&state)?)?;
+            STATE_FORMAT.write(&self.0.join(STATE), &state)?;
         }
         Ok(state)
     }
@@ -80,6 +84,10 @@ impl Programs {
     /// Deletes the programs that the state does not name, unless the state cannot be read.
     pub fn prune(&self) {
         let Ok(state) = self.read_state() else { return };
+        // A quarantined state may name any program. Only a newly committed release replaces them.
+        if state.committed.is_none() && !quarantine::list(&self.0).is_empty() {
+            return;
+        }
         let kept: Vec<PathBuf> = state.files().map(|hash| self.path(hash)).collect();
         let all = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let unused =
@@ -99,7 +107,7 @@ impl Programs {
 
     /// Returns whether this process is a release that the launcher would not start with `trust`.
     pub fn runs_untrusted(&self, trust: &TrustStore) -> bool {
-        let state = self.state();
+        let Ok(state) = self.read_state() else { return std::env::var_os(RELEASE_VARIABLE).is_some() };
         let on_trial = state.on_trial().map(|candidate| candidate.program);
         let mut programs = [on_trial, state.committed, state.previous].into_iter().flatten();
         let running = programs.find(|program| program.version == running_version());
@@ -108,7 +116,15 @@ impl Programs {
 
     /// Returns why this process is neither the committed release nor the one on trial, if that is so.
     pub fn fallback(&self) -> Option<String> {
-        let state = self.state();
+        let state = match self.read_state() {
+            Ok(state) => state,
+            Err(error) => {
+                return Some(format!(
+                    "cannot read {}: {error}; run \"tidegate release rollout\" again",
+                    self.0.join(STATE).display()
+                ));
+            }
+        };
         let committed = state.committed.filter(|own| own.version != running_version() && state.on_trial().is_none())?;
         Some(format!(
             "version {0} is damaged or failed to start, its release key is revoked, or downlink.upgrades is off; run \
@@ -147,5 +163,18 @@ mod tests {
         assert!(programs.is_intact(hash));
         programs.update(|state| state.failed_starts = 1).unwrap();
         assert_eq!(fs::read_to_string(programs.0.join("state.quarantined-1")).unwrap(), later);
+        programs.prune();
+        assert!(programs.is_intact(hash), "the quarantined state may name it");
+    }
+
+    #[test]
+    fn unreadable_upgrade_state_is_reported_and_not_replaced_after_an_io_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let programs = Programs::of(dir.path());
+        assert_eq!(programs.fallback(), None);
+        fs::create_dir_all(programs.0.join(STATE)).unwrap();
+        assert!(programs.fallback().unwrap().starts_with("cannot read"));
+        assert!(programs.update(|state| state.failed_starts = 1).is_err());
+        assert!(programs.0.join(STATE).is_dir());
     }
 }

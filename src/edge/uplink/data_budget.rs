@@ -90,6 +90,8 @@ pub enum PauseReason {
     MonthlyLimit(u64),
 }
 
+impl std::error::Error for PauseReason {}
+
 impl fmt::Display for PauseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -17,13 +17,14 @@ use super::schedule::{LaneLoad, LaneShare, Schedule, SendGrant};
 use tidegate_common::net::{ByteCounter, DataLimit};
 use tidegate_common::observe::status::{Traffic, TrafficSource};
 use tidegate_common::sys::clock::{Clock, LocalTime};
-use tidegate_common::sys::{files, quarantine};
+use tidegate_common::sys::state_file::StateFormat;
+use tidegate_common::sys::{BoxError, files};
 use tidegate_config::{EdgeConfig, edge};
 
 /// Name of the file in `gateway.data_dir` that stores the data usage of the current day and month.
 const FILE: &str = "link-usage.json";
-/// Enough for thousands of lanes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+/// The size is enough for thousands of lanes.
+const FORMAT: StateFormat = StateFormat::new("link-usage", 1, 1 << 20);
 
 /// Minimum time between two writes of [`FILE`].
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
@@ -238,7 +239,7 @@ struct UserLimit {
 }
 
 impl DataLimit for UserLimit {
-    fn available(&self, needed: u64) -> Result<u64, String> {
+    fn available(&self, needed: u64) -> Result<u64, BoxError> {
         let mut state = self.shared.state();
         if state.link.limits.is_empty() {
             return Ok(u64::MAX);
@@ -248,7 +249,7 @@ impl DataLimit for UserLimit {
             LinkUser::Control => state.link.remaining_for_control(needed, now),
             LinkUser::Background => state.link.remaining(needed, now),
         };
-        remaining.map_err(|reason| reason.to_string())
+        Ok(remaining?)
     }
 
     fn changes(&self) -> watch::Receiver<()> {
@@ -264,9 +265,10 @@ impl ScheduleState {
     /// Loads the saved data usage. Blocking is acceptable, because this reads a few hundred bytes once.
     fn load_usage(&mut self, data_dir: &Path) {
         let file = data_dir.join(FILE);
-        let usage = quarantine::load(&file, FILE_BYTES_MAX, |bytes| serde_json::from_slice(bytes));
-        let Usage { link, lanes } = usage.unwrap_or_default();
-        (self.link.used, self.saved, self.file) = (link, lanes, Some(file));
+        let Usage { link, lanes } = FORMAT.load(&file).unwrap_or_default();
+        self.link.used = link;
+        self.saved = lanes;
+        self.file = Some(file);
     }
 
     fn lane(&mut self, name: &str) -> usize {
@@ -334,7 +336,7 @@ impl ScheduleState {
             return None;
         }
         let lanes = self.lanes.iter_mut().map(|lane| (lane.name.clone(), lane.budget.save(is_last))).collect();
-        let text = serde_json::to_vec(&Usage { link: self.link.save(is_last), lanes }).ok()?;
+        let text = FORMAT.encode_json(&Usage { link: self.link.save(is_last), lanes });
         Some((self.file.clone()?, text))
     }
 }

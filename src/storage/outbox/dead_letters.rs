@@ -23,15 +23,17 @@ use serde::{Deserialize, Serialize};
 use super::codec::{self, Codec};
 use super::disk_budget::PAGE_BYTES;
 use super::keys::KeyId;
-use super::{DIR, Seq, StoredEvent, metadata};
+use super::{DIR, Seq, StoredEvent, older_files};
 use tidegate_common::event::{EventRef, record};
 use tidegate_common::sys::files;
+use tidegate_common::sys::state_file::StateFormat;
 
 /// Name of the dead letter directory, next to the lane directories.
 pub(super) const DEAD_LETTER_DIR: &str = "dead_letters";
 
 /// Maximum size in bytes of a dead letter's header, which holds the reason and a few numbers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
+const HEAD_FORMAT: StateFormat = StateFormat::new("dead-letter", 1, HEAD_BYTES_MAX as u64);
 
 /// Maximum length of the stored reason, in characters.
 const REASON_CHARS_MAX: usize = 1000;
@@ -158,8 +160,8 @@ impl DeadLetterDir {
 
     pub fn open(&self, letter: &DeadLetter) -> io::Result<DeadLetterContent> {
         let bytes = Bytes::from(fs::read(self.path(letter))?);
-        let (info, head): (DeadLetterInfo, usize) = metadata::unframe_start(&bytes).ok_or_else(|| damaged(letter))?;
-        let stored = bytes.slice(head..);
+        let (info, stored) = split_head(&bytes).ok_or_else(|| damaged(letter))?;
+        let stored = bytes.slice_ref(stored);
         let record = match info.sealed {
             None => stored,
             Some((form, opened)) => match self.codec.open(form, opened, letter.id().as_bytes(), &stored) {
@@ -175,7 +177,8 @@ impl DeadLetterDir {
         let small = sealer.compress(&stored.record);
         let form = sealer.form(small.is_some());
         let sealed = (form > 0).then_some((form, stored.record.len()));
-        let mut bytes = metadata::frame(&DeadLetterInfo { reason, at_ms, accepted_ms: stored.accepted_ms, sealed });
+        let mut bytes =
+            HEAD_FORMAT.encode_json(&DeadLetterInfo { reason, at_ms, accepted_ms: stored.accepted_ms, sealed });
         // The ID is authenticated with the event but not stored, because the file name contains it.
         let mut body = id.as_bytes().to_vec();
         sealer.put(small.as_deref().unwrap_or(&stored.record), &mut body, 0);
@@ -196,9 +199,9 @@ impl DeadLetterDir {
 
     /// Reads a dead letter's header and the first bytes of its stored event.
     fn read_header(&self, letter: &DeadLetter) -> io::Result<(DeadLetterInfo, Vec<u8>)> {
-        let mut head = files::read_prefix(&self.path(letter), HEAD_BYTES_MAX as u64)?;
-        let (info, end): (DeadLetterInfo, usize) = metadata::unframe_start(&head).ok_or_else(|| damaged(letter))?;
-        Ok((info, head.split_off(end)))
+        let head = files::read_prefix(&self.path(letter), HEAD_BYTES_MAX as u64)?;
+        let (info, stored) = split_head(&head).ok_or_else(|| damaged(letter))?;
+        Ok((info, stored.to_vec()))
     }
 
     /// Deletes a dead letter and syncs the directory.
@@ -218,6 +221,14 @@ impl DeadLetterDir {
 
     fn path(&self, letter: &DeadLetter) -> PathBuf {
         self.dir.join(letter.file())
+    }
+}
+
+/// Splits a dead letter's file into its header and its stored event. Returns `None` if the header is damaged.
+fn split_head(file: &[u8]) -> Option<(DeadLetterInfo, &[u8])> {
+    match HEAD_FORMAT.decode_start(file) {
+        Ok((json, stored)) => Some((serde_json::from_slice(json).ok()?, stored)),
+        Err(_) => older_files::decode_start(file),
     }
 }
 

@@ -5,6 +5,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use super::disk_budget::PAGE_BYTES;
@@ -12,22 +13,27 @@ use super::keys::KeyId;
 use super::loss_log::{Loss, LossLog};
 use super::runs::Run;
 use super::usage::UsageSummary;
-use super::{OpenError, Seq};
+use super::{OpenError, Seq, older_files};
 use crate::bad_sectors;
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::{files, quarantine, random};
 
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
 
-/// Prefix of the line in the identity file that gives the outbox's format version.
+/// The newest outbox format that this release can read. It is the version of the identity files.
 ///
-/// The line exists since format 2. Older releases treat a file with this line as damaged and refuse to start. Without
-/// it, they would treat the blocks as damaged and drop them.
-const FORMAT_LINE: &str = "tidegate outbox, format ";
+/// Format 2 added compressed and encrypted blocks, format 3 runs, and format 4 the header of all state files. An older
+/// outbox is upgraded when it is opened. Older releases then refuse to start, instead of dropping blocks as damaged.
+const FORMAT: u32 = 4;
 
-/// The newest outbox format that this release can read.
-///
-/// Format 2 added compressed and encrypted blocks, and format 3 runs. An older outbox is upgraded when it is opened.
-pub const FORMAT: u32 = 3;
+/// Read limit for a metadata file, far above any that the outbox writes.
+const FILE_BYTES_MAX: u64 = u32::MAX as u64;
+
+const IDENTITY_FORMAT: StateFormat = StateFormat::new("outbox", FORMAT, FILE_BYTES_MAX);
+const RESERVE_FORMAT: StateFormat = StateFormat::new("reserve", 1, FILE_BYTES_MAX);
+const RUNS_FORMAT: StateFormat = StateFormat::new("runs", 1, FILE_BYTES_MAX);
+const ROUTES_FORMAT: StateFormat = StateFormat::new("routes", 1, FILE_BYTES_MAX);
+const SUMMARY_FORMAT: StateFormat = StateFormat::new("seal", 1, FILE_BYTES_MAX);
 
 const RESERVE: &str = "reserve";
 const RUNS: &str = "runs";
@@ -52,9 +58,9 @@ pub const LANE_BYTES: u64 = 15 * PAGE_BYTES;
 /// The checksum covers the text before it. Earlier releases ignore the field and do not write it.
 const CRC: &str = ",\"crc\":";
 
-/// The random ID and format version of an outbox.
+/// The random ID of an outbox.
 ///
-/// They are stored only on the outbox's disk, so that a replacement disk does not inherit old sequence numbers.
+/// It is stored only on the outbox's disk, so that a replacement disk does not inherit old sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// Random ID of this outbox, new for every replaced disk.
@@ -66,28 +72,21 @@ pub struct Identity {
     /// IDs of the keys that stored events may be encrypted with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<KeyId>,
-    /// The format version that a release must support to read this outbox.
-    #[serde(skip, default = "first_format")]
-    pub format: u32,
-}
-
-fn first_format() -> u32 {
-    1
 }
 
 impl Identity {
     /// Reads the identity of the outbox in `dir`. Returns `None` if there is no outbox yet.
     pub fn read(dir: &Path) -> Result<Option<Self>, OpenError> {
-        let (mut exists, mut later) = (false, None);
+        let mut exists = false;
+        let mut later = None;
         for name in IDENTITY {
             match fs::read(dir.join(name)) {
                 Ok(bytes) => {
                     exists = true;
                     match Self::parse(&bytes) {
-                        Ok(Some(identity)) => return Ok(Some(identity)),
-                        Ok(None) => {}
-                        // Try the other copy first, because a flipped bit can look like a newer format.
-                        Err(format) => later = Some(format),
+                        Ok(identity) => return Ok(Some(identity)),
+                        Err(FormatError::TooNew { found, .. }) => later = Some(found),
+                        Err(FormatError::Damaged | FormatError::UnknownContent) => {}
                     }
                 }
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -109,30 +108,21 @@ impl Identity {
         )))
     }
 
-    /// Parses an identity file. Returns `None` if it is damaged, and the format version as an error if it is too new.
-    fn parse(bytes: &[u8]) -> Result<Option<Self>, u32> {
-        let Some(rest) = bytes.strip_prefix(FORMAT_LINE.as_bytes()) else { return Ok(unframe(bytes)) };
-        let text = String::from_utf8_lossy(rest);
-        let Some((format, rest)) = text.split_once('\n') else { return Ok(None) };
-        match format.parse() {
-            Ok(format) if format > FORMAT => Err(format),
-            Ok(format) => Ok(unframe(rest.as_bytes()).map(|identity: Self| Self { format, ..identity })),
-            Err(_) => Ok(None),
-        }
+    fn parse(file: &[u8]) -> Result<Self, FormatError> {
+        IDENTITY_FORMAT.decode_json(file).or_else(|error| older_files::decode_identity(file).ok_or(error))
     }
 
     /// Reads or creates the identity, and ensures that both copies exist.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        let new = || Self { incarnation: random::hex16(), tag: random::hex16(), keys: Vec::new(), format: FORMAT };
-        let identity = Self { format: FORMAT, ..Self::read(dir)?.unwrap_or_else(new) };
+        let new = || Self { incarnation: random::hex16(), tag: random::hex16(), keys: Vec::new() };
+        let identity = Self::read(dir)?.unwrap_or_else(new);
         identity.save(dir)?;
         Ok(identity)
     }
 
     /// Writes the identity to each of its two files that is not up to date.
     pub fn save(&self, dir: &Path) -> Result<(), OpenError> {
-        let mut bytes = frame(self);
-        bytes.splice(..0, format!("{FORMAT_LINE}{}\n", self.format).into_bytes());
+        let bytes = IDENTITY_FORMAT.encode_json(self);
         for path in IDENTITY.map(|name| dir.join(name)) {
             if fs::read(&path).ok().as_ref() != Some(&bytes) {
                 files::replace(&path, &bytes)
@@ -173,30 +163,28 @@ pub fn quarantine_unreadable_files(lane_dir: &Path) {
     for name in [RESERVE, LOSS_LOG] {
         quarantine::keep_if_inaccessible(&lane_dir.join(name));
     }
-    for name in [RUNS, ROUTES] {
-        quarantine::load(&lane_dir.join(name), u64::from(u32::MAX), |bytes| {
-            unframe::<serde::de::IgnoredAny>(bytes).ok_or("its checksum is wrong")
-        });
+    for (name, format) in [(RUNS, RUNS_FORMAT), (ROUTES, ROUTES_FORMAT)] {
+        quarantine::load(&lane_dir.join(name), FILE_BYTES_MAX, |file| decode::<IgnoredAny>(format, file));
     }
 }
 
 /// Reads the highest sequence number that may be in use. Numbers are reserved durably before they are assigned.
 pub fn read_reserve(lane_dir: &Path) -> Option<Seq> {
-    unframe(&bad_sectors::read_file(&lane_dir.join(RESERVE)).ok()?)
+    decode(RESERVE_FORMAT, &bad_sectors::read_file(&lane_dir.join(RESERVE)).ok()?).ok()
 }
 
 /// Durably reserves all sequence numbers up to `through`.
 pub fn write_reserve(lane_dir: &Path, through: Seq) -> io::Result<()> {
-    files::replace(&lane_dir.join(RESERVE), &frame(&through))
+    RESERVE_FORMAT.write(&lane_dir.join(RESERVE), &through)
 }
 
 /// Reads the saved runs of a lane. Returns none if the file is missing or damaged.
 pub fn read_runs(lane_dir: &Path) -> Vec<Run> {
-    fs::read(lane_dir.join(RUNS)).ok().and_then(|bytes| unframe(&bytes)).unwrap_or_default()
+    read(RUNS_FORMAT, &lane_dir.join(RUNS)).unwrap_or_default()
 }
 
 pub fn write_runs(lane_dir: &Path, runs: &[Run]) -> io::Result<()> {
-    files::replace(&lane_dir.join(RUNS), &frame(&runs))
+    RUNS_FORMAT.write(&lane_dir.join(RUNS), &runs)
 }
 
 /// The file in which the uplink saves where it delivers a lane. The outbox does not interpret it.
@@ -218,13 +206,13 @@ impl RoutesFile {
     }
 
     /// Returns the saved value, or the default if the file is missing or damaged. Performs blocking I/O.
-    pub fn read<T: Default + for<'a> Deserialize<'a>>(&self) -> T {
-        fs::read(&self.0).ok().and_then(|bytes| unframe(&bytes)).unwrap_or_default()
+    pub fn read<T: Default + DeserializeOwned>(&self) -> T {
+        read(ROUTES_FORMAT, &self.0).unwrap_or_default()
     }
 
     /// Durably replaces the saved value. Performs blocking I/O.
     pub fn write<T: Serialize>(&self, routes: &T) -> io::Result<()> {
-        files::replace(&self.0, &frame(routes))
+        ROUTES_FORMAT.write(&self.0, routes)
     }
 }
 
@@ -257,7 +245,7 @@ pub struct SegmentSummary {
 impl SegmentSummary {
     /// Reads the summary of the segment at `dir`. Returns `None` if it is missing or damaged.
     pub fn read(dir: &Path) -> Option<Self> {
-        SUMMARY.into_iter().find_map(|name| unframe(&fs::read(dir.join(name)).ok()?))
+        SUMMARY.into_iter().find_map(|name| read(SUMMARY_FORMAT, &dir.join(name)))
     }
 
     /// Estimates the bytes of the events after `confirmed`. `first` is the segment's first sequence number.
@@ -294,9 +282,9 @@ impl SegmentSummary {
         // A summary without gaps can be rebuilt. A thinned segment's summary is the only proof that its gaps are not
         // damage.
         if self.absent == 0 {
-            return fs::write(dir.join(SUMMARY[0]), frame(self));
+            return fs::write(dir.join(SUMMARY[0]), SUMMARY_FORMAT.encode_json(self));
         }
-        SUMMARY.into_iter().try_for_each(|name| files::replace(&dir.join(name), &frame(self)))
+        SUMMARY.into_iter().try_for_each(|name| SUMMARY_FORMAT.write(&dir.join(name), self))
     }
 }
 
@@ -367,25 +355,14 @@ fn line(loss: &Loss) -> Vec<u8> {
     format!("\n{content}{CRC}{}}}\n", crc32fast::hash(content.as_bytes())).into_bytes()
 }
 
-/// Encodes `content` as one line of JSON, followed by a line with its checksum.
-pub fn frame<T: Serialize>(content: &T) -> Vec<u8> {
-    // Serializing these types to JSON cannot fail.
-    let json = serde_json::to_string(content).unwrap_or_default();
-    format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes())).into_bytes()
+/// Reads a file that the outbox can do without. Returns `None` if it is missing or cannot be used.
+pub fn read<T: DeserializeOwned>(format: StateFormat, path: &Path) -> Option<T> {
+    decode(format, &fs::read(path).ok()?).ok()
 }
 
-/// Decodes the output of [`frame`]. Returns `None` if it is damaged.
-pub fn unframe<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
-    let text = std::str::from_utf8(bytes).ok()?;
-    let (json, crc) = text.strip_suffix('\n')?.split_once('\n')?;
-    (u32::from_str_radix(crc, 16).ok()? == crc32fast::hash(json.as_bytes())).then(|| serde_json::from_str(json).ok())?
-}
-
-/// Decodes the output of [`frame`] at the start of `bytes`, and also returns its length.
-pub fn unframe_start<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<(T, usize)> {
-    let mut ends = bytes.iter().enumerate().filter(|(_, b)| **b == b'\n').map(|(i, _)| i + 1);
-    let end = ends.nth(1)?;
-    Some((unframe(&bytes[..end])?, end))
+/// Decodes a file in `format`, or in that of an older outbox.
+fn decode<T: DeserializeOwned>(format: StateFormat, file: &[u8]) -> Result<T, FormatError> {
+    format.decode_json(file).or_else(|error| older_files::decode(file).ok_or(error))
 }
 
 /// Returns whether `error` means that the file itself is missing or corrupt. Other errors (permissions, too many open
@@ -436,17 +413,32 @@ mod tests {
     fn outbox_format_version_blocks_older_programs() {
         let dir = tempfile::tempdir().unwrap();
         let made = Identity::open(dir.path()).unwrap();
-        IDENTITY.iter().for_each(|name| fs::write(dir.path().join(name), frame(&made)).unwrap());
-        assert_eq!(Identity::read(dir.path()).unwrap().unwrap().format, 1);
-        assert_eq!(Identity::open(dir.path()).unwrap(), made, "the first format is upgraded");
-        let raised = Identity { format: FORMAT, keys: vec![KeyId(7)], ..made };
-        raised.save(dir.path()).unwrap();
-        assert_eq!(Identity::open(dir.path()).unwrap(), raised);
-        let bytes = fs::read(dir.path().join("identity")).unwrap();
-        assert_eq!(unframe::<Identity>(&bytes), None, "damaged, for the first version");
-        Identity { format: FORMAT + 1, ..raised }.save(dir.path()).unwrap();
+        let write_both = |file: &[u8]| IDENTITY.iter().for_each(|name| fs::write(dir.path().join(name), file).unwrap());
+        for first_line in ["", "tidegate outbox, format 3\n"] {
+            write_both(&[first_line.as_bytes(), &older_files::encode(&made)].concat());
+            assert_eq!(Identity::open(dir.path()).unwrap(), made, "an older format is upgraded");
+            let file = fs::read(dir.path().join("identity")).unwrap();
+            assert_eq!(older_files::decode_identity::<Identity>(&file), None, "damaged, for an older program");
+        }
+        let with_key = Identity { keys: vec![KeyId(7)], ..made };
+        with_key.save(dir.path()).unwrap();
+        assert_eq!(Identity::open(dir.path()).unwrap(), with_key);
+        write_both(&StateFormat::new("outbox", FORMAT + 1, FILE_BYTES_MAX).encode_json(&with_key));
         let refused = Identity::open(dir.path()).unwrap_err();
-        assert!(refused.0.contains("format 4, but this version reads up to 3"), "{refused}");
+        assert!(refused.0.contains("format 5, but this version reads up to 4"), "{refused}");
+    }
+
+    #[test]
+    fn metadata_of_an_older_outbox_stays_readable() {
+        let dir = tempfile::tempdir().unwrap();
+        let summary = SegmentSummary { last: 9, absent: 2, ..SegmentSummary::default() };
+        fs::write(dir.path().join(RESERVE), older_files::encode(&7)).unwrap();
+        fs::write(dir.path().join(ROUTES), older_files::encode(&[1, 2])).unwrap();
+        fs::write(dir.path().join(SUMMARY[0]), older_files::encode(&summary)).unwrap();
+        quarantine_unreadable_files(dir.path());
+        assert_eq!(read_reserve(dir.path()), Some(7));
+        assert_eq!(RoutesFile::in_lane(dir.path()).read::<Vec<u8>>(), [1, 2]);
+        assert_eq!(SegmentSummary::read(dir.path()), Some(summary));
     }
 
     #[test]

@@ -65,6 +65,7 @@ mod maintenance;
 mod metadata;
 mod metrics;
 mod offline;
+mod older_files;
 mod reader;
 mod recovery;
 mod redelivery;

@@ -11,9 +11,11 @@ use super::lane::OutboxLane;
 use super::metrics::OutboxMetrics;
 use super::{DIR, metadata};
 use tidegate_common::sys::machine;
+use tidegate_common::sys::state_file::StateFormat;
 
 /// Name of the file with the last run's statistics, which is read while the gateway is stopped.
 const FILE: &str = "wear";
+const FORMAT: StateFormat = StateFormat::new("wear", 1, 1024);
 
 /// Minimum interval between reads of the kernel's write counters.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -70,7 +72,7 @@ impl Wear {
 
     /// Reads the statistics that the gateway's last run saved in `data_dir`.
     pub fn of_last_run(data_dir: &Path) -> Option<Self> {
-        metadata::unframe(&fs::read(data_dir.join(DIR).join(FILE)).ok()?)
+        metadata::read(FORMAT, &data_dir.join(DIR).join(FILE))
     }
 }
 
@@ -134,7 +136,7 @@ impl WearTracker {
 
     pub fn save(&self, lanes: &[Arc<OutboxLane>]) {
         // Not synced, because the statistics are not worth the extra wear.
-        if let Err(e) = fs::write(self.dir.join(FILE), metadata::frame(&self.read(lanes))) {
+        if let Err(e) = fs::write(self.dir.join(FILE), FORMAT.encode_json(&self.read(lanes))) {
             tracing::debug!(error = %e, "cannot save the disk wear statistics");
         }
     }

@@ -223,7 +223,7 @@ impl Gateway {
 }
 
 fn membership(data_dir: &Path) -> Value {
-    serde_json::from_str(&joined::read_file(data_dir).unwrap().unwrap()).unwrap()
+    joined::read_file(data_dir).unwrap().unwrap()
 }
 
 /// Gives the copy in `data_dir` the membership `own`. As after a rename, it keeps the tag secrets of its former names.
@@ -236,7 +236,7 @@ fn keep_name(mut own: Value, data_dir: &Path) {
         }
     }
     for name in joined::FILES {
-        fs::write(data_dir.join(name), joined::file_text(&own.to_string())).unwrap();
+        joined::FORMAT.write_private(&data_dir.join(name), &own).unwrap();
     }
 }
 

@@ -173,10 +173,11 @@ fn program_of_a_revoked_release_key_never_starts() {
     // To the launcher, this looks like the installation of another package.
     site.gateways[0].stop();
     let state_file = site.gateways[0].data_dir().join("programs/state");
-    let mut state: serde_json::Value = serde_json::from_slice(&fs::read(&state_file).unwrap()).unwrap();
+    let format = tidegate_common::sys::state_file::StateFormat::new("upgrade", 1, 1 << 20);
+    let mut state: serde_json::Value = format.read(&state_file).unwrap().unwrap();
     assert_eq!(state["installed"], INSTALLED);
     state["installed"] = "0.0.1".into();
-    fs::write(&state_file, state.to_string()).unwrap();
+    format.write(&state_file, &state).unwrap();
     site.gateways[0].start_again();
     assert_eq!(count(), before + 1, "the installation is new");
 

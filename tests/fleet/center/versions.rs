@@ -32,9 +32,10 @@ fn gateway_that_reports_the_last_list_version_affects_only_itself() {
     let token = site.ok("devices add pump --group plant --wait");
     site.gateways[1].stop();
     let file = site.gateways[1].data_dir().join("device-lists");
-    let mut lists: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    let format = tidegate_common::sys::state_file::StateFormat::new("device-lists", 1, 1 << 20);
+    let mut lists: Value = format.read(&file).unwrap().unwrap();
     lists["group:plant"]["version"] = json!(VERSION_MAX - 1);
-    fs::write(&file, lists.to_string()).unwrap();
+    format.write(&file, &lists).unwrap();
     site.gateways[1].start_again();
     site.wait_gateway("gw-1", |gateway| {
         gateway["health"]["device_lists"].to_string().contains(&(VERSION_MAX - 1).to_string())

@@ -234,7 +234,8 @@ fn used_up_data_limit_does_not_put_off_the_daily_contact() {
     let used = json!({
         "day": i32::MAX, "day_bytes": 0, "month": i32::MAX, "month_bytes": 9 << 20, "from_reserve": [0, 8 << 20],
     });
-    fs::write(gateway.data_dir().join("link-usage.json"), json!({ "link": used, "lanes": {} }).to_string()).unwrap();
+    let format = tidegate_common::sys::state_file::StateFormat::new("link-usage", 1, 1 << 20);
+    format.write(&gateway.data_dir().join("link-usage.json"), &json!({ "link": used, "lanes": {} })).unwrap();
     let before = renewals(&gateway);
     gateway.start_again();
     gateway.wait_status("to be held back", |status| status["membership"]["problem"].to_string().contains("used up"));

@@ -52,7 +52,9 @@ impl BrokerTokens {
         let busy = |_| format!("join.token_command is already running {COMMANDS_MAX} times");
         let _running = tokio::time::timeout(COMMAND_TIME_MAX, running.acquire()).await.map_err(busy)?;
         let arguments = [&program[..], &[role.to_owned(), lifetime.as_secs().to_string()]].concat();
-        let output = command::secret_output(&arguments, COMMAND_TIME_MAX, "join.token_command").await?;
+        let output = command::secret_output(&arguments, COMMAND_TIME_MAX, "join.token_command")
+            .await
+            .map_err(|e| e.to_string())?;
         match std::str::from_utf8(output.trim_ascii()) {
             Ok(token) if !token.is_empty() && token.bytes().all(|c| c.is_ascii_graphic()) => Ok(token.to_owned()),
             _ => Err("join.token_command did not print a token; let it print one word, and nothing else".to_owned()),

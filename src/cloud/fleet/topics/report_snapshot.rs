@@ -3,7 +3,6 @@
 //! Each partition of the reports has a file, which is a cache. A process reads all retained reports if it is missing or
 //! damaged, or if the broker no longer has what it was made from.
 
-use std::fs::File;
 use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,6 +19,7 @@ use crate::fleet::state::rollout::GatewayName;
 use crate::fleet::{Control, REPORTS, SharedState};
 use crate::topics::Bookmark;
 use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::{files, quarantine};
 use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::request::AnswerPart;
@@ -27,6 +27,9 @@ use tidegate_fleet::artifact::request::AnswerPart;
 /// A snapshot is due after as many reports as a partition has gateways, but at least this many. Saving then costs about a
 /// tenth of what verifying them has.
 const REPORTS_MIN: usize = 1000;
+
+/// The body is the output of [`encode`].
+const FORMAT: StateFormat = StateFormat::new("reports", 1, u32::MAX as u64);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -96,25 +99,22 @@ impl Snapshot {
 
     /// Blocks on disk I/O.
     pub fn load(path: &Path) -> Option<Self> {
-        match File::open(path).and_then(decode) {
-            Ok(snapshot) => return Some(snapshot),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            // It may hold the last report of a gateway that has been offline for longer than the broker retains it.
-            Err(error) => quarantine::keep(path, error),
-        }
-        None
+        // A file that cannot be used is kept. It may hold a report that the broker no longer retains.
+        quarantine::load(path, FORMAT.file_bytes_max(), |file| {
+            decode(FORMAT.decode(file)?).map_err(|_| FormatError::UnknownContent)
+        })
     }
 
     /// The file is private, because answers hold the logs of gateways.
     fn save(&self, path: &Path) -> io::Result<()> {
         path.parent().map_or(Ok(()), files::create_dir_durable)?;
-        files::replace_private(path, &encode(self)?, 0o600)
+        files::replace_private(path, &FORMAT.encode(&encode(self)?), 0o600)
     }
 }
 
-/// Returns the file of a partition. The first number in its name is the version of the format.
+/// Returns the file of a partition.
 pub fn path(dir: &Path, partition: usize) -> PathBuf {
-    dir.join(format!("reports-1.{partition}.json.zst"))
+    dir.join(format!("reports-{partition}"))
 }
 
 /// Returns compressed JSON with a checksum.

@@ -138,7 +138,7 @@ impl Server {
 }
 
 fn password(path: &Path) -> Result<String, ClickHouseError> {
-    http::secret(path).map_err(|reason| ClickHouseError::Password { path: path.to_owned(), reason })
+    http::secret(path).map_err(|reason| ClickHouseError::Password { path: path.to_owned(), reason: reason.to_string() })
 }
 
 /// Checks that the server is reachable and accepts the credentials.

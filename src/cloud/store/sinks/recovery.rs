@@ -122,7 +122,7 @@ fn load(dir: &Path) -> Result<(Recovery, u64), FilesError> {
             Ok(None) => is_crash = false,
             Err(FilesError::State { reason: StateError::Damaged, .. }) => {
                 tracing::warn!(file = %path.display(), "the sink's state is damaged; rebuilding it from the files");
-                // A later format also looks damaged, and the files may no longer have all that the audit has counted.
+                // The files may no longer have all that the audit has counted.
                 quarantine::keep(&path, StateError::Damaged);
                 if path.ends_with(state::FILE) {
                     audit_log::quarantine_all(dir).map_err(failed("cannot list", dir))?;

@@ -157,7 +157,8 @@ fn load_credentials(config: &FilesSink) -> Result<Credentials, BucketError> {
     let of = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let id = config.access_key.clone().or_else(|| of("AWS_ACCESS_KEY_ID")).ok_or(BucketError::NoKey)?;
     let secret = match &config.secret_key_file {
-        Some(path) => http::secret(path).map_err(|reason| BucketError::Secret { path: path.clone(), reason })?,
+        Some(path) => http::secret(path)
+            .map_err(|reason| BucketError::Secret { path: path.clone(), reason: reason.to_string() })?,
         None => of("AWS_SECRET_ACCESS_KEY").ok_or(BucketError::NoKey)?,
     };
     // The session token is only valid with the access key from the environment.

@@ -3,24 +3,24 @@
 //! The state names the file being written and its committed bytes, and includes the lane writer's checkpoint. Every
 //! commit replaces the whole state file, so a large audit is kept beside it (`audit_log`).
 //!
-//! ```text
-//! "TGSTATE1" · crc32 u32 · header length u32 · header (JSON) · snapshot (the rest)
-//! ```
-//! All numbers are little-endian. `crc32` (IEEE) covers all bytes after it.
+//! The body of the file is a line of JSON, and then the snapshot.
 
 use std::io::Read;
 
 use serde::{Deserialize, Serialize};
 
 use crate::store::checkpoint::Checkpoint;
+use tidegate_common::sys::state_file::{self, FormatError, StateFormat};
 
 /// Name of the file with the state of the last commit.
 pub const FILE: &str = "state";
 /// Name of the file with the state that covers only completed files. It applies if the open file is damaged.
 pub const BASE_FILE: &str = "state.base";
 
-const MAGIC: &[u8; 8] = b"TGSTATE1";
-const HEAD: usize = MAGIC.len() + 8;
+const FORMAT: StateFormat = StateFormat::new("file-sink", 1, u64::MAX);
+
+/// Read limit for [`peek`], enough for the file's header and the line of JSON.
+const PEEK_BYTES_MAX: u64 = 4096;
 
 /// JSON header of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,35 +75,36 @@ pub enum StateError {
 }
 
 pub fn decode(bytes: &[u8]) -> Result<(FileSinkState, Checkpoint), StateError> {
-    let word = |at: usize| Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
-    let (crc, length) = word(MAGIC.len()).zip(word(MAGIC.len() + 4)).ok_or(StateError::Damaged)?;
-    if !bytes.starts_with(MAGIC) || crc32fast::hash(&bytes[MAGIC.len() + 4..]) != crc {
-        return Err(StateError::Damaged);
-    }
-    let (header, snapshot) = bytes[HEAD..].split_at_checked(length as usize).ok_or(StateError::Damaged)?;
+    let body = FORMAT.decode(bytes).map_err(|error| match error {
+        FormatError::Damaged => StateError::Damaged,
+        FormatError::TooNew { .. } | FormatError::UnknownContent => StateError::OtherVersion,
+    })?;
+    let (header, snapshot) = split_line(body).ok_or(StateError::OtherVersion)?;
     serde_json::from_slice(header).ok().zip(Checkpoint::restore(snapshot).ok()).ok_or(StateError::OtherVersion)
 }
 
 /// Reads only the header of a state file, without verifying the checksum.
-pub fn peek(mut file: impl Read) -> Option<FileSinkState> {
-    let mut head = [0; HEAD];
-    file.read_exact(&mut head).ok()?;
-    let mut header = vec![0; usize::try_from(u32::from_le_bytes(*head.last_chunk()?)).ok()?.min(4096)];
-    file.read_exact(&mut header).ok()?;
-    serde_json::from_slice(&header).ok()
+pub fn peek(file: impl Read) -> Option<FileSinkState> {
+    let mut start = Vec::new();
+    file.take(PEEK_BYTES_MAX).read_to_end(&mut start).ok()?;
+    let (header, _) = split_line(state_file::unverified_body(&start)?)?;
+    serde_json::from_slice(header).ok()
+}
+
+fn split_line(body: &[u8]) -> Option<(&[u8], &[u8])> {
+    let end = body.iter().position(|byte| *byte == b'\n')?;
+    Some(body.split_at(end + 1))
 }
 
 pub fn encode(state: &FileSinkState, checkpoint: &Checkpoint) -> Vec<u8> {
     // Serializing these numbers and strings cannot fail.
-    let header = serde_json::to_vec(state).unwrap_or_default();
-    let mut bytes = [MAGIC, &[0; 4][..], &(header.len() as u32).to_le_bytes(), &header].concat();
+    let mut bytes = serde_json::to_vec(state).unwrap_or_default();
+    bytes.push(b'\n');
     match state.log {
         Some(_) => checkpoint.without_audit().save(&mut bytes),
         None => checkpoint.save(&mut bytes),
     }
-    let crc = crc32fast::hash(&bytes[MAGIC.len() + 4..]);
-    bytes[MAGIC.len()..MAGIC.len() + 4].copy_from_slice(&crc.to_le_bytes());
-    bytes
+    FORMAT.encode(&bytes)
 }
 
 #[cfg(test)]

@@ -187,8 +187,8 @@ async fn collect_batch(queue: &mut mpsc::Receiver<FinishedSpan>, spans: &mut Vec
 
 fn client(collector: &Collector, url: &str) -> Result<Agent, ExportError> {
     let agent = Agent::config_builder()
-        .tls_config((collector.load_tls)().map_err(transient)?)
-        .proxy(collector.proxy.for_ureq(url).map_err(transient)?)
+        .tls_config((collector.load_tls)().map_err(|e| transient(format!("{e}; check trace.ca_file")))?)
+        .proxy(collector.proxy.for_ureq(url).map_err(|e| transient(e.to_string()))?)
         .http_status_as_error(false)
         // A redirect would turn the POST into a GET without the spans, and its response would be mistaken for success.
         .max_redirects(0)
@@ -268,7 +268,7 @@ mod tests {
     }
 
     fn collector(ca_file: Option<PathBuf>, token_file: Option<PathBuf>) -> Collector {
-        let load_tls = Box::new(move || tls::web(ca_file.as_deref()).map_err(|e| e.to_string()));
+        let load_tls = Box::new(move || tls::web(ca_file.as_deref()));
         Collector {
             url: None,
             token_file,

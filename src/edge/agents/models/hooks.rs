@@ -58,7 +58,9 @@ pub fn retained(topic: &str, change: &VersionChange) -> Retained {
 /// Runs the model's hook command, posts to its URL and publishes to its topic, in that order.
 pub async fn notify(model: &Model, change: &VersionChange, publisher: &dyn Publisher) -> Result<(), String> {
     let until = Instant::now() + model.health_timeout;
-    command::run(&model.hook, &change.variables(), model.health_timeout, TIMEOUT_KEY).await?;
+    command::run(&model.hook, &change.variables(), model.health_timeout, TIMEOUT_KEY)
+        .await
+        .map_err(|e| e.to_string())?;
     if let Some(url) = model.http.clone() {
         let (body, left) = (change.json().to_string(), until.saturating_duration_since(Instant::now()));
         run_blocking(move || post(&url, &body, left)).await?;
@@ -78,7 +80,7 @@ pub async fn check(model: &Model, change: &VersionChange, started: Instant) -> R
             return Ok(());
         };
         if until.saturating_duration_since(Instant::now()) <= CHECK_INTERVAL {
-            return Err(why);
+            return Err(why.to_string());
         }
         sleep(CHECK_INTERVAL).await;
     }

@@ -137,6 +137,5 @@ pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> Desi
 
 /// Reads the assignments file. Without it, the current models stay active until the cloud assigns others.
 fn read(record: &Path) -> DesiredModels {
-    let decode = |bytes: &[u8]| DesiredModels::decode(bytes).ok_or("it is damaged or of another version");
-    quarantine::load(record, RECORD_BYTES_MAX as u64, decode).unwrap_or_default()
+    quarantine::load(record, RECORD_BYTES_MAX as u64, DesiredModels::decode).unwrap_or_default()
 }

@@ -334,7 +334,7 @@ fn is_supervised() -> bool {
 /// Runs `program --version`.
 async fn version_of(program: &Path) -> Result<Version, String> {
     let line = [program.display().to_string(), "--version".to_owned()];
-    let output = command::secret_output(&line, VERSION_WAIT_MAX, "--version").await?;
+    let output = command::secret_output(&line, VERSION_WAIT_MAX, "--version").await.map_err(|e| e.to_string())?;
     Version::parse(String::from_utf8_lossy(&output).split_whitespace().nth(1).unwrap_or_default())
 }
 

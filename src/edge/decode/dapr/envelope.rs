@@ -73,7 +73,7 @@ impl PublishCall {
             let ms = i64::try_from(ttl).unwrap_or(i64::MAX).saturating_mul(1000);
             set(EXPIRATION, Timestamp::from_unix_ms(self.now.unix_ms().saturating_add(ms)).to_string());
         }
-        event.check().map_err(invalid)?;
+        event.check().map_err(|error| invalid(error.to_string()))?;
         Ok(event)
     }
 

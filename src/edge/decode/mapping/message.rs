@@ -173,7 +173,7 @@ fn plain(
     // Only the content type comes from the message, so any other validation error is due to the topic.
     event.check().map_err(|reason| match event.datacontenttype.as_deref() {
         Some(t) if t.len() > ATTRIBUTE_BYTES_MAX || t.chars().any(char::is_control) => {
-            MappingError::Content(Rejection::new(RejectionKind::InvalidEvent, reason))
+            MappingError::Content(Rejection::new(RejectionKind::InvalidEvent, reason.to_string()))
         }
         _ => MappingError::Topic(format!(
             "the topic {topic:?} does not map to a valid event: {reason}; correct its [[mapping]]"

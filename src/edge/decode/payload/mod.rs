@@ -174,7 +174,7 @@ fn influx_events(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) ->
             }
         };
         event.id = format!("{}.{}", raw.id, line.number);
-        event.check()?;
+        event.check().map_err(|e| e.to_string())?;
         bytes += record::encoded_len(&event);
         if bytes > bytes_max {
             return Err(too_large(bytes_max));

@@ -53,7 +53,7 @@ fn events<'p>(
             return Err(format!("the message has more than {EVENTS_MAX} readings; send fewer in one message"));
         }
         let mut event = Event { id: format!("{}.{}", raw.id, events.len() + 1), ..with_json(raw, part.to_vec(), None) };
-        event.check()?;
+        event.check().map_err(|e| e.to_string())?;
         if let Some(device) = device {
             (context.confine)(event.subject.insert(device.to_owned()));
             if event.check().is_err() {

@@ -100,7 +100,7 @@ impl PartialEvent {
             "specversion" => std::mem::replace(&mut self.specversion, true),
             "time" if self.time.is_some() || self.unusable_time.is_some() => true,
             "time" => {
-                self.time = Timestamp::parse_event_time(&value)?;
+                self.time = Timestamp::parse_event_time(&value).map_err(|e| e.to_string())?;
                 self.unusable_time = self.time.is_none().then_some(value);
                 false
             }
@@ -163,7 +163,7 @@ impl Context {
             extensions: draft.extensions,
             data: draft.data,
         };
-        event.check().map_err(|reason| Rejection::new(RejectionKind::InvalidEvent, reason))?;
+        event.check().map_err(|error| Rejection::new(RejectionKind::InvalidEvent, error.to_string()))?;
         Ok(event)
     }
 

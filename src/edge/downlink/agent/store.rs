@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::trial::slots::Slots;
 use crate::trial::{self, AssignmentNumber, ConfigSource, Slot, SlotContents, TrialRecord};
 use tidegate_common::sys::files::{self, DirLock};
+use tidegate_common::sys::state_file::StateFormat;
 use tidegate_config::overlay::{OverlaidConfig, PushedDocument};
 use tidegate_config::{EdgeConfig, LocalConfig, Warning};
 use tidegate_fleet::artifact::assignment::ASSIGNMENT_BYTES_MAX;
@@ -36,15 +37,21 @@ const RESERVE: &str = "reserve";
 /// Name shown in place of a file name in errors about a configuration pushed from the cloud.
 pub const DOCUMENT: &str = "document";
 
-/// Size limit for the file that holds the sequence number and digest of the last accepted control message.
-const ACCEPTED_BYTES_MAX: usize = 4096;
+/// A JSON file in [`DIR`].
+struct StoreFile {
+    name: &'static str,
+    format: StateFormat,
+}
 
-/// Size limit for the file of verified broker addresses, enough for sixteen long URLs per configuration.
-const VERIFIED_BYTES_MAX: usize = 64 * 1024;
+const ACCEPTED: StoreFile = StoreFile { name: "accepted", format: StateFormat::new("accepted", 1, 4096) };
+const RESTARTS: StoreFile = StoreFile { name: "restarts", format: StateFormat::new("restarts", 1, 8192) };
+const PENDING_MODELS: StoreFile =
+    StoreFile { name: "models", format: StateFormat::new("pending-models", 1, 2 * ASSIGNMENT_BYTES_MAX as u64) };
+/// The size is enough for sixteen long URLs per configuration.
+const VERIFIED: StoreFile = StoreFile { name: "proven", format: StateFormat::new("verified-addresses", 1, 64 << 10) };
 
 /// Number of requests to restart that are remembered, so that a redelivered one has no effect.
 const RESTARTS_MAX: usize = 32;
-const MODELS_BYTES_MAX: usize = 2 * ASSIGNMENT_BYTES_MAX;
 
 /// Number of configurations for which verified broker addresses are cached.
 ///
@@ -164,38 +171,39 @@ impl ConfigStore {
     ///
     /// Returns `None` if the file is missing or unreadable. The trial record then decides which messages are new.
     pub fn accepted(&self) -> Option<LastAccepted> {
-        self.read_json("accepted", ACCEPTED_BYTES_MAX)
+        self.load(&ACCEPTED)
     }
 
     /// Durably stores the sequence number and digest of the last accepted control message, so that replays are detected
     /// after a restart.
     pub fn save_accepted(&self, accepted: &LastAccepted) -> io::Result<()> {
-        self.replace("accepted", &serde_json::to_vec(accepted)?)
+        self.save(&ACCEPTED, accepted)
     }
 
     /// Records that the gateway restarts for the request `id`. Returns `false` if it has done so before.
     pub fn note_restart(&self, id: &str) -> io::Result<bool> {
-        let mut done: Vec<String> = self.read_json("restarts", ACCEPTED_BYTES_MAX).unwrap_or_default();
+        let mut done: Vec<String> = self.load(&RESTARTS).unwrap_or_default();
         if done.iter().any(|known| known == id) {
             return Ok(false);
         }
         done.insert(0, id.to_owned());
         done.truncate(RESTARTS_MAX);
-        self.replace("restarts", &serde_json::to_vec(&done)?).map(|()| true)
+        self.save(&RESTARTS, &done)?;
+        Ok(true)
     }
 
     /// Returns the models that the cloud has assigned but that could not be queued for installation yet.
     pub fn pending_models(&self) -> Option<PendingModels> {
-        self.read_json("models", MODELS_BYTES_MAX)
+        self.load(&PENDING_MODELS)
     }
 
     pub fn save_pending_models(&self, waiting: &PendingModels) -> io::Result<()> {
-        self.replace("models", &serde_json::to_vec(waiting)?)
+        self.save(&PENDING_MODELS, waiting)
     }
 
     /// Removes the list of pending models. The list may reappear after a power cut, which is harmless.
     pub fn remove_pending_models(&self) -> io::Result<()> {
-        fs::remove_file(self.dir.join("models"))
+        fs::remove_file(self.dir.join(PENDING_MODELS.name))
     }
 
     /// Returns the broker addresses that were verified for the configuration with the digest `document`.
@@ -215,39 +223,20 @@ impl ConfigStore {
         all.retain(|other| other.document != document);
         all.insert(0, entry);
         all.truncate(VERIFIED_DOCUMENTS_MAX);
-        files::replace(&self.dir.join("proven"), &serde_json::to_vec(&all)?)
+        VERIFIED.format.write(&self.dir.join(VERIFIED.name), &all)
     }
 
     fn all_verified_addresses(&self) -> Vec<VerifiedAddresses> {
-        let bytes = self.read("proven", VERIFIED_BYTES_MAX).unwrap_or_default();
-        if bytes.is_empty() {
-            return Vec::new();
-        }
-        serde_json::from_slice(&bytes).inspect_err(|_| self.log_damaged("proven")).unwrap_or_default()
+        self.load(&VERIFIED).unwrap_or_default()
     }
 
-    fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.with_reserve(|| files::replace(&self.dir.join(name), bytes))
+    fn save(&self, file: &StoreFile, value: &impl Serialize) -> io::Result<()> {
+        self.with_reserve(|| file.format.write(&self.dir.join(file.name), value))
     }
 
-    fn read_json<T: DeserializeOwned>(&self, name: &str, bytes_max: usize) -> Option<T> {
-        serde_json::from_slice(&self.read(name, bytes_max)?).inspect_err(|_| self.log_damaged(name)).ok()
-    }
-
-    fn read(&self, name: &str, bytes_max: usize) -> Option<Vec<u8>> {
-        match files::read_at_most(&self.dir.join(name), bytes_max as u64) {
-            Ok(Some(bytes)) => Some(bytes),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-            _ => {
-                self.log_damaged(name);
-                None
-            }
-        }
-    }
-
-    fn log_damaged(&self, name: &str) {
-        let file = self.dir.join(name);
-        tracing::error!(file = %file.display(), "ignoring an unreadable or damaged file in the directory for configuration from the cloud; check the disk");
+    /// Returns `None` if the file is missing, or cannot be used and is quarantined.
+    fn load<T: DeserializeOwned>(&self, file: &StoreFile) -> Option<T> {
+        file.format.load(&self.dir.join(file.name))
     }
 }
 
@@ -321,12 +310,13 @@ mod tests {
         assert_eq!(mode & 0o777, DIR_MODE, "a document may hold a token");
         // The epoch is omitted while it is 0.
         let before = format!(r#"{{"number":7,"assignment":"{}"}}"#, Sha256Digest::of(b"x"));
-        fs::write(store.dir().join("accepted"), before).unwrap();
+        fs::write(store.dir().join("accepted"), ACCEPTED.format.encode(before.as_bytes())).unwrap();
         assert_eq!(store.accepted().map(|accepted| accepted.assignment_number()), Some(7.into()));
-        for bytes in [&b"{"[..], &[b' '; ACCEPTED_BYTES_MAX + 1]] {
+        for bytes in [&b"{"[..], &[b' '; 8192]] {
             fs::write(store.dir().join("accepted"), bytes).unwrap();
             assert_eq!(store.accepted(), None);
         }
+        assert_eq!(fs::read(store.dir().join("accepted.quarantined-1")).unwrap(), b"{");
     }
 
     #[test]
@@ -364,10 +354,7 @@ mod tests {
         let reserve = store.dir().join(RESERVE);
         assert_eq!(fs::metadata(&reserve).unwrap().len(), RESERVE_BYTES);
         // Simulate a disk that is full until the reserve file is deleted.
-        let full = || match reserve.exists() {
-            true => Err(io::Error::from(io::ErrorKind::StorageFull)),
-            false => Ok(()),
-        };
+        let full = || if reserve.exists() { Err(io::Error::from(io::ErrorKind::StorageFull)) } else { Ok(()) };
         store.with_reserve(full).unwrap();
         assert!(!reserve.exists());
         assert!(store.with_reserve(|| Err(io::ErrorKind::StorageFull.into())).is_err(), "there is no more");
@@ -382,20 +369,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("edge.toml");
         fs::write(&file, "[gateway]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();
-        let own = LocalConfig::load(Some(&file), Env::empty()).unwrap();
+        let local = LocalConfig::load(Some(&file), Env::empty()).unwrap();
         let store = ConfigStore::open(dir.path()).unwrap();
         let put = |text: &str| {
             let digest = Sha256Digest::of(text.as_bytes()).bytes();
             store.slots().write(Slot::A, 1.into(), digest, text.as_bytes()).unwrap();
             ConfigSource::Slot { slot: Slot::A, digest }
         };
-        assert_eq!(load(&own, store.slots(), &ConfigSource::Local).unwrap().0, *own.config());
+        assert_eq!(load(&local, store.slots(), &ConfigSource::Local).unwrap().0, *local.config());
         let place = put("[uplink]\nretry_max = \"1s\"\n");
-        let (config, _) = load(&own, store.slots(), &place).unwrap();
+        let (config, _) = load(&local, store.slots(), &place).unwrap();
         assert_eq!((config.uplink.batch_events, config.uplink.retry_max.as_secs()), (7, 1));
         let wrong = put("[uplink]\nretry_mux = \"1s\"\n[gateway]\nid = \"x\"\n");
-        let error = load(&own, store.slots(), &wrong).unwrap_err();
+        let error = load(&local, store.slots(), &wrong).unwrap_err();
         assert!(error.contains("retry_mux") && error.contains("; ") && !error.contains('\n'), "{error}");
-        assert!(load(&own, store.slots(), &place).unwrap_err().contains("a different document"));
+        assert!(load(&local, store.slots(), &place).unwrap_err().contains("a different document"));
     }
 }

@@ -34,7 +34,7 @@ impl Reserve {
 
     /// Starts a contact, or returns why the link must not connect.
     pub fn start_contact(&mut self, now: Instant) -> Result<(), String> {
-        self.traffic.available(CONTACT_BYTES).map(|_| self.contact = Some(now))
+        self.traffic.available(CONTACT_BYTES).map(|_| self.contact = Some(now)).map_err(|e| e.to_string())
     }
 
     pub fn record_failure(&mut self) {
@@ -44,6 +44,6 @@ impl Reserve {
     /// Returns why the link must disconnect, if it must.
     pub fn pause_reason(&self, now: Instant) -> Option<String> {
         let is_new = self.contact.is_some_and(|start| now < start + CONTACT_MIN);
-        self.traffic.available(1).err().filter(|_| !is_new)
+        self.traffic.available(1).err().filter(|_| !is_new).map(|reason| reason.to_string())
     }
 }

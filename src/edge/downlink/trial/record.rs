@@ -1,7 +1,7 @@
 //! The durable state of the trial and its binary format. [pure]
 //!
 //! ```text
-//! file       "TGTR" · version u8 · committed · settled number · candidate u8 [candidate] · reports · offline · crc32 u32 (all before)
+//! body       committed · settled number · candidate u8 [candidate] · reports · offline
 //! number     epoch u64 · n u64
 //! config     number · source u8 (0 local, 1 slot A, 2 slot B) · digest [32] when in a slot
 //! candidate  config · stage u8 · starts u8 · attempts u8 · offline_attempts u8 · grounded u8 · used_ms u64 · failure u8 [failure]
@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::fmt;
 
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::text::{shorten, truncate};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 pub use tidegate_fleet::reason::ConfigFailureReason;
@@ -24,8 +25,8 @@ pub use tidegate_fleet::report::Outcome;
 /// SHA-256 hash of a configuration document from the cloud.
 pub type DocumentDigest = [u8; 32];
 
-/// The format version. Readers reject every other version.
-pub const VERSION: u8 = 3;
+/// The version of the format.
+const VERSION: u32 = 1;
 
 /// Maximum size of the state file in bytes. It is enough for [`REPORTS_MAX`] reports with error messages, plus all
 /// other fields.
@@ -40,7 +41,7 @@ pub const REPORTS_MAX: usize = 16;
 /// Maximum length of the error message stored for a failed configuration, in bytes.
 pub const DETAIL_BYTES_MAX: usize = 680;
 
-const MAGIC: [u8; 4] = *b"TGTR";
+pub(super) const FORMAT: StateFormat = StateFormat::new("trial", VERSION, RECORD_BYTES_MAX as u64);
 
 /// One of two files for configurations from the cloud, so that a new one can be written without overwriting the one in
 /// use.
@@ -207,7 +208,7 @@ pub enum RecordError {
         "the saved trial state of the pushed configuration has format version {0}, but this Tidegate reads only \
          version {VERSION}, so push the document again"
     )]
-    Version(u8),
+    Version(u32),
     #[error("the saved trial state of the pushed configuration is damaged")]
     Damaged,
 }
@@ -227,8 +228,7 @@ impl TrialRecord {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = RecordWriter { fields: FieldWriter(MAGIC.to_vec()) };
-        out.fields.u8(VERSION);
+        let mut out = RecordWriter { fields: FieldWriter(Vec::new()) };
         out.config(&self.committed);
         out.number(self.settled);
         out.fields.u8(u8::from(self.candidate.is_some()));
@@ -249,23 +249,15 @@ impl TrialRecord {
         self.previous.iter().for_each(|config| out.config(config));
         out.fields.u64(self.offline_ms);
         out.fields.u8(self.fallback_attempts);
-        let mut bytes = out.fields.0;
-        let crc = crc32fast::hash(&bytes);
-        bytes.extend_from_slice(&crc.to_le_bytes());
-        bytes
+        FORMAT.encode(&out.fields.0)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let (body, crc) = bytes.split_last_chunk::<4>().ok_or(RecordError::Damaged)?;
-        let version = body.strip_prefix(&MAGIC).and_then(|b| b.first()).ok_or(RecordError::Damaged)?;
-        if bytes.len() > RECORD_BYTES_MAX || crc32fast::hash(body) != u32::from_le_bytes(*crc) {
-            return Err(RecordError::Damaged);
-        }
-        if *version != VERSION {
-            return Err(RecordError::Version(*version));
-        }
-        let fields = FieldReader(body.get(MAGIC.len() + 1..).unwrap_or_default());
-        let mut from = RecordReader { fields };
+        let body = FORMAT.decode(bytes).map_err(|error| match error {
+            FormatError::TooNew { found, .. } => RecordError::Version(found),
+            FormatError::Damaged | FormatError::UnknownContent => RecordError::Damaged,
+        })?;
+        let mut from = RecordReader { fields: FieldReader(body) };
         from.record().filter(|_| from.fields.0.is_empty()).ok_or(RecordError::Damaged)
     }
 }

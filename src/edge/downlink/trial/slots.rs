@@ -3,8 +3,7 @@
 //!
 //! ```text
 //! <dir>/trial     the record (super::record)
-//! <dir>/slot-a    "tidegate-slot 1 number=12 length=34 crc=0badcafe digest=<64 hex digits>\n" and the document
-//!                 (the CRC covers number, digest and document); a nonzero " epoch=2" follows "1" and is in the CRC
+//! <dir>/slot-a    a state file whose body is a line "<epoch> <number> <digest>" and the document
 //! <dir>/slot-b    same format
 //! ```
 //! Files are replaced with [`files::replace`]. A temporary file (`*.new`) left by a power cut is never read, and the
@@ -17,13 +16,16 @@ use super::AssignmentNumber;
 use super::record::{DocumentDigest, RECORD_BYTES_MAX, RecordError, Slot, TrialRecord};
 use super::start::{SlotContents, StoredDocument};
 use tidegate_common::sys::hex::{parse_hex, to_hex};
+use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
 
 /// Maximum size of a configuration document in bytes, limited by the size of the Pulsar message that delivers it.
 pub const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum length of the header line of a stored configuration file, in bytes.
-const HEADER_BYTES_MAX: usize = 192;
+/// Maximum length of the line before the document, in bytes.
+const LABEL_BYTES_MAX: usize = 128;
+
+const SLOT_FORMAT: StateFormat = StateFormat::new("slot", 1, (LABEL_BYTES_MAX + DOCUMENT_BYTES_MAX) as u64);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
@@ -59,7 +61,7 @@ impl Slots {
             Ok(Some(bytes)) => TrialRecord::decode(&bytes).map(Some),
             Ok(None) => Err(RecordError::Damaged),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) if e.raw_os_error() == Some(libc::EIO) => Err(RecordError::Damaged),
+            Err(e) if files::is_bad_sector(&e) => Err(RecordError::Damaged),
             Err(e) => return Err(e),
         };
         // An unreadable sector damages only its own slot; the other slot may be intact.
@@ -96,9 +98,8 @@ impl Slots {
         if !self.record_path().try_exists()? {
             self.persist(&TrialRecord::default())?;
         }
-        let mut bytes = header(number, &digest, document).into_bytes();
-        bytes.extend_from_slice(document);
-        files::replace(&self.slot_path(slot), &bytes)
+        let label = format!("{} {} {}\n", number.epoch, number.n, to_hex(&digest));
+        files::replace(&self.slot_path(slot), &SLOT_FORMAT.encode(&[label.as_bytes(), document].concat()))
     }
 
     /// Reads the document in `slot`, and fails unless it has the expected `digest`.
@@ -114,12 +115,12 @@ impl Slots {
 
     fn load(&self, slot: Slot) -> Result<(StoredDocument, Vec<u8>), SlotError> {
         let path = self.slot_path(slot);
-        let bytes = match files::read_at_most(&path, (HEADER_BYTES_MAX + DOCUMENT_BYTES_MAX) as u64) {
+        let bytes = match files::read_at_most(&path, SLOT_FORMAT.file_bytes_max()) {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return Err(SlotError::Damaged(path)),
             Err(source) => return Err(SlotError::Io { path, source }),
         };
-        parse(bytes).ok_or(SlotError::Damaged(path))
+        SLOT_FORMAT.decode(&bytes).ok().and_then(parse).ok_or(SlotError::Damaged(path))
     }
 
     fn record_path(&self) -> PathBuf {
@@ -134,30 +135,12 @@ impl Slots {
     }
 }
 
-/// Builds the header line of a stored configuration file. The format is canonical, so the parser can verify a header by
-/// rebuilding it.
-fn header(number: AssignmentNumber, digest: &DocumentDigest, document: &[u8]) -> String {
-    let mut crc = crc32fast::Hasher::new();
-    [&number.n.to_le_bytes(), &digest[..], document].into_iter().for_each(|part| crc.update(part));
-    let epoch = match number.epoch {
-        0 => String::new(),
-        epoch => {
-            crc.update(&epoch.to_le_bytes());
-            format!(" epoch={epoch}")
-        }
-    };
-    let (crc, length, n) = (crc.finalize(), document.len(), number.n);
-    let digest = to_hex(digest);
-    format!("tidegate-slot 1{epoch} number={n} length={length} crc={crc:08x} digest={digest}\n")
-}
-
-fn parse(mut bytes: Vec<u8>) -> Option<(StoredDocument, Vec<u8>)> {
-    let end = bytes.iter().take(HEADER_BYTES_MAX).position(|b| *b == b'\n')?;
-    let document = bytes.split_off(end + 1);
-    let line = std::str::from_utf8(&bytes).ok()?;
-    let field = |name: &str| line.trim_end().split(' ').skip(2).find_map(|f| f.strip_prefix(name));
-    let epoch = field("epoch=").map_or(Some(0), |epoch| epoch.parse().ok())?;
-    let number = AssignmentNumber::new(epoch, field("number=")?.parse().ok()?);
-    let digest: DocumentDigest = parse_hex(field("digest=")?)?;
-    (line == header(number, &digest, &document)).then_some((StoredDocument { number, digest }, document))
+/// Splits the body of a slot into its label and its document.
+fn parse(body: &[u8]) -> Option<(StoredDocument, Vec<u8>)> {
+    let end = body.iter().position(|byte| *byte == b'\n')?;
+    let mut words = std::str::from_utf8(&body[..end]).ok()?.split(' ');
+    let epoch = words.next()?.parse().ok()?;
+    let number = AssignmentNumber::new(epoch, words.next()?.parse().ok()?);
+    let digest: DocumentDigest = parse_hex(words.next()?)?;
+    Some((StoredDocument { number, digest }, body[end + 1..].to_vec()))
 }

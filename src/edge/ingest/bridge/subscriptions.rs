@@ -9,10 +9,18 @@
 
 use std::path::{Path, PathBuf};
 
-use tidegate_common::sys::files;
+use serde::{Deserialize, Serialize};
 
-/// Header line of the file that lists a bridge's subscriptions. It identifies the file format and version.
-const HEAD: &str = "tidegate bridge subscriptions 1";
+use tidegate_common::sys::files;
+use tidegate_common::sys::state_file::StateFormat;
+
+const FORMAT: StateFormat = StateFormat::new("bridge-subscriptions", 1, 16 << 20);
+
+#[derive(Serialize, Deserialize)]
+struct SavedSubscriptions {
+    session: String,
+    topics: Vec<String>,
+}
 
 /// File that lists the topics one bridge has subscribed to.
 #[derive(Debug)]
@@ -39,18 +47,20 @@ impl SubscriptionRecord {
 
     /// Returns the changes needed to subscribe to exactly the `configured` topics. Performs blocking I/O.
     pub fn plan(&self, session_present: bool, configured: &[String]) -> SubscriptionPlan {
-        let text = std::fs::read_to_string(&self.path).unwrap_or_default();
-        let mut lines = text.lines();
-        let same = session_present && lines.next() == Some(HEAD) && lines.next() == Some(&self.session);
-        let subscribed: Vec<&str> = if same { lines.collect() } else { Vec::new() };
-        let (kept, subscribe) = configured.iter().cloned().partition(|topic| subscribed.contains(&topic.as_str()));
-        let gone = subscribed.iter().filter(|topic| !configured.iter().any(|w| w == *topic));
-        SubscriptionPlan { subscribe, unsubscribe: gone.map(|&topic| topic.to_owned()).collect(), kept }
+        let subscribed = if session_present { self.saved_topics().unwrap_or_default() } else { Vec::new() };
+        let (kept, subscribe) = configured.iter().cloned().partition(|topic| subscribed.contains(topic));
+        let unsubscribe = subscribed.into_iter().filter(|topic| !configured.contains(topic)).collect();
+        SubscriptionPlan { subscribe, unsubscribe, kept }
     }
 
     /// Returns whether a subscription list was saved for this broker URL, QoS and client ID. Performs blocking I/O.
     pub fn exists(&self) -> bool {
-        std::fs::read_to_string(&self.path).is_ok_and(|text| text.lines().nth(1) == Some(&self.session))
+        self.saved_topics().is_some()
+    }
+
+    fn saved_topics(&self) -> Option<Vec<String>> {
+        let saved: SavedSubscriptions = FORMAT.load(&self.path)?;
+        (saved.session == self.session).then_some(saved.topics)
     }
 
     /// Durably records `topics` as subscribed. Performs blocking I/O.
@@ -58,8 +68,7 @@ impl SubscriptionRecord {
         if let Some(dir) = self.path.parent() {
             files::create_dir_durable(dir)?;
         }
-        let lines: Vec<&str> = [HEAD, &self.session].into_iter().chain(topics.iter().map(String::as_str)).collect();
-        files::replace(&self.path, (lines.join("\n") + "\n").as_bytes())
+        FORMAT.write(&self.path, &SavedSubscriptions { session: self.session.clone(), topics: topics.to_vec() })
     }
 }
 

@@ -10,6 +10,7 @@ use crate::inference::Inference;
 use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_common::sys::machine::FileSystem;
+use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
 use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::health::{Health, Problem};
@@ -17,6 +18,7 @@ use tidegate_storage::outbox::LaneStatus;
 
 /// The file in the data directory that counts the starts.
 const STARTS: &str = "starts";
+const STARTS_FORMAT: StateFormat = StateFormat::new("starts", 1, 128);
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(86_400);
 /// Time before its expiry from which a certificate or token is a problem, in seconds.
@@ -50,9 +52,8 @@ impl Vitals {
     /// Counts this start. Blocks on disk I/O.
     pub fn start(data_dir: &Path, inference: Inference, fallback: Option<String>) -> Self {
         let path = data_dir.join(STARTS);
-        let restarts =
-            files::read_text_prefix(&path, 32).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0_u64);
-        if let Err(error) = files::overwrite(&path, format!("{:20}\n", restarts.saturating_add(1)).as_bytes()) {
+        let restarts: u64 = STARTS_FORMAT.load(&path).unwrap_or(0);
+        if let Err(error) = STARTS_FORMAT.write_in_place(&path, &restarts.saturating_add(1)) {
             tracing::debug!(%error, "cannot count this start");
         }
         Self {

@@ -53,9 +53,7 @@ impl LastValues {
     /// Reads the table, or starts an empty one if its file is missing or damaged. Performs blocking I/O.
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
-        let reason = "it is damaged or of another version, so retained messages of bridges may be stored twice";
-        let table = quarantine::load(&path, FILE_BYTES_MAX as u64, |file| Table::decode(file).ok_or(reason));
-        let table = table.unwrap_or_default();
+        let table = quarantine::load(&path, FILE_BYTES_MAX as u64, Table::decode).unwrap_or_default();
         Self(Arc::new(Shared {
             path,
             table: Mutex::new(table),

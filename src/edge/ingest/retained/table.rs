@@ -1,26 +1,26 @@
 //! Remembers the last value of each bridged topic, and decides whether a message is a replay of it. [pure]
 //!
 //! ```text
-//! file:  HEAD · (topic hash u64 · payload hash u64 · changes u32 · is_retained u8) per topic · CRC-32C u32
+//! body:  (topic hash u64 · payload hash u64 · changes u32 · is_retained u8) per topic
 //! ```
 //! Numbers are little-endian. The hashes must be the same in every version.
 
 use std::collections::HashMap;
 
-use tidegate_common::sys::crc32c::CRC32C;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::fields::FieldReader;
+use tidegate_common::sys::state_file::{FormatError, HEADER_BYTES_MAX, StateFormat};
 use tidegate_mqtt::broker::EventId;
 use tidegate_mqtt::broker::record::{self, AppMessage};
 
 /// Maximum number of topics of all bridges together. They take about 7 MB of memory.
 const TOPICS_MAX: usize = 100_000;
 
-const HEAD: &[u8] = b"tidegate last values 1\n";
+const FORMAT: StateFormat = StateFormat::new("bridge-values", 1, FILE_BYTES_MAX as u64);
 const ENTRY_BYTES: usize = 21;
 
 /// Size of the file of a full table, in bytes.
-pub const FILE_BYTES_MAX: usize = HEAD.len() + TOPICS_MAX * ENTRY_BYTES + 4;
+pub const FILE_BYTES_MAX: usize = HEADER_BYTES_MAX + TOPICS_MAX * ENTRY_BYTES;
 
 /// The payload hash of a topic without a value. [`record::digest`] never returns it.
 const NO_VALUE: u64 = 0;
@@ -152,28 +152,25 @@ impl Table {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = HEAD.to_vec();
+        let mut out = Vec::new();
         for (topic, entry) in self.entries.iter().filter(|(_, e)| e.stored != NO_VALUE || e.is_retained) {
             out.extend_from_slice(&topic.to_le_bytes());
             out.extend_from_slice(&entry.stored.to_le_bytes());
             out.extend_from_slice(&entry.changes.to_le_bytes());
             out.push(entry.is_retained.into());
         }
-        let sum = CRC32C.checksum(&out);
-        out.extend_from_slice(&sum.to_le_bytes());
-        out
+        FORMAT.encode(&out)
     }
 
-    /// Returns `None` if the file is damaged or has another format.
-    pub fn decode(file: &[u8]) -> Option<Self> {
-        let (covered, sum) = file.split_last_chunk::<4>()?;
-        let entries = covered.strip_prefix(HEAD).filter(|_| CRC32C.checksum(covered) == u32::from_le_bytes(*sum))?;
+    pub fn decode(file: &[u8]) -> Result<Self, FormatError> {
+        let body = FORMAT.decode(file)?;
         let entry = |bytes: &[u8]| {
             let mut from = FieldReader(bytes);
             let (topic, stored, changes, is_retained) = (from.u64()?, from.u64()?, from.u32()?, from.bool()?);
             Some((topic, Entry { stored, changes, is_retained, ..Entry::default() }))
         };
-        Some(Self { entries: entries.chunks(ENTRY_BYTES).map(entry).collect::<Option<_>>()?, ..Self::default() })
+        let entries = body.chunks(ENTRY_BYTES).map(entry).collect::<Option<_>>();
+        Ok(Self { entries: entries.ok_or(FormatError::UnknownContent)?, ..Self::default() })
     }
 }
 
@@ -219,7 +216,7 @@ mod tests {
         for at in 0..file.len() {
             let mut flipped = file.clone();
             flipped[at] ^= 1;
-            assert!(Table::decode(&flipped).is_none() && Table::decode(&file[..at]).is_none(), "{at}");
+            assert!(Table::decode(&flipped).is_err() && Table::decode(&file[..at]).is_err(), "{at}");
         }
     }
 

@@ -292,7 +292,7 @@ impl FetchRun<'_> {
         let traffic = &self.job.link.connector.traffic;
         let mut changes = traffic.limit_changes();
         while let Err(reason) = traffic.available(MESSAGE_WIRE_BYTES) {
-            let reason = Some(reason);
+            let reason = Some(reason.to_string());
             self.job
                 .progress
                 .send_if_modified(|now| std::mem::replace(&mut now.stall_reason, reason.clone()) != reason);

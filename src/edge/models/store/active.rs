@@ -1,10 +1,16 @@
 //! On-disk record of a model's active version and its predecessors. [pure]
 
+use serde::{Deserialize, Serialize};
+
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
+
+const FORMAT: StateFormat = StateFormat::new("active-model", 1, 128);
+
 /// Maximum size in bytes of an encoded [`ActiveRecord`], which limits how much of its file is read.
-pub const ACTIVE_BYTES_MAX: usize = 160;
+pub const ACTIVE_BYTES_MAX: usize = FORMAT.file_bytes_max() as usize;
 
 /// The active version of a model and the two versions that were active before it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActiveRecord {
     /// The active version, which the `current` symlink points to.
     pub current: Option<u64>,
@@ -49,30 +55,12 @@ impl ActiveRecord {
         Self { before, ..self }
     }
 
-    /// Encodes the version numbers as one line of text, with 0 standing for `None`.
-    ///
-    /// Uses file format 2 only if `before` is set.
     pub fn encode(self) -> Vec<u8> {
-        let (current, previous) = (self.current.unwrap_or(0), self.previous.unwrap_or(0));
-        let line = match self.before {
-            None => format!("tidegate-model 1 current={current} previous={previous}"),
-            Some(before) => format!("tidegate-model 2 current={current} previous={previous} before={before}"),
-        };
-        let crc = crc32fast::hash(line.as_bytes());
-        format!("{line} crc={crc:08x}\n").into_bytes()
+        FORMAT.encode_json(&self)
     }
 
-    /// Decodes a record. Returns `None` if it is malformed or the checksum does not match.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let text = std::str::from_utf8(bytes).ok()?;
-        let mut fields = text.trim_end().split(' ').skip(1);
-        let has_before = fields.next()? == "2";
-        let mut version = |name: &str| fields.next()?.strip_prefix(name)?.parse::<u64>().ok();
-        let (current, previous) = (version("current=")?, version("previous=")?);
-        let before = if has_before { version("before=")? } else { 0 };
-        let some = |version| if version == 0 { None } else { Some(version) };
-        let read = Self { current: some(current), previous: some(previous), before: some(before) };
-        (read.encode() == bytes).then_some(read)
+    pub fn decode(file: &[u8]) -> Result<Self, FormatError> {
+        FORMAT.decode_json(file)
     }
 }
 
@@ -97,11 +85,11 @@ mod tests {
             let active = ActiveRecord { current, previous, before };
             let mut bytes = active.encode();
             prop_assert!(bytes.len() <= ACTIVE_BYTES_MAX);
-            prop_assert_eq!(ActiveRecord::decode(&bytes), Some(active));
-            prop_assert_eq!(ActiveRecord::decode(&bytes[..at.index(bytes.len())]), None);
-            prop_assert_eq!(ActiveRecord::decode(&noise), None);
+            prop_assert_eq!(ActiveRecord::decode(&bytes), Ok(active));
+            prop_assert_eq!(ActiveRecord::decode(&bytes[..at.index(bytes.len())]), Err(FormatError::Damaged));
+            prop_assert_eq!(ActiveRecord::decode(&noise), Err(FormatError::Damaged));
             *at.get_mut(&mut bytes) ^= flip;
-            prop_assert_eq!(ActiveRecord::decode(&bytes), None);
+            prop_assert_eq!(ActiveRecord::decode(&bytes), Err(FormatError::Damaged));
         }
     }
 
@@ -127,7 +115,7 @@ mod tests {
         // Each version appears once, and only versions that may be needed are kept.
         assert_eq!(one.with(2).with(1), ActiveRecord { current: Some(1), previous: Some(2), before: None });
         assert!(three.pins(3) && three.pins(2) && !three.pins(1));
-        let written = b"tidegate-model 1 current=2 previous=1 crc=";
-        assert!(two.encode().starts_with(written), "a gateway of the version before reads it");
+        let written = FORMAT.encode(br#"{"current":2,"previous":1,"before":null}"#);
+        assert_eq!(ActiveRecord::decode(&written), Ok(two), "every later release must read it");
     }
 }

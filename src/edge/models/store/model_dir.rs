@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use super::active::{ACTIVE_BYTES_MAX, ActiveRecord};
 use super::disk::{self, Disk, NEW};
+use tidegate_common::sys::files;
 use tidegate_fleet::index::{ChunkIndex, INDEX_BYTES_MAX};
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest};
 
@@ -30,6 +31,8 @@ pub const INDEX: &str = "index";
 pub const MANIFEST: &str = "manifest";
 /// Name of the file that records a model's active version and rollback history.
 pub const ACTIVE: &str = "active";
+const QUARANTINED_ACTIVE: &str = "active.quarantined-1";
+const QUARANTINED_BYTES_MAX: usize = 64 << 10;
 const PARTIAL: &str = "partial-";
 const REMOVING: &str = "removing-";
 
@@ -81,8 +84,7 @@ impl ModelDir {
             } else if let Some(version) = name.strip_prefix(PARTIAL).and_then(version) {
                 model_dir.partials.insert(version, read_version_dir(disk, &path, DATA)?);
             } else if name == ACTIVE {
-                let bytes = disk::read(disk, &path, ACTIVE_BYTES_MAX)?;
-                model_dir.record = bytes.and_then(|bytes| ActiveRecord::decode(&bytes));
+                model_dir.record = read_active(disk, &path)?;
             } else if name == CURRENT {
                 model_dir.link = disk.read_link(&path).ok();
             } else if name == SHADOW {
@@ -132,6 +134,18 @@ impl ModelDir {
             self.set_link(disk, CURRENT, target.as_deref())?;
         }
         disk.sync_dir(&self.dir)
+    }
+
+    /// Keeps a copy of a record that cannot be used, before [`Self::set_active`] replaces it.
+    ///
+    /// A rename would not do: after a crash, the missing record would deactivate the model.
+    pub fn quarantine_unusable_record<D: Disk>(&self, disk: &D) {
+        if self.record.is_none()
+            && let Ok(Some(file)) = disk::read(disk, &self.dir.join(ACTIVE), QUARANTINED_BYTES_MAX)
+            && let Err(error) = disk::replace(disk, &self.dir, QUARANTINED_ACTIVE, &file)
+        {
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot keep the damaged record of the active model");
+        }
     }
 
     /// Points the `shadow` symlink at a version, or removes it.
@@ -190,6 +204,15 @@ pub fn manifest<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<u8>> {
 
 fn version(name: &str) -> Option<u64> {
     name.parse().ok().filter(|version: &u64| *version > 0 && version.to_string() == name)
+}
+
+/// Reads the record of the active version. Returns `None` if it is damaged, or on a bad sector.
+fn read_active<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<ActiveRecord>> {
+    match disk::read(disk, path, ACTIVE_BYTES_MAX) {
+        Ok(file) => Ok(file.and_then(|file| ActiveRecord::decode(&file).ok())),
+        Err(error) if files::is_bad_sector(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 fn read_version_dir<D: Disk>(disk: &D, dir: &Path, model: &str) -> io::Result<VersionDir> {

@@ -59,6 +59,7 @@ impl<D: Disk> ModelStore<D> {
             let model_dir = store.model_dir(&name)?;
             model_dir.remove_leftovers(&store.disk).with_path(&model_dir.dir)?;
             let (active, findings) = check_active(&name, &model_dir);
+            model_dir.quarantine_unusable_record(&store.disk);
             model_dir.set_active(&store.disk, active).with_path(&model_dir.dir)?;
             found.extend(findings);
         }

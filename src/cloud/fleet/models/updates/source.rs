@@ -87,7 +87,7 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
     let tls = tls::web(ca_file).map_err(|e| unreachable(format!("{e}; check models.ca_file")))?;
     let agent: Agent = Agent::config_builder()
         .tls_config(tls)
-        .proxy(ProxyRule::of_process().for_ureq(url).map_err(unreachable)?)
+        .proxy(ProxyRule::of_process().for_ureq(url).map_err(|e| unreachable(e.to_string()))?)
         .https_only(true)
         .max_redirects(0)
         .http_status_as_error(false)

@@ -265,9 +265,8 @@ fn missing_or_damaged_sink_state_is_rebuilt_from_the_files() {
 fn file_sink_refuses_state_file_of_another_version_and_suggests_removal() {
     let lane = LaneFixture::new();
     lane.store(1);
-    let checked = b"\x02\0\0\0{}";
-    fs::write(lane.path("state"), [b"TGSTATE1", &crc32fast::hash(checked).to_le_bytes()[..], checked].concat())
-        .unwrap();
+    let later = tidegate_common::sys::state_file::StateFormat::new("file-sink", 2, 0);
+    fs::write(lane.path("state"), later.encode(b"{}\n")).unwrap();
     let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
     assert!(error.contains("another version") && error.contains("remove it"), "{error}");
 }

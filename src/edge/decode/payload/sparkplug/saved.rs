@@ -10,10 +10,11 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::births::{BYTES_MAX, Birth, Births, Definition, Node};
+use tidegate_common::sys::state_file::{ReadError, StateFormat};
 use tidegate_common::sys::{files, quarantine};
 
-/// Maximum size of a file of saved Sparkplug birth messages. JSON escaping can expand each byte of a name to six.
-const FILE_BYTES_MAX: u64 = 6 * BYTES_MAX as u64;
+/// JSON escaping can expand each byte of a name to six.
+const FORMAT: StateFormat = StateFormat::new("sparkplug-births", 1, 6 * BYTES_MAX as u64);
 
 #[derive(Serialize, Deserialize)]
 struct NodeFile<Text, Definitions> {
@@ -34,14 +35,15 @@ impl SavedBirths {
         let mut saved = Self { dir, nodes: HashMap::new() };
         let paths = fs::read_dir(&saved.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         for path in paths.filter(|path| !quarantine::is_quarantined(path)) {
-            match read(&path).filter(|(key, _)| saved.path(key) == path) {
-                Some((key, node)) => {
+            match read(&path) {
+                Ok(Some((key, node))) if saved.path(&key) == path => {
                     births.change(&key, |empty| *empty = node.clone());
                     saved.nodes.insert(key, Arc::new(node));
                 }
                 // A power cut has left this temporary file. If it stays, it only takes space.
-                None if path.extension().is_some_and(|extension| extension == "new") => _ = fs::remove_file(&path),
-                None => quarantine::keep(&path, "it is unreadable, damaged or of another version"),
+                _ if path.extension().is_some_and(|extension| extension == "new") => _ = fs::remove_file(&path),
+                Ok(_) => quarantine::keep(&path, "its name does not fit its content"),
+                Err(error) => quarantine::keep(&path, error),
             }
         }
         saved
@@ -60,7 +62,7 @@ impl SavedBirths {
         for (key, node) in nodes {
             let births = node.births().map(|(device, birth)| (device, birth.definitions())).collect();
             let file = NodeFile { key: key.as_str(), owner: node.owner.as_str(), session: node.session, births };
-            let bytes = serde_json::to_vec(&file)?;
+            let bytes = FORMAT.encode_json(&file);
             files::create_dir_durable(&self.dir)?;
             files::replace(&self.path(&key), &bytes)?;
             written += bytes.len();
@@ -74,13 +76,13 @@ impl SavedBirths {
     }
 }
 
-fn read(path: &Path) -> Option<(String, Node)> {
-    let bytes = files::read_at_most(path, FILE_BYTES_MAX).ok()??;
-    let file: NodeFile<String, Vec<Definition>> = serde_json::from_slice(&bytes).ok()?;
+fn read(path: &Path) -> Result<Option<(String, Node)>, ReadError> {
+    let Some(file) = FORMAT.read::<NodeFile<String, Vec<Definition>>>(path)? else { return Ok(None) };
     let mut node = Node::default();
-    (node.owner, node.session) = (file.owner, file.session);
+    node.owner = file.owner;
+    node.session = file.session;
     for (device, definitions) in file.births {
         node.set(&device, Some(Arc::new(Birth::new(definitions))));
     }
-    Some((file.key, node))
+    Ok(Some((file.key, node)))
 }

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use tidegate_common::sys::state_file::StateFormat;
 
 fn any_failure() -> impl Strategy<Value = Option<Failure>> {
     let failure =
@@ -69,21 +70,15 @@ proptest! {
     fn trial_record_decoder_never_panics_on_random_bytes(noise in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(TrialRecord::decode(&noise).is_err());
         // Garbage with a valid checksum, as a buggy program might write.
-        let mut bytes = [&MAGIC[..], &[VERSION], &noise].concat();
-        let crc = crc32fast::hash(&bytes);
-        bytes.extend_from_slice(&crc.to_le_bytes());
-        let _ = TrialRecord::decode(&bytes);
+        let _ = TrialRecord::decode(&FORMAT.encode(&noise));
     }
 }
 
 #[test]
 fn trial_record_of_newer_version_fails_with_version_error() {
-    for version in [1, 2, VERSION + 1] {
-        let mut bytes = TrialRecord::default().encode();
-        bytes.truncate(bytes.len() - 4);
-        bytes[MAGIC.len()] = version;
-        let crc = crc32fast::hash(&bytes);
-        bytes.extend_from_slice(&crc.to_le_bytes());
+    let current = TrialRecord::default().encode();
+    for version in [2, u32::MAX] {
+        let bytes = StateFormat::new("trial", version, 0).encode(FORMAT.decode(&current).unwrap());
         assert_eq!(TrialRecord::decode(&bytes), Err(RecordError::Version(version)));
         assert!(RecordError::Version(version).to_string().ends_with("push the document again"));
     }
@@ -127,7 +122,7 @@ fn golden_trial_record_round_trips() {
     record.report(8.into(), Outcome::Refused, Some(Failure::new(ConfigFailureReason::Invalid, "line 3")));
     let epoch = "0000000000000000";
     let golden = format!(
-        "54475452 03 {epoch} 0700000000000000 02 {} {epoch} 0900000000000000 01 {epoch} 0900000000000000 01 {} \
+        "{epoch} 0700000000000000 02 {} {epoch} 0900000000000000 01 {epoch} 0900000000000000 01 {} \
          01 01 02 03 01 084c010000000000 01 00 0300 646e73 0200000000000000 0000000000000000 \
          01 0100000000000000 {epoch} 0800000000000000 02 01 07 0600 6c696e652033 \
          01 0100000000000000 {epoch} 0800000000000000 02 01 07 0600 6c696e652033 00 0000000000000000 00",
@@ -135,10 +130,9 @@ fn golden_trial_record_round_trips() {
         "cd".repeat(32)
     );
     let hex: Vec<u8> = golden.bytes().filter(|b| *b != b' ').collect();
-    let mut bytes: Vec<u8> =
+    let body: Vec<u8> =
         hex.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect();
-    let crc = crc32fast::hash(&bytes);
-    bytes.extend_from_slice(&crc.to_le_bytes());
+    let bytes = StateFormat::new("trial", 1, 0).encode(&body);
     assert_eq!(record.encode(), bytes);
     assert_eq!(TrialRecord::decode(&bytes), Ok(record));
 }

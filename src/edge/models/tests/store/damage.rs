@@ -74,6 +74,7 @@ fn model_store_recovers_active_version_when_its_state_file_is_corrupted() {
     sim.damage(&Path::new(DIR).join("anomaly/active"), 25);
     let (mut store, found) = restart(&sim);
     assert_eq!(found, [StartupFinding::RecordDamaged { name: name(), now: Some(2) }]);
+    assert!(!sim.look(&Path::new(DIR).join("anomaly/active.quarantined-1")).unwrap().is_empty());
     assert_eq!(sim.look(&store.current_path(&name())).unwrap(), family[1].file);
     assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NoPreviousVersion { .. })));
     assert_eq!(restart(&sim).1, []);
