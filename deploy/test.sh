@@ -11,12 +11,13 @@ usage: deploy/test.sh [--all | --pulsar | --install] [NAME …] [OPTION OF cargo
 Runs the tests that need only Rust and protoc, with short property tests and campaigns. The others are reported as
 skipped. NAME selects the tests whose path contains it.
 
-  --all       full sizes, and also the tests with Pulsar, databases, other clients, browsers and virtual machines.
+  --all       the sizes of CI, and also the tests with Pulsar, databases, other clients, browsers and virtual machines.
               Without NAME, a chosen set also runs on the oldest and the newest supported Pulsar,
               and deploy/check-console.sh checks the console's scripts.
   --pulsar    the end-to-end tests of --all, on a real Pulsar instead of the embedded broker
   --install   only install what --all needs
 
+  TIDEGATE_TEST_FULL_SIZES=1                    with --all: longer end-to-end tests, as at night
   TIDEGATE_TEST_PULSAR_VERSION=3.0.7            the version for --pulsar
   TIDEGATE_TEST_PULSAR_VERSIONS="3.0.7 4.2.4"   the versions for the chosen set
   TIDEGATE_TEST_BESIDE=COMMAND                  runs beside the tests at low priority, and must succeed too
@@ -25,8 +26,8 @@ HELP
 
 # Campaign sizes without --all. A variable that is already set keeps its value.
 readonly SHORT_SIZES=(
-  PROPTEST_CASES=32 TIDEGATE_TEST_FUZZ_CASES=4000 TIDEGATE_TEST_MODEL_RUNS=1000 TIDEGATE_TEST_COPY_RUNS=2
-  TIDEGATE_TEST_KILL_ROUNDS=4 TIDEGATE_TEST_FULL_ROUNDS=3 TIDEGATE_TEST_DAMAGE=30 TIDEGATE_TEST_FLEET=20
+  PROPTEST_CASES=32 TIDEGATE_TEST_FUZZ_CASES=4000 TIDEGATE_TEST_COPY_RUNS=2
+  TIDEGATE_TEST_KILL_ROUNDS=4 TIDEGATE_TEST_FULL_ROUNDS=3 TIDEGATE_TEST_DAMAGE=30
 )
 # Most tests wait for servers more than they work. With --all, Pulsar's JVMs need their share of the processors.
 declare -rA TESTS_PER_CPU=([quick]=5 [all]=3 [pulsar]=3)

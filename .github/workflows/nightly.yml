@@ -30,6 +30,8 @@ jobs:
             run: deploy/examples/anomaly/run.sh --quick
           - name: End-to-end tests on Pulsar
             run: deploy/test.sh --pulsar --profile campaign --test-threads 3
+          - name: All tests with full sizes
+            run: TIDEGATE_TEST_FULL_SIZES=1 deploy/test.sh --all --profile campaign
           - name: Property tests
             run: PROPTEST_CASES=5000 deploy/test.sh --profile campaign --filterset 'kind(lib)'
           - name: Modbus histories

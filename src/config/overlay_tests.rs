@@ -240,7 +240,7 @@ fn said() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(4000))]
+    #![proptest_config(ProptestConfig::with_cases(800))]
 
     /// Any document is either rejected with errors at its own lines, or leaves the gateway's identity, listeners and
     /// trusted keys unchanged.

@@ -11,13 +11,16 @@ use tidegate_common::sys::clock::Clock;
 use super::contiguity::send_unreadable;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
-use crate::support::eventually;
 use crate::support::files::read_events;
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::s3::S3;
+use crate::support::{eventually, size};
 
 const ROUNDS: u64 = 6;
-const EVENTS: u64 = 5_000;
+
+fn events_per_round() -> u64 {
+    size(1000, 5000)
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and Maven"]
@@ -31,23 +34,25 @@ async fn bucket_stores_each_event_once_across_cloud_and_server_kills() {
     let mut cloud = Cloud::start_with(&broker, "bucket", &["telemetry"], dir.path(), &keys);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
     let mut gateway = LaneProducer::connect(&broker, "bucket", "telemetry").await;
+    let events = events_per_round();
     for round in 0..ROUNDS {
-        for seq in round * EVENTS + 1..=(round + 1) * EVENTS {
+        for seq in round * events + 1..=(round + 1) * events {
             gateway.send("press-1.00ff00ff00ff00ff.telemetry", seq).await;
         }
-        gateway.flush().await;
         if round % 2 == 0 {
-            // The lane continues without the bucket and reports the problem.
+            // The lane continues without the bucket and reports the problem. The last batches come after the kill.
             server.kill9();
+            gateway.flush().await;
             cloud.wait_for("/v1/status", |status| status["lanes"][0]["problems"]["bucket"].is_object());
             assert_eq!(cloud.get("/v1/status").unwrap()["ready"], true);
             server.restart();
         } else {
+            gateway.flush().await;
             cloud.kill9();
             cloud.restart();
         }
     }
-    cloud.wait_delivered((ROUNDS * EVENTS) as usize);
+    cloud.wait_delivered((ROUNDS * events) as usize);
     // A file may be renamed while the directory is read.
     let left = || (read_events(&cloud.events).map_or(usize::MAX, |left| left.len()), cloud.get("/v1/status"));
     eventually("everything to be in the bucket", Duration::from_secs(60), left, |(left, _)| *left == 0).await;
@@ -55,7 +60,7 @@ async fn bucket_stores_each_event_once_across_cloud_and_server_kills() {
 
     let stored = read_events(&server.objects()).unwrap();
     let ids: HashSet<_> = stored.iter().map(|event| &event.id).collect();
-    assert_eq!((stored.len() as u64, ids.len() as u64), (ROUNDS * EVENTS, ROUNDS * EVENTS));
+    assert_eq!((stored.len() as u64, ids.len() as u64), (ROUNDS * events, ROUNDS * events));
     let day = std::fs::read_dir(server.objects().join("plant-7/telemetry")).unwrap().next().unwrap().unwrap();
     assert!(day.file_name().to_string_lossy().starts_with("20"), "{day:?}");
 }
@@ -80,18 +85,20 @@ async fn processes_share_a_bucket_and_store_each_event_once_through_kills_and_pa
     let (broker, server, dir) = (Broker::shared(), S3::start(), tempfile::tempdir().unwrap());
     let mut clouds: [Cloud; 3] = start_sharing(&broker, &server, "shared-bucket", dir.path());
     let mut gateway = LaneProducer::connect(&broker, "shared-bucket", "telemetry").await;
+    let events = events_per_round();
     for round in 0..ROUNDS {
         // The number selects the partition, so each of these gateways has one to itself.
-        for n in round * EVENTS + 1..=(round + 1) * EVENTS {
+        for n in round * events + 1..=(round + 1) * events {
             gateway.send(&format!("press-{}.00ff00ff00ff00ff.telemetry", n % u64::from(PARTITIONS)), n).await;
         }
         gateway.flush().await;
         let cloud = &mut clouds[round as usize % 3];
         match round {
             0 => {
-                clouds.iter_mut().for_each(|cloud| _ = cloud.wait_delivered(EVENTS as usize));
+                clouds.iter_mut().for_each(|cloud| _ = cloud.wait_delivered(events as usize));
                 let elsewhere = |cloud: &Cloud| cloud.get("/v1/status").unwrap()["lanes"][0]["elsewhere"].as_u64();
-                assert_eq!(clouds.iter().filter_map(elsewhere).max(), Some(3));
+                let most = || clouds.iter().filter_map(elsewhere).max();
+                eventually("the partitions to be shared", Duration::from_secs(60), most, |most| *most == Some(3)).await;
             }
             1 | 4 => {
                 cloud.signal("STOP");
@@ -107,12 +114,12 @@ async fn processes_share_a_bucket_and_store_each_event_once_through_kills_and_pa
         }
     }
     for cloud in &mut clouds {
-        cloud.wait_delivered((ROUNDS * EVENTS) as usize);
+        cloud.wait_delivered((ROUNDS * events) as usize);
     }
     clouds.iter_mut().for_each(Cloud::stop);
     let stored = read_events(&server.objects().join("plant-7/telemetry")).unwrap();
     let ids: HashSet<_> = stored.iter().map(|event| &event.id).collect();
-    assert_eq!((stored.len() as u64, ids.len() as u64), (ROUNDS * EVENTS, ROUNDS * EVENTS));
+    assert_eq!((stored.len() as u64, ids.len() as u64), (ROUNDS * events, ROUNDS * events));
 }
 
 #[tokio::test(flavor = "multi_thread")]

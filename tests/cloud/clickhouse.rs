@@ -4,6 +4,7 @@ use crate::support::broker::Broker;
 use crate::support::clickhouse::ClickHouse;
 use crate::support::cloud::Cloud;
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
+use crate::support::size;
 
 const GATEWAYS: [&str; 3] = ["press-1", "press-2", "oven"];
 
@@ -60,7 +61,8 @@ async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
     let mut cloud = Cloud::start_with(&broker, "clickhouse", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
     let mut gateway = LaneProducer::connect(&broker, "clickhouse", "telemetry").await;
-    for round in 0..6 {
+    let rounds = size(2, 6);
+    for round in 0..rounds {
         send(&mut gateway, round * 1000 + 1..round * 1000 + 1001).await;
         let some = 3000 * round + 1000;
         cloud.wait_for("/v1/audit?sink=clickhouse", |audit| audit["totals"]["delivered"].as_u64() > Some(some));
@@ -72,14 +74,16 @@ async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
             cloud.restart();
         }
     }
-    database.sql("alter table events add constraint no_seventh check seq < 6000 or seq % 100 != 7");
-    send(&mut gateway, 6001..6201).await;
+    let last = rounds * 1000;
+    database.sql(&format!("alter table events add constraint no_seventh check seq < {last} or seq % 100 != 7"));
+    send(&mut gateway, last + 1..last + 201).await;
     // Unpaired surrogates, which JSON allows but UTF-8 cannot represent, are repaired. So is the number.
     for (seq, data) in [(1, r#""\ud83d""#), (2, r#""\ud83e!""#), (3, r#"{"n":1e400}"#)] {
         gateway.send_data("odd.00ff00ff00ff00ff.telemetry", seq, data).await;
     }
     gateway.flush().await;
-    let audit = cloud.wait_delivered_to("clickhouse", 3 * 6201);
+    let sent = 3 * (last as usize + 201);
+    let audit = cloud.wait_delivered_to("clickhouse", sent);
     assert_eq!(
         (&audit["totals"]["missing"], &audit["totals"]["order_violations"]),
         (&0.into(), &0.into()),
@@ -88,11 +92,12 @@ async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
 
     // Each row's data matches its key.
     let whole = "select count(), uniqExact(gateway, seq), sum(JSONExtractFloat(data, 'n') = seq), uniqExact(device) from events final";
-    assert_eq!(database.sql(whole), "18597\t18597\t18594\t1");
+    let rows = sent - 6;
+    assert_eq!(database.sql(whole), format!("{rows}\t{rows}\t{}\t1", rows - 3));
     let aside = "select count(), countIf(reason like '%no_seventh%') from events_rejected final";
     assert_eq!(database.sql(aside), "6\t6");
     let account = "select sum(delivered), sum(missing) from events_streams final";
-    assert_eq!(database.sql(account), "18603\t0");
+    assert_eq!(database.sql(account), format!("{sent}\t0"));
     cloud.stop();
     assert_eq!(broker.backlog("clickhouse/telemetry/telemetry", "tidegate-cloud-clickhouse"), 0);
 }

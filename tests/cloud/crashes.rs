@@ -38,7 +38,7 @@ impl SentEvents {
     }
 
     /// Checks the files and the audit against the sent events.
-    fn check(&self, cloud: &Cloud, lane: &str) {
+    fn check(&self, cloud: &mut Cloud, lane: &str) {
         let mut found: BTreeMap<(String, u64), u32> = BTreeMap::new();
         let mut last: BTreeMap<(String, u64), u64> = BTreeMap::new();
         for ((stream, seq), line) in cloud.stored(lane) {
@@ -70,8 +70,11 @@ impl SentEvents {
         assert_eq!(database.sql(&format!("select count(*) from {table}")), expected.len().to_string());
     }
 
-    fn check_audit(&self, cloud: &Cloud, asked: &str) {
-        let audit = cloud.get(&format!("/v1/audit?{asked}")).unwrap();
+    fn check_audit(&self, cloud: &mut Cloud, asked: &str) {
+        // The last duplicate may be counted after the last event.
+        let has_all =
+            |audit: &serde_json::Value| audit["totals"]["duplicates_removed"].as_u64() >= Some(self.duplicates);
+        let audit = cloud.wait_for(&format!("/v1/audit?{asked}"), has_all);
         assert_eq!(audit["totals"]["delivered"], self.count(), "{audit:#}");
         assert_eq!(audit["totals"]["duplicates_removed"], self.duplicates, "{audit:#}");
         assert_eq!(audit["totals"]["order_violations"], 0, "{audit:#}");
@@ -80,7 +83,8 @@ impl SentEvents {
             let name = [&stream["gateway"], &run["run"], &stream["lane"]].map(|part| part.as_str().unwrap()).join(".");
             let seqs = &self.events[&name];
             let last = *seqs.last().unwrap();
-            let gaps: Vec<[u64; 2]> = (1..last).filter(|seq| !seqs.contains(seq)).map(|seq| [seq, seq]).collect();
+            let gaps: Vec<[u64; 2]> =
+                (1..last).filter(|seq| seqs.binary_search(seq).is_err()).map(|seq| [seq, seq]).collect();
             assert_eq!(stream["missing"], gaps.len(), "{stream:#}");
             assert_eq!(run["missing_ranges"], serde_json::json!(gaps[..gaps.len().min(16)]), "{stream:#}");
             assert_eq!((&stream["first"], &stream["last"]), (&seqs[0].into(), &last.into()), "{stream:#}");
@@ -172,8 +176,8 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     }
     cloud.wait_delivered(sent.count());
     cloud.wait_delivered_to("postgres", sent.count());
-    sent.check(&cloud, "telemetry");
-    sent.check_audit(&cloud, "sink=postgres");
+    sent.check(&mut cloud, "telemetry");
+    sent.check_audit(&mut cloud, "sink=postgres");
     sent.check_table(&database, "events", |_| false);
 
     println!("stopping in order");
@@ -194,8 +198,8 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     database.restart();
     cloud.wait_delivered(sent.count());
     cloud.wait_delivered_to("postgres", sent.count());
-    sent.check(&cloud, "telemetry");
-    sent.check_audit(&cloud, "sink=postgres");
+    sent.check(&mut cloud, "telemetry");
+    sent.check_audit(&mut cloud, "sink=postgres");
 
     println!("what the database refuses is kept aside");
     sent.check_table(&database, "events", |seq| seq > 6000 && seq % 100 == 7);
@@ -310,8 +314,7 @@ async fn failing_cloud_lane_acknowledges_nothing_and_spares_other_lanes() {
     let mut heard = listener.events(good.events[stream].len());
     heard.sort_unstable(); // partitions come in any order
     assert_eq!(heard, good.events[stream], "duplicates are not shown, nor other gateways");
-    let ready = cloud.get("/readyz").unwrap();
-    assert!(ready["detail"].to_string().contains("state"), "{ready}");
+    cloud.wait_for("/readyz", |ready| ready["detail"].to_string().contains("state"));
     assert_eq!(cloud.get("/healthz").unwrap()["status"], "alive");
     // The backlog counts entries.
     assert!(broker.backlog(BAD, SUBSCRIPTION) * BATCH >= bad.count() as u64);
@@ -320,8 +323,8 @@ async fn failing_cloud_lane_acknowledges_nothing_and_spares_other_lanes() {
     fs::remove_dir(cloud.events.join("bad/state.new")).unwrap();
     cloud.wait_for("/v1/audit?lane=bad", |audit| audit["totals"]["delivered"] == bad.count());
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
-    bad.check(&cloud, "bad");
-    good.check(&cloud, "good");
+    bad.check(&mut cloud, "bad");
+    good.check(&mut cloud, "good");
 
     // An event from a foreign producer is stored with whatever attributes it has.
     let foreign = Message { payload: b"hello".to_vec(), ..Message::default() };

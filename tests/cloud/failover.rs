@@ -20,17 +20,13 @@ use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Running, Tidegate, run};
 use crate::support::random::Random;
-use crate::support::{eventually, setup};
+use crate::support::{eventually, setting, setup, size, wait_for_count};
 use tidegate_pulsar::murmur;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
-const EVENTS_IN_CI: u64 = 200_000;
-
 /// Events in one request.
 const BATCH: u64 = 1000;
-
-const FAULTS_IN_CI: u64 = 7;
 
 const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
 
@@ -120,8 +116,8 @@ fn disturb(kind: u64, cloud: &mut Cloud, broker: &Broker, database: &mut Postgre
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
-    let faults = crate::support::setting("TIDEGATE_TEST_SHARED_FAULTS", FAULTS_IN_CI);
-    let portion = crate::support::setting("TIDEGATE_TEST_SHARED_EVENTS", EVENTS_IN_CI).div_ceil(4 * (faults + 1));
+    let faults = setting("TIDEGATE_TEST_SHARED_FAULTS", size(5, 7));
+    let portion = setting("TIDEGATE_TEST_SHARED_EVENTS", size(60_000, 200_000)).div_ceil(4 * (faults + 1));
     let (events, mut random, dir) =
         (4 * portion * (faults + 1), Random::from_environment(), tempfile::tempdir().unwrap());
     let (broker, mut database) = (Broker::start(), Postgres::start());
@@ -145,7 +141,10 @@ fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
             kind.into_iter().for_each(|kind| disturb(kind, cloud, &broker, &mut database, away));
         });
         if round == 0 {
-            clouds.iter_mut().for_each(|cloud| drop(cloud.wait_delivered(4 * portion as usize)));
+            for cloud in &mut clouds {
+                cloud.wait_delivered(4 * portion as usize);
+                wait_for_count("stored events", portion - 1, || stored_by(cloud) as u64);
+            }
             assert_eq!(clouds.each_ref().map(stored_by), [portion as f64; 4]);
         }
     }

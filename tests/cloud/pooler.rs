@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::process::Output;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
@@ -70,10 +71,10 @@ async fn sink_behind_transaction_pooler_stores_each_event_once_across_restarts()
     let left = "select (select count(*) from pg_prepared_statements), current_setting('lock_timeout'), \
         (select count(*) from pg_locks where locktype = 'advisory'), \
         (select count(*) from pg_class where relpersistence = 't')";
-    for _ in 0..4 {
-        let answer = database.command("psql").args([&pooler.url(), "-XAtc", left]).output().unwrap();
-        assert_eq!(String::from_utf8_lossy(&answer.stdout), "0|0|0|0\n", "{answer:?}");
-    }
+    let ask = || database.command("psql").args([&pooler.url(), "-XAtc", left]).output().unwrap();
+    // A transaction of the sink may be in flight. Four answers in a row come from both connections of the pool.
+    let are_clean = |answers: &[Output; 4]| answers.iter().all(|answer| answer.stdout == b"0|0|0|0\n");
+    eventually("clean connections", WITHIN, || std::array::from_fn(|_| ask()), are_clean).await;
 }
 
 #[test]

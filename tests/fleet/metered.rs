@@ -25,7 +25,8 @@ async fn metered_gateway_stays_online_and_sends_lingering_events_for_a_trial_and
     let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
     let mut site = Site::with_cloud(broker, "metered", CloudOptions::default());
     site.wait_ready(0);
-    site.add_gateway("press-7", "60s", "");
+    // The second trial waits for devices for three quarters of this time.
+    site.add_gateway("press-7", "20s", "");
     site.wait(0, "/v1/gateways/press-7", |gateway| {
         gateway["present"] == true && gateway["heartbeat_interval_s"] == 300
     });

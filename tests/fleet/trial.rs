@@ -41,11 +41,12 @@ impl Site {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
 async fn gateway_loses_no_events_while_committing_and_reverting_pushed_documents() {
-    let mut site = start_site("trial-kept", "6s", "").await;
+    let mut site = start_site("trial-kept", "8s", "").await;
     let device = site.gateways[0].device();
     let two = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"telemetry\"\n[log]\nlevel = \"debug\"\n";
     let good = site.push_document(two).await;
     assert_eq!(site.outcome(good).await, (Outcome::Committed, String::new(), String::new()));
+    site.gateways[0].wait_status("to show the outcome", |status| status["downlink"]["last"].is_object());
     let status = site.gateways[0].downlink_status();
     assert_eq!((status["committed"]["number"].as_u64(), status["committed"]["version"].as_u64()), (Some(1), Some(1)));
     assert_eq!((status["last"]["outcome"].as_str(), status["trial"].is_null()), (Some("committed"), true), "{status}");
@@ -182,8 +183,8 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
 async fn pushed_document_is_committed_only_if_health_command_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let flag = dir.path().join("healthy");
-    let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\nhealth_timeout = \"1s\"\n");
-    let mut site = start_site("trial-health", "4s", &health).await;
+    let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\nhealth_timeout = \"4s\"\n");
+    let mut site = start_site("trial-health", "8s", &health).await;
     let sick = site.push_document("[uplink]\nbatch_events = 11\n").await;
     let (outcome, reason, detail) = site.outcome(sick).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "unhealthy"), "{detail}");

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use crate::support::mqtt_mutator::{self, Case, case};
 use crate::support::random::Random;
-use crate::support::setting;
+use crate::support::{setting, size};
 use bytes::BytesMut;
 use mqtt_protocol_core::mqtt::Arc as CrateArc;
 use mqtt_protocol_core::mqtt::packet::{v3_1_1, v5_0};
@@ -17,7 +17,7 @@ use tidegate_mqtt::packet::{Decoder, Packet, PacketError, Properties, Publish, Q
 /// Packet size limit, smaller than the declared length of some mutated packets.
 const MAX_PACKET: u32 = 4_096;
 
-/// Number of distinct protocol rules that 100,000 cases must violate; nearly all of them.
+/// Number of distinct protocol rules that 20,000 cases must violate.
 const RULES: usize = 40;
 
 /// Result of decoding a client's input, with the raw bytes of each packet.
@@ -45,7 +45,8 @@ impl Drop for CaseGuard {
 #[test]
 fn mqtt_parser_rejects_fuzzed_packets_or_decodes_them_to_valid_ones() {
     let seed = Random::from_environment().seed();
-    let (first, cases) = (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", 200_000));
+    let (first, cases) =
+        (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", size(20_000, 200_000)));
     let begun = Instant::now();
     let (mut accepted, mut refused, mut reasons) = (0u64, 0u64, std::collections::BTreeMap::new());
     for number in first..first + cases {
@@ -64,7 +65,7 @@ fn mqtt_parser_rejects_fuzzed_packets_or_decodes_them_to_valid_ones() {
     for ((reason, what), count) in &reasons {
         println!("{reason:#04x} {count:>9} {what}");
     }
-    assert!(cases < 100_000 || reasons.len() >= RULES, "the mutator reaches only {} rules", reasons.len());
+    assert!(cases < 20_000 || reasons.len() >= RULES, "the mutator reaches only {} rules", reasons.len());
     assert!(cases < 10_000 || (accepted > cases / 2 && refused > cases / 2), "the mutator misses its aim");
 }
 

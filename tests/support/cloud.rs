@@ -10,10 +10,12 @@ use serde_json::Value;
 use super::broker::Broker;
 use super::joining::{Admission, start_cloud};
 use super::lane_producer::PARTITIONS;
-use super::process::Tidegate;
+use super::process::{Tidegate, pause_since};
 
 /// Shutdown timeout, longer than the process's own.
 const STOP_MAX: Duration = Duration::from_secs(30);
+/// Timeout for a state of the API. Only a hang exceeds it.
+const PATIENCE: Duration = Duration::from_secs(90);
 
 /// A running cloud process. Its configuration and log are in the given directory, its output in `events`.
 pub struct Cloud {
@@ -132,16 +134,16 @@ impl Cloud {
 
     /// Waits until the JSON at `path` satisfies `wanted`.
     pub fn wait_for(&mut self, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        let end = Instant::now() + Duration::from_secs(90);
+        let begun = Instant::now();
         loop {
             match self.get(path) {
                 Some(value) if wanted(&value) => return value,
                 answer => {
-                    assert!(Instant::now() < end, "{path} still answers {answer:#?}\n{}", self.process.log_tail())
+                    assert!(begun.elapsed() < PATIENCE, "{path} still answers {answer:#?}\n{}", self.process.log_tail())
                 }
             }
             assert_eq!(self.process.exited(), None, "it ended by itself\n{}", self.process.log_tail());
-            std::thread::sleep(Duration::from_millis(100));
+            std::thread::sleep(pause_since(begun));
         }
     }
 

@@ -78,7 +78,8 @@ pub async fn eventually<S: std::fmt::Debug>(
     }
 }
 
-/// Waits until `count` exceeds `enough`. Within a fixed time, a busy machine might do too little for the test to prove anything.
+/// Waits until `count` exceeds `enough`. Within a fixed time, a busy machine might do too little for the test to prove
+/// anything.
 pub fn wait_for_count(what: &str, enough: u64, count: impl Fn() -> u64) {
     let begun = Instant::now();
     while count() <= enough {
@@ -93,6 +94,11 @@ pub fn setting(name: &str, default: u64) -> u64 {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")),
         Err(_) => default,
     }
+}
+
+/// Returns `short`, or `full` if `TIDEGATE_TEST_FULL_SIZES=1` is set, as it is in the nightly workflow.
+pub fn size<T>(short: T, full: T) -> T {
+    if setting("TIDEGATE_TEST_FULL_SIZES", 0) == 0 { short } else { full }
 }
 
 /// Returns the path in the environment variable `name`, or `default` in the repository. Panics if it does not exist.

@@ -13,7 +13,7 @@ use super::ports::free_port;
 use super::process::output_file;
 
 /// Timeout for a start, a stop or a publisher.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A mosquitto broker that keeps its data across restarts.
 pub struct Mosquitto {

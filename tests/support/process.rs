@@ -191,6 +191,15 @@ impl Tidegate {
         found.unwrap_or_else(|| panic!("no line {line:?} in\n{text}"))
     }
 
+    /// Waits until that metric has the value `wanted`. A process may count something after it has answered.
+    pub fn wait_metric(&self, line: &str, wanted: f64) {
+        let begun = Instant::now();
+        while self.metric(line) != wanted {
+            assert!(begun.elapsed() < Duration::from_secs(60), "{line} is {}, not {wanted}", self.metric(line));
+            std::thread::sleep(pause_since(begun));
+        }
+    }
+
     /// Waits until GET /readyz answers 200. Panics with the log's tail after `bound`.
     pub fn wait_ready(&mut self, bound: Duration) {
         let url = format!("{}/readyz", self.url());

@@ -58,7 +58,9 @@ impl S3 {
         let mut command = Command::new("java");
         let logging = self.dir.path().join("logback.xml");
         std::fs::write(&logging, "<configuration><root level=\"WARN\"/></configuration>").unwrap();
-        command.arg(format!("-Dlogback.configurationFile={}", logging.display())).arg("-XX:TieredStopAtLevel=1");
+        command.arg(format!("-Dlogback.configurationFile={}", logging.display()));
+        // These options save processor time in a server that lives for seconds.
+        command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
         command.arg("-cp").arg(jars().join("*")).args(["org.gaul.s3proxy.Main", "--properties"]);
         command.arg(self.dir.path().join("properties")).stdin(Stdio::null());
         self.server = Some(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());

@@ -14,8 +14,8 @@ use crate::support::http_devices::{HttpDevices, Plan};
 use crate::support::oracle::{Arrival, judge};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
-use crate::support::setup;
 use crate::support::wait_for_count;
+use crate::support::{setting, setup, size};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
@@ -85,7 +85,7 @@ fn arrives_at(edge: &mut Tidegate, cluster: &str) -> Duration {
 #[test]
 #[ignore = "needs Pulsar"]
 fn each_event_is_stored_once_while_primary_cluster_flaps() {
-    let rounds = crate::support::setting("TIDEGATE_TEST_FAIL_OVERS", 2);
+    let rounds = setting("TIDEGATE_TEST_FAIL_OVERS", size(1, LOSSES.len() as u64));
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     // Replication from the second cluster also goes through the first one's proxy.
@@ -103,7 +103,7 @@ fn each_event_is_stored_once_while_primary_cluster_flaps() {
         url: edge.url(),
         devices: 16,
         events_per_device: u64::MAX,
-        rate: 400,
+        rate: size(100, 400),
         data: Arc::new(counted),
         prefix: "device".into(),
     });

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
-use crate::support::eventually;
 use crate::support::uplink::{InProcessUplink, config};
+use crate::support::{eventually, size};
 use tidegate_config::edge::Compression;
 
 const TOPIC: &str = "telemetry/telemetry";
@@ -18,9 +18,10 @@ async fn uplink_delivers_each_event_once_and_unaltered_with_every_compression_ty
     broker.create_partitioned_topic(&format!("plain/{TOPIC}"), 4);
     let mut config = config(&broker.service_url(), "plain");
     let mut edge = InProcessUplink::start(config.clone());
+    let events = size(2000, 10_000);
     // Pulsar's own client reads all of them in the end.
     for next in [Compression::Lz4, Compression::None, Compression::Zstd] {
-        edge.append(10_000, 50, 200).await;
+        edge.append(events, 50, 200).await;
         eventually(
             "all confirmed",
             Duration::from_secs(60),
@@ -35,7 +36,7 @@ async fn uplink_delivers_each_event_once_and_unaltered_with_every_compression_ty
     }
     edge.disconnect().await;
     let counted = count(&broker.service_url(), &format!("persistent://plain/{TOPIC}"));
-    assert_eq!((counted.messages, counted.distinct, counted.missing), (30_000, 30_000, 0), "{counted:?}");
+    assert_eq!((counted.messages, counted.distinct, counted.missing), (3 * events, 3 * events, 0), "{counted:?}");
     assert_eq!((counted.out_of_order, counted.altered, counted.partitions), (0, 0, 1), "{counted:?}");
     let first = &counted.first;
     let seq = first["properties"]["tg_seq"].as_str().unwrap().parse::<u64>().unwrap();

@@ -74,7 +74,7 @@ async fn silent_uplink_connection_is_detected_and_replaced() {
             e.split_once("received nothing from ")?.1.split_once(" for ")?.1.split_once(" s")?.0.parse().ok()
         });
         // 10 s plus slack for a busy machine; waiting for the batch would add 16 s.
-        seconds.is_some_and(|seconds: u64| seconds < 15)
+        seconds.is_some_and(|seconds: u64| seconds < 22)
     };
     eventually("the silence is noticed", Duration::from_secs(30), || edge.link().last_error, found).await;
     proxy.silence(false);

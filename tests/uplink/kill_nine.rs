@@ -14,10 +14,10 @@ use crate::support::oracle::judge;
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
-use crate::support::{setup, wait_for_count};
+use crate::support::{setting, setup, size, wait_for_count};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
-const ROUNDS_IN_CI: u64 = 20;
+
 const EMBEDDED_ROUNDS_IN_CI: u64 = 4;
 const DEVICES: usize = 16;
 /// Events per second. Without a limit, the devices would leave a restarting Pulsar too little of the processors.
@@ -26,14 +26,14 @@ const RATE: u64 = 300;
 #[test]
 #[ignore = "needs Python"]
 fn acknowledged_events_survive_kills_of_gateway_and_broker() {
-    let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
-    campaign(&Broker::start(), rounds, |round, _| (true, round % 10 == 0));
+    let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS", size(6, 20));
+    campaign(&Broker::start(), rounds, |round, _| (true, round % 10 == 4));
 }
 
 #[test]
 #[ignore = "needs Python"]
 fn gateway_and_embedded_broker_lose_nothing_when_both_are_killed() {
-    let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", EMBEDDED_ROUNDS_IN_CI);
+    let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS", EMBEDDED_ROUNDS_IN_CI);
     campaign(&Broker::embedded(), rounds, |_, random| (random.below(4) > 0, true));
 }
 

@@ -17,13 +17,12 @@ use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
 use crate::support::process::{Tidegate, run};
 use crate::support::random::Random;
-use crate::support::setup;
 use crate::support::tokens::{authentication, token};
 use crate::support::wait_for_count;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
+use crate::support::{setting, setup, size};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
-const FAULTS_IN_CI: u64 = 24;
 
 /// Token lifetime in seconds, longer than any run.
 const A_DAY: u32 = 86_400;
@@ -185,7 +184,8 @@ impl FaultInjector {
 #[test]
 #[ignore = "needs Python"]
 fn events_arrive_once_and_in_order_despite_link_faults() {
-    let faults = crate::support::setting("TIDEGATE_TEST_LINK_FAULTS", FAULTS_IN_CI);
+    let all = ALL.len() as u64;
+    let faults = setting("TIDEGATE_TEST_LINK_FAULTS", size(all, 2 * all));
     let random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     let admin = token("admin", A_DAY);
@@ -201,16 +201,14 @@ fn events_arrive_once_and_in_order_despite_link_faults() {
         url: edge.url(),
         devices: 16,
         events_per_device: u64::MAX,
-        rate: RATE,
+        rate: size(RATE / 3, RATE),
         data: Arc::new(simulated),
         prefix: "device".into(),
     });
-    let longest =
-        1000 * crate::support::setting("TIDEGATE_TEST_LINK_LONGEST_S", if faults > FAULTS_IN_CI { 60 } else { 3 });
+    let longest = 1000 * setting("TIDEGATE_TEST_LINK_LONGEST_S", if faults > 2 * all { 60 } else { 3 });
     let mut injector = FaultInjector { broker, edge, random, longest, cloud: dir.path().join("provision.toml") };
     injector.access("grant");
     let mut slowest: BTreeMap<Fault, Duration> = BTreeMap::new();
-    let all = ALL.len() as u64;
     for n in 0..faults {
         // Each fault twice, then random ones.
         let fault = ALL[if n < 2 * all { n % all } else { injector.random.below(all) } as usize];

@@ -201,7 +201,12 @@ async fn gateway_delivers_bridges_and_takes_a_push_through_a_proxy_once_its_pass
     mosquitto.publish(&["-q", "1", "-t", "plant/d", "-m", "\"over-the-bridge\""]);
     cloud.event("telemetry", "over-the-bridge").await;
     let number = cloud.push("press-7", "[uplink]\nbatch_events = 7\n").await;
-    let decided = cloud.wait_report("press-7", number, || factory.read("edge.log")).await;
+    // The trial waits for an event of the devices that were active before it.
+    let post_and_read_log = || {
+        factory.curl("/v1/devices/d/events", &["-H", "content-type: application/json", "-d", "1"]);
+        factory.read("edge.log")
+    };
+    let decided = cloud.wait_report("press-7", number, post_and_read_log).await;
     assert_eq!(decided.outcome, Outcome::Committed, "{}", decided.detail);
     assert!(!(status + &factory.read("edge.log")).contains(PASSWORD));
 }

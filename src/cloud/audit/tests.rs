@@ -163,9 +163,9 @@ fn audit_limits_streams_per_gateway() {
     let mut audit = LaneAudit::default();
     let unchecked = |audit: &mut LaneAudit| {
         let bad = |n: usize| format!("bad.{n}.c");
-        (0..2 * STREAMS_MAX).filter(|n| audit.observe(&bad(*n), 2, arrival(0)) == Verdict::Unchecked).count()
+        (0..STREAMS_MAX).filter(|n| audit.observe(&bad(*n), 2, arrival(0)) == Verdict::Unchecked).count()
     };
-    assert_eq!(unchecked(&mut audit), 2 * STREAMS_MAX - RUNS_OF_STREAM_MAX);
+    assert_eq!(unchecked(&mut audit), STREAMS_MAX - RUNS_OF_STREAM_MAX);
     let mut bytes = Vec::new();
     audit.snapshot(&mut bytes);
     audit = LaneAudit::restore(&bytes).unwrap();

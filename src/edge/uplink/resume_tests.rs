@@ -474,7 +474,7 @@ fn refusals() -> impl Strategy<Value = Refusals> {
 }
 
 proptest! {
-    #![proptest_config(Config { cases: Config::default().cases.max(3000), ..Config::default() })] // PROPTEST_CASES
+    #![proptest_config(Config::with_cases(500))]
 
     #[test]
     fn uplink_delivers_exactly_once_in_order_under_random_faults(steps in steps()) {

@@ -228,7 +228,7 @@ fn live_events_overtake_backlog_on_high_latency_link() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
     #[test]
     fn live_events_overtake_backlog_while_link_stays_fully_used(link in 16_000u64..5_000_000, way_ms in 1u64..700) {

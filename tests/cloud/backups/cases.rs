@@ -128,7 +128,7 @@ fn duplicate_identity_shows_only_while_both_clones_run() {
     wait_connected(&site);
     site.gateways[0].stop();
     wait_single(&site);
-    assert!(site.gateway_row("press").unwrap().trim_end().ends_with(" ok"));
+    wait_until(|| site.gateway_row("press").and_then(|row| require(row.trim_end().ends_with(" ok"), || row)));
 }
 
 #[test]

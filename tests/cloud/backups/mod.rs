@@ -23,11 +23,13 @@ const PATIENCE: Duration = Duration::from_secs(90);
 fn wait_until<T>(mut check: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
     loop {
+        let checked = Instant::now();
         match check() {
             Ok(value) => return value,
             Err(error) => assert!(started.elapsed() < PATIENCE, "after {PATIENCE:?}: {error}"),
         }
-        std::thread::sleep(pause_since(started));
+        // Some checks run the program, and must leave time for what they await.
+        std::thread::sleep(pause_since(started).max(checked.elapsed()));
     }
 }
 

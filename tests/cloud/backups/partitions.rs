@@ -11,7 +11,7 @@ use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
 use crate::support::oracle::judge;
 use crate::support::random::Random;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
-use crate::support::{setup, wait_for_count};
+use crate::support::{setup, size, wait_for_count};
 
 const TOPIC: &str = "persistent://tidegate/telemetry/telemetry";
 
@@ -24,7 +24,7 @@ fn add_loaded_gateway(site: &mut AuditedSite) -> HttpDevices {
         url,
         devices: 3,
         events_per_device: u64::MAX,
-        rate: 100,
+        rate: size(30, 100),
         data: Arc::new(simulated),
         prefix,
     })

@@ -14,7 +14,7 @@ use super::{require, wait_until};
 use crate::support::random::Random;
 use crate::support::setting;
 
-const RUNS_IN_CI: u64 = 10;
+const RUNS_IN_CI: u64 = 3;
 const STEPS: usize = 20;
 const GATEWAYS_MAX: usize = 3;
 

@@ -11,12 +11,17 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::ports::free_port;
+use crate::support::size;
 
 /// Page timeout, generous enough for a shared machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Polling interval for page content.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// WebDriver's errors for an action that did not happen, because its element is missing, replaced, hidden or covered.
+const NOT_READY: [&str; 4] =
+    ["no such element", "stale element reference", "element not interactable", "element click intercepted"];
 
 /// Keys, in WebDriver's code points.
 pub const ENTER: char = '\u{E007}';
@@ -70,14 +75,18 @@ impl Browser {
     }
 
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {
+        self.try_call(method, path, body).unwrap_or_else(|error| panic!("{method} {path}: {error:#}"))
+    }
+
+    /// Returns WebDriver's value, or its description of the error.
+    fn try_call(&self, method: &str, path: &str, body: &Value) -> Result<Value, Value> {
         let agent: ureq::Agent =
             ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).http_status_as_error(false).build().into();
         let body = if method == "POST" { body.to_string() } else { String::new() };
         let request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", self.url));
         let mut answer = agent.run(request.body(body).unwrap()).unwrap();
-        let value = answer.body_mut().with_config().limit(64 << 20).read_json::<Value>().unwrap();
-        assert!(answer.status().is_success(), "{method} {path}: {value:#}");
-        value["value"].clone()
+        let value = answer.body_mut().with_config().limit(64 << 20).read_json::<Value>().unwrap()["value"].take();
+        if answer.status().is_success() { Ok(value) } else { Err(value) }
     }
 
     pub fn open(&self, url: &str) {
@@ -89,44 +98,66 @@ impl Browser {
         self.call("POST", "/execute/sync", &json!({ "script": script, "args": [] }))
     }
 
-    /// Returns the text of the first element that matches `selector`. Fires `visibilitychange` first, so that the page
-    /// refreshes without waiting for its timer.
-    pub fn text(&self, selector: &str) -> String {
-        let text = self.run(&format!(
-            "document.dispatchEvent(new Event('visibilitychange')); return document.querySelector({selector:?})?.innerText ?? ''"
-        ));
-        text.as_str().unwrap().to_owned()
+    /// Waits until the text of the first element that matches `selector` satisfies `wanted`, and returns it.
+    pub fn wait(&self, selector: &str, wanted: impl Fn(&str) -> bool) -> String {
+        self.wait_property(selector, "innerText", wanted)
     }
 
-    /// Waits until the text of `selector` satisfies `wanted`, and returns it.
-    pub fn wait(&self, selector: &str, wanted: impl Fn(&str) -> bool) -> String {
+    /// Like [`Self::wait`], for another property of the element.
+    pub fn wait_property(&self, selector: &str, property: &str, wanted: impl Fn(&str) -> bool) -> String {
+        let script = format!("return document.querySelector({selector:?})?.{property} ?? ''");
+        self.repeat(selector, || match self.run(&script) {
+            Value::String(text) if wanted(&text) => Ok(text),
+            other => Err(other),
+        })
+    }
+
+    /// Repeats `attempt` until it succeeds. On timeout, panics with its last result and the page's text.
+    ///
+    /// Meanwhile the page is told to refresh without waiting for its timer. That happens ever more rarely, because a
+    /// page discards the response to a refresh when the next one has begun.
+    fn repeat<T>(&self, selector: &str, attempt: impl Fn() -> Result<T, Value>) -> T {
         let begun = Instant::now();
+        let mut next_refresh = LOOK_EVERY;
         loop {
-            let text = self.text(selector);
-            if wanted(&text) {
-                return text;
-            }
+            let last = match attempt() {
+                Ok(value) => return value,
+                Err(last) => last,
+            };
             if begun.elapsed() > PATIENCE {
                 self.picture("console-failed");
-                panic!("{selector} still says {text:?}; the page:\n{}", self.text("body"));
+                let page = self.run("return document.body.innerText");
+                panic!("{selector} still gives {last}; the page:\n{}", page.as_str().unwrap());
+            }
+            if begun.elapsed() >= next_refresh {
+                self.run("document.dispatchEvent(new Event('visibilitychange'))");
+                next_refresh = 2 * begun.elapsed();
             }
             std::thread::sleep(LOOK_EVERY);
         }
     }
 
-    fn element(&self, selector: &str) -> String {
-        let found = self.call("POST", "/element", &json!({ "using": "css selector", "value": selector }));
-        format!("/element/{}", found.as_object().unwrap().values().next().unwrap().as_str().unwrap())
+    /// Sends a command to an element, as soon as the element can take it.
+    fn act(&self, selector: &str, command: &str, body: &Value) {
+        let send = || {
+            let found = self.try_call("POST", "/element", &json!({ "using": "css selector", "value": selector }))?;
+            let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+            self.try_call("POST", &format!("/element/{id}/{command}"), body)
+        };
+        let assert_not_ready = |error: &Value| {
+            assert!(NOT_READY.iter().any(|name| error["error"] == *name), "{command} {selector}: {error:#}");
+        };
+        self.repeat(selector, || send().inspect_err(assert_not_ready));
     }
 
-    /// Clicks an element, which must be visible and not covered.
+    /// Clicks an element, once it is visible and not covered.
     pub fn click(&self, selector: &str) {
-        self.call("POST", &format!("{}/click", self.element(selector)), &json!({}));
+        self.act(selector, "click", &json!({}));
     }
 
     /// Gives an element the focus, and presses keys.
     pub fn type_in(&self, selector: &str, keys: &str) {
-        self.call("POST", &format!("{}/value", self.element(selector)), &json!({ "text": keys }));
+        self.act(selector, "value", &json!({ "text": keys }));
     }
 
     /// Drags the mouse across an element, between two distances from its center, in pixels.
@@ -140,21 +171,31 @@ impl Browser {
 
     /// Sets the size of the page, in pixels. A window cannot be as narrow as a phone.
     pub fn resize(&self, width: u32, height: u32) {
-        let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-        self.call("POST", "/goog/cdp/execute", &json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": size }));
+        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.call(
+            "POST",
+            "/goog/cdp/execute",
+            &json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": metrics }),
+        );
     }
 
     pub fn downloads(&self) -> PathBuf {
         self.profile.path().join("downloads")
     }
 
+    /// Saves a screenshot for people to look at, but only in a run with full sizes.
+    pub fn illustrate(&self, name: &str) {
+        if size(false, true) {
+            self.picture(name);
+        }
+    }
+
     /// Saves a screenshot in the test output directory.
-    pub fn picture(&self, name: &str) -> PathBuf {
+    fn picture(&self, name: &str) {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.png"));
         let picture = self.call("GET", "/screenshot", &Value::Null);
         std::fs::write(&path, STANDARD.decode(picture.as_str().unwrap()).unwrap()).unwrap();
         println!("{}", path.display());
-        path
     }
 }
 

@@ -9,11 +9,12 @@ mod site;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
+use std::time::Duration;
 
 use browser::{Browser, ENTER};
 use serde_json::json;
 
-use crate::support::site::Site;
+use crate::support::site::{PATIENCE, Site};
 
 /// A device name that changes the page title if it is ever rendered as markup.
 const EVIL: &str = "<img src=x onerror=\"document.title='pwned'\">";
@@ -28,11 +29,11 @@ fn console_shows_live_state_and_ignores_cross_site_requests() {
     let browser = Browser::start(REBOUND);
     browser.open(&format!("{}/#/devices", site.clouds[0].url()));
     browser.wait("#notes", |text| text.contains("curl") && text.contains(r#"{"temperature":21.5}"#));
-    the_gateway_is_shown(&site, &browser);
-    the_fleet_is_shown(&site, &browser);
-    a_rollout_obeys_its_buttons(&site, &browser);
-    no_other_page_sends_requests(&site, &browser);
-    what_is_gone_is_told(site, &browser);
+    check_gateway_page(&site, &browser);
+    check_fleet_pages(&site, &browser);
+    check_rollout_buttons(&site, &browser);
+    check_cross_site_requests(&site, &browser);
+    check_outages(site, &browser);
 }
 
 /// Asserts that no external input was rendered as markup.
@@ -41,7 +42,7 @@ fn stays_text(browser: &Browser) {
     assert!(!browser.run("return document.title").as_str().unwrap().contains("pwned"));
 }
 
-fn the_gateway_is_shown(site: &Site, browser: &Browser) {
+fn check_gateway_page(site: &Site, browser: &Browser) {
     site.post_events("press-1", 3);
     site.post_events(EVIL, 1);
     browser.open(&site.gateways[0].url());
@@ -49,27 +50,23 @@ fn the_gateway_is_shown(site: &Site, browser: &Browser) {
     browser.wait("#numbers", |text| {
         text.contains("connected") && !text.contains("disconnected") && text.contains("all delivered")
     });
-    let devices = browser.wait("#devices", |text| text.contains(EVIL));
-    assert!(devices.contains("press-1"), "{devices}");
+    browser.wait("#devices", |text| text.contains(EVIL) && text.contains("press-1"));
     stays_text(browser);
     browser.wait("#fresh", |text| text == "live");
     // The chart can be read without a pointer.
-    let label = browser.run("return document.querySelector('#backlog figure').ariaLabel");
-    assert!(label.as_str().unwrap().contains("0 events waiting"), "{label}");
+    browser.wait_property("#backlog figure", "ariaLabel", |label| label.contains("0 events waiting"));
 }
 
-fn the_fleet_is_shown(site: &Site, browser: &Browser) {
+fn check_fleet_pages(site: &Site, browser: &Browser) {
     browser.open(&site.clouds[0].url());
-    let row = browser.wait("#gateways tbody", |text| text.contains("press-7") && text.contains("online"));
-    assert!(row.contains("plant-7"), "{row}");
+    browser.wait("#gateways tbody", |text| ["press-7", "online", "plant-7"].iter().all(|word| text.contains(word)));
     // A search without matches shows a notice and is kept in the URL.
-    browser.run("const name = document.querySelector('[name=name]'); name.value = 'x'; name.dispatchEvent(new Event('input', {bubbles: true}))");
+    browser.type_in("#search [name=name]", "x");
     browser.wait("#gateways", |text| text.contains("No gateways match the filter."));
     assert!(browser.run("return location.hash").as_str().unwrap().ends_with("?name=x"));
 
     browser.open(&format!("{}/#/audit", site.clouds[0].url()));
-    let totals = browser.wait("#totals", |text| text.starts_with("Stored\n4\n"));
-    assert!(totals.contains("Missing\nnone"), "{totals}");
+    browser.wait("#totals", |text| text.starts_with("Stored\n4\n") && text.contains("Missing\nnone"));
 
     browser.open(&format!(
         "{}/#/events?device={}",
@@ -84,7 +81,7 @@ fn the_fleet_is_shown(site: &Site, browser: &Browser) {
     stays_text(browser);
 }
 
-fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {
+fn check_rollout_buttons(site: &Site, browser: &Browser) {
     site.draft("push-1");
     browser.open(&format!("{}/#/rollouts/push-1", site.clouds[0].url()));
     browser.wait("#progress", |text| text.starts_with("not started"));
@@ -103,12 +100,13 @@ fn a_rollout_obeys_its_buttons(site: &Site, browser: &Browser) {
     };
     act("start", "running");
     act("pause", "paused");
-    let log = site.clouds[0].get("/v1/rollout-log").unwrap();
-    assert_eq!(log["lines"][0]["reason"], "a test", "{log:#}");
+    // The gateway's report may be newer than the pause.
+    let is_the_pause = |line: &serde_json::Value| line["what"] == "paused" && line["reason"] == "a test";
+    site.wait(0, "/v1/rollout-log", |log| log["lines"].as_array().is_some_and(|lines| lines.iter().any(is_the_pause)));
 }
 
 /// Sends requests from a cross-site page and from a DNS-rebound one.
-fn no_other_page_sends_requests(site: &Site, browser: &Browser) {
+fn check_cross_site_requests(site: &Site, browser: &Browser) {
     let (edge, cloud) = (site.gateways[0].url(), site.clouds[0].url());
     let requests = json!([
         [format!("{cloud}/v1/rollouts/push-1/abort"), "{}"],
@@ -152,7 +150,11 @@ fn other_site() -> String {
     let serve = move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            let _ = stream.read(&mut [0; 4096]);
+            // A browser may open a connection in advance, and never use it.
+            stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            if stream.read(&mut [0; 4096]).is_err() {
+                continue;
+            }
             let _ = stream.write_all(
                 b"HTTP/1.1 200 OK\r\ncontent-type: text/html\r\ncontent-length: 4\r\nconnection: close\r\n\r\nevil",
             );
@@ -162,17 +164,17 @@ fn other_site() -> String {
     format!("http://localhost:{}", address.port())
 }
 
-fn what_is_gone_is_told(mut site: Site, browser: &Browser) {
+fn check_outages(mut site: Site, browser: &Browser) {
+    site.gateways[0].wait_drained(PATIENCE);
     site.broker.kill9();
     browser.open(&site.gateways[0].url());
     browser.wait("#troubles", |text| text.contains("No connection to the broker for telemetry"));
     site.post_events("press-1", 2);
     browser.wait("#numbers", |text| text.contains("disconnected") && text.contains("Waiting\n2\n"));
-    browser.picture("console-edge-no-broker");
+    browser.illustrate("console-edge-no-broker");
     site.gateways[0].kill9();
     browser.wait("#troubles", |text| text.contains("The gateway is not responding"));
-    let fresh = browser.wait("#fresh", |text| text.contains("stale: last updated"));
-    assert!(fresh.contains("no response"), "{fresh}");
+    browser.wait("#fresh", |text| text.contains("stale: last updated") && text.contains("no response"));
     browser.open(&site.clouds[0].url());
     browser.wait("#troubles", |text| text.contains("Problem with lane telemetry"));
 }

@@ -47,11 +47,11 @@ fn operator_signs_in_and_works_in_every_page_at_both_sizes() {
         visit.browser.resize(width, height);
         for (page, text) in PAGES {
             visit.open(page, text);
-            visit.browser.picture(&format!("console-{}-{size}", page.replace('/', "-")));
+            visit.browser.illustrate(&format!("console-{}-{size}", page.replace('/', "-")));
             stays_text(&visit.browser);
             let overflow = "const page = document.documentElement; return page.scrollWidth > page.clientWidth";
             assert_eq!(visit.browser.run(overflow), false, "{page} is wider than a {size}");
-            assert_eq!(visit.browser.text("#troubles"), "", "{page}");
+            visit.browser.wait("#troubles", str::is_empty);
         }
     }
     visit.search_zoom_and_export();
@@ -83,7 +83,7 @@ impl Visit {
     fn sign_in(&self) {
         self.browser.open(&self.server.url());
         self.browser.wait("body", |text| text.contains("The browser keeps it") && !text.contains("authorization"));
-        self.browser.picture("console-sign-in");
+        self.browser.illustrate("console-sign-in");
         self.browser.type_in("#token-text", &format!("wrong{ENTER}"));
         self.browser.wait("#token-error", |text| text == "This token is not valid here.");
         self.browser.run("document.querySelector('#token-text').value = ''");
@@ -126,7 +126,7 @@ impl Visit {
 
     fn silence(&self) {
         self.open("alerts", "firing");
-        assert_eq!(self.browser.text("#firing"), "1");
+        self.browser.wait("#firing", |text| text == "1");
         self.browser.click("[data-act=silence]");
         self.browser.type_in("#request-fields [name=reason]", &format!("new valve{ENTER}"));
         self.browser.wait("#alerts", |text| text.contains("silenced") && text.contains("new valve"));

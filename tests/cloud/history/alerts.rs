@@ -87,7 +87,10 @@ fn after_kills_history_equals_a_rebuild_and_no_alert_is_lost() {
         std::thread::sleep(Duration::from_millis(random.below(1500)));
         match round % 4 {
             // A clean stop commits history, so that later runs continue in the middle of a file.
-            1 => drop((site.wait_ready(0), site.clouds[0].terminate(PATIENCE))),
+            1 => {
+                site.wait_ready(0);
+                site.clouds[0].terminate(PATIENCE);
+            }
             _ => site.clouds[0].kill9(),
         }
         site.clouds[0].restart();
@@ -126,6 +129,7 @@ fn offline_gateway_raises_one_alert_and_not_one_for_each_device() {
     post(&site, &["a", "b", "c"]);
     eventually("the silent device", || {
         post(&site, &["a", "b"]);
+        std::thread::sleep(Duration::from_millis(250));
         !receiver.lines().is_empty()
     });
     let mut return_after_a_while = |leave: fn(&mut Gateway)| {

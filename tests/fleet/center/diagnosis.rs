@@ -21,6 +21,7 @@ fn the_center_shows_why_a_gateway_does_not_deliver() {
     assert!(gateway["clock_offset_ms"].as_i64().is_some_and(|offset| offset.abs() < 60_000), "{gateway}");
     assert_eq!(site.gateways[1].status()["problems"][0]["summary"], gateway["problems"][0]["summary"]);
 
+    site.wait_gateway("gw-0", |healthy| healthy["problems"][0].is_null());
     let listed = site.ok("gateways list");
     assert!(listed.contains("  ok\n") && listed.contains("No connection to the broker for telemtry"), "{listed}");
     assert!(

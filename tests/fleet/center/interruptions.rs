@@ -10,7 +10,7 @@ use super::{PATIENCE, Site, post};
 use crate::support::gateway::Gateway;
 use crate::support::models::noise;
 use crate::support::random::Random;
-use crate::support::setting;
+use crate::support::{setting, size};
 
 /// Upgrades `gw-0` again and again while `interrupt` stops it, and then checks that it has lost nothing.
 fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) {
@@ -25,13 +25,13 @@ fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) 
     let acknowledged = std::thread::scope(|scope| {
         let load = scope.spawn(|| {
             let is_acknowledged = |n: &u64| {
-                std::thread::sleep(Duration::from_millis(5));
+                std::thread::sleep(Duration::from_millis(size(20, 5)));
                 post(&url, "pump", None, &format!("{{\"n\":{n}}}")) == Some(202)
             };
             (0..).take_while(|_| !is_done.load(Ordering::Relaxed)).filter(is_acknowledged).collect::<BTreeSet<u64>>()
         });
         let _stop = StopOnDrop(&is_done);
-        for _ in 0..setting("TIDEGATE_TEST_UPGRADE_KILLS", 10) {
+        for _ in 0..setting("TIDEGATE_TEST_UPGRADE_KILLS", size(3, 10)) {
             if site.server.get("/v1/gateways/gw-0").unwrap()["rollout"].is_null() {
                 upgrade(&site, "");
             }

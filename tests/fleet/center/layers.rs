@@ -42,7 +42,7 @@ fn a_site_keeps_its_own_bridge_when_the_fleet_layer_changes() {
     site.ok(&site.push_line("[http]\nmax_batch = 200\n", "--all"));
     site.wait_layers("gw-0", &["fleet", "group:plant", "gateway"]);
 
-    assert_eq!(site.gateways[0].status()["bridges"]["site"]["connected"], true);
+    site.gateways[0].wait_status("to have its bridge", |status| status["bridges"]["site"]["connected"] == true);
     assert_eq!(site.setting("gw-0", "http.max_batch"), "200 from fleet layer, version 4");
     assert_eq!(site.setting("gw-0", "log.level"), "\"info\" from gateway layer, version 3");
     assert_eq!(site.setting("gw-1", "log.level"), "\"warn\" from group:plant layer, version 2");
@@ -118,7 +118,7 @@ fn apply_makes_the_fleet_match_a_directory_once() {
 
 #[test]
 fn a_document_whose_bridge_or_lane_does_not_work_is_reverted_without_a_trace() {
-    let mut site = Site::start(1, "trial_timeout = \"5s\"");
+    let mut site = Site::start(1, "trial_timeout = \"8s\"");
     let bridge = "[[bridge]]\nname = \"site\"\nurl = \"mqtt://127.0.0.1:1\"\ntopics = [\"#\"]\n";
     site.fails(&site.push_line(bridge, "--gateway gw-0"), 1, "bridge site: ");
     site.fails(&site.push_line("[[lane]]\nname = \"telemtry\"\n", "--gateway gw-0"), 1, "lane telemtry");
@@ -132,7 +132,7 @@ fn a_document_whose_bridge_or_lane_does_not_work_is_reverted_without_a_trace() {
 #[cfg(feature = "inference")]
 #[test]
 fn a_document_that_stops_the_scoring_is_reverted() {
-    let site = Site::start(1, "trial_timeout = \"5s\"");
+    let site = Site::start(1, "trial_timeout = \"8s\"");
     let scoring = |model: &str, field: &str| {
         let document = format!("[[inference]]\nmodel = {model:?}\ntypes = [\"*\"]\nfields = [\"/a\", {field:?}]\n");
         site.push_line(&document, "--all")

@@ -22,6 +22,10 @@ impl Site {
         self.server.get("/v1/status").unwrap()["control"]["problems"].take()
     }
 
+    fn wait_no_problems(&mut self) {
+        self.server.wait_until("/v1/status", |status| status["control"]["problems"] == json!([]));
+    }
+
     pub(super) fn wait_has_bundle(&mut self, name: &str) {
         let newest = BundleChain::decode(&self.bundle_text()).unwrap().newest().unwrap().0;
         self.wait_gateway(name, |gateway| gateway["health"]["bundle"] == newest.full_version());
@@ -81,7 +85,7 @@ fn replacement_gateway_gets_devices_documents_and_models_after_the_artifact_key_
     assert_eq!([Some(&*token), None].map(|token| post(&url, "pump", token, "{}")), [Some(202), Some(401)]);
     site.ok(&format!("config rollback --all --wait {WAVES}"));
     site.ok("devices add valve --group plant --wait");
-    assert_eq!(site.problems(), json!([]));
+    site.wait_no_problems();
 }
 
 #[test]
@@ -101,7 +105,7 @@ fn status_names_the_command_that_signs_what_a_revoked_key_left() {
         problems.contains("device list of gateway:gw-0") && problems.matches(&remedy).count() == 2
     });
     site.ok(&format!("{remedy} --yes"));
-    assert_eq!(site.problems(), json!([]));
+    site.wait_no_problems();
 }
 
 #[test]
@@ -128,7 +132,7 @@ fn interrupted_rotation_goes_on_with_the_same_key() {
     site.ok("keys rotate artifact --yes");
     assert_eq!(fs::read(site.server.path("offline-keys/artifact.key")).unwrap(), pending);
     site.ok("devices add valve --gateway gw-0 --wait");
-    assert_eq!(site.problems(), json!([]));
+    site.wait_no_problems();
 }
 
 #[test]

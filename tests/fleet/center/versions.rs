@@ -46,8 +46,9 @@ fn gateway_that_reports_the_last_list_version_affects_only_itself() {
     assert_eq!(site.status_of_pump(0, &token), 202);
     site.fails("devices remove pump --group plant --wait", 75, NEW_EPOCH);
     assert_eq!(site.status_of_pump(0, &token), 403);
-    let honest = site.wait_gateway("gw-0", |gateway| gateway["ahead"] == false);
-    assert_eq!(honest["health"]["device_lists"]["group:plant"]["version"], 4);
+    site.wait_gateway("gw-0", |gateway| {
+        gateway["ahead"] == false && gateway["health"]["device_lists"]["group:plant"]["version"] == 4
+    });
 
     // The same number could be from a thief.
     site.start_epoch();

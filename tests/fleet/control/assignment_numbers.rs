@@ -80,7 +80,7 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     start_epoch(&site);
     let gateway = runs(&site, 3);
     assert_eq!(gateway["ahead"], false, "{gateway:#}");
-    assert_eq!(site.get(0, "/v1/status")["control"]["problems"], json!([]));
+    site.wait(0, "/v1/status", |status| status["control"]["problems"] == json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,6 +118,6 @@ async fn bundle_with_higher_epoch_restores_config_pushes_after_controller_key_th
     let gateway = runs(&site, 2);
     let epoch = &gateway["accepted"]["epoch"];
     assert!(epoch.as_u64() > Some(0) && gateway["ahead"] == false, "{gateway:#}");
-    let status = site.get(0, "/v1/status")["control"].clone();
-    assert_eq!((&status["bundle_epoch"], &status["problems"]), (epoch, &json!([])), "{status:#}");
+    let status = site.wait(0, "/v1/status", |status| status["control"]["problems"] == json!([]));
+    assert_eq!(&status["control"]["bundle_epoch"], epoch, "{status:#}");
 }

@@ -155,6 +155,7 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
         writer.write(OutgoingMessage { key: gateway, properties: Vec::new(), payload }).await.unwrap();
     }
     site.wait(0, "/v1/status", |status| status["control"]["gateways"] == json!(TALKERS));
+    site.wait(0, &format!("/v1/gateways/talker-{}", TALKERS - 1), |last| last["present"] == true);
     let page = site.get(0, "/v1/gateways?limit=1000");
     let shown = page["items"].as_array().unwrap().len();
     assert!(shown < TALKERS && page["next"].is_string(), "{shown}");

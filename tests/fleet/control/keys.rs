@@ -35,8 +35,10 @@ async fn document_with_revoked_key_can_be_signed_again_and_restored() {
     // The cloud still knows the document after a restart.
     site.clouds[0].terminate(Duration::from_secs(60));
     site.clouds[0].restart();
-    let problems = site.wait_ready(0)["problems"].to_string();
-    assert!(problems.contains("gateways reject document version 1 "), "{problems}");
+    site.wait_ready(0);
+    site.wait(0, "/v1/status", |status| {
+        status["control"]["problems"].to_string().contains("gateways reject document version 1 ")
+    });
     assert_eq!(site.request(0, "POST", "/v1/documents", &signed_document(&two, ARTIFACT)).0, 422);
     let (status, stored) = site.request(0, "POST", "/v1/documents", &signed_document(&two, BEN));
     assert_eq!(status, 201, "{stored:#}");

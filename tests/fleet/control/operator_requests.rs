@@ -118,6 +118,7 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
         let lines = rollout_log["lines"].as_array().unwrap().iter().filter(|line| line["what"] != "claimed");
         lines.map(|line| format!("{} {} {}", line["what"], line["by"], line["rejected"])).collect::<Vec<_>>()
     };
+    site.wait_idle_leader();
     let before = lines(&site);
     assert!(before.iter().any(|line| line.starts_with("\"paused\" \"anna (unverified)\"")), "{before:#?}");
     let rollout = site.get(0, "/v1/rollouts/r1");

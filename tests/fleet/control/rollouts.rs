@@ -47,17 +47,17 @@ async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
         let all = fleet.all();
         all.values().filter(|g| g.decided.iter().any(|(_, v, _)| *v == Some(version))).count()
     };
-    assert_eq!(tried(2), 3, "the first wave of 11");
-    assert_eq!(fleet.running(Some(1)), 11);
+
     // The three gateways were rolled back under a higher number, and report it.
     site.wait(0, "/v1/gateways?limit=1000", |gateways| {
-        gateways["items"].as_array().unwrap().iter().all(|n| n["assignment"]["outstanding"] == false)
+        let mut assignments = gateways["items"].as_array().unwrap().iter().map(|gateway| &gateway["assignment"]);
+        assignments.all(|assignment| assignment["outstanding"] == false && assignment["version"] == 1)
     });
-    let gateway = site.get(0, "/v1/gateways");
-    let gateway =
-        gateway["items"].as_array().unwrap().iter().find(|n| n["assignment"]["rollout"] == "two").unwrap().clone();
-    assert_eq!(gateway["assignment"]["version"], 1, "{gateway:#}");
-    let log = site.get(0, &format!("/v1/rollout-log?gateway={}", gateway["gateway"].as_str().unwrap()));
+    assert_eq!(tried(2), 3, "the first wave of 11");
+    assert_eq!(fleet.running(Some(1)), 11);
+    let failed = aborted["failures"][0][0].as_str().unwrap();
+    assert_eq!(site.get(0, &format!("/v1/gateways/{failed}"))["assignment"]["rollout"], "two");
+    let log = site.get(0, &format!("/v1/rollout-log?gateway={failed}"));
     let outcomes: Vec<_> = log["assignments"].as_array().unwrap().iter().map(|a| a["outcome"].clone()).collect();
     assert_eq!(outcomes, [json!("success"), json!("failure"), json!("success")], "{log:#}");
     assert!(fleet.all().values().all(|g| g.refused.iter().all(|code| code == "replayed")));

@@ -12,6 +12,9 @@ use crate::support::site::CloudOptions;
 use crate::support::site::PATIENCE;
 use crate::support::site::Site;
 
+/// A leader that has written nothing for this long has nothing left to write.
+const LEADER_PAUSE_MAX: Duration = Duration::from_secs(3);
+
 /// Starts a tenant with `clouds` cloud processes. `control` is added to their `[control]`.
 pub fn start_site(tenant: &str, clouds: usize, control: &str) -> Site {
     let options = CloudOptions { control, ..CloudOptions::default() };
@@ -31,6 +34,20 @@ impl Site {
             }
             assert!(begun.elapsed() < PATIENCE, "nobody has the lead\n{}", self.clouds[0].log_tail());
             std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Waits until the leader has nothing left to write, and returns the length of the rollout log.
+    pub fn wait_idle_leader(&self) -> u64 {
+        let length = || self.get(0, "/v1/status")["control"]["log"].as_u64().unwrap();
+        let begun = Instant::now();
+        loop {
+            let before = length();
+            std::thread::sleep(LEADER_PAUSE_MAX);
+            if length() == before {
+                return before;
+            }
+            assert!(begun.elapsed() < PATIENCE, "the leader keeps writing\n{}", self.clouds[0].log_tail());
         }
     }
 

@@ -18,9 +18,6 @@ use tidegate_pulsar::names;
 /// Number of concurrent writers, each of which waits for its receipt.
 const WRITERS: usize = 64;
 
-/// A leader that has written nothing for this long has nothing left to write.
-const CONTROLLER_PAUSE: std::time::Duration = std::time::Duration::from_secs(3);
-
 /// To measure, run `TIDEGATE_TEST_LOG=150000 cargo test --test end_to_end fleet::control::startup -- --nocapture`.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_history() {
@@ -161,9 +158,7 @@ async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
         let status = site.wait_ready(0);
         json!([status["control"]["log_id"], site.get(0, "/v1/rollouts"), site.get(0, "/v1/gateways?limit=500")])
     };
-    let length = |site: &Site| site.get(0, "/v1/status")["control"]["log"].as_u64().unwrap();
-    let lengths_around_pause = || (length(&site), std::thread::sleep(CONTROLLER_PAUSE), length(&site));
-    let (events, ..) = eventually("an idle leader", PATIENCE, lengths_around_pause, |(a, (), b)| a == b).await;
+    let events = site.wait_idle_leader();
     let before = view(&site);
     site.clouds[0].kill9();
     let entries_after_truncation = || {
@@ -176,5 +171,5 @@ async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
     site.clouds[0].restart();
     site.leader();
     assert_eq!(view(&site), before);
-    assert_eq!(length(&site), events + 1, "one more event names the new leader");
+    assert_eq!(site.get(0, "/v1/status")["control"]["log"], events + 1, "one more event names the new leader");
 }

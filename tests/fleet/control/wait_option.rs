@@ -20,6 +20,13 @@ impl Site {
         (code, out + &err)
     }
 
+    /// Waits until the gateway's newest assignment names this `version`, and is decided.
+    fn wait_assignment_done(&self, gateway: &str, version: u64) {
+        self.wait(0, &format!("/v1/gateways/{gateway}"), |gateway| {
+            gateway["assignment"]["version"] == version && gateway["assignment"]["outstanding"] == false
+        });
+    }
+
     fn heard(&self, n: usize) {
         self.wait(0, "/v1/gateways?state=present", |gateways| {
             gateways["items"].as_array().is_some_and(|gateways| gateways.len() == n)
@@ -158,8 +165,7 @@ async fn late_gateways_do_not_get_document_of_aborted_rollout() {
         let (code, text) = site.push_of(version, text, &["--group", "gg", "--waves", "100%", "--soak", "0s"]);
         assert_eq!(code, ended, "{text}");
     }
-    let gateway = site.wait(0, "/v1/gateways/gate-a", |gateway| gateway["assignment"]["outstanding"] == false);
-    assert_eq!(gateway["assignment"]["version"], 2, "{gateway:#}");
+    site.wait_assignment_done("gate-a", 2);
     let (code, out, err) = site.cli(0, &["config", "rollback", "--group", "gg", "--wait"]);
     assert_eq!(code, 0, "{out}{err}");
     fleet.install(["gate-b".to_owned()], "gg");
@@ -187,8 +193,7 @@ async fn rollout_abort_restores_document_the_gateway_last_ran_successfully() {
     site.wait(0, "/v1/rollouts/bad", |r| r["stage"] == "completed");
     let (code, text) = site.push_of(3, BAD, &["--gateway", "press-1"]);
     assert!(code == 1 && text.contains("not-connected"), "{code} {text}");
-    let gateway = site.wait(0, "/v1/gateways/press-1", |gateway| gateway["assignment"]["outstanding"] == false);
-    assert_eq!(gateway["assignment"]["version"], 1, "{gateway:#}");
+    site.wait_assignment_done("press-1", 1);
     let decided: Vec<_> = fleet.all()["press-1"].decided.iter().map(|(_, version, _)| *version).collect();
     assert_eq!(decided, [Some(1), Some(2), Some(3), Some(1)]);
 }

@@ -16,6 +16,9 @@ use crate::support::joining::fake_token_with;
 use crate::support::random::Random;
 use crate::support::witness::{self, Witness};
 
+/// Each look at the reports copies them all, so it is rarer than a look at the steps of a trial.
+const READ_REPORTS_EVERY: Duration = Duration::from_millis(25);
+
 /// When a gateway is killed after a push.
 #[derive(Clone, Copy, Debug)]
 pub enum Kill {
@@ -231,8 +234,12 @@ impl Worker {
         let verdict = |reports: &[GatewayReport]| verdict(entry.becomes, number, &reports[heard..]);
         let (mut killed, mut result) = (false, None);
         let at_last = at_last || matches!(kill, Kill::AtTheEnd);
+        let mut read_at = begun;
         while result.is_none() || (!killed && at_last) {
-            result = verdict(&self.campaign.fake_cloud.reports(&self.gateway.name));
+            if read_at.elapsed() >= READ_REPORTS_EVERY {
+                result = verdict(&self.campaign.fake_cloud.reports(&self.gateway.name));
+                read_at = Instant::now();
+            }
             let is_due = match kill {
                 Kill::AtStep(n) => steps.look() >= n,
                 Kill::After(time) => begun.elapsed() >= time,
@@ -336,7 +343,7 @@ impl Worker {
             if let Some(code) = self.gateway.process.exited() {
                 return Err(format!("the gateway ended with code {code}"));
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(READ_REPORTS_EVERY).await;
         }
         Err(format!("no decision within {PATIENCE:?}"))
     }

@@ -10,7 +10,7 @@ use super::post;
 use crate::support::gateway::Gateway;
 use crate::support::random::Random;
 use crate::support::server::Server;
-use crate::support::setting;
+use crate::support::{setting, size};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -83,7 +83,7 @@ fn gateways_from_one_image_join_once_each_despite_kills() {
         assert!(started.elapsed() < 4 * PATIENCE, "{}", joining[last].log_tail());
         let gateway = &mut joining[random.below(last as u64 + 1) as usize];
         // The last ones must get their chance.
-        if kills < 2 * count {
+        if kills < size(count / 2, 2 * count) {
             gateway.kill9();
             gateway.restart();
             kills += 1;

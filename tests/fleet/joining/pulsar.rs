@@ -53,8 +53,8 @@ async fn joined_gateways_deliver_renew_and_cannot_forge_on_pulsar() {
 
     // A revocation ends the open connection, although Pulsar still accepts the token.
     server.succeed(&["gateways", "revoke", "c"]);
-    post(stolen, 1);
     stolen.wait_status("to learn of the revocation", |status| status["membership"]["state"] == "revoked");
+    post(stolen, 1);
     assert_eq!(stolen.backlog(), Some(1));
 
     // Each gateway has also sent one event for the document's trial.

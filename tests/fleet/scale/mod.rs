@@ -1,7 +1,7 @@
 //! Pushes configuration to a fleet of simulated gateways with the real downlink code, a real broker and a real cloud.
 //!
 //! Prints the time and resource usage of each stage (see docs/reference/rollouts.md), but asserts no timings.
-//! `TIDEGATE_TEST_FLEET` sets the number of gateways (50), and `TIDEGATE_TEST_FLEET_CONFIRM` the trial timeout in seconds (10).
+//! `TIDEGATE_TEST_FLEET` sets the number of gateways, and `TIDEGATE_TEST_FLEET_CONFIRM` the trial timeout in seconds.
 //! 2,000 gateways need an optimized build: `CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet::scale --
 //! --nocapture`
 
@@ -9,8 +9,8 @@ mod simulated_fleet;
 
 use std::time::Duration;
 
-use crate::support::setting;
 use crate::support::simulated_gateway::BAD;
+use crate::support::{setting, size};
 use serde_json::json;
 use simulated_fleet::{SimulatedFleet, plan};
 
@@ -21,48 +21,48 @@ fn share(percent: usize, of: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn good_push_reaches_whole_fleet_and_bad_push_stops_early() {
-    let size = usize::try_from(setting("TIDEGATE_TEST_FLEET", 50)).unwrap();
+    let count = usize::try_from(setting("TIDEGATE_TEST_FLEET", size(20, 50))).unwrap();
     let confirm = setting("TIDEGATE_TEST_FLEET_CONFIRM", 10);
-    let mut fleet = SimulatedFleet::start(size, confirm);
+    let mut fleet = SimulatedFleet::start(count, confirm);
 
     let stage = fleet.begin("start");
-    fleet.start_gateways(0..size);
-    fleet.wait_present(size).await;
+    fleet.start_gateways(0..count);
+    fleet.wait_present(count).await;
     fleet.end(stage);
     fleet.print_topics();
 
     // To all at once.
     let stage = fleet.begin("push to all");
     let push = fleet.push("good", 101, &plan(&[100]));
-    let done = fleet.wait_rollout(&push, size, |p| p["stage"] == "completed").await;
+    let done = fleet.wait_rollout(&push, count, |p| p["stage"] == "completed").await;
     fleet.end(stage);
-    assert_eq!((&done["succeeded"], &done["failed"]), (&json!(size), &json!(0)), "{done:#}");
-    assert_eq!(fleet.kept(&push), size);
+    assert_eq!((&done["succeeded"], &done["failed"]), (&json!(count), &json!(0)), "{done:#}");
+    assert_eq!(fleet.kept(&push), count);
     fleet.print_timing(&push);
     fleet.print_topics();
 
     // A tenth of the fleet is offline.
-    let away = share(10, size);
+    let away = share(10, count);
     fleet.stop_gateways(0..away).await;
     let stage = fleet.begin("push while a tenth is away");
     let push = fleet.push("away", 102, &plan(&[100]));
-    fleet.wait_rollout(&push, size - away, |p| p["succeeded"] == json!(size - away)).await;
+    fleet.wait_rollout(&push, count - away, |p| p["succeeded"] == json!(count - away)).await;
     fleet.end(stage);
     fleet.print_timing(&push);
     let stage = fleet.begin("the tenth comes back");
     let back = fleet.now("away", 102);
     fleet.start_gateways(0..away);
-    let done = fleet.wait_rollout(&back, size, |p| p["stage"] == "completed").await;
+    let done = fleet.wait_rollout(&back, count, |p| p["stage"] == "completed").await;
     fleet.end(stage);
-    assert_eq!((&done["succeeded"], &done["failed"]), (&json!(size), &json!(0)), "{done:#}");
-    assert_eq!(fleet.kept(&back), size);
+    assert_eq!((&done["succeeded"], &done["failed"]), (&json!(count), &json!(0)), "{done:#}");
+    assert_eq!(fleet.kept(&back), count);
     fleet.print_timing(&back);
 
     // A document that every gateway reverts.
-    let first = share(2, size);
+    let first = share(2, count);
     let stage = fleet.begin("bad push in waves of 2, 10, 50, 100 %");
     let push = fleet.push("bad", BAD, &plan(&[2, 10, 50, 100]));
-    let done = fleet.wait_rollout(&push, size, |p| p["stage"] != "running" && p["stage"] != "draft").await;
+    let done = fleet.wait_rollout(&push, count, |p| p["stage"] != "running" && p["stage"] != "draft").await;
     fleet.end(stage);
     assert!(done["stage"]["aborted"].is_object(), "{done:#}");
     assert_eq!(

@@ -26,14 +26,15 @@ fn gateway_runs_assigned_model_and_reports_it_to_cloud() {
         (&["--off"], "off", None),
     ];
     for (how, outcome, uses) in steps {
+        let before = site.get(0, "/v1/gateways/press-7")["assignment"]["number"].as_u64();
         let (code, out, err) = site.model_cli(&[&["assign", "press", "--group", "plant-7"], how].concat());
         assert_eq!(code, 0, "{out}{err}");
         let begun = Instant::now();
-        let number = || site.clouds[0].get("/v1/gateways/press-7").unwrap_or_default()["assignment"]["number"].clone();
-        let number = number();
+
         site.wait_gateway("press-7", outcome, |gateway| {
             let told = gateway["models"]["reported"].as_array().cloned().unwrap_or_default();
-            told.iter().any(|told| told["outcome"] == outcome && told["number"] == number)
+            let number = gateway["assignment"]["number"].as_u64();
+            number > before && told.iter().any(|told| told["outcome"] == outcome && told["number"].as_u64() == number)
         });
         println!("{how:?}: {outcome} after {:.1} s", begun.elapsed().as_secs_f64());
         let used = std::fs::read(&current).ok();

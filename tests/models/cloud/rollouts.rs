@@ -96,7 +96,7 @@ fn good_model_rolls_out_and_unhealthy_model_is_reverted() {
     let health = |gateway: &str| script.replace("$GATEWAY", gateway);
     std::fs::write(&sick, "nobody\n").unwrap();
     let model = format!(
-        "[[model]]\nname = \"press\"\nhealth = [\"/bin/sh\", \"-c\", {:?}]\nhealth_timeout = \"2s\"\n",
+        "[[model]]\nname = \"press\"\nhealth = [\"/bin/sh\", \"-c\", {:?}]\nhealth_timeout = \"5s\"\n",
         health("$(basename $(dirname $(dirname $(dirname $(dirname $(dirname $TIDEGATE_MODEL_PATH))))))")
     );
     let mut rollouts = ModelRollouts::start("models-rollouts", 3, &model);

@@ -21,7 +21,7 @@ async fn gateway_fetches_and_activates_model_and_reverts_unhealthy_one() {
     let hook = format!("echo $TIDEGATE_MODEL_NAME $TIDEGATE_MODEL_VERSION >> {}", heard.display());
     let model = format!(
         "[[model]]\nname = \"anomaly\"\nhook = [\"/bin/sh\", \"-c\", {hook:?}]\n\
-         health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"3s\"\n"
+         health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"5s\"\n"
     );
     let mut site = start_site("models-used", &model).await;
     let heard = || fs::read_to_string(&heard).unwrap_or_default();
@@ -92,8 +92,8 @@ async fn gateway_fetches_and_activates_model_and_reverts_unhealthy_one() {
     site.gateways[0].kill_and_restart();
     assert!(site.current_model("anomaly").as_ref() == Some(&two.file));
     let present = |site: &Site| site.gateways[0].downlink_status()["models"][0].clone();
-    eventually("the model on the status page", SOON, || present(&site), |m| m["version"] == 2).await;
-    assert_eq!(present(&site)["shadow"], 1, "{}", present(&site));
+    eventually("the model on the status page", SOON, || present(&site), |m| m["version"] == 2 && m["shadow"] == 1)
+        .await;
     let number = site.assign(vec![two.assigned(Mode::Off)]).await;
     assert_eq!(site.model_outcome(number, two.version).await, (ModelOutcome::Off, String::new()));
     assert!(site.current_model("anomaly").is_none());
@@ -132,7 +132,7 @@ impl Follower {
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_announces_active_model_over_mqtt_after_activation_and_rollback() {
     let model = "[[model]]\nname = \"anomaly\"\ntopic = \"plant/models/anomaly\"\n\
-                 health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"1s\"\n";
+                 health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"5s\"\n";
     let mut site = start_site("models-followed", model).await;
     let path = |site: &Site, version: u64| site.gateways[0].models_dir().join(format!("anomaly/{version}/model"));
     let said = |site: &Site, version: u64, previous: Option<u64>| json!({ "name": "anomaly", "version": version, "path": path(site, version), "previous": previous });

@@ -49,24 +49,28 @@ async fn model_download_stays_within_configured_rate_limit() {
     site.publish(&two).await;
     let (number, begun) = (site.assign(vec![two.assigned(Mode::Active)]).await, Instant::now());
     let path = format!("{}/stats", two.topic(&name).replace("://", "/"));
-    let (mut sent, mut ended) = (vec![(Duration::ZERO, 0)], false);
+    // Each count was taken at some moment within its range of time.
+    let mut sent = vec![(Duration::ZERO..Duration::ZERO, 0)];
+    let mut ended = false;
     while !ended {
         tokio::time::sleep(Duration::from_millis(100)).await;
         ended = site.fake_cloud().model(&name, number, 2).last().is_some_and(|last| *last == active());
         let (broker, path) = (site.broker.clone(), path.clone());
+        let asked = begun.elapsed();
         let stats = tokio::task::spawn_blocking(move || broker.admin("GET", &path, "")).await.unwrap();
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
         // Pulsar 4.0.7 sometimes reports a lower count than before.
         let bytes = stats["bytesOutCounter"].as_u64().unwrap().max(sent.last().unwrap().1);
-        sent.push((begun.elapsed(), bytes));
+        sent.push((asked..begun.elapsed(), bytes));
         assert!(begun.elapsed() < Duration::from_secs(60), "{}", site.gateways[0].assert_running());
     }
     // The burst is one second's worth, and the broker may count requested messages slightly later.
     let slack = RATE + PIECE_BYTES_MAX as u64 + (PIECE_BYTES_MAX as u64 / 4);
     for (n, (from, before)) in sent.iter().enumerate() {
         for (to, after) in &sent[n..] {
-            let most = slack + (RATE as f64 * (*to - *from).as_secs_f64()) as u64;
-            assert!(after - before <= most, "{} bytes in {:?}, at most {most}", after - before, *to - *from);
+            let time = to.end - from.start;
+            let most = slack + (RATE as f64 * time.as_secs_f64()) as u64;
+            assert!(after - before <= most, "{} bytes in {time:?}, at most {most}", after - before);
         }
     }
     let (took, bytes) = (begun.elapsed().as_secs_f64(), sent.last().unwrap().1);

@@ -12,11 +12,11 @@ async fn gateway_reverts_model_when_its_activation_script_crashes_or_hangs() {
     let cases = [
         ("exits", "echo no such tensor >&2; exit 3", "/bin/sh failed with exit status: 3: no such tensor"),
         ("dies", "kill -SEGV $$", "/bin/sh failed with signal: 11 (SIGSEGV)"),
-        ("hangs", "sleep 300", "/bin/sh did not exit within 1s (model.health_timeout)"),
+        ("hangs", "sleep 300", "/bin/sh did not exit within 5s (model.health_timeout)"),
     ];
     let hooks = cases.map(|(name, does, _)| {
         let script = format!("case $TIDEGATE_MODEL_VERSION in *[02468]) {does};; esac");
-        let timeout = if name == "hangs" { "1s" } else { "60s" };
+        let timeout = if name == "hangs" { "5s" } else { "60s" };
         format!("[[model]]\nname = {name:?}\nhook = [\"/bin/sh\", \"-c\", {script:?}]\nhealth_timeout = {timeout:?}\n")
     });
     let mut site = start_site("models-hooks", &hooks.concat()).await;

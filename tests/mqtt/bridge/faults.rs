@@ -17,8 +17,8 @@ use crate::support::mosquitto::{self, Mosquitto};
 use crate::support::ports::free_port;
 use crate::support::proxy::Proxy;
 use crate::support::random::Random;
+use crate::support::{setting, size};
 
-const ROUNDS_IN_CI: u64 = 12;
 const DEVICES: u64 = 4;
 const BURST: u64 = 200;
 
@@ -66,7 +66,7 @@ fn graceful_stops_under_load_cause_no_bridge_duplicates() {
     let mut gateway = start_bridge(&broker.url(), "", "");
     gateway.wait_connected();
     let publishers = Publishers::start(broker.port(), 1);
-    for _ in 0..8 {
+    for _ in 0..size(3, 8) {
         std::thread::sleep(Duration::from_millis(300));
         assert_eq!(gateway.process.terminate(PATIENCE), Some(0));
         gateway.process.restart();
@@ -127,17 +127,24 @@ enum Fault {
 }
 
 impl Fault {
-    fn any(random: &mut Random, kill: bool) -> Self {
-        match random.below(8) {
-            0..=3 if kill => Self::Kill,
-            7 if kill => Self::Restart,
-            _ => Self::Cut,
+    /// Returns each kind once, and then random ones. Without `kill`, it returns only cuts.
+    fn of_round(round: u64, random: &mut Random, kill: bool) -> Self {
+        match round {
+            _ if !kill => Self::Cut,
+            1 => Self::Kill,
+            2 => Self::Cut,
+            3 => Self::Restart,
+            _ => match random.below(8) {
+                0..=3 => Self::Kill,
+                7 => Self::Restart,
+                _ => Self::Cut,
+            },
         }
     }
 }
 
 async fn campaign(keys: &str, qos: u8, kill: bool) {
-    let rounds = crate::support::setting("TIDEGATE_TEST_BRIDGE_ROUNDS", ROUNDS_IN_CI);
+    let rounds = setting("TIDEGATE_TEST_BRIDGE_ROUNDS", size(4, 12));
     let mut random = Random::from_environment();
     let mut broker = Mosquitto::start();
     let proxy = Proxy::start(free_port(), broker.port());
@@ -147,7 +154,7 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
     let mut kills = 0;
     for round in 1..=rounds {
         std::thread::sleep(Duration::from_millis(100 + random.below(400)));
-        match Fault::any(&mut random, kill) {
+        match Fault::of_round(round, &mut random, kill) {
             Fault::Kill => {
                 gateway.process.kill9();
                 kills += 1;

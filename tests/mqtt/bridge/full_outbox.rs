@@ -62,7 +62,7 @@ fn remote_broker_keeps_bridged_messages_while_outbox_is_full() {
     gateway.wait_stored(full + WAITING);
     gateway.process.wait_drained(PATIENCE);
     assert_eq!(gateway.stored(), full + WAITING, "each once");
-    assert!(gateway.bridge_status()["waiting"].is_null());
+    gateway.wait_bridge("to wait no more", |bridge| bridge["waiting"].is_null());
 }
 
 /// With its default limit, mosquitto drops outgoing packets beyond 1000 unread ones, even with QoS 1 and 2, and

@@ -7,8 +7,8 @@ use crate::support::eventually;
 use crate::support::mqtt::{Client, Options, Reply, packet, publish_bytes, text};
 
 /// Maximum time for a well-behaved client's exchange during a flood. A debug build on a busy machine takes a few
-/// hundred milliseconds.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+/// hundred milliseconds, but a build beside the test can delay a disk sync by seconds.
+const WAIT_MAX: Duration = Duration::from_secs(15);
 
 fn subscribe(id: u16, filters: &[&str], qos: u8) -> Vec<u8> {
     let mut body = id.to_be_bytes().to_vec();

@@ -19,12 +19,12 @@ use super::bystander::Bystander;
 use crate::mqtt::listener::harness::MqttServer;
 use crate::support::mqtt_mutator::{case, websocket};
 use crate::support::random::Random;
-use crate::support::{eventually, setting};
+use crate::support::{eventually, setting, size};
 
-const CASES_IN_CI: u64 = 40_000;
+const CASES_IN_CI: u64 = 6000;
 
-/// Number of cases between checks of the gateway.
-const BATCH: u64 = 20_000;
+/// Largest number of cases between checks of the gateway.
+const BATCH_MAX: u64 = 20_000;
 
 /// Number of concurrent clients.
 const CLIENTS: u64 = 48;
@@ -51,15 +51,18 @@ fn small(config: &mut EdgeConfig) {
 #[tokio::test(flavor = "multi_thread")]
 async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
     let seed = Random::from_environment().seed();
-    let (first, cases) = (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", CASES_IN_CI));
+    let (first, cases) =
+        (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", size(CASES_IN_CI, 40_000)));
     let panics = count_panics();
     let server = MqttServer::start(small);
     let lane = server.outbox.status()[0].lane.clone();
     let (tcp, ws) = (server.address(TransportKind::Tcp), server.address(TransportKind::Ws));
     let mut honest = Bystander::connect(tcp).await;
     let (begun, mut memory) = (Instant::now(), None);
-    for batch in (first..first + cases).step_by(BATCH as usize) {
-        let end = (batch + BATCH).min(first + cases);
+    // Memory is compared with that after the first batch, so there are at least two.
+    let batch_cases = cases.div_ceil(2).min(BATCH_MAX);
+    for batch in (first..first + cases).step_by(batch_cases as usize) {
+        let end = (batch + batch_cases).min(first + cases);
         let clients: JoinSet<()> = (0..CLIENTS)
             .map(|lane| async move {
                 for number in (batch + lane..end).step_by(CLIENTS as usize) {
@@ -98,7 +101,7 @@ async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
     for (packet, share) in [("connect", 3), ("publish", 20), ("subscribe", 100), ("pubrel", 500)] {
         let n = server.metric(&format!("tidegate_mqtt_packets_received_total{{type=\"{packet}\"}}"));
         println!("{n} {packet} packets were understood");
-        assert!(n >= (cases / share) as f64 || cases < BATCH, "only {n} {packet} packets reached the broker");
+        assert!(n >= (cases / share) as f64 || cases < CASES_IN_CI, "only {n} {packet} packets reached the broker");
     }
 }
 

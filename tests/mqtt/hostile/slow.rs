@@ -70,8 +70,10 @@ async fn slow_mqtt_handshakes_are_closed_at_connect_timeout() {
                         3 => drip(tcp(tls).await, b"\x16\x03\x01\x02\x00\x01\x00\x01\xFC\x03\x03".to_vec()).await,
                         4 => {
                             let name = ServerName::try_from("localhost").unwrap();
-                            let stream = connector.connect(name, tcp(tls).await).await.unwrap();
-                            drip(stream, half).await;
+                            // On a busy machine, the timeout may end the handshake.
+                            if let Ok(stream) = connector.connect(name, tcp(tls).await).await {
+                                drip(stream, half).await;
+                            }
                         }
                         5 => drip(tcp(ws).await, UPGRADE.to_vec()).await,
                         6 => {

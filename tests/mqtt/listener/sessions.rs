@@ -49,8 +49,8 @@ async fn keep_alive_timeout_closes_connection_and_publishes_will() {
     let mut witness = server.connect(Options::new("witness")).await;
     witness.subscribe("will", 0).await;
     let begun = Instant::now();
-    let mut silent = server.connect(Options { keep_alive: 1, ..Options::new("a").will("will", "w") }).await;
-    let mut lively = server.connect(Options { keep_alive: 1, ..Options::new("b") }).await;
+    let mut silent = server.connect(Options { keep_alive: 3, ..Options::new("a").will("will", "w") }).await;
+    let mut lively = server.connect(Options { keep_alive: 3, ..Options::new("b") }).await;
     let pings = async {
         loop {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -62,7 +62,7 @@ async fn keep_alive_timeout_closes_connection_and_publishes_will() {
         () = pings => {}
     }
     let took = begun.elapsed();
-    assert!(took >= Duration::from_millis(1400) && took < Duration::from_secs(8), "{took:?}");
+    assert!(took >= Duration::from_millis(4400) && took < Duration::from_secs(15), "{took:?}");
     assert!(silent.ends().await);
     assert_eq!(witness.next().await.payload(), b"w");
     lively.ping().await;

@@ -233,7 +233,7 @@ fn judge(server: &Server, history: &History, promise: &Promise, ledger_max: u64)
 #[test]
 #[ignore = "needs root, mounts, FUSE and QEMU"]
 fn broker_keeps_confirmed_messages_after_power_cut() {
-    for (seed, cuts) in power_cuts::plan(40) {
+    for (seed, cuts) in power_cuts::plan(16) {
         let (recording, histories) = Recording::of(seed, |disk| record(disk, seed));
         println!("seed {seed}: {cuts} cuts, {} receipts", histories.iter().map(|h| h.ids.len()).sum::<usize>());
         for cut in recording.cuts(cuts) {

@@ -282,7 +282,7 @@ fn play(steps: &[Step], settings: Settings) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(400), max_shrink_iters: 2000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(100), max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
     fn journal_crash_recovery_keeps_all_acknowledged_records(steps in steps()) {

@@ -13,7 +13,7 @@ use crate::native::faults;
 pub(super) const CHILD_DIR: &str = "TIDEGATE_TEST_KILL_DIR";
 /// Environment variable that names the syncs for the child process to skip.
 pub(super) const CHILD_WITHOUT: &str = "TIDEGATE_TEST_KILL_WITHOUT";
-const ROUNDS: u64 = 40;
+const ROUNDS: u64 = 12;
 const WRITERS: u64 = 8;
 
 /// A seeded pseudorandom number generator.

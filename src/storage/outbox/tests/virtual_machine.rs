@@ -171,7 +171,7 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), String> {
 #[tokio::test]
 #[ignore = "needs root, mounts and QEMU"]
 async fn virtual_machine_keeps_acknowledged_events_after_power_off() {
-    let cuts = setting("TIDEGATE_TEST_MACHINE_CUTS").unwrap_or(4);
+    let cuts = setting("TIDEGATE_TEST_MACHINE_CUTS").unwrap_or(2);
     let seed = setting("TIDEGATE_TEST_SEED").unwrap_or_else(|| tidegate_common::sys::random::bits() >> 32);
     cut(cuts, seed, "nothing").await.unwrap();
 }

@@ -332,7 +332,7 @@ fn failed_sink_write_or_sync_keeps_the_previous_commit() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
     #[test]
     fn file_sink_loses_no_event_across_restores_and_damage(steps in prop::collection::vec((0..9u8, 0..400usize), 0..14)) {

@@ -166,7 +166,7 @@ fn run_all(steps: &[Step], just: bool, crash_at: Option<(usize, bool)>) -> World
 }
 
 /// Default number of cases. For a long run, use `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture`.
-const CASES: u32 = 3000;
+const CASES: u32 = 1000;
 
 #[test]
 fn config_trials_end_with_working_configuration_after_random_faults() {

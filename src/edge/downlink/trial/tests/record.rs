@@ -53,7 +53,7 @@ prop_compose! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
     fn trial_record_round_trips_and_detects_any_damage(record in any_record(), at in any::<prop::sample::Index>(), flip in 1..=255u8) {

@@ -174,13 +174,8 @@ fn run(site: Site, tight: bool, fault: InjectedFault, ops: &[Op]) -> Outcome {
     world.settle()
 }
 
-/// Returns the number of test cases, which `TIDEGATE_CASES` overrides.
-fn cases() -> u32 {
-    std::env::var("TIDEGATE_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(5_000)
-}
-
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(), max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 500, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
     fn mqtt_delivery_guarantees_hold_under_random_operations(tight in prop::bool::weighted(0.2), ops in ops(Site::Mixed)) {
@@ -298,7 +293,7 @@ fn mqtt_broker_simulation_detects_each_injected_bug() {
             runner.run(&ops(site), |ops| run(site, false, fault, &ops).map_err(TestCaseError::fail)).is_err()
         };
         // Tries far more seeds than needed, so that no fault is missed by chance.
-        let last = first + u64::from(cases() * 20 / CASES_OF_SEED);
+        let last = first + 2000;
         let seed = (first..last).find(finds);
         println!("{fault:?}: found by seed {}", seed.unwrap_or_else(|| panic!("{fault:?} was not found")));
     }

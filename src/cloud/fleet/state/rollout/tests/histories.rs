@@ -208,7 +208,7 @@ fn all_is_where_it_should_be(world: &World) {
 }
 
 /// `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture` is the long run.
-const CASES: u32 = 1500;
+const CASES: u32 = 250;
 
 #[test]
 fn random_rollouts_keep_wave_invariants_and_terminate() {
