@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
-use super::{BINARY, examined};
+use super::{BINARY, DoctorOutput, examined};
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 
@@ -28,7 +28,7 @@ fn doctor_passes_healthy_gateway_and_leaves_no_files() {
     let found = examined(dir.path(), "edge", &text);
     found.is_fine();
     found.has("gateway", "ok", "not running; its addresses are free");
-    found.has("disk", "ok", "writing and syncing 4 KiB takes");
+    assert_disk_is_judged_by_its_speed(&found);
     found.has("pulsar", "warning", "no uplink is configured");
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(left, ["edge.toml"]);
@@ -227,4 +227,15 @@ fn cli_commands_read_the_service_environment_file() {
         let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", edge.as_str()]].concat());
         assert!(code == 64 && err.contains("TIDEGATE_HTTP_LISTEN"), "{words:?}: {out}{err}");
     }
+}
+
+/// Other tests and builds can make the disk slow, so the finding's level depends on the time that it names.
+fn assert_disk_is_judged_by_its_speed(found: &DoctorOutput) {
+    const WORDS: &str = "writing and syncing 4 KiB takes ";
+    let ms = |finding: &serde_json::Value| {
+        let (_, rest) = finding["what"].as_str()?.split_once(WORDS)?;
+        rest.split(' ').next()?.parse::<f64>().ok()
+    };
+    let median_ms = found.findings.iter().find_map(ms).expect("a finding with the disk's speed");
+    found.has("disk", if median_ms < 100.0 { "ok" } else { "warning" }, WORDS);
 }

@@ -82,9 +82,15 @@ pub async fn eventually<S: std::fmt::Debug>(
 /// anything.
 pub fn wait_for_count(what: &str, enough: u64, count: impl Fn() -> u64) {
     let begun = Instant::now();
-    while count() <= enough {
-        assert!(begun.elapsed() < Duration::from_secs(120), "{} of {enough} {what}", count());
-        std::thread::sleep(Duration::from_millis(10));
+    loop {
+        let counted_at = Instant::now();
+        let reached = count();
+        if reached > enough {
+            return;
+        }
+        assert!(begun.elapsed() < Duration::from_secs(120), "{reached} of {enough} {what}");
+        // A count that runs the program or reads files must leave time for what it awaits.
+        std::thread::sleep(counted_at.elapsed().max(Duration::from_millis(10)));
     }
 }
 

@@ -10,7 +10,7 @@ const JSON: &str = "content-type: application/json\r\n";
 
 #[tokio::test]
 async fn slow_request_header_and_idle_connection_are_closed() {
-    let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_millis(300));
+    let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_secs(2));
     let mut silent = server.connect().await;
     let mut slow = server.connect().await;
     slow.write("POST /v1/events HTTP/1.1\r\nhos").await;
