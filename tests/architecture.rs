@@ -96,8 +96,9 @@ fn code(path: &Path) -> String {
 #[test]
 fn gateway_is_never_called_a_node() {
     /// Files in which it is the word of ONNX, Sparkplug, Node.js or QEMU, or that read old events.
-    const EXEMPT: [&str; 14] = [
+    const EXEMPT: [&str; 15] = [
         "cloud/history/series.rs",
+        "cloud/history/series/formats.rs",
         "cloud/store/sinks/clickhouse.rs",
         "cloud/store/sinks/postgres/schema.rs",
         "cloud/store/sinks/recovery.rs",

@@ -1,180 +1,278 @@
-//! Finds the conditions that no single event shows: of gateways, silent devices, the audit and the cloud's storage.
+//! Checks the rules that no single reading can trigger: those about gateways, silent devices, gaps in the audit, and
+//! the cloud's own storage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::engine::Key;
+use super::engine::Findings;
+use super::message::to_whole_second;
 use crate::fleet::Control;
 use crate::fleet::views::gateway::GatewayCondition;
-use crate::history::History;
+use crate::history::{History, LastSeenFilter};
 use crate::store::lane_monitor::{LaneMonitor, blocking_problem};
 use crate::store::retention::{self, Forecast};
-use tidegate_common::event::Timestamp;
+use tidegate_api::alerts::Key;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::text::{escape, shorten};
-use tidegate_config::cloud::FilesSink;
+use tidegate_config::CloudConfig;
+use tidegate_config::cloud::{FilesSink, Sink};
 use tidegate_config::history::{AlertRule, When};
 
 /// A device that has been silent for this long counts as removed.
 const REMOVED_MS: i64 = 30 * 86_400_000;
 const SILENT_DEVICES_MAX: u32 = 20_000;
-/// How far history may be behind while silence is judged, in milliseconds.
+/// If history is further behind than this, a device may only seem to be silent.
 const BEHIND_MS_MAX: i64 = 10_000;
 const FORECAST_INTERVAL: Duration = Duration::from_secs(60);
 const SUMMARY_BYTES_MAX: usize = 500;
+/// Stands in for a sink's name in the alert about history itself.
+const HISTORY_AS_SINK: &str = "_history";
 
+/// The condition of each gateway, by its name.
+type Gateways = BTreeMap<String, GatewayCondition>;
+
+#[derive(Clone)]
 pub struct Conditions {
-    pub control: Control,
-    pub monitors: Arc<[LaneMonitor]>,
-    pub files: Vec<FilesSink>,
-    /// The disks that are filling up, and when that was found.
-    pub disks: Option<(Instant, Vec<(String, String)>)>,
-}
-
-/// The alerts that a rule should have now, with their summaries.
-#[derive(Default)]
-pub struct Found {
-    pub active: BTreeMap<Key, String>,
-    /// The gateways about which nothing can be said.
-    pub unknown: Vec<String>,
-}
-
-impl Found {
-    fn add(&mut self, rule: &AlertRule, [gateway, device, series]: [&str; 3], summary: &str) {
-        if matches(&rule.gateway, gateway) {
-            let key =
-                Key { rule: rule.name.clone(), gateway: gateway.into(), device: device.into(), series: series.into() };
-            self.active.insert(key, shorten(&escape(summary), SUMMARY_BYTES_MAX).into_owned());
-        }
-    }
-}
-
-/// Formats a time to the second.
-fn at(ms: i64) -> Timestamp {
-    Timestamp::from_unix_ms(ms - ms.rem_euclid(1000))
+    control: Control,
+    monitors: Arc<[LaneMonitor]>,
+    disks: DiskForecasts,
 }
 
 impl Conditions {
-    /// Returns what each rule finds, unless that cannot be known now. Blocks on disk I/O.
-    pub fn check<'r>(&mut self, rules: &'r [AlertRule], history: &History, now_ms: i64) -> Vec<(&'r AlertRule, Found)> {
-        let gateways = self.control.conditions();
-        let of_rule = |rule: &'r AlertRule| {
-            let mut found = Found::default();
-            match rule.condition() {
-                When::Value | When::Alarm => return None,
-                When::Offline | When::Unhealthy => {
-                    gateways.as_ref()?.iter().for_each(|condition| gateway(rule, condition, &mut found))
-                }
-                When::Silent => self.silent_devices(rule, (history, gateways.as_ref()?), now_ms, &mut found)?,
-                When::Gap => self.gaps(rule, &mut found)?,
-                When::DiskFull => {
-                    self.disks(now_ms).iter().for_each(|(sink, what)| found.add(rule, ["", "", sink], what));
-                    self.failed_retention(rule, &mut found);
-                }
-                When::NotStoring => self.stopped_storage(rule, history, &mut found),
-            }
-            Some((rule, found))
-        };
-        rules.iter().filter_map(of_rule).collect()
+    pub fn new(config: &CloudConfig, control: Control, monitors: Arc<[LaneMonitor]>) -> Self {
+        Self { control, monitors, disks: DiskForecasts::new(config) }
     }
 
-    /// A device is silent only if its gateway has shown later that it delivers.
+    /// Returns each rule with its findings. A rule that cannot be checked now is left out. Blocks on disk I/O.
+    pub(super) fn check<'r>(
+        &mut self,
+        rules: &'r [AlertRule],
+        history: &History,
+        now_ms: i64,
+    ) -> Vec<(&'r AlertRule, Findings)> {
+        let gateways = self.control.conditions();
+        let mut results = Vec::new();
+        for rule in rules {
+            if let Some(findings) = self.check_rule(rule, gateways.as_ref(), history, now_ms) {
+                results.push((rule, findings));
+            }
+        }
+        results
+    }
+
+    /// `gateways` is `None` while this process does not receive all reports.
+    fn check_rule(
+        &mut self,
+        rule: &AlertRule,
+        gateways: Option<&Gateways>,
+        history: &History,
+        now_ms: i64,
+    ) -> Option<Findings> {
+        match rule.condition() {
+            // The engine applies these to each reading.
+            When::Value | When::Alarm => None,
+            When::Offline => Some(offline_gateways(rule, gateways?)),
+            When::Unhealthy => Some(unhealthy_gateways(rule, gateways?)),
+            When::Silent => self.silent_devices(rule, gateways?, history, now_ms),
+            When::Gap => self.audit_gaps(rule),
+            When::DiskFull => Some(self.full_disks(rule, now_ms)),
+            When::NotStoring => Some(self.stopped_storage(rule, history)),
+        }
+    }
+
+    /// A device counts as silent only if its gateway has been delivering for the rule's time after its last event.
     fn silent_devices(
         &self,
         rule: &AlertRule,
-        (history, gateways): (&History, &BTreeMap<String, GatewayCondition>),
+        gateways: &Gateways,
+        history: &History,
         now_ms: i64,
-        found: &mut Found,
-    ) -> Option<()> {
-        let is_current = history.progress().complete_ms.is_some_and(|ms| now_ms - ms < BEHIND_MS_MAX);
-        (is_current && self.monitors.iter().all(|monitor| monitor.status().ready)).then_some(())?;
-        let time_ms = i64::try_from(rule.duration().as_millis()).ok()?;
-        let range = (now_ms - time_ms - REMOVED_MS, now_ms - time_ms);
-        let mut delivering_ms = BTreeMap::new();
-        for (gateway, device, seen_ms) in
-            history.last_seen_in(range, (&rule.gateway, &rule.device), SILENT_DEVICES_MAX).ok()?
-        {
-            let shown_ms = *delivering_ms.entry(gateway.clone()).or_insert_with(|| match gateways.get(&gateway) {
-                None => Some(now_ms),
-                Some(name) if name.is_delivering => history.last_seen_of(&gateway).ok()?.max(name.last_seen_ms),
-                Some(_) => None,
-            });
-            if shown_ms.is_some_and(|ms| ms - seen_ms > time_ms) {
-                let subject = Key { gateway: gateway.clone(), device: device.clone(), ..Key::default() }.subject();
-                found.add(rule, [&gateway, &device, ""], &format!("{subject} has sent nothing since {}", at(seen_ms)));
-            }
+    ) -> Option<Findings> {
+        let is_history_current = history.progress().complete_ms.is_some_and(|ms| now_ms - ms < BEHIND_MS_MAX);
+        let is_storing = self.monitors.iter().all(|monitor| monitor.status().ready);
+        if !is_history_current || !is_storing {
+            return None;
         }
-        found.unknown = delivering_ms.into_iter().filter(|(_, ms)| ms.is_none()).map(|(gateway, _)| gateway).collect();
-        Some(())
-    }
-
-    fn gaps(&self, rule: &AlertRule, found: &mut Found) -> Option<()> {
-        let (sink, mut missing) = (self.monitors.first()?.sink(), BTreeMap::<String, u64>::new());
-        for monitor in self.monitors.iter().filter(|monitor| monitor.sink() == sink) {
-            monitor.unavailable_reason().is_none().then_some(())?;
-            for (gateway, events) in monitor.missing_by_gateway() {
-                let sum = missing.entry(gateway).or_default();
-                *sum = sum.saturating_add(events);
-            }
-        }
-        for (gateway, events) in missing {
-            found.add(
-                rule,
-                [&gateway, "", ""],
-                &format!("{gateway}: {events} of its events are missing; run \"tidegate audit {gateway}\""),
-            );
-        }
-        Some(())
-    }
-
-    fn disks(&mut self, now_ms: i64) -> &[(String, String)] {
-        self.disks.take_if(|(at, _)| at.elapsed() > FORECAST_INTERVAL);
-        let urgent = |sink: &FilesSink| {
-            let forecast = Forecast::of(sink, now_ms).ok().filter(Forecast::is_urgent)?;
-            let remedy = "add space, or set the sink's keep_for or max_bytes";
-            Some((sink.name.clone(), format!("the disk of the sink {} {}; {remedy}", sink.name, forecast.describe())))
+        let silence_ms = super::rule::duration_ms(rule);
+        let filter = LastSeenFilter {
+            gateway_pattern: &rule.gateway,
+            device_pattern: &rule.device,
+            seen_ms: now_ms - silence_ms - REMOVED_MS..=now_ms - silence_ms,
+            limit: SILENT_DEVICES_MAX,
         };
-        &self.disks.get_or_insert_with(|| (Instant::now(), self.files.iter().filter_map(urgent).collect())).1
+        let mut findings = Findings::default();
+        let mut delivering_by_gateway = BTreeMap::new();
+        for device in history.devices_last_seen(&filter).ok()? {
+            let delivering_ms = *delivering_by_gateway
+                .entry(device.gateway.clone())
+                .or_insert_with(|| last_delivering_ms(&device.gateway, gateways, history, now_ms));
+            let Some(delivering_ms) = delivering_ms else {
+                findings.unknown_gateways.insert(device.gateway);
+                continue;
+            };
+            if delivering_ms - device.seen_ms > silence_ms {
+                let key = Key { device: device.name, ..gateway_key(rule, &device.gateway) };
+                let summary = format!("{} has sent nothing since {}", key.subject(), to_whole_second(device.seen_ms));
+                add_finding(&mut findings, rule, key, &summary);
+            }
+        }
+        Some(findings)
     }
 
-    fn failed_retention(&self, rule: &AlertRule, found: &mut Found) {
+    /// Every sink has its own audit of the same events, so only the first sink is checked.
+    fn audit_gaps(&self, rule: &AlertRule) -> Option<Findings> {
+        let first_sink = self.monitors.first()?.sink();
+        let mut missing_by_gateway = BTreeMap::<String, u64>::new();
+        for monitor in self.monitors.iter().filter(|monitor| monitor.sink() == first_sink) {
+            if monitor.unavailable_reason().is_some() {
+                return None;
+            }
+            for (gateway, missing_in_lane) in monitor.missing_by_gateway() {
+                let missing = missing_by_gateway.entry(gateway).or_default();
+                *missing = missing.saturating_add(missing_in_lane);
+            }
+        }
+        let mut findings = Findings::default();
+        for (gateway, missing) in missing_by_gateway {
+            let summary = format!("{gateway}: {missing} of its events are missing; run \"tidegate audit {gateway}\"");
+            add_finding(&mut findings, rule, gateway_key(rule, &gateway), &summary);
+        }
+        Some(findings)
+    }
+
+    /// Finds the sinks whose disk will soon be full, and those that cannot delete their old events.
+    fn full_disks(&mut self, rule: &AlertRule, now_ms: i64) -> Findings {
+        let mut findings = Findings::default();
+        for (sink, forecast) in self.disks.urgent(now_ms) {
+            let summary =
+                format!("the disk of the sink {sink} {forecast}; add space, or set the sink's keep_for or max_bytes");
+            add_finding(&mut findings, rule, sink_key(rule, sink), &summary);
+        }
         for status in self.monitors.iter().map(LaneMonitor::status) {
             if let Some(problem) = status.problems.get(retention::PART) {
-                found.add(rule, ["", "", &status.sink], &format!("the sink {} {}", status.sink, problem.text));
+                let summary = format!("the sink {} {}", status.sink, problem.text);
+                add_finding(&mut findings, rule, sink_key(rule, &status.sink), &summary);
             }
         }
-        // A restart does not end the alert, which names no gateway.
+        // After a restart, an alert must stay until the sink has tried to delete again. Its gateway is empty.
         if self.monitors.iter().any(LaneMonitor::is_retention_pending) {
-            found.unknown.push(String::new());
+            findings.unknown_gateways.insert(String::new());
         }
+        findings
     }
 
-    fn stopped_storage(&self, rule: &AlertRule, history: &History, found: &mut Found) {
-        for status in self.monitors.iter().map(LaneMonitor::status).filter(|status| !status.ready) {
-            let why = blocking_problem(&status).map_or("it is connecting", |problem| &problem.text);
-            found.add(rule, ["", "", &status.sink], &format!("the sink {} is not storing events: {why}", status.sink));
+    fn stopped_storage(&self, rule: &AlertRule, history: &History) -> Findings {
+        let mut findings = Findings::default();
+        for status in self.monitors.iter().map(LaneMonitor::status) {
+            if !status.ready {
+                let reason = blocking_problem(&status).map_or("it is connecting", |problem| &problem.text);
+                let summary = format!("the sink {} is not storing events: {reason}", status.sink);
+                add_finding(&mut findings, rule, sink_key(rule, &status.sink), &summary);
+            }
         }
-        if let Some(why) = history.progress().problem {
-            found.add(rule, ["", "", "_history"], &format!("history and the alerts for devices have stopped: {why}"));
+        if let Some(problem) = history.progress().problem {
+            let summary = format!("history and the alerts for devices have stopped: {problem}");
+            add_finding(&mut findings, rule, sink_key(rule, HISTORY_AS_SINK), &summary);
         }
+        findings
     }
 }
 
-fn gateway(rule: &AlertRule, (name, gateway): (&String, &GatewayCondition), found: &mut Found) {
-    let problems: Vec<&str> = gateway.problems.iter().map(|problem| problem.summary.as_str()).collect();
-    match (rule.condition(), gateway.last_seen_ms) {
-        (When::Offline, Some(last_seen_ms)) if !gateway.is_online => {
-            found.add(
-                rule,
-                [name, "", ""],
-                &format!("{name} is offline; its last report is from {}", at(last_seen_ms)),
-            );
+fn offline_gateways(rule: &AlertRule, gateways: &Gateways) -> Findings {
+    let mut findings = Findings::default();
+    for (name, gateway) in gateways {
+        // A gateway without a time is locked out, and is not expected to report.
+        if !gateway.is_online
+            && let Some(last_seen_ms) = gateway.last_seen_ms
+        {
+            let summary = format!("{name} is offline; its last report is from {}", to_whole_second(last_seen_ms));
+            add_finding(&mut findings, rule, gateway_key(rule, name), &summary);
         }
-        (When::Unhealthy, _) if !problems.is_empty() => {
-            found.add(rule, [name, "", ""], &format!("{name}: {}", problems.join("; ")))
+    }
+    findings
+}
+
+fn unhealthy_gateways(rule: &AlertRule, gateways: &Gateways) -> Findings {
+    let mut findings = Findings::default();
+    for (name, gateway) in gateways {
+        if !gateway.problems.is_empty() {
+            let problems: Vec<&str> = gateway.problems.iter().map(|problem| problem.summary.as_str()).collect();
+            let summary = format!("{name}: {}", problems.join("; "));
+            add_finding(&mut findings, rule, gateway_key(rule, name), &summary);
+        } else if !gateway.is_online {
+            findings.unknown_gateways.insert(name.clone());
         }
-        (When::Unhealthy, _) if !gateway.is_online => found.unknown.push(name.clone()),
-        _ => {}
+    }
+    findings
+}
+
+/// Returns the last time at which `gateway` is known to have been delivering, or `None` if it is not delivering now.
+fn last_delivering_ms(gateway: &str, gateways: &Gateways, history: &History, now_ms: i64) -> Option<i64> {
+    let Some(condition) = gateways.get(gateway) else {
+        // A producer that sends no reports is assumed to deliver.
+        return Some(now_ms);
+    };
+    if !condition.is_delivering {
+        return None;
+    }
+    let last_event_ms = history.gateway_seen_ms(gateway).ok()?;
+    last_event_ms.max(condition.last_seen_ms)
+}
+
+fn gateway_key(rule: &AlertRule, gateway: &str) -> Key {
+    Key { rule: rule.name.clone(), gateway: gateway.to_owned(), ..Key::default() }
+}
+
+/// An alert about a sink has the sink's name in place of a series.
+fn sink_key(rule: &AlertRule, sink: &str) -> Key {
+    Key { rule: rule.name.clone(), series: sink.to_owned(), ..Key::default() }
+}
+
+/// Adds an active alert, unless the rule does not watch its gateway.
+fn add_finding(findings: &mut Findings, rule: &AlertRule, key: Key, summary: &str) {
+    if matches(&rule.gateway, &key.gateway) {
+        let summary = shorten(&escape(summary), SUMMARY_BYTES_MAX).into_owned();
+        findings.active.insert(key, summary);
+    }
+}
+
+/// Remembers which disks of the files sinks are filling up, because a forecast lists all stored files.
+#[derive(Clone)]
+struct DiskForecasts {
+    sinks: Vec<FilesSink>,
+    /// The forecasts in words, by the sink's name.
+    urgent: BTreeMap<String, String>,
+    updated_at: Option<Instant>,
+}
+
+impl DiskForecasts {
+    fn new(config: &CloudConfig) -> Self {
+        let mut sinks = Vec::new();
+        for sink in &config.sinks {
+            if let Sink::Files(files) = sink {
+                sinks.push(files.clone());
+            }
+        }
+        Self { sinks, urgent: BTreeMap::new(), updated_at: None }
+    }
+
+    fn urgent(&mut self, now_ms: i64) -> &BTreeMap<String, String> {
+        if self.updated_at.is_none_or(|at| at.elapsed() > FORECAST_INTERVAL) {
+            self.update(now_ms);
+        }
+        &self.urgent
+    }
+
+    fn update(&mut self, now_ms: i64) {
+        self.updated_at = Some(Instant::now());
+        self.urgent.clear();
+        for sink in &self.sinks {
+            if let Ok(forecast) = Forecast::of(sink, now_ms)
+                && forecast.is_urgent()
+            {
+                self.urgent.insert(sink.name.clone(), forecast.describe());
+            }
+        }
     }
 }

@@ -4,223 +4,265 @@
 //! Pending ─► Firing ─► Resolved
 //!    └────────────────────▲
 //! ```
-//! A resolved alert stays for a while. It makes the engine ignore the readings before its end, which history passes
-//! again after a crash.
+//! After a crash, history passes the last readings again. A resolved alert is therefore kept for a while, so that the
+//! engine can ignore the readings from before its end.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::batch::{Batch, Sample, SeriesBatch};
-use crate::history::follower::NewestMs;
-use crate::history::series::ALARM;
-pub use tidegate_api::alerts::{Alert, Key, Silence, State};
-use tidegate_common::event::pattern::matches;
-use tidegate_common::sys::text::escape;
+use super::queue::NotificationQueue;
+use super::rule::{self, Verdict};
+use crate::history::batch::{Batch, DeviceBatch, SeriesBatch, SeriesKey};
+use crate::history::follower::LastValueLookup;
+use tidegate_api::alerts::{Alert, Key, Silence, State};
 use tidegate_config::history::{AlertRule, When};
 
-/// Age beyond which a reading belongs to an old backlog, in milliseconds.
-pub const LIVE_MS: i64 = 15 * 60_000;
-/// Maximum number of alerts about devices, in total and for one rule and gateway.
-const DEVICE_ALERTS_MAX: (usize, usize) = (20_000, 200);
-/// Number of notifications that are kept for the console, and that may wait for a receiver.
-const LOG_MIN: usize = 200;
-const LOG_MAX: usize = 20_000;
+/// An older reading belongs to a backlog, and neither raises nor ends an alert.
+const READING_AGE_MS_MAX: i64 = 15 * 60_000;
+/// No new alert about a device is raised once there are this many alerts in all, or this many of its rule and gateway.
+const ALERTS_MAX: usize = 20_000;
+const ALERTS_PER_RULE_AND_GATEWAY_MAX: usize = 200;
 const SILENCES_MAX: usize = 1000;
-/// Time for which a device must count as silent. Its events may be on their way from a gateway that has returned.
-const SILENT_MS_MAX: i64 = 30_000;
 
-/// The state that survives a restart.
+#[derive(Debug)]
+pub struct Engine {
+    alerts: BTreeMap<Key, Alert>,
+    silences: Vec<Silence>,
+    queue: NotificationQueue,
+    /// The names of the rules whose patterns have matched a reading. Any other rule may have a typo.
+    matched_rules: BTreeSet<String>,
+    /// Set by changes that a crash would lose, because reading the events again does not restore them.
+    pub needs_saving: bool,
+}
+
+/// The part of the engine that survives a restart. The last three fields are the [`NotificationQueue`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Engine {
-    #[serde(with = "as_list")]
-    alerts: BTreeMap<Key, Alert>,
-    pub silences: Vec<Silence>,
-    /// The notifications, oldest first, and the number of the first.
+pub struct Snapshot {
+    alerts: Vec<Alert>,
+    silences: Vec<Silence>,
     log: VecDeque<Alert>,
     first: u64,
-    /// The number of each receiver's next notification.
     cursors: BTreeMap<String, u64>,
-    /// Whether there are changes that no replay of readings would restore.
-    #[serde(skip)]
-    pub needs_saving: bool,
-    /// The rules whose patterns have matched a reading, which shows that they have no typo.
-    #[serde(skip)]
-    pub matched: BTreeSet<String>,
 }
 
-mod as_list {
-    use super::{Alert, BTreeMap, Deserialize as _, Key};
-
-    pub fn serialize<S: serde::Serializer>(alerts: &BTreeMap<Key, Alert>, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(alerts.values())
-    }
-
-    pub fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<Key, Alert>, D::Error> {
-        Ok(Vec::<Alert>::deserialize(from)?.into_iter().map(|alert| (alert.key.clone(), alert)).collect())
-    }
+/// The result of checking a rule that does not depend on readings, such as the one for offline gateways.
+#[derive(Default)]
+pub struct Findings {
+    /// The alerts whose condition holds now, with their summaries.
+    pub active: BTreeMap<Key, String>,
+    /// The gateways whose condition cannot be known now. Their firing alerts stay as they are.
+    pub unknown_gateways: BTreeSet<String>,
 }
 
-fn millis(rule: &AlertRule) -> i64 {
-    rule.duration().as_millis().try_into().unwrap_or(i64::MAX)
-}
-
-/// Returns for how long an alert of `rule` is pending.
-fn pending_ms(rule: &AlertRule) -> i64 {
-    match rule.condition() {
-        When::Alarm => 0,
-        When::Silent => millis(rule).min(SILENT_MS_MAX),
-        _ => millis(rule),
-    }
-}
+#[derive(Debug, thiserror::Error)]
+#[error("there are too many silences; end some, or use patterns with *")]
+pub struct TooManySilencesError;
 
 impl Engine {
-    /// Adapts a loaded state to the configuration. A new receiver gets only what happens from now on.
-    pub fn restore<'r>(&mut self, rules: &[AlertRule], receivers: impl Iterator<Item = &'r str>, now_ms: i64) {
-        let cursors = receivers.map(|name| (name.to_owned(), self.cursors.get(name).copied().unwrap_or(self.end())));
-        self.cursors = cursors.collect();
-        for Alert { key, state, .. } in self.alerts.values().cloned().collect::<Vec<_>>() {
-            let rule = rules.iter().find(|rule| rule.name == key.rule && watches(rule, &key.gateway, &key.device));
-            match rule.filter(|rule| rule.series.as_ref().is_none_or(|series| matches(series, &key.series))) {
-                // Nobody has watched such a condition while the process was down.
-                Some(rule) if rule.condition() != When::Value && state == State::Pending => {
-                    drop(self.alerts.remove(&key))
-                }
-                Some(_) => {}
-                None => self.resolve(&key, now_ms),
-            }
+    /// Continues from `snapshot`, which may have been taken with other rules and receivers.
+    pub fn restore(snapshot: Snapshot, rules: &[AlertRule], receivers: &[&str], now_ms: i64) -> Self {
+        let Snapshot { alerts, silences, log, first, cursors } = snapshot;
+        let mut queue = NotificationQueue { log, first, cursors };
+        queue.set_receivers(receivers);
+        let mut engine =
+            Self { alerts: BTreeMap::new(), silences, queue, matched_rules: BTreeSet::new(), needs_saving: false };
+        for alert in alerts {
+            engine.restore_alert(alert, rules, now_ms);
         }
+        engine
+    }
+
+    pub fn snapshot(&self) -> Snapshot {
+        let NotificationQueue { log, first, cursors } = self.queue.clone();
+        let alerts = self.alerts.values().cloned().collect();
+        Snapshot { alerts, silences: self.silences.clone(), log, first, cursors }
     }
 
     /// Applies the rules for values and alarms to new readings.
-    pub fn observe(&mut self, rules: &[AlertRule], batch: &Batch, newest_ms: NewestMs<'_>, now_ms: i64) {
-        for (gateway, device, readings) in batch.devices() {
-            for rule in rules.iter().filter(|rule| watches(rule, gateway, device)) {
-                let is_watched = |series: &str| match rule.condition() {
-                    When::Value => rule.series.as_ref().is_some_and(|pattern| matches(pattern, series)),
-                    when => when == When::Alarm && series.starts_with(ALARM),
-                };
-                for (series, own) in readings.series.iter().filter(|(series, _)| is_watched(series)) {
-                    let [name, gateway, device, series] = [&*rule.name, gateway, device, series].map(String::from);
-                    self.judge(rule, &Key { rule: name, gateway, device, series }, own, newest_ms, now_ms);
+    pub fn observe(&mut self, rules: &[AlertRule], batch: &Batch, last_value_ms: LastValueLookup<'_>, now_ms: i64) {
+        for (gateway, gateway_batch) in &batch.gateways {
+            for (device, readings) in &gateway_batch.devices {
+                for rule in rules.iter().filter(|rule| rule::watches_device(rule, gateway, device)) {
+                    for (key, series) in watched_series(rule, gateway, device, readings) {
+                        self.observe_series(rule, &key, series, last_value_ms, now_ms);
+                    }
                 }
             }
         }
     }
 
-    /// Applies `rule` to the live readings of one series, except those that a later one has overtaken.
-    fn judge(&mut self, rule: &AlertRule, key: &Key, series: &SeriesBatch, newest_ms: NewestMs<'_>, now_ms: i64) {
-        if !self.matched.contains(&rule.name) {
-            self.matched.insert(rule.name.clone());
-        }
-        let is_open = |engine: &Self| engine.alerts.get(key).is_some_and(|alert| alert.state != State::Resolved);
-        let stored_ms = LazyCell::new(|| newest_ms([&key.gateway, &key.device, &key.series]));
-        let (mut was_open, mut latest_ms) = (is_open(self), now_ms - LIVE_MS);
-        for sample in &series.samples {
-            latest_ms = latest_ms.max(sample.at_ms);
-            let Some(is_violated) = violation(rule, sample).filter(|is| *is || was_open) else { continue };
-            if sample.at_ms == latest_ms && Some(sample.at_ms) >= *stored_ms {
-                let summary = describe(rule, key, sample, series.unit.as_deref());
-                match is_violated {
-                    true => self.raise(rule, key, summary, sample.at_ms),
-                    false => self.clear(rule, key, summary, sample.at_ms),
-                }
-                was_open = is_open(self);
+    /// Raises the alerts in `findings`, and resolves the other alerts of `rule`.
+    pub fn reconcile(&mut self, rule: &AlertRule, findings: Findings, now_ms: i64) {
+        let mut ended = Vec::new();
+        for alert in self.open_alerts_of(&rule.name, None) {
+            let may_still_fire = alert.state == State::Firing && findings.unknown_gateways.contains(&alert.key.gateway);
+            if !findings.active.contains_key(&alert.key) && !may_still_fire {
+                ended.push(alert.key.clone());
             }
         }
-    }
-
-    /// Makes `active` the alerts of `rule`, except that those of a gateway stay as they are if it `is_unknown`.
-    pub fn reconcile(
-        &mut self,
-        rule: &AlertRule,
-        active: BTreeMap<Key, String>,
-        is_unknown: impl Fn(&str) -> bool,
-        now_ms: i64,
-    ) {
-        let is_over = |alert: &&Alert| {
-            !active.contains_key(&alert.key) && (alert.state == State::Pending || !is_unknown(&alert.key.gateway))
-        };
-        let over: Vec<Key> = self.of(&rule.name, "").filter(is_over).map(|alert| alert.key.clone()).collect();
-        over.iter().for_each(|key| self.resolve(key, now_ms));
-        for (key, summary) in active {
-            // The clock may have been set back.
+        for key in &ended {
+            self.resolve(key, now_ms);
+        }
+        for (key, summary) in findings.active {
+            // `raise` ignores a time before the alert's last one, and the clock may have been set back.
             let at_ms = self.alerts.get(&key).map_or(now_ms, |alert| alert.last_ms.max(now_ms));
             self.raise(rule, &key, summary, at_ms);
         }
     }
 
-    /// Lets time pass. History has all readings that were stored before `complete_ms`.
+    /// Makes the changes that the passing of time causes. History has all readings stored before `complete_ms`.
     pub fn advance(&mut self, rules: &[AlertRule], now_ms: i64, complete_ms: i64) {
         for rule in rules {
-            let (when, time_ms) = (rule.condition(), millis(rule));
-            for Alert { key, state, since_ms, last_ms, .. } in self.of(&rule.name, "").cloned().collect::<Vec<_>>() {
-                match (when, state) {
-                    // A device may send a value only when it changes.
-                    (When::Value, State::Pending) if complete_ms - since_ms >= time_ms => self.fire(&key),
-                    (When::Alarm, State::Firing) if complete_ms - last_ms >= time_ms => self.resolve(&key, last_ms + 1),
-                    (_, State::Firing) => self.fire(&key),
-                    _ => {}
-                }
+            let alerts: Vec<Alert> = self.open_alerts_of(&rule.name, None).cloned().collect();
+            for alert in &alerts {
+                self.advance_alert(rule, alert, complete_ms);
             }
         }
-        let before = self.silences.len();
+        let silences_before = self.silences.len();
         self.silences.retain(|silence| silence.until_ms > now_ms);
-        self.needs_saving |= self.silences.len() != before;
-        self.alerts.retain(|_, alert| alert.state != State::Resolved || now_ms - alert.last_ms <= LIVE_MS);
+        if self.silences.len() != silences_before {
+            self.needs_saving = true;
+        }
+        self.alerts.retain(|_, alert| is_open(alert) || now_ms - alert.last_ms <= READING_AGE_MS_MAX);
     }
 
-    /// Returns the alerts of `rule` that have not ended, for one gateway if it is named.
-    fn of<'e>(&'e self, rule: &'e str, gateway: &'e str) -> impl Iterator<Item = &'e Alert> {
-        let all = self
-            .alerts
-            .range(Key { rule: rule.into(), gateway: gateway.into(), ..Key::default() }..)
-            .map(|(_, alert)| alert);
-        let own =
-            all.take_while(move |alert| alert.key.rule == rule && (gateway.is_empty() || alert.key.gateway == gateway));
-        own.filter(|alert| alert.state != State::Resolved)
+    /// Returns the alerts that fire or are pending.
+    pub fn open_alerts(&self) -> impl Iterator<Item = &Alert> {
+        self.alerts.values().filter(|alert| is_open(alert))
     }
 
-    fn raise(&mut self, rule: &AlertRule, key: &Key, summary: String, at_ms: i64) {
-        let since_ms = match self.alerts.get(key) {
-            Some(alert) if at_ms < alert.last_ms => return,
-            Some(alert) if alert.state != State::Resolved => alert.since_ms,
-            None if !key.device.is_empty() && self.is_full(key) => return,
-            _ => {
-                let (severity, state) = (rule.severity.into(), State::Pending);
-                let new = Alert {
-                    key: key.clone(),
-                    severity,
-                    summary: String::new(),
-                    state,
-                    since_ms: at_ms,
-                    last_ms: at_ms,
-                    is_notified: false,
-                };
-                self.alerts.insert(key.clone(), new);
-                at_ms
+    pub fn has_matched_a_reading(&self, rule: &AlertRule) -> bool {
+        self.matched_rules.contains(&rule.name)
+    }
+
+    pub fn queue(&self) -> &NotificationQueue {
+        &self.queue
+    }
+
+    /// Records that `receiver` needs no notification before `cursor` any more.
+    pub fn set_cursor(&mut self, receiver: &str, cursor: u64) {
+        let previous = self.queue.cursors.insert(receiver.to_owned(), cursor);
+        if previous != Some(cursor) {
+            self.needs_saving = true;
+        }
+    }
+
+    pub fn silences(&self) -> &[Silence] {
+        &self.silences
+    }
+
+    pub fn is_silenced(&self, key: &Key) -> bool {
+        self.silences.iter().any(|silence| silence.covers(key))
+    }
+
+    pub fn add_silence(&mut self, silence: Silence) -> Result<(), TooManySilencesError> {
+        if self.silences.len() >= SILENCES_MAX {
+            return Err(TooManySilencesError);
+        }
+        self.silences.push(silence);
+        Ok(())
+    }
+
+    pub fn remove_silence(&mut self, id: &str) -> Option<Silence> {
+        let index = self.silences.iter().position(|silence| silence.id == id)?;
+        Some(self.silences.remove(index))
+    }
+
+    fn restore_alert(&mut self, alert: Alert, rules: &[AlertRule], now_ms: i64) {
+        let key = alert.key.clone();
+        let rule = rules.iter().find(|rule| rule::could_raise(rule, &key));
+        if alert.state == State::Pending && rule.is_some_and(|rule| rule.condition() != When::Value) {
+            // Nobody has checked this condition while the process was down, so its waiting time starts again.
+            return;
+        }
+        self.alerts.insert(key.clone(), alert);
+        if rule.is_none() {
+            self.resolve(&key, now_ms);
+        }
+    }
+
+    /// Applies `rule` to the samples of one series. A sample is ignored if it is old, or if a later one came first.
+    fn observe_series(
+        &mut self,
+        rule: &AlertRule,
+        key: &Key,
+        series: &SeriesBatch,
+        last_value_ms: LastValueLookup<'_>,
+        now_ms: i64,
+    ) {
+        if !self.has_matched_a_reading(rule) {
+            self.matched_rules.insert(rule.name.clone());
+        }
+        // The lookup is a database query, and most series never need it.
+        let series_key = SeriesKey { gateway: &key.gateway, device: &key.device, series: &key.series };
+        let stored_ms = LazyCell::new(|| last_value_ms(series_key).unwrap_or(i64::MIN));
+        let mut latest_ms = now_ms - READING_AGE_MS_MAX;
+        let mut has_open_alert = self.has_open_alert(key);
+        for sample in &series.samples {
+            if sample.at_ms < latest_ms {
+                continue;
             }
-        };
-        self.alerts
-            .get_mut(key)
-            .into_iter()
-            .for_each(|alert| (alert.summary, alert.last_ms) = (summary.clone(), at_ms));
-        if at_ms - since_ms >= pending_ms(rule) {
+            latest_ms = sample.at_ms;
+            let verdict = rule::judge(rule, sample);
+            let has_effect = verdict == Verdict::Violated || (verdict == Verdict::Normal && has_open_alert);
+            if !has_effect || sample.at_ms < *stored_ms {
+                continue;
+            }
+            let summary = rule::summarize(rule, key, sample, series.unit.as_deref());
+            if verdict == Verdict::Violated {
+                self.raise(rule, key, summary, sample.at_ms);
+            } else {
+                self.clear(rule, key, summary, sample.at_ms);
+            }
+            has_open_alert = self.has_open_alert(key);
+        }
+    }
+
+    fn advance_alert(&mut self, rule: &AlertRule, alert: &Alert, complete_ms: i64) {
+        let duration_ms = rule::duration_ms(rule);
+        match (rule.condition(), alert.state) {
+            // A value holds until the next one, because a device may send only changes.
+            (When::Value, State::Pending) if complete_ms - alert.since_ms >= duration_ms => self.fire(&alert.key),
+            // An alarm ends when the model has raised no other for the rule's time.
+            (When::Alarm, State::Firing) if complete_ms - alert.last_ms >= duration_ms => {
+                self.resolve(&alert.key, alert.last_ms + 1);
+            }
+            // This sends the notification if a silence has held it back until now.
+            (_, State::Firing) => self.fire(&alert.key),
+            _ => {}
+        }
+    }
+
+    /// Records that the condition of `key` held at `at_ms`. The alert fires once it has been pending for long enough.
+    fn raise(&mut self, rule: &AlertRule, key: &Key, summary: String, at_ms: i64) {
+        if !self.alerts.contains_key(key) && !self.has_room_for(key) {
+            return;
+        }
+        let alert = self.alerts.entry(key.clone()).or_insert_with(|| pending_alert(rule, key, at_ms));
+        if at_ms < alert.last_ms {
+            return;
+        }
+        if alert.state == State::Resolved {
+            *alert = pending_alert(rule, key, at_ms);
+        }
+        alert.summary = summary;
+        alert.last_ms = at_ms;
+        if at_ms - alert.since_ms >= rule::pending_ms(rule) {
             self.fire(key);
         }
     }
 
-    fn is_full(&self, key: &Key) -> bool {
-        self.alerts.len() >= DEVICE_ALERTS_MAX.0
-            || self.of(&key.rule, &key.gateway).nth(DEVICE_ALERTS_MAX.1 - 1).is_some()
-    }
-
     /// Ends the alert of a value that is within its limits again.
     fn clear(&mut self, rule: &AlertRule, key: &Key, summary: String, at_ms: i64) {
-        let Some(alert) = self.alerts.get(key).filter(|alert| at_ms >= alert.last_ms) else { return };
-        if at_ms - alert.since_ms > pending_ms(rule) {
+        let Some(alert) = self.alerts.get(key) else { return };
+        if at_ms < alert.last_ms {
+            return;
+        }
+        // The bad value held until now. If that was long enough, a pending alert fires before it resolves.
+        if at_ms - alert.since_ms > rule::pending_ms(rule) {
             self.fire(key);
         }
         if let Some(alert) = self.alerts.get_mut(key) {
@@ -229,102 +271,96 @@ impl Engine {
         self.resolve(key, at_ms);
     }
 
+    /// Lets the alert fire, and notifies the receivers unless they already know or it is silenced.
     fn fire(&mut self, key: &Key) {
-        let Some(alert) = self.alerts.get_mut(key).filter(|alert| !alert.is_notified) else { return };
-        self.needs_saving |= std::mem::replace(&mut alert.state, State::Firing) != State::Firing;
-        if !self.silences.iter().any(|silence| silence.covers(key)) {
+        let Some(alert) = self.alerts.get_mut(key) else { return };
+        if alert.is_notified {
+            return;
+        }
+        if alert.state != State::Firing {
+            alert.state = State::Firing;
+            self.needs_saving = true;
+        }
+        let is_silenced = self.silences.iter().any(|silence| silence.covers(key));
+        if !is_silenced {
             alert.is_notified = true;
-            let alert = alert.clone();
-            self.notify(alert);
+            self.queue.push(alert.clone());
+            self.needs_saving = true;
         }
     }
 
+    /// Ends the alert, and notifies the receivers if they know that it fired.
     fn resolve(&mut self, key: &Key, at_ms: i64) {
-        let Some(alert) = self.alerts.get_mut(key).filter(|alert| alert.state != State::Resolved) else { return };
-        self.needs_saving |= alert.state == State::Firing;
-        (alert.state, alert.last_ms) = (State::Resolved, at_ms);
-        if std::mem::take(&mut alert.is_notified) {
-            let alert = alert.clone();
-            self.notify(alert);
+        let Some(alert) = self.alerts.get_mut(key) else { return };
+        if !is_open(alert) {
+            return;
+        }
+        if alert.state == State::Firing {
+            self.needs_saving = true;
+        }
+        alert.state = State::Resolved;
+        alert.last_ms = at_ms;
+        if alert.is_notified {
+            alert.is_notified = false;
+            self.queue.push(alert.clone());
         }
     }
 
-    fn notify(&mut self, alert: Alert) {
-        self.log.push_back(alert);
-        self.needs_saving = true;
-        let needed = self.cursors.values().copied().min().unwrap_or(u64::MAX);
-        while self.log.len() > if self.first < needed { LOG_MIN } else { LOG_MAX } {
-            self.log.pop_front();
-            self.first += 1;
+    fn has_open_alert(&self, key: &Key) -> bool {
+        self.alerts.get(key).is_some_and(is_open)
+    }
+
+    /// Only alerts about devices are limited, because anybody who can send events can invent devices.
+    fn has_room_for(&self, key: &Key) -> bool {
+        if key.device.is_empty() {
+            return true;
+        }
+        self.alerts.len() < ALERTS_MAX
+            && self.open_alerts_of(&key.rule, Some(&key.gateway)).count() < ALERTS_PER_RULE_AND_GATEWAY_MAX
+    }
+
+    /// Returns the open alerts of `rule`, for one gateway or for all.
+    fn open_alerts_of<'e>(&'e self, rule: &'e str, gateway: Option<&'e str>) -> impl Iterator<Item = &'e Alert> {
+        // Keys sort by rule and then by gateway, so the wanted alerts lie next to each other.
+        let first_key = Key { rule: rule.into(), gateway: gateway.unwrap_or_default().into(), ..Key::default() };
+        let is_wanted = move |key: &Key| key.rule == rule && gateway.is_none_or(|gateway| key.gateway == gateway);
+        let wanted = self.alerts.range(first_key..).take_while(move |(key, _)| is_wanted(key));
+        wanted.map(|(_, alert)| alert).filter(|alert| is_open(alert))
+    }
+}
+
+fn is_open(alert: &Alert) -> bool {
+    alert.state != State::Resolved
+}
+
+fn pending_alert(rule: &AlertRule, key: &Key, since_ms: i64) -> Alert {
+    Alert {
+        key: key.clone(),
+        severity: rule.severity.into(),
+        summary: String::new(),
+        state: State::Pending,
+        since_ms,
+        last_ms: since_ms,
+        is_notified: false,
+    }
+}
+
+/// Returns the series of one device that `rule` watches, each with the key that its alert has.
+fn watched_series<'b>(
+    rule: &AlertRule,
+    gateway: &str,
+    device: &str,
+    readings: &'b DeviceBatch,
+) -> Vec<(Key, &'b SeriesBatch)> {
+    let mut watched = Vec::new();
+    for (name, series) in &readings.series {
+        if rule::watches_series(rule, name) {
+            let key =
+                Key { rule: rule.name.clone(), gateway: gateway.into(), device: device.into(), series: name.clone() };
+            watched.push((key, series));
         }
     }
-
-    fn end(&self) -> u64 {
-        self.first + self.log.len() as u64
-    }
-
-    /// Returns the notifications that wait for `receiver`, and the number of the first.
-    pub fn waiting(&self, receiver: &str) -> (u64, impl ExactSizeIterator<Item = &Alert>) {
-        let next = self.cursors.get(receiver).map_or(self.end(), |next| (*next).clamp(self.first, self.end()));
-        (next, self.log.range((next - self.first) as usize..))
-    }
-
-    pub fn set_delivered(&mut self, receiver: &str, next: u64) {
-        self.needs_saving |= self.cursors.insert(receiver.to_owned(), next) != Some(next);
-    }
-
-    pub fn open(&self) -> impl Iterator<Item = &Alert> {
-        self.alerts.values().filter(|alert| alert.state != State::Resolved)
-    }
-
-    /// Returns the last notifications, newest first.
-    pub fn recent(&self) -> impl Iterator<Item = &Alert> {
-        self.log.iter().rev().take(LOG_MIN)
-    }
-
-    pub fn is_silenced(&self, key: &Key) -> bool {
-        self.silences.iter().any(|silence| silence.covers(key))
-    }
-
-    /// Returns `false` if there are too many silences.
-    pub fn silence(&mut self, silence: Silence) -> bool {
-        let has_room = self.silences.len() < SILENCES_MAX;
-        self.silences.extend(has_room.then_some(silence));
-        has_room
-    }
-}
-
-fn watches(rule: &AlertRule, gateway: &str, device: &str) -> bool {
-    let fits = |pattern: &str, name| pattern == "*" || matches(pattern, name);
-    fits(&rule.gateway, gateway) && fits(&rule.device, device)
-}
-
-/// Returns whether `sample` meets the rule's condition, or `None` if it does not say.
-fn violation(rule: &AlertRule, Sample { number, state, .. }: &Sample) -> Option<bool> {
-    let is_beyond =
-        |number: f64| rule.above.is_some_and(|above| number > above) || rule.below.is_some_and(|below| number < below);
-    let equals =
-        |wanted: &String| state.as_deref() == Some(wanted) || number.is_some() && wanted.parse().ok() == *number;
-    let can_say = number.is_some() || state.is_some() && rule.equals.is_some();
-    can_say.then(|| {
-        rule.condition() == When::Alarm || number.is_some_and(is_beyond) || rule.equals.as_ref().is_some_and(equals)
-    })
-}
-
-fn describe(rule: &AlertRule, key: &Key, sample: &Sample, unit: Option<&str>) -> String {
-    let (number, series) = (sample.number.unwrap_or_default(), &key.series);
-    let unit = unit.filter(|unit| !unit.is_empty()).map(|unit| format!(" {unit}")).unwrap_or_default();
-    let what =
-        match (&sample.state, rule.above.filter(|above| number > *above), rule.below.filter(|below| number < *below)) {
-            _ if rule.condition() == When::Alarm => {
-                format!("model {} raised an alarm with the score {number}", series.trim_start_matches(ALARM))
-            }
-            (Some(state), ..) => format!("{series} is {state}"),
-            (_, Some(above), _) => format!("{series} is {number}{unit}, above {above}"),
-            (.., Some(below)) => format!("{series} is {number}{unit}, below {below}"),
-            _ => format!("{series} is {number}{unit}"),
-        };
-    escape(&format!("{}: {what}", key.subject())).into_owned()
+    watched
 }
 
 #[cfg(test)]

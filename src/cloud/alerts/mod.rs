@@ -1,251 +1,206 @@
 //! Raises alerts, and delivers them at least once. docs/reference/alerts.md describes the behavior.
 //!
 //! ```text
-//! history's readings ─┬─► engine ─► alerts.json
-//! conditions ─────────┘      └────► receiver
+//! history's readings ─┬─► engine ─► queue ─► sender ─► receiver
+//! conditions ─────────┘      └────► alerts.json
 //! ```
-//! The state lives in memory, so that a full disk can still be reported.
+//! The state lives in memory, and the file is only a copy. A full disk can therefore still be reported.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 pub use self::conditions::Conditions;
-pub use self::engine::Silence;
-use self::engine::{Alert, Engine, Key, State};
+use self::engine::{Engine, Snapshot, TooManySilencesError};
+pub use self::receiver::send_samples;
+use self::sender::Sender;
 use crate::history::History;
 use crate::history::batch::Batch;
-use crate::history::follower::{BatchObserver, NewestMs};
-use tidegate_api::alerts::{AlertsView, OpenAlert, ReceiverView, RuleView};
-use tidegate_common::sys::backoff::Backoff;
+use crate::history::follower::{BatchObserver, LastValueLookup};
+use tidegate_api::alerts::{AlertsView, OpenAlert, RuleView, Silence, State};
+use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
-use tidegate_common::sys::{files, random};
 use tidegate_config::CloudConfig;
-use tidegate_config::history::{AlertRule, NotifyFormat, Receiver, When};
+use tidegate_config::history::{AlertRule, When};
 
 mod conditions;
 mod engine;
+mod message;
+mod queue;
 mod receiver;
+mod rule;
+mod sender;
 
 const FILE: &str = "alerts.json";
 const FORMAT: StateFormat = StateFormat::new("alerts", 1, 128 << 20);
-/// Minimum time between two checks of the conditions. With a large fleet, they get a twentieth of the time.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const SEND_INTERVAL: Duration = Duration::from_millis(500);
-const LISTED_MAX: usize = 500;
+/// The pause after a check of the conditions is this many times as long as the check. With a large fleet, the checks
+/// then take a twentieth of the time.
+const PAUSE_PER_CHECK: u32 = 19;
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+const LISTED_ALERTS_MAX: usize = 500;
 
-pub struct Alerts {
-    path: PathBuf,
-    rules: Vec<AlertRule>,
-    receivers: Vec<Receiver>,
-    clock: Clock,
-    engine: Mutex<Engine>,
-    /// Held while the state is written. Says whether the last write failed.
-    saving: Mutex<bool>,
-    /// The last error of each receiver that is failing.
-    errors: Mutex<BTreeMap<String, String>>,
+#[derive(Debug, thiserror::Error)]
+pub enum SilenceError {
+    #[error("there is no rule {pattern:?}; use one of {}", rules.join(", "))]
+    UnknownRule { pattern: String, rules: Vec<String> },
+    #[error(transparent)]
+    TooMany(#[from] TooManySilencesError),
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+pub struct Alerts {
+    rules: Vec<AlertRule>,
+    senders: Vec<Sender>,
+    clock: Clock,
+    engine: Mutex<Engine>,
+    /// Locked during a whole save, so that an older snapshot cannot replace a newer one.
+    file: Mutex<SnapshotFile>,
+}
+
+struct SnapshotFile {
+    path: PathBuf,
+    /// Whether the last write failed. Only the first of consecutive failures is logged.
+    is_failing: bool,
 }
 
 impl Alerts {
-    /// Loads the state from `dir`. Without it, alerts fire anew and nothing is silenced. Blocks on disk I/O.
+    /// Loads the state from `dir`. If there is none, alerts fire anew and nothing is silenced. Blocks on disk I/O.
     pub fn open(dir: &Path, config: &CloudConfig, clock: Clock) -> Self {
-        let (path, rules, receivers) = (dir.join(FILE), config.alert_rules(), config.receivers.clone());
-        let saved = FORMAT.load(&path);
-        let mut engine: Engine = saved.unwrap_or_default();
-        engine.restore(&rules, receivers.iter().map(|receiver| receiver.name.as_str()), clock.unix_ms());
+        let path = dir.join(FILE);
+        let snapshot: Snapshot = FORMAT.load(&path).unwrap_or_default();
+        let rules = config.alert_rules();
+        let receiver_names: Vec<&str> = config.receivers.iter().map(|receiver| receiver.name.as_str()).collect();
+        let engine = Engine::restore(snapshot, &rules, &receiver_names, clock.unix_ms());
         Self {
-            path,
             rules,
-            receivers,
+            senders: config.receivers.iter().cloned().map(Sender::new).collect(),
             clock,
-            engine: engine.into(),
-            saving: Mutex::default(),
-            errors: Mutex::default(),
+            engine: Mutex::new(engine),
+            file: Mutex::new(SnapshotFile { path, is_failing: false }),
         }
     }
 
-    /// Checks the conditions and serves the receivers. Never completes.
-    pub async fn run(self: Arc<Self>, mut conditions: Conditions, history: Arc<History>) {
-        let check = async {
-            loop {
-                let (this, history, started) = (self.clone(), history.clone(), Instant::now());
-                match spawn_blocking(move || (this.check(&mut conditions, &history), conditions)).await {
-                    Ok(((), back)) => conditions = back,
-                    Err(_) => return,
-                }
-                sleep(CHECK_INTERVAL.max(19 * started.elapsed()).min(60 * CHECK_INTERVAL)).await;
-            }
-        };
-        let deliver = futures_util::future::join_all(self.receivers.iter().map(|receiver| self.deliver(receiver)));
+    /// Checks the conditions, and sends the notifications. Completes only if a check panics.
+    pub async fn run(self: Arc<Self>, conditions: Conditions, history: Arc<History>) {
+        let sending = join_all(self.senders.iter().map(|sender| sender.run(&self.engine, &self.clock)));
         tokio::select! {
-            () = check => {}
-            _ = deliver, if !self.receivers.is_empty() => {}
-        }
-    }
-
-    fn check(&self, conditions: &mut Conditions, history: &History) {
-        let now_ms = self.clock.unix_ms();
-        let found = conditions.check(&self.rules, history, now_ms);
-        let mut engine = lock(&self.engine);
-        for (rule, mut found) in found {
-            found.unknown.sort_unstable();
-            engine.reconcile(
-                rule,
-                found.active,
-                |gateway| found.unknown.binary_search_by(|own| own.as_str().cmp(gateway)).is_ok(),
-                now_ms,
-            );
-        }
-        engine.advance(&self.rules, now_ms, history.progress().complete_ms.unwrap_or(0));
-        if engine.needs_saving {
-            drop(engine);
-            self.save();
-        }
-    }
-
-    async fn deliver(&self, receiver: &Receiver) {
-        let (mut backoff, mut repeated) = (Backoff::default(), None::<Instant>);
-        loop {
-            let (mut alerts, next) = {
-                let engine = lock(&self.engine);
-                let (first, waiting) = engine.waiting(&receiver.name);
-                let alerts: Vec<Alert> = waiting.take(receiver::batch_size(receiver)).cloned().collect();
-                let next = first + alerts.len() as u64;
-                (alerts, next)
-            };
-            let is_repeat = alerts.is_empty()
-                && receiver.format == NotifyFormat::Alertmanager
-                && repeated.is_none_or(|at| at.elapsed() > receiver::REPEAT_INTERVAL);
-            if is_repeat {
-                let engine = lock(&self.engine);
-                alerts = engine
-                    .open()
-                    .filter(|alert| alert.is_notified && !engine.is_silenced(&alert.key))
-                    .cloned()
-                    .collect();
-                repeated = Some(Instant::now());
-            }
-            if alerts.is_empty() {
-                sleep(SEND_INTERVAL).await;
-                continue;
-            }
-            let result = post(receiver, alerts, &self.clock).await;
-            if result.as_ref().map_or_else(|error| error.is_final, |()| true) {
-                lock(&self.engine).set_delivered(&receiver.name, next);
-            }
-            match result {
-                Ok(()) => drop((backoff.reset(), lock(&self.errors).remove(&receiver.name))),
-                Err(error) => {
-                    if lock(&self.errors).insert(receiver.name.clone(), error.text.clone()).is_none() {
-                        tracing::warn!(
-                            receiver = receiver.name,
-                            reason = error.text,
-                            "cannot deliver alerts; retrying"
-                        );
-                    }
-                    sleep(backoff.after_failure(random::bits())).await;
-                }
-            }
+            () = self.clone().check_repeatedly(conditions, history) => {}
+            _ = sending, if !self.senders.is_empty() => {}
         }
     }
 
     pub fn view(&self) -> AlertsView {
         let engine = lock(&self.engine);
-        let open = |alert: &Alert| OpenAlert { alert: alert.clone(), is_silenced: engine.is_silenced(&alert.key) };
-        let in_state = |state| engine.open().filter(move |alert| alert.state == state);
-        let rule = |rule: &AlertRule| RuleView {
-            name: rule.name.clone(),
-            condition: match rule.condition() == When::Value && !engine.matched.contains(&rule.name) {
-                true => format!("{} (no reading has matched it since the start)", rule.describe()),
-                false => rule.describe(),
-            },
-            severity: rule.severity.to_owned(),
-        };
-        let receiver = |Receiver { name, .. }: &Receiver| ReceiverView {
-            name: name.clone(),
-            waiting: engine.waiting(name).1.len(),
-            error: lock(&self.errors).get(name).cloned(),
-        };
+        let firing = || engine.open_alerts().filter(|alert| alert.state == State::Firing);
+        let pending = engine.open_alerts().filter(|alert| alert.state == State::Pending);
+        let mut items = Vec::new();
+        for alert in firing().chain(pending).take(LISTED_ALERTS_MAX) {
+            items.push(OpenAlert { alert: alert.clone(), is_silenced: engine.is_silenced(&alert.key) });
+        }
         AlertsView {
-            firing: in_state(State::Firing).filter(|alert| !engine.is_silenced(&alert.key)).count(),
-            items: in_state(State::Firing).chain(in_state(State::Pending)).take(LISTED_MAX).map(open).collect(),
-            recent: engine.recent().cloned().collect(),
-            silences: engine.silences.clone(),
-            rules: self.rules.iter().map(rule).collect(),
-            receivers: self.receivers.iter().map(receiver).collect(),
+            firing: firing().filter(|alert| !engine.is_silenced(&alert.key)).count(),
+            items,
+            recent: engine.queue().recent().cloned().collect(),
+            silences: engine.silences().to_vec(),
+            rules: self.rules.iter().map(|rule| rule_view(rule, &engine)).collect(),
+            receivers: self.senders.iter().map(|sender| sender.view(&engine)).collect(),
         }
     }
 
-    /// Blocks on disk I/O. The error says why the silence was refused.
-    pub fn silence(&self, silence: Silence) -> Result<(), String> {
-        if !self.rules.iter().any(|rule| tidegate_common::event::pattern::matches(&silence.rule, &rule.name)) {
-            let names: Vec<&str> = self.rules.iter().map(|rule| rule.name.as_str()).collect();
-            return Err(format!("there is no rule {:?}; use one of {}", silence.rule, names.join(", ")));
+    /// Blocks on disk I/O.
+    pub fn add_silence(&self, silence: Silence) -> Result<(), SilenceError> {
+        if !self.rules.iter().any(|rule| matches(&silence.rule, &rule.name)) {
+            let rules = self.rules.iter().map(|rule| rule.name.clone()).collect();
+            return Err(SilenceError::UnknownRule { pattern: silence.rule, rules });
         }
-        let is_added = lock(&self.engine).silence(silence);
+        lock(&self.engine).add_silence(silence)?;
         self.save();
-        if is_added { Ok(()) } else { Err("there are too many silences; end some, or use patterns with *".to_owned()) }
+        Ok(())
     }
 
-    /// Ends and returns a silence. Blocks on disk I/O.
-    pub fn unsilence(&self, id: &str) -> Option<Silence> {
-        let ended = lock(&self.engine).silences.extract_if(.., |silence| silence.id == id).next();
+    /// Ends a silence, and returns it. Blocks on disk I/O.
+    pub fn remove_silence(&self, id: &str) -> Option<Silence> {
+        let removed = lock(&self.engine).remove_silence(id)?;
         self.save();
-        ended
+        Some(removed)
+    }
+
+    async fn check_repeatedly(self: Arc<Self>, mut conditions: Conditions, history: Arc<History>) {
+        loop {
+            let started = Instant::now();
+            let alerts = self.clone();
+            let history = history.clone();
+            // The blocking task must own `conditions`, so it hands them back for the next round.
+            let checked = spawn_blocking(move || {
+                alerts.check(&mut conditions, &history);
+                conditions
+            });
+            let Ok(returned) = checked.await else { return };
+            conditions = returned;
+            sleep((started.elapsed() * PAUSE_PER_CHECK).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        }
+    }
+
+    /// Blocks on disk I/O.
+    fn check(&self, conditions: &mut Conditions, history: &History) {
+        let now_ms = self.clock.unix_ms();
+        let results = conditions.check(&self.rules, history, now_ms);
+
+        let mut engine = lock(&self.engine);
+        for (rule, findings) in results {
+            engine.reconcile(rule, findings, now_ms);
+        }
+        engine.advance(&self.rules, now_ms, history.progress().complete_ms.unwrap_or(0));
+        let needs_saving = engine.needs_saving;
+        drop(engine);
+
+        if needs_saving {
+            self.save();
+        }
+    }
+
+    fn snapshot_for_saving(&self) -> Snapshot {
+        let mut engine = lock(&self.engine);
+        engine.needs_saving = false;
+        engine.snapshot()
     }
 }
 
 impl BatchObserver for Alerts {
-    fn observe(&self, batch: &Batch, newest_ms: NewestMs<'_>) {
-        lock(&self.engine).observe(&self.rules, batch, newest_ms, self.clock.unix_ms());
+    fn observe(&self, batch: &Batch, last_value_ms: LastValueLookup<'_>) {
+        lock(&self.engine).observe(&self.rules, batch, last_value_ms, self.clock.unix_ms());
     }
 
     fn save(&self) {
-        let mut has_failed = lock(&self.saving);
-        let bytes = {
-            let mut engine = lock(&self.engine);
-            engine.needs_saving = false;
-            FORMAT.encode_json(&*engine)
+        let mut file = lock(&self.file);
+        let bytes = FORMAT.encode_json(&self.snapshot_for_saving());
+        let Err(error) = files::replace(&file.path, &bytes) else {
+            file.is_failing = false;
+            return;
         };
-        let saved = files::replace(&self.path, &bytes);
-        lock(&self.engine).needs_saving |= saved.is_err();
-        if let (false, Err(error)) = (std::mem::replace(&mut *has_failed, saved.is_err()), saved) {
-            tracing::warn!(file = %self.path.display(), %error, "cannot save the state of alerts; they are still sent");
+        // The next check tries again.
+        lock(&self.engine).needs_saving = true;
+        if !file.is_failing {
+            tracing::warn!(file = %file.path.display(), %error, "cannot save the state of alerts; they are still sent");
         }
+        file.is_failing = true;
     }
 }
 
-async fn post(receiver: &Receiver, alerts: Vec<Alert>, clock: &Clock) -> Result<(), receiver::PostError> {
-    let (receiver, now_ms) = (receiver.clone(), clock.unix_ms());
-    let posted = spawn_blocking(move || receiver::post(&receiver, &alerts, now_ms)).await;
-    posted.unwrap_or_else(|e| Err(receiver::PostError { text: e.to_string(), is_final: false }))
+fn rule_view(rule: &AlertRule, engine: &Engine) -> RuleView {
+    let mut condition = rule.describe();
+    if rule.condition() == When::Value && !engine.has_matched_a_reading(rule) {
+        condition.push_str(" (no reading has matched it since the start)");
+    }
+    RuleView { name: rule.name.clone(), condition, severity: rule.severity.to_owned() }
 }
 
-/// Sends a sample to each receiver, and returns the results.
-pub async fn test(receivers: &[Receiver], by: &str, clock: &Clock) -> Vec<ReceiverView> {
-    let (key, now_ms) = (Key { rule: "test".into(), ..Key::default() }, clock.unix_ms());
-    let summary = format!("Tidegate's alerts arrive here; {by} has sent this sample");
-    let sample = Alert {
-        key,
-        severity: "info".into(),
-        summary,
-        state: State::Firing,
-        since_ms: now_ms,
-        last_ms: now_ms,
-        is_notified: true,
-    };
-    let one = async |receiver: &Receiver| {
-        let error = post(receiver, vec![sample.clone()], clock).await.err().map(|error| error.text);
-        ReceiverView { name: receiver.name.clone(), waiting: 0, error }
-    };
-    futures_util::future::join_all(receivers.iter().map(one)).await
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,115 +1,87 @@
-//! Formats notifications, and posts them to a receiver.
+//! Posts notifications to a receiver over HTTP.
 
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
+use futures_util::future::join_all;
+use tokio::task::{JoinError, spawn_blocking};
 
-use super::engine::{Alert, Key, State};
+use super::message::Message;
 use crate::store::sinks::http;
-use tidegate_common::event::Timestamp;
-use tidegate_common::net::proxy::ProxyRule;
-use tidegate_common::sys::files;
-use tidegate_common::sys::hex::to_hex;
-use tidegate_config::history::{NotifyFormat, Receiver};
+use tidegate_api::alerts::{Alert, Key, ReceiverView, State};
+use tidegate_common::net::proxy::{ProxyRule, ProxySettingError};
+use tidegate_common::security::tls::TlsError;
+use tidegate_common::sys::files::{self, SecretError};
+use tidegate_config::history::Receiver;
 
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// Alertmanager resolves an alert that is not posted again before its end, so firing ones are repeated.
-pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-const VALID_MS: i64 = 15 * 60_000;
+const CONTENT_TOO_LARGE: u16 = 413;
 
-#[derive(Debug)]
-pub struct PostError {
-    pub text: String,
-    /// Whether the receiver would reject the same request again.
-    pub is_final: bool,
+/// The messages follow the receiver's name, so "it" is the receiver.
+#[derive(Debug, thiserror::Error)]
+pub enum PostError {
+    #[error("{0}; check its ca_file")]
+    CaFile(#[from] TlsError),
+    #[error(transparent)]
+    Proxy(#[from] ProxySettingError),
+    #[error("cannot read its token_file: {0}")]
+    TokenFile(#[from] SecretError),
+    /// `reason` is the HTTP client's error without the URL, whose path may be a secret.
+    #[error("cannot reach it: {reason}")]
+    Unreachable { reason: String },
+    #[error("it answered with HTTP {status}; check its url, format and token_file")]
+    Rejected { status: u16 },
+    #[error(transparent)]
+    Task(#[from] JoinError),
 }
 
-/// Returns the number of alerts in one request. ntfy takes 4,096 bytes of text.
-pub fn batch_size(receiver: &Receiver) -> usize {
-    if matches!(receiver.format, NotifyFormat::Text | NotifyFormat::Chat) { 6 } else { 200 }
-}
-
-/// Blocks until the receiver has answered. The error never has the URL's path, which may be a secret.
-pub fn post(receiver: &Receiver, alerts: &[Alert], now_ms: i64) -> Result<(), PostError> {
-    let failed = |text: String| PostError { text: text.replace(receiver.url.reveal(), "its URL"), is_final: false };
-    let agent =
-        http::agent(receiver.ca_file.as_deref(), TIMEOUT).map_err(|e| failed(format!("{e}; check its ca_file")))?;
-    let proxy = ProxyRule::of_process().for_ureq(receiver.url.reveal()).map_err(|e| failed(e.to_string()))?;
-    let (content_type, body) = body(receiver, alerts, now_ms);
-    let mut request =
-        agent.post(receiver.url.reveal()).config().proxy(proxy).build().header("content-type", content_type);
-    if let Some(file) = &receiver.token_file {
-        request = request.header(
-            "authorization",
-            files::authorization(file).map_err(|e| failed(format!("cannot read its token_file: {e}")))?,
-        );
-    }
-    match request.send(body).map_err(|e| failed(format!("cannot reach it: {e}")))?.status().as_u16() {
-        200..300 => Ok(()),
-        status => Err(PostError {
-            text: format!("it answered with HTTP {status}; check its url, format and token_file"),
-            is_final: status == 413,
-        }),
+impl PostError {
+    /// Returns whether the receiver will never accept this message, even after its configuration is corrected.
+    pub fn is_permanent(&self) -> bool {
+        matches!(self, Self::Rejected { status: CONTENT_TOO_LARGE })
     }
 }
 
-fn body(receiver: &Receiver, alerts: &[Alert], now_ms: i64) -> (&'static str, String) {
-    let text = || alerts.iter().map(line).collect::<Vec<_>>().join("\n");
-    let json = match receiver.format {
-        NotifyFormat::Text => return ("text/plain; charset=utf-8", text()),
-        // Slack reads <…> as a link or a mention, and devices choose their names.
-        NotifyFormat::Chat => json!({"text": text().replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")}),
-        NotifyFormat::Alertmanager => alerts.iter().map(|alert| postable(alert, &time(now_ms + VALID_MS))).collect(),
-        NotifyFormat::Webhook => webhook(&receiver.name, alerts),
+/// Sends `alerts` in one request.
+pub async fn post(receiver: &Receiver, alerts: &[Alert], now_ms: i64) -> Result<(), PostError> {
+    let receiver = receiver.clone();
+    let alerts = alerts.to_vec();
+    spawn_blocking(move || send(&receiver, Message::new(&receiver, &alerts, now_ms))).await?
+}
+
+/// Sends a sample alert in the name of `operator` to each receiver, and returns the results.
+pub async fn send_samples(receivers: &[Receiver], operator: &str, now_ms: i64) -> Vec<ReceiverView> {
+    let sample = Alert {
+        key: Key { rule: "test".into(), ..Key::default() },
+        severity: "info".into(),
+        summary: format!("Tidegate's alerts arrive here; {operator} has sent this sample"),
+        state: State::Firing,
+        since_ms: now_ms,
+        last_ms: now_ms,
+        is_notified: true,
     };
-    ("application/json", json.to_string())
+    join_all(receivers.iter().map(|receiver| send_sample(receiver, sample.clone(), now_ms))).await
 }
 
-fn line(alert: &Alert) -> String {
-    let (state, at_ms) = match alert.state {
-        State::Resolved => ("RESOLVED".to_owned(), alert.last_ms),
-        _ => (alert.severity.to_uppercase(), alert.since_ms),
+async fn send_sample(receiver: &Receiver, sample: Alert, now_ms: i64) -> ReceiverView {
+    let error = post(receiver, &[sample], now_ms).await.err();
+    ReceiverView { name: receiver.name.clone(), waiting: 0, error: error.map(|error| error.to_string()) }
+}
+
+/// Blocks until the receiver has answered.
+fn send(receiver: &Receiver, message: Message) -> Result<(), PostError> {
+    let url = receiver.url.reveal();
+    let agent = http::agent(receiver.ca_file.as_deref(), TIMEOUT)?;
+    let proxy = ProxyRule::of_process().for_ureq(url)?;
+    let mut request = agent.post(url).config().proxy(proxy).build().header("content-type", message.content_type);
+    if let Some(token_file) = &receiver.token_file {
+        request = request.header("authorization", files::authorization(token_file)?);
+    }
+    let response = match request.send(message.body) {
+        Ok(response) => response,
+        Err(error) => return Err(PostError::Unreachable { reason: error.to_string().replace(url, "its URL") }),
     };
-    format!("{state} {}: {} (at {})", alert.key.rule, alert.summary, time(at_ms - at_ms.rem_euclid(1000)))
-}
-
-fn time(ms: i64) -> String {
-    Timestamp::from_unix_ms(ms).to_string()
-}
-
-fn labels(Alert { key: Key { rule, gateway, device, series }, severity, .. }: &Alert) -> Map<String, Value> {
-    let all =
-        [("alertname", rule), ("severity", severity), ("gateway", gateway), ("device", device), ("series", series)];
-    all.into_iter()
-        .filter(|(_, value)| !value.is_empty())
-        .map(|(name, value)| (name.to_owned(), json!(value)))
-        .collect()
-}
-
-/// Returns an alert of Alertmanager's API v2.
-fn postable(alert: &Alert, end_if_firing: &str) -> Value {
-    let end = if alert.state == State::Resolved { &time(alert.last_ms) } else { end_if_firing };
-    json!({"labels": labels(alert), "annotations": {"summary": alert.summary}, "startsAt": time(alert.since_ms), "endsAt": end})
-}
-
-/// Returns version 4 of the message that Alertmanager posts to a webhook (its `<webhook_config>`).
-fn webhook(receiver: &str, alerts: &[Alert]) -> Value {
-    let status = |is_firing| if is_firing { "firing" } else { "resolved" };
-    let one = |alert: &Alert| {
-        let mut own = postable(alert, "0001-01-01T00:00:00Z");
-        own["fingerprint"] = to_hex(&blake3::hash(own["labels"].to_string().as_bytes()).as_bytes()[..8]).into();
-        (own["status"], own["generatorURL"]) = (status(alert.state != State::Resolved).into(), "".into());
-        own
-    };
-    let all: Vec<Value> = alerts.iter().map(one).collect();
-    let common = |part: &str| {
-        let mut first = all.first().and_then(|alert| alert[part].as_object().cloned()).unwrap_or_default();
-        first.retain(|name, value| all.iter().all(|alert| alert[part][name] == *value));
-        first
-    };
-    json!({
-        "version": "4", "receiver": receiver, "status": status(all.iter().any(|alert| alert["status"] == "firing")),
-        "groupKey": "{}:{}", "groupLabels": {}, "commonLabels": common("labels"), "commonAnnotations": common("annotations"),
-        "externalURL": "", "truncatedAlerts": 0, "alerts": all,
-    })
+    if !response.status().is_success() {
+        return Err(PostError::Rejected { status: response.status().as_u16() });
+    }
+    Ok(())
 }

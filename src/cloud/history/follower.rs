@@ -1,211 +1,323 @@
-//! Reads what the sink commits, and adds it to the database. The position is saved in the same transaction as the
-//! readings, so each event counts once.
+//! Reads the events that the sink commits, and adds their readings to the database.
+//!
+//! The position in each file is saved in the same transaction as the readings, so each event counts once.
 
+use std::io;
 use std::time::{Duration, Instant};
 
-use super::batch::Batch;
-use super::database::{self, Database, Extent};
+use super::batch::{Batch, SeriesKey, TimeSpan};
+use super::database::extents::Extent;
+use super::database::retention::TrimRound;
+use super::database::{self, Database};
 use super::{History, HistoryError};
-use crate::store::stored::{self, StoredEvent, StoredFile};
+use crate::store::stored::{self, Frames, StoredEvent, StoredFile};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::{quarantine, random};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two listings of all stored files. A poll looks only at the open ones.
 const LIST_INTERVAL: Duration = Duration::from_secs(300);
 const TRIM_INTERVAL: Duration = Duration::from_secs(3600);
-/// A commit follows after this time or this many changed rows.
+/// A commit is due after this time, or after this many changed rows.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(600);
 const COMMIT_ROWS: u64 = 200_000;
-/// Compressed size from which an extent grows no further. A deep zoom reads whole extents.
+/// Compressed size at which an extent is full. Queries read whole extents, so these must stay small.
 const EXTENT_BYTES: u64 = 256 << 10;
-/// Share of its limit below which history may again keep values for longer.
-const ROOMY: f64 = 0.3;
+/// Below this share of its size limit, history keeps values for longer again.
+const LOW_FILL_RATIO: f64 = 0.3;
 
-/// Takes the names of gateway, device and series.
-pub type NewestMs<'n> = &'n dyn Fn([&str; 3]) -> Option<i64>;
+/// A function that returns the time of the last value that the database has for a series.
+pub type LastValueLookup<'f> = &'f dyn Fn(SeriesKey<'_>) -> Option<i64>;
 
-/// Gets the readings as history does.
+/// A second consumer of the readings.
 pub trait BatchObserver {
-    /// May get a batch again after a crash. `newest_ms` returns the time of a series' last value before the batch.
-    fn observe(&self, batch: &Batch, newest_ms: NewestMs<'_>);
+    /// Receives a batch before the database does. After a crash, it may receive the same readings again.
+    fn observe(&self, batch: &Batch, last_value_ms: LastValueLookup<'_>);
 
-    /// Saves what it has observed, because history is about to pass it for good.
+    /// Saves the observer's state. History is about to commit, and will then never pass these readings again.
     fn save(&self);
 }
 
-pub struct Follower<'f> {
-    history: &'f History,
-    observer: &'f dyn BatchObserver,
-    /// Waits for at most the given time, and returns `false` if the follower must stop.
-    pause: &'f dyn Fn(Duration) -> bool,
-    /// The open files at the last poll, and when all files were last listed.
-    open: Vec<StoredFile>,
-    listed: Option<Instant>,
-    committed: Instant,
-    trimmed: Option<Instant>,
+/// Tells the follower when to stop.
+pub trait StopSignal {
+    fn is_set(&self) -> bool;
+
+    /// Blocks until the signal is set, but no longer than `time`. Returns whether it is set.
+    fn is_set_within(&self, time: Duration) -> bool;
 }
 
-/// Follows the sink until `pause` returns `false`, and starts again from the last commit after a failure.
-pub fn run(history: &History, observer: &dyn BatchObserver, pause: &dyn Fn(Duration) -> bool) {
+/// Follows the sink until `stop` is set. After a failure, it starts again from the last commit.
+pub fn run(history: &History, observer: &dyn BatchObserver, stop: &dyn StopSignal) {
     let mut backoff = Backoff::default();
     loop {
-        let committed = Instant::now();
-        let follower = Follower { history, observer, pause, open: Vec::new(), listed: None, committed, trimmed: None };
-        let ended = follower.follow(&mut backoff);
-        *history.database() = None;
-        let Err(mut error) = ended else { return };
-        if let HistoryError::Database(damage) = &error
-            && database::is_damage(damage)
-            && let Err(failure) = database::quarantine(&history.dir, damage)
-        {
-            error = failure.into();
-        }
+        let result = Follower::new(history, observer, stop).follow(&mut backoff);
+        history.close_database();
+        let Err(error) = result else { return };
+
+        let error = quarantine_if_damaged(history, error);
         if history.progress().problem.is_none() {
             tracing::warn!(%error, "history has stopped; it catches up once it can");
         }
-        history.set_progress(|progress| progress.problem = Some(error.to_string()));
-        if !pause(backoff.after_failure(random::bits())) {
+        history.lock_progress().problem = Some(error.to_string());
+        if stop.is_set_within(backoff.after_failure(random::bits())) {
             return;
         }
     }
 }
 
-impl Follower<'_> {
+/// Moves the database away if `error` says that it is damaged. Returns the error to report.
+fn quarantine_if_damaged(history: &History, error: HistoryError) -> HistoryError {
+    if let HistoryError::Database(cause) = &error
+        && database::is_damage(cause)
+        && let Err(failure) = database::quarantine(&history.dir, cause)
+    {
+        return failure.into();
+    }
+    error
+}
+
+struct Follower<'f> {
+    history: &'f History,
+    observer: &'f dyn BatchObserver,
+    stop: &'f dyn StopSignal,
+    /// The sink's open files at the last poll.
+    open_files: Vec<StoredFile>,
+    listed_at: Option<Instant>,
+    trimmed_at: Option<Instant>,
+    committed_at: Instant,
+}
+
+/// A file that history has not read to its end.
+struct UnreadFile {
+    file: StoredFile,
+    /// The extent at which reading continues.
+    last_extent: Extent,
+}
+
+impl<'f> Follower<'f> {
+    fn new(history: &'f History, observer: &'f dyn BatchObserver, stop: &'f dyn StopSignal) -> Self {
+        let committed_at = Instant::now();
+        Self { history, observer, stop, open_files: Vec::new(), listed_at: None, trimmed_at: None, committed_at }
+    }
+
     fn follow(mut self, backoff: &mut Backoff) -> Result<(), HistoryError> {
-        *self.history.database() = Some(Database::open(&self.history.dir, &self.history.settings)?);
+        self.history.open_database()?;
         loop {
             self.poll()?;
-            self.history.set_progress(|progress| progress.problem = None);
+            self.history.lock_progress().problem = None;
             backoff.reset();
-            if self.trimmed.is_none_or(|at| at.elapsed() > TRIM_INTERVAL) {
+            if is_due(self.trimmed_at, TRIM_INTERVAL) {
                 self.trim()?;
-                self.history.with(|database| if database.fill()? < ROOMY { database.lengthen() } else { Ok(()) })?;
+                self.keep_longer_if_there_is_room()?;
             }
-            if !(self.pause)(POLL_INTERVAL) {
+            if self.stop.is_set_within(POLL_INTERVAL) {
                 return self.commit();
             }
             self.maintain()?;
         }
     }
 
-    /// Reads all that is new.
+    /// Reads all events that the sink has committed since the last poll.
     fn poll(&mut self) -> Result<(), HistoryError> {
-        let (history, polled_ms) = (self.history, self.history.clock.unix_ms());
-        let open = stored::open_files(&history.sink_dir)?;
-        let has_rotated = !open.iter().map(StoredFile::key).eq(self.open.iter().map(StoredFile::key));
-        let mut files: Vec<_> = open.iter().filter(|file| !self.open.contains(file)).cloned().collect();
-        if has_rotated || self.listed.is_none_or(|at| at.elapsed() > LIST_INTERVAL) {
-            let quarantined = quarantine::list(&history.dir).iter().map(|path| path.display().to_string()).collect();
-            history.set_progress(|progress| progress.quarantined = quarantined);
-            files = stored::all_files(&history.sink_dir)?;
-            history.with(|database| database.keep_files(&files.iter().map(StoredFile::key).collect()))?;
-            self.listed = Some(Instant::now());
-        }
-        let mut unread = Vec::new();
-        for file in files {
-            let last = history.with(|database| database.extents(&file.key()))?.pop();
-            if last.map_or(0, |last| last.end) != file.bytes {
-                unread.push((file, last));
-            }
-        }
-        let behind = unread.iter().map(|(file, last)| file.bytes.saturating_sub(last.map_or(0, |last| last.end))).sum();
-        history.set_progress(|progress| progress.behind_bytes = behind);
-        for (file, last) in unread {
-            if !self.read(&file, last)? {
+        let started_ms = self.history.clock.unix_ms();
+        let open_files = stored::open_files(&self.history.sink_dir)?;
+        let candidates = self.files_that_may_have_grown(&open_files)?;
+        let unread_files = self.select_unread(candidates)?;
+
+        let behind_bytes = unread_files.iter().map(UnreadFile::unread_bytes).sum();
+        self.history.lock_progress().behind_bytes = behind_bytes;
+        for unread in unread_files {
+            self.read_file(&unread)?;
+            if self.stop.is_set() {
                 return Ok(());
             }
         }
-        self.open = open;
-        history.set_progress(|progress| (progress.behind_bytes, progress.complete_ms) = (0, Some(polled_ms)));
+        self.open_files = open_files;
+        let mut progress = self.history.lock_progress();
+        progress.behind_bytes = 0;
+        progress.complete_ms = Some(started_ms);
         Ok(())
     }
 
-    /// Reads `file` from the end of its `last` extent. Returns `false` if the follower must stop.
-    fn read(&mut self, file: &StoredFile, mut last: Option<Extent>) -> Result<bool, HistoryError> {
-        if last.is_some_and(|last| last.end > file.bytes || !file.has_frame_at(last.end)) {
+    fn files_that_may_have_grown(&mut self, open_files: &[StoredFile]) -> Result<Vec<StoredFile>, HistoryError> {
+        let keys = |files: &[StoredFile]| files.iter().map(StoredFile::key).collect::<Vec<_>>();
+        let has_rotated = keys(open_files) != keys(&self.open_files);
+        if has_rotated || is_due(self.listed_at, LIST_INTERVAL) {
+            return self.list_all_files();
+        }
+        let changed = open_files.iter().filter(|file| !self.open_files.contains(file));
+        Ok(changed.cloned().collect())
+    }
+
+    /// Returns all stored files. Also forgets the deleted ones, and updates the list of quarantined files.
+    fn list_all_files(&mut self) -> Result<Vec<StoredFile>, HistoryError> {
+        let quarantined = quarantine::list(&self.history.dir);
+        self.history.lock_progress().quarantined = quarantined.iter().map(|path| path.display().to_string()).collect();
+
+        let files = stored::all_files(&self.history.sink_dir)?;
+        let keys = files.iter().map(StoredFile::key).collect();
+        self.history.with_database(|database| database.extents().forget_all_except(&keys))?;
+        self.listed_at = Some(Instant::now());
+        Ok(files)
+    }
+
+    fn select_unread(&self, files: Vec<StoredFile>) -> Result<Vec<UnreadFile>, HistoryError> {
+        let mut unread = Vec::new();
+        for file in files {
+            let mut extents = self.history.with_database(|database| database.extents().of_file(&file.key()))?;
+            let last_extent = extents.pop().unwrap_or(Extent::empty_at(0));
+            if last_extent.end != file.bytes {
+                unread.push(UnreadFile { file, last_extent });
+            }
+        }
+        Ok(unread)
+    }
+
+    /// Reads the rest of a file, extent by extent. Returns early if the follower must stop.
+    fn read_file(&mut self, unread: &UnreadFile) -> Result<(), HistoryError> {
+        let file = &unread.file;
+        let mut extent = unread.last_extent;
+        if unread.was_replaced() {
             tracing::warn!(
                 file = file.key(),
                 "a stored file was replaced; history reads it again, and may count values twice"
             );
-            self.history.with(|database| database.forget_file(&file.key()))?;
-            last = None;
+            self.history.with_database(|database| database.extents().forget_file(&file.key()))?;
+            extent = Extent::empty_at(0);
         }
-        let empty = |start| Extent { start, end: start, min_ms: i64::MAX, max_ms: i64::MIN };
-        let mut extent = last.unwrap_or(empty(0));
         let mut frames = match file.frames(extent.end, file.bytes) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(true),
-            frames => frames?,
+            Ok(frames) => frames,
+            // The file was deleted after it was listed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(error.into()),
         };
         while extent.end < file.bytes {
-            if extent.end - extent.start >= EXTENT_BYTES {
-                extent = empty(extent.end);
+            if extent.bytes() >= EXTENT_BYTES {
+                extent = Extent::empty_at(extent.end);
             }
-            let (mut batch, before) = (Batch::default(), extent.end);
-            while extent.end < file.bytes && extent.end - extent.start < EXTENT_BYTES {
-                let frame = frames.next(|line| {
-                    let Some((event, time)) = StoredEvent::parse(line) else { return Ok(()) };
-                    let (min_ms, max_ms) = batch.add(&event, time, file.written_ms);
-                    (extent.min_ms, extent.max_ms) = (extent.min_ms.min(min_ms), extent.max_ms.max(max_ms));
-                    if batch.is_full() { self.add(&std::mem::take(&mut batch)) } else { Ok(()) }
-                });
-                extent.end = match frame {
-                    Ok(true) => frames.position(),
-                    Ok(false) => file.bytes,
-                    Err(HistoryError::Files(error)) => {
-                        tracing::warn!(file = file.key(), %error, "history skips the unreadable rest of a stored file");
-                        // An export must not take the rest for empty.
-                        (extent.min_ms, extent.max_ms) = (i64::MIN, i64::MAX);
-                        file.bytes
-                    }
-                    Err(error) => return Err(error),
-                };
-            }
-            self.add(&batch)?;
-            self.history.with(|database| database.set_extent(&file.key(), extent))?;
-            self.history.set_progress(|progress| {
-                progress.behind_bytes = progress.behind_bytes.saturating_sub(extent.end - before)
-            });
+            let previous_end = extent.end;
+            self.fill_extent(file, &mut frames, &mut extent)?;
+            self.history.with_database(|database| database.extents().save(&file.key(), extent))?;
+            self.count_as_read(extent.end - previous_end);
             self.maintain()?;
-            if !(self.pause)(Duration::ZERO) {
-                return Ok(false);
+            if self.stop.is_set() {
+                break;
             }
         }
-        Ok(true)
+        Ok(())
+    }
+
+    /// Reads frames until `extent` is full or the file ends, and adds their readings to the database.
+    fn fill_extent(&self, file: &StoredFile, frames: &mut Frames, extent: &mut Extent) -> Result<(), HistoryError> {
+        let mut batch = Batch::default();
+        while extent.end < file.bytes && extent.bytes() < EXTENT_BYTES {
+            let has_read_frame = frames.next(|line| {
+                if let Some((event, time)) = StoredEvent::parse(line) {
+                    extent.times.include(batch.add(&event, time, file.written_ms));
+                }
+                if batch.is_full() {
+                    self.add(&std::mem::take(&mut batch))?;
+                }
+                Ok(())
+            });
+            match has_read_frame {
+                Ok(true) => extent.end = frames.position(),
+                Ok(false) => extent.end = file.bytes,
+                Err(HistoryError::Files(error)) => {
+                    tracing::warn!(file = file.key(), %error, "history skips the unreadable rest of a stored file");
+                    // The rest may have events of any time, so no export may skip it.
+                    extent.times = TimeSpan::ALL_TIME;
+                    extent.end = file.bytes;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        self.add(&batch)
     }
 
     fn add(&self, batch: &Batch) -> Result<(), HistoryError> {
-        self.history.with(|database| {
-            self.observer.observe(batch, &|names| database.newest_ms(names));
+        self.history.with_database(|database| {
+            self.observer.observe(batch, &|key| database.catalog().last_value_ms(key).ok().flatten());
             database.add(batch, self.history.clock.unix_ms())
         })
     }
 
+    fn count_as_read(&self, bytes: u64) {
+        let mut progress = self.history.lock_progress();
+        progress.behind_bytes = progress.behind_bytes.saturating_sub(bytes);
+    }
+
     /// Enforces the size limit, and commits if that is due.
     fn maintain(&mut self) -> Result<(), HistoryError> {
-        let rows = self.history.with(|database| Ok(database.uncommitted_rows()))?;
-        if rows == 0 {
+        let uncommitted_rows = self.history.with_database(|database| Ok(database.uncommitted_rows()))?;
+        if uncommitted_rows == 0 {
             return Ok(());
         }
-        while self.history.with(|database| Ok(database.fill()? > 1.0 && database.shorten()?))? {
+        self.enforce_size_limit()?;
+        if uncommitted_rows > COMMIT_ROWS || self.committed_at.elapsed() > COMMIT_INTERVAL {
+            self.commit()?;
+        }
+        Ok(())
+    }
+
+    fn enforce_size_limit(&mut self) -> Result<(), HistoryError> {
+        while self.fill_ratio()? > 1.0 {
+            let has_halved = self.history.with_database(Database::halve_retention)?;
+            if !has_halved {
+                break;
+            }
             tracing::info!(
                 "history has reached its size limit; the gateways with the most series lose their oldest values"
             );
             self.trim()?;
         }
-        if rows > COMMIT_ROWS || self.committed.elapsed() > COMMIT_INTERVAL { self.commit() } else { Ok(()) }
+        Ok(())
     }
 
-    fn trim(&mut self) -> Result<(), HistoryError> {
-        while self.history.with(|database| database.trim(self.history.clock.unix_ms()))? && (self.pause)(Duration::ZERO)
-        {
+    fn keep_longer_if_there_is_room(&self) -> Result<(), HistoryError> {
+        if self.fill_ratio()? < LOW_FILL_RATIO {
+            self.history.with_database(|database| database.double_retention())?;
         }
-        self.trimmed = Some(Instant::now());
+        Ok(())
+    }
+
+    fn fill_ratio(&self) -> Result<f64, HistoryError> {
+        self.history.with_database(|database| database.fill_ratio())
+    }
+
+    /// Deletes the expired values of all series, unless the follower must stop first.
+    fn trim(&mut self) -> Result<(), HistoryError> {
+        loop {
+            let now_ms = self.history.clock.unix_ms();
+            let round = self.history.with_database(|database| database.trim_next(now_ms))?;
+            if round == TrimRound::Finished || self.stop.is_set() {
+                break;
+            }
+        }
+        self.trimmed_at = Some(Instant::now());
         Ok(())
     }
 
     fn commit(&mut self) -> Result<(), HistoryError> {
         self.observer.save();
-        self.committed = Instant::now();
-        self.history.with(Database::commit)
+        self.committed_at = Instant::now();
+        self.history.with_database(Database::commit)
     }
+}
+
+impl UnreadFile {
+    fn unread_bytes(&self) -> u64 {
+        self.file.bytes.saturating_sub(self.last_extent.end)
+    }
+
+    /// Returns whether the file has other content than when history last read it.
+    fn was_replaced(&self) -> bool {
+        let position = self.last_extent.end;
+        position > 0 && (position > self.file.bytes || !self.file.has_frame_at(position))
+    }
+}
+
+/// Returns whether a periodic job has never run, or last ran more than `interval` ago.
+fn is_due(last_run: Option<Instant>, interval: Duration) -> bool {
+    last_run.is_none_or(|at| at.elapsed() > interval)
 }

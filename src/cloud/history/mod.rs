@@ -2,7 +2,7 @@
 //! behavior and the limits.
 //!
 //! ```text
-//! files of a sink ─► follower ─► series ─► batch ─┬─► database ─► query
+//! files of a sink ─► follower ─► series ─► batch ─┬─► database ─► query, chart
 //!                                                 └─► alerts
 //! ```
 //! Architecture invariant: history only reads what a sink has committed. No sink knows of it, or waits for it.
@@ -11,18 +11,22 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use self::database::Database;
-use crate::store::stored::{self, StoredFile};
+use self::part::Part;
+use crate::store::stored;
 use tidegate_api::history::Progress;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::QuarantineError;
 use tidegate_config::history::History as Settings;
 
+pub use self::database::catalog::{DeviceRow, LastSeenFilter};
+
 pub mod batch;
-mod block;
+mod bucket;
+mod chart;
 mod database;
 pub mod follower;
+pub mod part;
 pub mod query;
-mod senml;
 pub mod series;
 #[cfg(test)]
 mod tests;
@@ -41,27 +45,24 @@ pub enum HistoryError {
     Version { path: PathBuf, version: i64 },
     #[error("the history's database is damaged: {0}")]
     Quarantine(#[from] QuarantineError),
-    #[error("the history is not available: {0}")]
-    Closed(String),
+    #[error("the history is not available: it is being opened")]
+    Opening,
+    /// `problem` is the follower's last error, as the console shows it.
+    #[error("the history is not available: {problem}")]
+    Stopped { problem: String },
 }
 
-/// All functions block on disk I/O.
+/// The state that the follower writes and the queries read. The methods block on disk I/O.
 pub struct History {
+    /// The directory of the database.
     dir: PathBuf,
+    /// The directory of the files sink that history follows.
     sink_dir: PathBuf,
     settings: Settings,
     clock: Clock,
-    /// `None` while the follower has failed.
+    /// `None` until the follower has opened it, and after the follower has failed.
     database: Mutex<Option<Database>>,
     progress: Mutex<Progress>,
-}
-
-/// Whole frames of a stored file.
-#[derive(Clone, Debug)]
-pub struct Part {
-    pub file: StoredFile,
-    pub start: u64,
-    pub end: u64,
 }
 
 impl History {
@@ -70,47 +71,57 @@ impl History {
     }
 
     pub fn progress(&self) -> Progress {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lock_progress().clone()
     }
 
     /// Returns the parts of the stored files that can have events from `from_ms` until before `to_ms`, oldest first.
     pub fn parts(&self, from_ms: i64, to_ms: i64) -> Result<Vec<Part>, HistoryError> {
         let mut parts = Vec::new();
         for file in stored::all_files(&self.sink_dir)? {
-            let mut extents = self.with(|database| database.extents(&file.key()))?;
+            let mut extents = self.with_database(|database| database.extents().of_file(&file.key()))?;
+            // The follower may have read further since the file was listed.
             extents.retain(|extent| extent.end <= file.bytes);
-            let unread = (extents.last().map_or(0, |last| last.end), file.bytes);
-            let within = extents.iter().filter(|extent| extent.min_ms < to_ms && extent.max_ms >= from_ms);
-            let ranges =
-                within.map(|extent| (extent.start, extent.end)).chain([unread]).filter(|(start, end)| start < end);
-            parts.extend(ranges.map(|(start, end)| Part { file: file.clone(), start, end }));
+            for extent in &extents {
+                if extent.times.overlaps(from_ms, to_ms) {
+                    parts.push(Part { file: file.clone(), start: extent.start, end: extent.end });
+                }
+            }
+            // The rest has not been read yet, so it can have events of any time.
+            let read_bytes = extents.last().map_or(0, |last| last.end);
+            if read_bytes < file.bytes {
+                parts.push(Part { start: read_bytes, end: file.bytes, file });
+            }
         }
         Ok(parts)
     }
 
-    fn set_progress(&self, change: impl FnOnce(&mut Progress)) {
-        change(&mut self.progress.lock().unwrap_or_else(PoisonError::into_inner));
+    fn open_database(&self) -> Result<(), HistoryError> {
+        let database = Database::open(&self.dir, &self.settings)?;
+        *self.lock_database() = Some(database);
+        Ok(())
     }
 
-    fn database(&self) -> MutexGuard<'_, Option<Database>> {
+    /// Discards the changes since the last commit.
+    fn close_database(&self) {
+        *self.lock_database() = None;
+    }
+
+    /// Runs `work` while no other thread uses the database.
+    fn with_database<T>(&self, work: impl FnOnce(&mut Database) -> rusqlite::Result<T>) -> Result<T, HistoryError> {
+        if let Some(database) = self.lock_database().as_mut() {
+            return Ok(work(database)?);
+        }
+        match self.progress().problem {
+            Some(problem) => Err(HistoryError::Stopped { problem }),
+            None => Err(HistoryError::Opening),
+        }
+    }
+
+    fn lock_database(&self) -> MutexGuard<'_, Option<Database>> {
         self.database.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Database) -> rusqlite::Result<T>) -> Result<T, HistoryError> {
-        let closed =
-            || HistoryError::Closed(self.progress().problem.unwrap_or_else(|| "it is being opened".to_owned()));
-        Ok(work(self.database().as_mut().ok_or_else(closed)?)?)
-    }
-}
-
-impl Part {
-    /// Passes each line to `take`. A file that has been deleted meanwhile has none.
-    pub fn read(&self, mut take: impl FnMut(&[u8]) -> std::io::Result<()>) -> std::io::Result<()> {
-        let mut frames = match self.file.frames(self.start, self.end) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            frames => frames?,
-        };
-        while frames.next(&mut take)? {}
-        Ok(())
+    fn lock_progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

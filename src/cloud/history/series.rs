@@ -1,36 +1,28 @@
-//! Splits an event into readings, each of one quantity. History, alerts and exports share these names. [pure]
+//! Splits an event into *readings*, each of which is one value of one series. History, alerts and exports all use
+//! these readings, so they agree on the names. docs/reference/history.md has the rules for users. [pure]
 
-use std::collections::BTreeMap;
-
-use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::senml;
+use self::json::Object;
+use self::walk::Walk;
 use crate::store::stored::{StoredEvent, Text, text};
 use tidegate_common::event::Timestamp;
 use tidegate_config::series::SeriesRule;
 
-/// Maximum length of a series' name, in bytes. Fields with longer names are left out.
-const NAME_BYTES_MAX: usize = 250;
-/// Maximum number of readings of one event.
-const READINGS_MAX: usize = 2000;
-/// Deeper objects and longer arrays of unnamed values are no quantities, but documents and waveforms.
-const DEPTH_MAX: usize = 6;
-const ELEMENTS_MAX: usize = 8;
-/// The start of the series of a model's alarms.
-pub const ALARM: &str = "alarm.";
+mod formats;
+mod json;
+mod senml;
+mod walk;
 
-/// Levels of an unmapped MQTT topic that do not say what is measured.
-const PLAIN_LEVELS: [&str; 8] = ["devices", "telemetry", "reading", "readings", "events", "data", "state", "json"];
+/// The series of a model's alarms, scores and shadow scores consist of these prefixes and the model's name.
+pub const ALARM_PREFIX: &str = "alarm.";
+const SCORE_PREFIX: &str = "score.";
+const SHADOW_SCORE_PREFIX: &str = "shadow-score.";
 
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Value {
-    /// A finite number, or 1 and 0 for a boolean.
-    Number(f64),
-    State,
-    /// Null, or not a finite number.
-    Missing,
-}
+/// Levels of an MQTT topic that do not say what is measured.
+const GENERIC_LEVELS: [&str; 8] = ["devices", "telemetry", "reading", "readings", "events", "data", "state", "json"];
+/// A longer run of digits in a string is an identifier, not a measurement.
+const DIGITS_MAX: usize = 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Reading<'r> {
@@ -43,325 +35,170 @@ pub struct Reading<'r> {
     pub value: Value,
 }
 
-pub(super) type Members<'j> = BTreeMap<Text<'j>, &'j RawValue>;
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Value {
+    /// A finite number, or 1 and 0 for a boolean.
+    Number(f64),
+    /// Any other text, such as `ON`.
+    State,
+    /// Null, or a number that is not finite.
+    Missing,
+}
 
 /// Returns `false` for Tidegate's own events, such as probes.
 pub fn is_about_device(event: &StoredEvent<'_>) -> bool {
     !event.ty().starts_with("tidegate.")
 }
 
-/// Passes each reading of `event` to `take`.
-pub fn readings(event: &StoredEvent<'_>, time: Timestamp, take: &mut dyn FnMut(Reading<'_>)) {
-    let (rule, data) = (SeriesRule::of(event.ty()), event.data.map_or("", RawValue::get));
+/// Passes each reading of `event` to `visit`. `time` is the event's time.
+pub fn for_each_reading(event: &StoredEvent<'_>, time: Timestamp, visit: &mut dyn FnMut(Reading<'_>)) {
+    let rule = SeriesRule::of(event.ty());
     if rule.is_some_and(|rule| rule.ignore) {
         return;
     }
-    let top = members(data);
-    let declared_units = event.extensions.tgunits.as_ref().and_then(|Text(units)| serde_json::from_str(units).ok());
-    let mut walk = Walk {
-        name: String::new(),
-        rule,
-        top: top.as_ref(),
-        time,
-        unit: None,
-        declared_units,
-        left: READINGS_MAX,
-        take,
-    };
-    if !walk.scores(event) || data.is_empty() {
+    visit_scores(event, time, visit);
+    let Some(data) = event.data.map(RawValue::get) else { return };
+    if is_alarm(event) {
+        // An alarm's data only repeats its score.
         return;
     }
-    let has = |key| top.as_ref().is_some_and(|top| get(top, key).is_some());
-    if event.ty().starts_with("sparkplug.") || has("metrics") && has("message") && has("group") {
-        walk.sparkplug(data);
-    } else if !(has("measurement") && walk.influx(data, event.device())) {
-        let is_single = top.is_none() && !data.starts_with("[{");
-        walk.name = start_of_names(event, rule, is_single);
-        match &top {
-            Some(top) => walk.object(top, 0),
-            None if walk.senml(data, text(&event.datacontenttype)) => {}
-            None => walk.value(data, 0),
-        }
-    }
-}
 
-/// Returns the name of data that is a single value, or what the names of its fields start with.
-fn start_of_names(event: &StoredEvent<'_>, rule: Option<&SeriesRule>, is_single: bool) -> String {
-    let (ty, topic) = (event.ty(), text(&event.extensions.mqtttopic));
-    let start = match rule {
-        Some(rule) if is_single || rule.named_by_type => ty.strip_prefix(&rule.type_prefix).unwrap_or(ty).to_owned(),
-        None if ty == "mqtt.message" => {
-            let is_telling =
-                |level: &&str| !level.is_empty() && *level != event.device() && !PLAIN_LEVELS.contains(level);
-            topic
-                .strip_prefix(event.device())
-                .filter(|rest| !rest.starts_with(|c| c != '/'))
-                .unwrap_or(topic)
-                .split('/')
-                .filter(is_telling)
-                .collect::<Vec<_>>()
-                .join("/")
+    let root = Object::parse(data);
+    let mut walk = Walk::new(event, time, rule, root.as_ref(), visit);
+    if formats::is_sparkplug(event, root.as_ref()) {
+        formats::visit_sparkplug(&mut walk, data);
+    } else if let Some(line) = formats::parse_influx(data, root.as_ref()) {
+        formats::visit_influx(&mut walk, &line, event.device());
+    } else if let Some(root) = &root {
+        walk.name = prefix_of_fields(event, rule);
+        walk.visit_object(root, 0);
+    } else if data.starts_with("[{") {
+        walk.name = prefix_of_fields(event, rule);
+        match senml::parse_pack(data, text(&event.datacontenttype)) {
+            Some(records) => formats::visit_senml(&mut walk, &records),
+            None => walk.visit_value(data, 0),
         }
-        None if is_single => ty.to_owned(),
-        _ => String::new(),
-    };
-    if is_single && start.is_empty() {
-        topic.rsplit('/').next().filter(|last| !last.is_empty()).unwrap_or("value").to_owned()
     } else {
-        start
+        walk.name = name_of_single_value(event, rule);
+        walk.visit_value(data, 0);
     }
 }
 
-fn members(json: &str) -> Option<Members<'_>> {
-    json.starts_with('{').then(|| serde_json::from_str(json).ok())?
-}
-
-fn get<'j>(members: &Members<'j>, key: &'static str) -> Option<&'j str> {
-    members.get(&Text(key.into())).map(|value| value.get())
-}
-
-fn string(json: &str) -> Option<Text<'_>> {
-    json.starts_with('"').then(|| serde_json::from_str(json).ok())?
-}
-
-fn unix_ms(json: &str) -> Option<Timestamp> {
-    Timestamp::event_time(json.parse().ok()?, 1_000_000)
+impl Reading<'_> {
+    pub fn is_boolean(&self) -> bool {
+        matches!(self.text, "true" | "false")
+    }
 }
 
 impl Value {
-    /// Devices also send numbers as text. Serial numbers such as `007`, and hexadecimal ones, stay states.
-    fn of(text: &str, is_string: bool) -> Self {
-        let digits = text.strip_prefix(['-', '+']).unwrap_or(text).as_bytes();
-        let is_decimal = || {
-            digits.len() <= 20
-                && digits.iter().all(|byte| byte.is_ascii_digit() || *byte == b'.')
-                && (!matches!(digits, [b'0', b'0'..=b'9', ..]) || text.contains('.'))
-        };
-        match (text, text.parse::<f64>()) {
-            ("true", _) => Self::Number(1.0),
-            ("false", _) => Self::Number(0.0),
-            ("null", _) => Self::Missing,
-            (_, Ok(number)) if number.is_finite() && (!is_string || is_decimal()) => Self::Number(number),
-            (_, Ok(_)) if !is_string || !digits.first().is_some_and(u8::is_ascii_digit) && !text.contains('.') => {
-                Self::Missing
-            }
-            _ => Self::State,
+    pub fn number(self) -> Option<f64> {
+        match self {
+            Self::Number(number) => Some(number),
+            Self::State | Self::Missing => None,
         }
+    }
+
+    /// Interprets a JSON value that has no quotes.
+    fn of_literal(text: &str) -> Self {
+        match text {
+            "true" => Self::Number(1.0),
+            "false" => Self::Number(0.0),
+            "null" => Self::Missing,
+            _ => match text.parse::<f64>() {
+                Ok(number) if number.is_finite() => Self::Number(number),
+                Ok(_) => Self::Missing,
+                Err(_) => Self::State,
+            },
+        }
+    }
+
+    /// Interprets the content of a JSON string. Many devices send their numbers as strings.
+    fn of_string(text: &str) -> Self {
+        if looks_like_identifier(text) { Self::State } else { Self::of_literal(text) }
     }
 }
 
-/// Works on the JSON text, so that a number such as `1e999` spoils only its own field.
-struct Walk<'w, 'j> {
-    name: String,
-    rule: Option<&'static SeriesRule>,
-    top: Option<&'w Members<'j>>,
-    time: Timestamp,
-    unit: Option<String>,
-    /// The units that the event's attribute `tgunits` gives, by series. An empty map says that no value has one.
-    declared_units: Option<BTreeMap<String, String>>,
-    left: usize,
-    take: &'w mut dyn FnMut(Reading<'_>),
+/// Returns whether `text` must stay a state even if it parses as a number. Examples are the serial number `007` and the
+/// hexadecimal `12e4`.
+fn looks_like_identifier(text: &str) -> bool {
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let is_word = unsigned.starts_with(|first: char| first.is_ascii_alphabetic());
+    if is_word {
+        // `true`, `null`, `NaN` and `Infinity` mean the same with and without quotes.
+        return false;
+    }
+    let is_plain_decimal = unsigned.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let is_padded_integer = unsigned.len() > 1 && unsigned.starts_with('0') && !unsigned.contains('.');
+    !is_plain_decimal || is_padded_integer || unsigned.len() > DIGITS_MAX
 }
 
-#[derive(Deserialize)]
-#[serde(bound(deserialize = "'de: 'j"))]
-struct InfluxLine<'j> {
-    measurement: Text<'j>,
-    #[serde(default)]
-    tags: BTreeMap<Text<'j>, Text<'j>>,
-    fields: Members<'j>,
+/// Returns whether a gateway's model has raised `event` as an alarm.
+fn is_alarm(event: &StoredEvent<'_>) -> bool {
+    let source = event.source();
+    // The second prefix is that of events from before 0.3.0.
+    let is_from_gateway = source.starts_with("/gateways/") || source.starts_with("/nodes/");
+    event.extensions.tgmodel.is_some() && is_from_gateway && source.contains("/models/")
 }
 
-#[derive(Deserialize)]
-#[serde(bound(deserialize = "'de: 'j"))]
-struct SparkplugMessage<'j> {
-    device: Option<Text<'j>>,
-    metrics: Vec<Members<'j>>,
+/// Passes the scores that the active model and the shadow model gave to `event`.
+fn visit_scores(event: &StoredEvent<'_>, time: Timestamp, visit: &mut dyn FnMut(Reading<'_>)) {
+    let mut visit_score = |prefix: &str, model_and_version: &str, score: &str| {
+        let model = model_and_version.split('@').next().unwrap_or_default();
+        let series = format!("{prefix}{model}");
+        visit(Reading { series: &series, unit: None, time, text: score, value: Value::of_literal(score) });
+    };
+    let extensions = &event.extensions;
+    if let Some(Text(score)) = &extensions.tgscore {
+        let prefix = if is_alarm(event) { ALARM_PREFIX } else { SCORE_PREFIX };
+        visit_score(prefix, text(&extensions.tgmodel), score);
+    }
+    if let Some(Text(score)) = &extensions.tgshadowscore {
+        visit_score(SHADOW_SCORE_PREFIX, text(&extensions.tgshadowmodel), score);
+    }
 }
 
-impl Walk<'_, '_> {
-    /// Takes the scores of models. Returns `false` for an alarm, whose data only repeats its score.
-    fn scores(&mut self, event: &StoredEvent<'_>) -> bool {
-        let own = &event.extensions;
-        // The second prefix is that of events from before 0.3.0.
-        let is_from_gateway = ["/gateways/", "/nodes/"].iter().any(|prefix| event.source().starts_with(prefix));
-        let is_alarm = own.tgmodel.is_some() && is_from_gateway && event.source().contains("/models/");
-        let active = (if is_alarm { ALARM } else { "score." }, &own.tgmodel, &own.tgscore);
-        for (start, model, score) in [active, ("shadow-score.", &own.tgshadowmodel, &own.tgshadowscore)] {
-            if let Some(Text(score)) = score {
-                let series = &format!("{start}{}", text(model).split('@').next().unwrap_or_default());
-                (self.take)(Reading {
-                    series,
-                    unit: None,
-                    time: self.time,
-                    text: score,
-                    value: Value::of(score, false),
-                });
-            }
-        }
-        !is_alarm
+/// Returns what the series' names start with if the data has fields. The prefix is often empty.
+fn prefix_of_fields(event: &StoredEvent<'_>, rule: Option<&SeriesRule>) -> String {
+    match rule {
+        Some(rule) if rule.named_by_type => name_from_type(event, rule),
+        None if is_unmapped_mqtt(event) => name_from_topic(event),
+        _ => String::new(),
     }
+}
 
-    /// Names each field `MEASUREMENT.FIELD{TAG=VALUE,…}`. Returns `false` if the data is not a decoded line.
-    fn influx(&mut self, data: &str, device: &str) -> bool {
-        let Ok(InfluxLine { measurement, tags, fields }) = serde_json::from_str(data) else { return false };
-        let tags = tags.iter().filter(|(key, value)| key.0 != "host" || value.0 != device);
-        let tags = tags.map(|(key, value)| format!("{}={}", key.0, value.0)).collect::<Vec<_>>().join(",");
-        self.rule = None;
-        for (field, value) in fields {
-            self.name = format!("{}.{}", measurement.0, field.0);
-            self.unit =
-                SeriesRule::of("influx line protocol").and_then(|rule| rule.unit(&self.name)).map(str::to_owned);
-            if !tags.is_empty() {
-                self.name += &format!("{{{tags}}}");
-            }
-            self.value(value.get(), 1);
-        }
-        true
+/// Returns the name of the series if the data has no fields, as in `21.5`. The name is never empty.
+fn name_of_single_value(event: &StoredEvent<'_>, rule: Option<&SeriesRule>) -> String {
+    let name = match rule {
+        Some(rule) => name_from_type(event, rule),
+        None if is_unmapped_mqtt(event) => name_from_topic(event),
+        None => event.ty().to_owned(),
+    };
+    if !name.is_empty() {
+        return name;
     }
+    let last_level = text(&event.extensions.mqtttopic).rsplit('/').next().unwrap_or_default();
+    if last_level.is_empty() { "value".to_owned() } else { last_level.to_owned() }
+}
 
-    /// Takes the values of a SenML pack. Returns `false` if the data is not one.
-    fn senml(&mut self, data: &str, content_type: &str) -> bool {
-        if !data.starts_with("[{") {
-            return false;
-        }
-        let mut records: Vec<&RawValue> = serde_json::from_str(data).unwrap_or_default();
-        records.truncate(READINGS_MAX);
-        let objects: Vec<_> = records.iter().filter_map(|record| members(record.get())).collect();
-        if !senml::is_pack(content_type, &objects) {
-            return false;
-        }
-        let length = self.name.len();
-        senml::resolve(&records, self.time, |measurement| {
-            self.push('.', &measurement.name);
-            self.time = measurement.time;
-            self.unit = measurement.unit;
-            if !self.name.is_empty() {
-                self.value(&measurement.json, 1);
-            }
-            self.name.truncate(length);
-        });
-        true
-    }
+fn is_unmapped_mqtt(event: &StoredEvent<'_>) -> bool {
+    event.ty() == "mqtt.message"
+}
 
-    fn sparkplug(&mut self, data: &str) {
-        if let Ok(SparkplugMessage { device, metrics }) = serde_json::from_str(data) {
-            text(&device).clone_into(&mut self.name);
-            self.metrics(&metrics, 0);
-        }
-    }
+fn name_from_type(event: &StoredEvent<'_>, rule: &SeriesRule) -> String {
+    event.ty().strip_prefix(&rule.type_prefix).unwrap_or(event.ty()).to_owned()
+}
 
-    /// Names each metric `DEVICE/NAME`, and takes its own time and its engineering unit.
-    fn metrics(&mut self, metrics: &[Members<'_>], depth: usize) {
-        let (length, time) = (self.name.len(), self.time);
-        for metric in metrics {
-            let Some((Text(name), value)) = get(metric, "name").and_then(string).zip(get(metric, "value")) else {
-                continue;
-            };
-            if name == "bdSeq" || name.starts_with("Node Control/") || name.starts_with("Device Control/") {
-                continue;
-            }
-            self.push('/', &name);
-            self.time = get(metric, "timestamp").and_then(unix_ms).unwrap_or(time);
-            let unit =
-                get(metric, "properties").and_then(members).and_then(|all| get(&all, "engUnit")).and_then(string);
-            self.unit = unit.map(|unit| unit.0.into_owned());
-            match value.starts_with('{').then(|| serde_json::from_str::<SparkplugMessage<'_>>(value)) {
-                Some(Ok(template)) if depth < DEPTH_MAX => self.metrics(&template.metrics, depth + 1),
-                Some(_) => {}
-                None => self.value(value, depth + 1),
-            }
-            self.name.truncate(length);
-        }
-    }
-
-    fn push(&mut self, separator: char, name: &str) {
-        if !self.name.is_empty() {
-            self.name.push(separator);
-        }
-        self.name += name;
-    }
-
-    fn value(&mut self, json: &str, depth: usize) {
-        if self.left == 0 || depth > DEPTH_MAX || self.name.len() > NAME_BYTES_MAX {
-            return;
-        }
-        match json.as_bytes().first() {
-            Some(b'{') => members(json).iter().for_each(|members| self.object(members, depth)),
-            Some(b'[') => self.array(&serde_json::from_str::<Vec<&RawValue>>(json).unwrap_or_default(), depth),
-            Some(b'"') => string(json).iter().for_each(|Text(text)| self.emit(text.trim(), true)),
-            _ => self.emit(json, false),
-        }
-    }
-
-    fn object(&mut self, members: &Members<'_>, depth: usize) {
-        let (length, time) = (self.name.len(), self.time);
-        // ThingsBoard's {"ts":…,"values":{…}}.
-        if let Some((time_ms, values)) = get(members, "ts").and_then(unix_ms).zip(get(members, "values")) {
-            self.time = time_ms;
-            self.value(values, depth + 1);
-            self.time = time;
-            return;
-        }
-        // A quantity that describes itself, as in {"name":…,"value":…,"unit":…} or SenML (RFC 8428).
-        let first = |keys: &[&'static str]| keys.iter().find_map(|key| get(members, key));
-        let (name, unit) = (first(&["name", "n"]).and_then(string), first(&["unit", "u"]).and_then(string));
-        let is_described = name.is_some() || unit.is_some() && length > 0;
-        let own = is_described
-            .then(|| ["value", "v", "vb", "vs"].into_iter().find(|key| get(members, key).is_some()))
-            .flatten();
-        if let Some(Text(name)) = name.as_ref().filter(|_| own.is_some()) {
-            self.push('.', name);
-        }
-        let start = self.name.len();
-        for (Text(key), value) in members {
-            match own {
-                Some(own) if own == key => self.unit = unit.as_ref().map(|unit| unit.0.to_string()),
-                Some(_) if ["name", "n", "unit", "u", "bn", "bt"].contains(&&**key) => continue,
-                _ => self.push('.', key),
-            }
-            self.value(value.get(), depth + 1);
-            self.name.truncate(start);
-            self.unit = None;
-        }
-        self.name.truncate(length);
-    }
-
-    fn array(&mut self, elements: &[&RawValue], depth: usize) {
-        let length = self.name.len();
-        for (index, element) in elements.iter().enumerate().take(READINGS_MAX) {
-            let own = members(element.get());
-            let has = |keys: &[&'static str]| own.iter().any(|own| keys.iter().any(|key| get(own, key).is_some()));
-            // Such an element means the same at any position.
-            let is_named = has(&["name", "n"]) && has(&["value", "v", "vb", "vs"]) || has(&["ts"]) && has(&["values"]);
-            if !is_named && elements.len() > ELEMENTS_MAX {
-                continue;
-            } else if !is_named {
-                self.name += &format!("[{index}]");
-            }
-            self.value(element.get(), depth + 1);
-            self.name.truncate(length);
-        }
-    }
-
-    fn emit(&mut self, text: &str, is_string: bool) {
-        let Some(series) = self.rule.map_or(Some(&*self.name), |rule| rule.name(&self.name)) else { return };
-        let declared = match &self.declared_units {
-            Some(units) if units.is_empty() => Some(""),
-            Some(units) => units.get(series).map(String::as_str),
-            None => None,
-        };
-        let known = self.rule.and_then(|rule| rule.unit(series));
-        let named = known.and_then(|unit| unit.strip_prefix('$')).map(|field| string(get(self.top?, field)?));
-        let unit = match &named {
-            Some(Some(Text(unit))) if unit == "C" => Some("°C"),
-            Some(Some(Text(unit))) if unit == "F" => Some("°F"),
-            Some(unit) => unit.as_ref().map(|unit| &*unit.0),
-            None => self.unit.as_deref().or(declared).or(known),
-        };
-        self.left -= 1;
-        (self.take)(Reading { series, unit, time: self.time, text, value: Value::of(text, is_string) });
-    }
+/// Returns the MQTT topic without the device's name and the generic levels.
+fn name_from_topic(event: &StoredEvent<'_>) -> String {
+    let topic = text(&event.extensions.mqtttopic);
+    let device = event.device();
+    // A device's name can span several levels at the start of the topic.
+    let rest = match topic.strip_prefix(device) {
+        Some(rest) if rest.is_empty() || rest.starts_with('/') => rest,
+        _ => topic,
+    };
+    let is_meaningful = |level: &&str| !level.is_empty() && *level != device && !GENERIC_LEVELS.contains(level);
+    rest.split('/').filter(is_meaningful).collect::<Vec<_>>().join("/")
 }
 
 #[cfg(test)]

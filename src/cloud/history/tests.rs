@@ -1,6 +1,7 @@
 //! Tests what history derives from stored files, and its limits.
 
 use std::fs;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
@@ -9,7 +10,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::batch::Batch;
-use super::follower::{self, BatchObserver};
+use super::bucket::Level;
+use super::database::catalog::PageRequest;
+use super::follower::{self, BatchObserver, LastValueLookup, StopSignal};
 use super::query::Selection;
 use super::*;
 use tidegate_common::event::Timestamp;
@@ -21,16 +24,31 @@ const DAY: i64 = 24 * HOUR;
 /// A sink's directory and its history.
 struct Rig {
     history: History,
-    clock: Arc<AtomicI64>,
-    /// A full hour that has passed.
+    now_ms: Arc<AtomicI64>,
+    /// The time at which the clock starts, which is a full hour.
     start: i64,
     dir: TempDir,
 }
 
-impl BatchObserver for () {
-    fn observe(&self, _: &Batch, _: follower::NewestMs<'_>) {}
+struct NoObserver;
+
+impl BatchObserver for NoObserver {
+    fn observe(&self, _: &Batch, _: LastValueLookup<'_>) {}
 
     fn save(&self) {}
+}
+
+/// Stops the follower when it waits for new events, but lets it retry after a failure.
+struct StopWhenCaughtUp<'h>(&'h History);
+
+impl StopSignal for StopWhenCaughtUp<'_> {
+    fn is_set(&self) -> bool {
+        false
+    }
+
+    fn is_set_within(&self, _: Duration) -> bool {
+        self.0.progress().problem.is_none()
+    }
 }
 
 fn event(gateway: &str, device: &str, at_ms: i64, data: Value) -> Value {
@@ -40,31 +58,52 @@ fn event(gateway: &str, device: &str, at_ms: i64, data: Value) -> Value {
 
 impl Rig {
     fn new(settings: Settings) -> Self {
-        let (dir, start) = (tempfile::tempdir().unwrap(), Clock::system().unix_ms() / HOUR * HOUR);
-        let (clock, time) = Clock::set_to(start);
+        let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("telemetry")).unwrap();
-        Self { history: History::new(dir.path().into(), dir.path().into(), settings, clock), clock: time, start, dir }
+        let start = Clock::system().unix_ms() / HOUR * HOUR;
+        let (clock, now_ms) = Clock::set_to(start);
+        let history = History::new(dir.path().into(), dir.path().into(), settings, clock);
+        Self { history, now_ms, start, dir }
     }
 
     /// Stores `events` in a new file, and lets a new follower catch up.
     fn store(&self, events: impl IntoIterator<Item = Value>) {
-        let (lane, lines) = (self.dir.path().join("telemetry"), events.into_iter().map(|event| format!("{event}\n")));
-        let name = format!("2026-01-01T00-00-00Z-{:06}.ndjson.zst", fs::read_dir(&lane).unwrap().count());
-        fs::write(lane.join(name), zstd::encode_all(lines.collect::<String>().as_bytes(), 1).unwrap()).unwrap();
-        *self.history.database() = None;
-        follower::run(&self.history, &(), &|time| time.is_zero() || self.history.progress().problem.is_some());
-        *self.history.database() = Some(Database::open(&self.history.dir, &self.history.settings).unwrap());
+        let lane = self.dir.path().join("telemetry");
+        let file_number = fs::read_dir(&lane).unwrap().count();
+        let file = lane.join(format!("2026-01-01T00-00-00Z-{file_number:06}.ndjson.zst"));
+        let lines: String = events.into_iter().map(|event| format!("{event}\n")).collect();
+        fs::write(file, zstd::encode_all(lines.as_bytes(), 1).unwrap()).unwrap();
+
+        self.history.close_database();
+        follower::run(&self.history, &NoObserver, &StopWhenCaughtUp(&self.history));
+        self.history.open_database().unwrap();
     }
 
-    /// Returns the series of `device` from `ago.0` until `ago.1` before the start.
-    fn series(&self, device: &str, ago: (i64, i64)) -> Value {
-        let (from_ms, to_ms) = (Some(self.start - ago.0), Some(self.start - ago.1));
-        let chart = self.history.chart(&Selection { device: device.into(), from_ms, to_ms, ..Selection::default() });
-        json!(chart.unwrap())["series"].take()
+    /// Returns the series of `device` in a range of time that is relative to the start.
+    fn series(&self, device: &str, range: Range<i64>) -> Value {
+        let selection = Selection {
+            device: device.into(),
+            from_ms: Some(self.start + range.start),
+            to_ms: Some(self.start + range.end),
+            ..Selection::default()
+        };
+        let chart = self.history.chart(&selection).unwrap();
+        json!(chart)["series"].take()
     }
 
     fn devices(&self, gateway: &str) -> Value {
-        json!(self.history.devices(&Selection { gateway: Some(gateway.into()), ..Selection::default() }).unwrap())
+        let selection = Selection { gateway: Some(gateway.into()), ..Selection::default() };
+        json!(self.history.devices(&selection).unwrap())
+    }
+
+    /// Counts the quarter hours that are kept of the first series of `device`.
+    fn kept_quarter_hours(&self, device: &str) -> usize {
+        let buckets = self.history.with_database(|database| {
+            let device = database.catalog().device(None, device)?.unwrap();
+            let series = database.catalog().series(device.id, PageRequest { search: "", offset: 0, limit: 1 })?;
+            database.blocks(series.rows[0].id, Level::QUARTER_HOURS).read(0..i64::MAX)
+        });
+        buckets.unwrap().len()
     }
 }
 
@@ -72,71 +111,91 @@ impl Rig {
 fn backlog_lies_at_its_own_times_and_does_not_replace_the_last_value() {
     let rig = Rig::new(Settings::default());
     rig.store([event("g", "d", rig.start - 1, json!({"bar": 99}))]);
-    rig.store((1..=10).map(|hours| event("g", "d", rig.start - hours * HOUR, json!({"bar": hours}))));
-    let bar = &rig.series("d", (10 * HOUR, HOUR / 2))[0];
-    let expected = (1..=10).rev().map(|hours| (rig.start - hours * HOUR, hours as f64));
-    assert_eq!(bar["points"], json!(expected.map(|(at, value)| (at, value, value, value, 1)).collect::<Vec<_>>()));
+    rig.store((1..=10).map(|hours_ago| event("g", "d", rig.start - hours_ago * HOUR, json!({"bar": hours_ago}))));
+
+    let point = |hours_ago: i64| {
+        let value = hours_ago as f64;
+        json!([rig.start - hours_ago * HOUR, value, value, value, 1])
+    };
+    let bar = &rig.series("d", -10 * HOUR..-HOUR / 2)[0];
+    assert_eq!(bar["points"], (1..=10).rev().map(point).collect::<Value>());
     assert_eq!(bar["text"], "99");
 }
 
 #[test]
 fn unit_is_taken_back_and_backlog_does_not_restore_it() {
     let rig = Rig::new(Settings::default());
-    let unit_after = |events: &[(i64, &str)]| {
-        rig.store(events.iter().map(|(minutes_ago, units)| {
-            let mut event = event("g", "d", rig.start - minutes_ago * MINUTE, json!({"p": 5}));
-            event["extensions"] = json!({"tgunits": units});
-            event
-        }));
-        rig.series("d", (HOUR, 0))[0]["unit"].take()
+    let with_units = |minutes_ago: i64, units: &str| {
+        let mut event = event("g", "d", rig.start - minutes_ago * MINUTE, json!({"p": 5}));
+        event["extensions"] = json!({"tgunits": units});
+        event
     };
+    let unit = || rig.series("d", -HOUR..0)[0]["unit"].take();
     let watts = r#"{"p":"W"}"#;
-    assert_eq!(unit_after(&[(9, watts)]), "W");
-    assert_eq!(unit_after(&[(8, r#"{"q":"V"}"#)]), "W");
-    assert_eq!(unit_after(&[(5, "{}"), (7, watts)]), Value::Null);
-    assert_eq!(unit_after(&[(6, watts)]), Value::Null);
-    assert_eq!(unit_after(&[(4, watts)]), "W");
-    assert_eq!(unit_after(&[(3, r#"{"p":""}"#)]), Value::Null);
+
+    rig.store([with_units(9, watts)]);
+    assert_eq!(unit(), "W");
+    rig.store([with_units(8, r#"{"q":"V"}"#)]);
+    assert_eq!(unit(), "W");
+    rig.store([with_units(5, "{}"), with_units(7, watts)]);
+    assert_eq!(unit(), Value::Null);
+    rig.store([with_units(6, watts)]);
+    assert_eq!(unit(), Value::Null);
+    rig.store([with_units(4, watts)]);
+    assert_eq!(unit(), "W");
+    rig.store([with_units(3, r#"{"p":""}"#)]);
+    assert_eq!(unit(), Value::Null);
 }
 
 #[test]
 fn each_resolution_has_minimum_mean_maximum_and_count() {
     let rig = Rig::new(Settings::default());
-    let reading = |minute| event("g", "d", rig.start - 40 * DAY + minute * MINUTE, json!({"bar": minute % 60}));
-    for half in 0..2 {
-        rig.store((0..40 * 1440).filter(|minute| minute % 2 == half).map(reading));
+    let reading = |minute: i64| event("g", "d", rig.start - 40 * DAY + minute * MINUTE, json!({"bar": minute % 60}));
+    // One file has the even minutes, and one has the odd ones.
+    rig.store((0..40 * 1440).step_by(2).map(reading));
+    rig.store((1..40 * 1440).step_by(2).map(reading));
+
+    for (range, step_ms, first_point) in [
+        (-10 * HOUR..0, MINUTE, json!([rig.start - 10 * HOUR, 0.0, 0.0, 0.0, 1])),
+        (-7 * DAY..0, 15 * MINUTE, json!([rig.start - 7 * DAY, 0.0, 7.0, 14.0, 15])),
+        (-40 * DAY..-10 * DAY, HOUR, json!([rig.start - 40 * DAY, 0.0, 29.5, 59.0, 60])),
+    ] {
+        let bar = &rig.series("d", range)[0];
+        assert_eq!(bar["step_ms"], step_ms);
+        assert_eq!(bar["points"][0], first_point);
     }
-    let first = |ago| {
-        let bar = &rig.series("d", ago)[0];
-        (bar["step_ms"].as_i64().unwrap(), bar["points"][0].clone())
-    };
-    assert_eq!(first((10 * HOUR, 0)), (MINUTE, json!([rig.start - 10 * HOUR, 0.0, 0.0, 0.0, 1])));
-    assert_eq!(first((7 * DAY, 0)), (15 * MINUTE, json!([rig.start - 7 * DAY, 0.0, 7.0, 14.0, 15])));
-    assert_eq!(first((40 * DAY, 10 * DAY)), (HOUR, json!([rig.start - 40 * DAY, 0.0, 29.5, 59.0, 60])));
-    let single_readings =
-        |rig: &Rig| rig.series("d", (39 * DAY, 39 * DAY - HOUR))[0]["points"].as_array().unwrap().len();
-    assert_eq!(single_readings(&rig), 60, "a deeper zoom reads the stored events");
+
+    let points_in_an_old_hour = || rig.series("d", -39 * DAY..-39 * DAY + HOUR)[0]["points"].as_array().unwrap().len();
+    assert_eq!(points_in_an_old_hour(), 60, "a deeper zoom reads the stored events");
     fs::remove_file(rig.dir.path().join("telemetry/2026-01-01T00-00-00Z-000000.ndjson.zst")).unwrap();
-    assert_eq!(single_readings(&rig), 1, "half of the events are not drawn as all of them");
+    assert_eq!(points_in_an_old_hour(), 1, "half of the events are not drawn as all of them");
 }
 
 #[test]
 fn states_and_booleans_have_a_history_and_probes_are_no_devices() {
     let rig = Rig::new(Settings::default());
-    let at = |minutes| rig.start - minutes * MINUTE;
-    let steps = [(300, "off", false), (200, "on", true), (150, "on", true), (100, "off", false)];
-    rig.store(steps.map(|(ago, state, is_open)| event("g", "d", at(ago), json!({"state": state, "open": is_open}))));
+    let ago = |minutes: i64| rig.start - minutes * MINUTE;
+    rig.store([
+        event("g", "d", ago(300), json!({"state": "off", "open": false})),
+        event("g", "d", ago(200), json!({"state": "on", "open": true})),
+        event("g", "d", ago(150), json!({"state": "on", "open": true})),
+        event("g", "d", ago(100), json!({"state": "off", "open": false})),
+    ]);
     rig.store([json!({"gateway": "g", "source": "/probe", "type": "tidegate.probe", "time": "2026-01-01T00:00:00Z"})]);
-    let series = rig.series("d", (10 * HOUR, 0));
-    assert_eq!(series[0]["points"][1], json!([at(200), 1.0, 1.0, 1.0, 1]));
-    assert_eq!(series[1]["states"], json!([[at(300), "off"], [at(200), "on"], [at(100), "off"]]));
+
+    let series = rig.series("d", -10 * HOUR..0);
+    assert_eq!(series[0]["points"][1], json!([ago(200), 1.0, 1.0, 1.0, 1]));
+    assert_eq!(series[1]["states"], json!([[ago(300), "off"], [ago(200), "on"], [ago(100), "off"]]));
     assert_eq!(rig.devices("g")["total"], 1);
 }
 
 #[test]
 fn reading_from_a_wrong_clock_is_drawn_at_its_arrival() {
     let rig = Rig::new(Settings::default());
-    rig.store([("unset", 5000), ("ahead", rig.start + 400 * DAY)].map(|(d, at)| event("g", d, at, json!({"a": 1}))));
+    rig.store([
+        event("g", "unset", 5000, json!({"a": 1})),
+        event("g", "ahead", rig.start + 400 * DAY, json!({"a": 1})),
+    ]);
     for device in rig.devices("g")["items"].as_array().unwrap() {
         assert_eq!(device["series"][0]["at_ms"], device["seen_ms"]);
         assert!(device["clock_offset_ms"].as_i64().unwrap().abs() > 399 * DAY, "{device}");
@@ -146,52 +205,54 @@ fn reading_from_a_wrong_clock_is_drawn_at_its_arrival() {
 #[test]
 fn gateway_that_invents_devices_leaves_room_for_the_others() {
     let rig = Rig::new(Settings { max_bytes: 4 << 20, ..Settings::default() });
-    rig.store((0..5000).map(|n| event("noisy", &format!("d{n}"), rig.start, json!({"a": 1}))));
-    rig.store((0..200).map(|n| event("quiet", &format!("d{n}"), rig.start, json!({"a": 1}))));
-    assert_eq!([&rig.devices("noisy")["total"], &rig.devices("quiet")["total"]], [512, 200]);
+    rig.store((0..5000).map(|number| event("noisy", &format!("d{number}"), rig.start, json!({"a": 1}))));
+    rig.store((0..200).map(|number| event("quiet", &format!("d{number}"), rig.start, json!({"a": 1}))));
+    assert_eq!(rig.devices("noisy")["total"], 512);
+    assert_eq!(rig.devices("quiet")["total"], 200);
     assert_eq!(rig.devices("quiet")["crowded"], json!(["noisy"]));
 }
 
 #[test]
 fn size_limit_costs_the_largest_gateway_its_oldest_values() {
     let rig = Rig::new(Settings { max_bytes: 1 << 20, ..Settings::default() });
-    let reading =
-        |gateway, device: &str, hour| event(gateway, device, rig.start - hour * HOUR, json!({"a": 1.0 / 3.0}));
-    rig.store((1..=700).map(|hour| reading("small", "one", hour)));
-    for device in 0..60 {
-        rig.store((1..=700).map(|hour| reading("large", &format!("d{device}"), hour)));
-    }
-    assert!(rig.history.with(|database| database.fill()).unwrap() <= 1.0);
-    let quarters = |gateway: &str| {
-        let first = "select min(s.id) from series s join devices d on d.id = s.device where gateway = ?";
-        let all = |database: &mut Database| {
-            database.buckets(database.rows::<(i64,)>(first, [gateway])?[0].0, 1, 0..i64::MAX, 1)
-        };
-        rig.history.with(all).unwrap().len()
+    let store_700_hours = |gateway: &str, device: &str| {
+        let reading = |hours_ago: i64| event(gateway, device, rig.start - hours_ago * HOUR, json!({"a": 1.0 / 3.0}));
+        rig.store((1..=700).map(reading));
     };
-    assert!(quarters("large") < 400 && quarters("small") == 700, "{} {}", quarters("large"), quarters("small"));
+    store_700_hours("small", "one");
+    for number in 0..60 {
+        store_700_hours("large", &format!("d{number}"));
+    }
+    assert!(rig.history.with_database(|database| database.fill_ratio()).unwrap() <= 1.0);
+    let kept_of_large = rig.kept_quarter_hours("d0");
+    assert!(kept_of_large < 400, "{kept_of_large}");
+    assert_eq!(rig.kept_quarter_hours("one"), 700);
 }
 
 #[test]
 fn values_and_devices_expire() {
     let rig = Rig::new(Settings { keep_for: Duration::from_secs(10 * 86_400), ..Settings::default() });
-    rig.store(
-        [("gone", 9), ("stays", 9), ("stays", 1)].map(|(d, days)| event("g", d, rig.start - days * DAY, json!(1))),
-    );
-    rig.clock.store(rig.start + 8 * DAY, Relaxed);
+    rig.store([
+        event("g", "gone", rig.start - 9 * DAY, json!(1)),
+        event("g", "stays", rig.start - 9 * DAY, json!(1)),
+        event("g", "stays", rig.start - DAY, json!(1)),
+    ]);
+    rig.now_ms.store(rig.start + 8 * DAY, Relaxed);
     rig.store([]);
     assert_eq!(rig.devices("g")["total"], 1);
-    assert_eq!(rig.series("stays", (30 * DAY, 0))[0]["points"].as_array().unwrap().len(), 1);
+    assert_eq!(rig.series("stays", -30 * DAY..0)[0]["points"].as_array().unwrap().len(), 1);
 }
 
 #[test]
 fn damaged_database_is_quarantined_and_derived_again() {
     let rig = Rig::new(Settings::default());
     rig.store([event("g", "d", rig.start - HOUR, json!({"a": 1}))]);
-    let before = rig.series("d", (DAY, 0));
-    *rig.history.database() = None;
+    let before = rig.series("d", -DAY..0);
+    assert_eq!(before[0]["text"], "1");
+
+    rig.history.close_database();
     fs::write(rig.dir.path().join("history.db"), [7; 8192]).unwrap();
     rig.store([]);
-    assert_eq!((rig.series("d", (DAY, 0)), before[0]["text"].as_str()), (before.clone(), Some("1")));
+    assert_eq!(rig.series("d", -DAY..0), before);
     assert_eq!(fs::read(rig.dir.path().join("history.db.quarantined-1")).unwrap(), [7; 8192]);
 }

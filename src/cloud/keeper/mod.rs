@@ -1,69 +1,60 @@
-//! Runs history and alerts in one cloud process, the *keeper*, and lets every process answer for it.
+//! Runs history and alerts in one cloud process, the *keeper*, and lets every other process ask it questions.
 //!
-//! The keeper is the process that stores the first lane in the sink that history reads, because it has the files. It
-//! also holds the lock on the history's directory.
+//! History follows the files of one sink. The keeper is the process that stores the first lane in that sink, because
+//! that process has the files. The keeper also holds the lock on the history's directory.
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use self::candidate::Candidate;
+use self::question::DirectoryError;
+pub use self::question::{Answer, AnswerError, Question};
 use self::relay::Relay;
-use crate::alerts::{Alerts, Conditions, Silence};
+use self::services::Services;
+use crate::alerts::Conditions;
 use crate::fleet::Control;
-use crate::history::query::Selection;
-use crate::history::{History, HistoryError, follower};
+use crate::history::History;
 use crate::store::lane_monitor::LaneMonitor;
 use crate::topics::TopicError;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::files::{self, DirLock};
-use tidegate_common::sys::tasks::{self, Tasks};
+use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
-use tidegate_config::cloud::Sink;
 
+mod candidate;
+mod question;
 mod relay;
+mod services;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of questions that are answered at a time, and how long a further one waits.
+/// Number of questions that are answered at a time.
 const ANSWERS_MAX: usize = 4;
-const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Time for which a further question waits for its turn.
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+/// While a process waits for the keeper's answer, it checks this often whether it has become the keeper itself.
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Question {
-    Devices(Selection),
-    Series(Selection),
-    Events(Selection),
-    Alerts,
-    Silence(Silence),
-    Unsilence(String),
-}
-
-/// JSON, or an HTTP status and its reason.
-pub type Answer = Result<String, (u16, String)>;
-
-/// Cheap to clone.
+/// Access to history and alerts, in whichever process they run. Cheap to clone.
 #[derive(Clone)]
 pub struct Keeper(Arc<Inner>);
 
 struct Inner {
     config: CloudConfig,
     clock: Clock,
-    /// Set while this process is the keeper, or should be and cannot.
-    kept: Mutex<Option<Result<Kept, String>>>,
-    answering: Arc<Semaphore>,
+    role: Mutex<Role>,
+    answer_permits: Arc<Semaphore>,
     relay: Relay,
 }
 
+/// The current role of this process.
 #[derive(Clone)]
-struct Kept {
-    history: Arc<History>,
-    alerts: Arc<Alerts>,
+enum Role {
+    NotKeeper,
+    Keeper(Services),
+    /// This process should be the keeper, but cannot use the directory. It answers every question with that error.
+    Failed(Arc<DirectoryError>),
 }
 
 impl Keeper {
@@ -74,13 +65,30 @@ impl Keeper {
         monitors: Arc<[LaneMonitor]>,
         clock: Clock,
     ) -> Result<Self, TopicError> {
-        let (relay, answering) = (Relay::new(tasks, config, &clock)?, Arc::new(Semaphore::new(ANSWERS_MAX)));
-        let this = Self(Arc::new(Inner { config: config.clone(), clock, kept: Mutex::default(), answering, relay }));
-        if let Some(dir) = config.history_dir() {
-            tasks.spawn_contained("history", this.clone().run(dir, control, monitors, tasks.clone()));
-            tasks.spawn_contained("history relay", relay::run(this.clone(), tasks.clone()));
+        let relay = Relay::new(tasks, config, &clock)?;
+        let keeper = Self(Arc::new(Inner {
+            config: config.clone(),
+            clock,
+            role: Mutex::new(Role::NotKeeper),
+            answer_permits: Arc::new(Semaphore::new(ANSWERS_MAX)),
+            relay,
+        }));
+        if let Some(dir) = config.history_dir()
+            && let Some(sink) = config.local_files()
+            && let Some(first_lane) = monitors.iter().find(|monitor| monitor.sink() == sink.name)
+        {
+            let candidate = Candidate {
+                keeper: keeper.clone(),
+                dir,
+                sink_dir: sink.dir.clone(),
+                first_lane: first_lane.clone(),
+                conditions: Conditions::new(config, control, monitors.clone()),
+                stopping: tasks.stopping().clone(),
+            };
+            tasks.spawn_contained("history", candidate.run());
+            tasks.spawn_contained("history relay", relay::run(keeper.clone(), tasks.clone()));
         }
-        Ok(this)
+        Ok(keeper)
     }
 
     pub fn config(&self) -> &CloudConfig {
@@ -91,168 +99,62 @@ impl Keeper {
         &self.0.clock
     }
 
-    /// Returns the history if this process keeps it.
+    /// Returns the history if this process is the keeper.
     pub fn history(&self) -> Option<Arc<History>> {
-        Some(self.kept()?.ok()?.history)
+        match self.role() {
+            Role::Keeper(services) => Some(services.history),
+            Role::NotKeeper | Role::Failed(_) => None,
+        }
     }
 
-    pub async fn ask(&self, question: Question) -> Answer {
+    /// Answers `question` in this process if it is the keeper, and otherwise relays it.
+    pub async fn ask(&self, question: Question) -> Result<Answer, AnswerError> {
         if !self.0.config.history.enabled {
-            return Err((404, "history and alerts are off; remove history.enabled = false from cloud.toml".to_owned()));
+            return Err(AnswerError::Disabled);
         }
-        let remote = async {
-            let asking = self.0.relay.ask(question.clone());
-            let mut asking = std::pin::pin!(asking);
-            // A process that has just started may become the keeper itself.
-            while self.kept().is_none() {
-                if let Ok(answer) = timeout(POLL_INTERVAL / 5, &mut asking).await {
-                    return Some(answer);
-                }
+        if !self.is_responsible() {
+            tokio::select! {
+                biased;
+                answer = self.0.relay.ask(question.clone()) => return answer,
+                // A process that has just started may become the keeper itself, and then nobody else answers.
+                () = self.wait_until_responsible() => {}
             }
-            None
+        }
+        self.answer_here(question).await
+    }
+
+    async fn answer_here(&self, question: Question) -> Result<Answer, AnswerError> {
+        let services = match self.role() {
+            Role::Keeper(services) => services,
+            Role::Failed(error) => return Err(AnswerError::Directory(error)),
+            Role::NotKeeper => return Err(AnswerError::Moving),
         };
-        match remote.await {
-            Some(answer) => answer,
-            None => {
-                self.answer(question).await.unwrap_or_else(|| Err((503, "the history is moving; try again".to_owned())))
-            }
+        let turn = timeout(TURN_TIMEOUT, self.0.answer_permits.clone().acquire_owned()).await;
+        let Ok(Ok(permit)) = turn else { return Err(AnswerError::Busy) };
+        // The blocking task holds the permit, because it goes on even if the client has left.
+        let answering = spawn_blocking(move || {
+            let _permit = permit;
+            services.answer(question)
+        });
+        answering.await?
+    }
+
+    /// Returns whether this process is the one that must answer questions.
+    fn is_responsible(&self) -> bool {
+        !matches!(self.role(), Role::NotKeeper)
+    }
+
+    async fn wait_until_responsible(&self) {
+        while !self.is_responsible() {
+            sleep(ROLE_POLL_INTERVAL).await;
         }
     }
 
-    fn kept(&self) -> Option<Result<Kept, String>> {
-        self.0.kept.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn role(&self) -> Role {
+        self.0.role.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set_kept(&self, kept: Option<Result<Kept, String>>) {
-        *self.0.kept.lock().unwrap_or_else(PoisonError::into_inner) = kept;
-    }
-
-    /// Returns `None` if this process is not the keeper.
-    async fn answer(&self, question: Question) -> Option<Answer> {
-        let kept = self.kept()?;
-        let answer = async {
-            let permit = timeout(WAIT_MAX, self.0.answering.clone().acquire_owned()).await;
-            let permit = permit.map_err(|_| (503, "the history is busy; try again".to_owned()))?;
-            let kept = kept.map_err(|why| (503, why))?;
-            spawn_blocking(move || (kept.answer(question), permit).0)
-                .await
-                .unwrap_or_else(|e| Err((500, e.to_string())))
-        };
-        Some(answer.await)
-    }
-
-    async fn run(self, dir: PathBuf, control: Control, monitors: Arc<[LaneMonitor]>, tasks: Tasks) {
-        let config = &self.0.config;
-        let Some(sink) = config.local_files() else { return };
-        let Some(monitor) = monitors.iter().find(|monitor| monitor.sink() == sink.name) else { return };
-        let files = config
-            .sinks
-            .iter()
-            .filter_map(|sink| if let Sink::Files(files) = sink { Some(files.clone()) } else { None });
-        let files: Vec<_> = files.collect();
-        while tasks.stopping().run_until_cancelled(sleep(POLL_INTERVAL / 5)).await.is_some() {
-            let (this, own_dir, sink_dir) = (self.clone(), dir.clone(), sink.dir.clone());
-            let opened = match monitor.is_owner() {
-                true => spawn_blocking(move || this.open(own_dir, sink_dir)).await.unwrap_or(Ok(None)),
-                false => Ok(None),
-            };
-            match opened {
-                Ok(Some((kept, lock))) => {
-                    self.set_kept(Some(Ok(kept.clone())));
-                    let conditions = Conditions {
-                        control: control.clone(),
-                        monitors: monitors.clone(),
-                        files: files.clone(),
-                        disks: None,
-                    };
-                    kept.run(lock, conditions, monitor, &tasks).await;
-                    self.set_kept(None);
-                }
-                Ok(None) => self.set_kept(None),
-                Err(error) => {
-                    let why = format!(
-                        "cannot use {} for history and alerts: {error}; correct it, or set history.dir",
-                        dir.display()
-                    );
-                    if self.kept().is_none() {
-                        tracing::error!("{why}");
-                    }
-                    self.set_kept(Some(Err(why)));
-                }
-            }
-            tasks.stopping().run_until_cancelled(sleep(POLL_INTERVAL)).await;
-        }
-    }
-
-    /// Returns `None` if another process has the directory. Blocks on disk I/O.
-    fn open(&self, dir: PathBuf, sink_dir: PathBuf) -> std::io::Result<Option<(Kept, DirLock)>> {
-        let Inner { config, clock, .. } = &*self.0;
-        files::create_dir_durable(&dir)?;
-        Ok(DirLock::take(&dir)?.map(|lock| {
-            let alerts = Arc::new(Alerts::open(&dir, config, clock.clone()));
-            (
-                Kept { history: Arc::new(History::new(dir, sink_dir, config.history.clone(), clock.clone())), alerts },
-                lock,
-            )
-        }))
-    }
-}
-
-impl Kept {
-    /// Runs until the process stops, or another one stores the lane of `monitor`.
-    async fn run(&self, lock: DirLock, conditions: Conditions, monitor: &LaneMonitor, tasks: &Tasks) {
-        let (stop, runtime) = (tasks.stopping().child_token(), Handle::current());
-        let (this, stopped, (ended, mut has_ended)) =
-            (self.clone(), stop.clone(), tokio::sync::oneshot::channel::<()>());
-        let follow = move || {
-            let pause = |time: Duration| {
-                !stopped.is_cancelled()
-                    && (time.is_zero() || runtime.block_on(async { timeout(time, stopped.cancelled()).await }).is_err())
-            };
-            follower::run(&this.history, &*this.alerts, &pause);
-            drop((lock, ended));
-        };
-        if let Err(error) = tasks::background_thread("history", follow) {
-            return tracing::error!(%error, "cannot start the thread for history");
-        }
-        let is_taken_over = async {
-            while monitor.is_owner() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            () = self.alerts.clone().run(conditions, self.history.clone()) => {}
-            () = is_taken_over => {}
-            () = stop.cancelled() => {}
-            _ = &mut has_ended => return,
-        }
-        stop.cancel();
-        // A busy machine may starve the thread. What it does not commit is read again.
-        if timeout(WAIT_MAX, has_ended).await.is_err() {
-            tracing::debug!("history has not stopped in time");
-        }
-    }
-
-    /// Blocks on disk I/O.
-    fn answer(&self, question: Question) -> Answer {
-        fn json(value: Result<impl Serialize, HistoryError>) -> Answer {
-            serde_json::to_string(&value.map_err(|e| (503, e.to_string()))?).map_err(|e| (500, e.to_string()))
-        }
-        match question {
-            Question::Devices(selection) => json(self.history.devices(&selection)),
-            Question::Events(selection) => json(self.history.events(&selection)),
-            Question::Series(selection) => match self.history.chart(&selection).transpose() {
-                Some(chart) => json(chart),
-                None => Err((404, format!("the history has no device {:?}", selection.device))),
-            },
-            Question::Alerts => json(Ok(self.alerts.view())),
-            Question::Silence(silence) => {
-                self.alerts.silence(silence.clone()).map_err(|why| (422, why)).and(json(Ok(silence)))
-            }
-            Question::Unsilence(id) => self
-                .alerts
-                .unsilence(&id)
-                .map_or_else(|| Err((404, format!("there is no silence {id:?}"))), |ended| json(Ok(ended))),
-        }
+    fn set_role(&self, role: Role) {
+        *self.0.role.lock().unwrap_or_else(PoisonError::into_inner) = role;
     }
 }

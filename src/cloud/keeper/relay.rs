@@ -5,10 +5,12 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
-use super::{Answer, Keeper, Question};
+use super::{Answer, AnswerError, Keeper, Question};
 use crate::topics::{Cluster, Entry, OutgoingMessage, TopicError, WriteError, Writer, listen};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -17,74 +19,150 @@ use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum size of a message after decompression.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
+const ZSTD_LEVEL: i32 = 1;
 
-/// Version 1 of the messages. Each is JSON, compressed with zstd, and its key is the ID of the question.
+/// A message in the topic. It is JSON, compressed with zstd, and its key is the ID of the question.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Message {
     QuestionV1(Question),
-    AnswerV1(Answer),
+    AnswerV1(Reply),
+}
+
+/// The keeper's answer or error, as it is written to the topic.
+#[derive(Serialize, Deserialize)]
+enum Reply {
+    Ok(Answer),
+    /// The HTTP status and the message.
+    Err(u16, String),
 }
 
 pub struct Relay {
     cluster: Cluster,
     topic: String,
     writer: Writer,
-    waiting: Mutex<HashMap<String, oneshot::Sender<Answer>>>,
+    /// The questions that this process has asked, by their ID.
+    open_questions: Mutex<HashMap<String, oneshot::Sender<Reply>>>,
 }
 
 impl Relay {
     pub fn new(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
-        let (cluster, topic) = (Cluster::of(&config.pulsar)?, names::history_topic(&config.pulsar.tenant));
-        let (writer, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), tasks.stopping().clone());
-        tasks.spawn_contained("history relay writer", work);
-        Ok(Self { cluster, topic, writer, waiting: Mutex::default() })
+        let cluster = Cluster::of(&config.pulsar)?;
+        let topic = names::history_topic(&config.pulsar.tenant);
+        let (writer, writing) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), tasks.stopping().clone());
+        tasks.spawn_contained("history relay writer", writing);
+        Ok(Self { cluster, topic, writer, open_questions: Mutex::default() })
     }
 
-    pub async fn ask(&self, question: Question) -> Answer {
-        let (id, (sender, receiver)) = (random::hex16(), oneshot::channel());
-        self.waiting().retain(|_, sender| !sender.is_closed());
-        self.waiting().insert(id.clone(), sender);
-        let silent = || (503, "the cloud process that keeps the history does not answer; try again".to_owned());
-        let exchange = async {
-            let sent = self.send(id, &Message::QuestionV1(question)).await;
-            sent.map_err(|e| (503, format!("cannot ask the cloud process that keeps the history: {e}")))?;
-            receiver.await.map_err(|_| silent())?
-        };
-        tokio::time::timeout(ANSWER_TIMEOUT, exchange).await.map_err(|_| silent())?
+    pub async fn ask(&self, question: Question) -> Result<Answer, AnswerError> {
+        timeout(ANSWER_TIMEOUT, self.exchange(question)).await.unwrap_or(Err(AnswerError::NoAnswer))
     }
 
-    async fn send(&self, key: String, message: &Message) -> Result<(), WriteError> {
-        let payload = zstd::bulk::compress(&serde_json::to_vec(message).unwrap_or_default(), 1).unwrap_or_default();
-        self.writer.write(OutgoingMessage { key, properties: Vec::new(), payload: payload.into() }).await
+    async fn exchange(&self, question: Question) -> Result<Answer, AnswerError> {
+        let id = random::hex16();
+        let reply = self.expect_reply(&id);
+        self.send(id, &Message::QuestionV1(question)).await?;
+        reply.await.map_err(|_| AnswerError::NoAnswer)?.into_result()
     }
 
-    fn waiting(&self) -> MutexGuard<'_, HashMap<String, oneshot::Sender<Answer>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Registers a question, and forgets those for which nobody waits any more.
+    fn expect_reply(&self, id: &str) -> oneshot::Receiver<Reply> {
+        let (sender, receiver) = oneshot::channel();
+        let mut open_questions = self.open_questions();
+        open_questions.retain(|_, asker| !asker.is_closed());
+        open_questions.insert(id.to_owned(), sender);
+        receiver
+    }
+
+    /// Passes a reply to its asker. Replies to other processes are ignored.
+    fn accept_reply(&self, id: &str, reply: Reply) {
+        if let Some(asker) = self.open_questions().remove(id) {
+            // The asker may have given up.
+            let _ = asker.send(reply);
+        }
+    }
+
+    async fn send(&self, id: String, message: &Message) -> Result<(), WriteError> {
+        self.writer.write(OutgoingMessage { key: id, properties: Vec::new(), payload: message.encode().into() }).await
+    }
+
+    fn open_questions(&self) -> MutexGuard<'_, HashMap<String, oneshot::Sender<Reply>>> {
+        self.open_questions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Answers the questions of other processes while this one is the keeper, and receives the answers to its own.
+/// Reads the topic until the process stops.
 pub async fn run(keeper: Keeper, tasks: Tasks) {
     let relay = &keeper.0.relay;
-    let take = |Entry { key, payload, .. }| {
-        let json = payload.and_then(|payload| zstd::bulk::decompress(&payload, MESSAGE_BYTES_MAX).ok());
-        match key.zip(json.and_then(|json| serde_json::from_slice(&json).ok())) {
-            Some((id, Message::AnswerV1(answer))) => {
-                drop(relay.waiting().remove(&id).map(|sender| sender.send(answer)))
+    let listening = listen(&relay.cluster, &relay.topic, |entry| handle_entry(&keeper, &tasks, entry));
+    tasks.stopping().run_until_cancelled(listening).await;
+}
+
+fn handle_entry(keeper: &Keeper, tasks: &Tasks, entry: Entry) {
+    let relay = &keeper.0.relay;
+    let Some(id) = entry.key else { return };
+    let Some(message) = entry.payload.and_then(|payload| Message::decode(&payload)) else { return };
+    match message {
+        Message::AnswerV1(reply) => relay.accept_reply(&id, reply),
+        Message::QuestionV1(question) => {
+            let is_from_this_process = relay.open_questions().contains_key(&id);
+            if !is_from_this_process {
+                tasks.spawn_contained("history answer", reply_if_responsible(keeper.clone(), id, question));
             }
-            Some((id, Message::QuestionV1(question))) if !relay.waiting().contains_key(&id) => {
-                let keeper = keeper.clone();
-                tasks.spawn_contained("history answer", async move {
-                    if let Some(answer) = keeper.answer(question).await {
-                        // The asker reports a missing answer.
-                        let _ = keeper.0.relay.send(id, &Message::AnswerV1(answer)).await;
-                    }
-                });
-            }
-            _ => {}
         }
-    };
-    tasks.stopping().run_until_cancelled(listen(&relay.cluster, &relay.topic, take)).await;
+    }
+}
+
+async fn reply_if_responsible(keeper: Keeper, id: String, question: Question) {
+    if !keeper.is_responsible() {
+        return;
+    }
+    let reply = Reply::new(keeper.answer_here(question).await);
+    // If this fails, the asker reports that it got no answer.
+    let _ = keeper.0.relay.send(id, &Message::AnswerV1(reply)).await;
+}
+
+impl Message {
+    fn encode(&self) -> Vec<u8> {
+        let json = serde_json::to_vec(self).unwrap_or_default();
+        zstd::bulk::compress(&json, ZSTD_LEVEL).unwrap_or_default()
+    }
+
+    fn decode(payload: &[u8]) -> Option<Self> {
+        let json = zstd::bulk::decompress(payload, MESSAGE_BYTES_MAX).ok()?;
+        serde_json::from_slice(&json).ok()
+    }
+}
+
+impl Reply {
+    fn new(result: Result<Answer, AnswerError>) -> Self {
+        match result {
+            Ok(answer) => Self::Ok(answer),
+            Err(error) => Self::Err(error.status().as_u16(), error.to_string()),
+        }
+    }
+
+    fn into_result(self) -> Result<Answer, AnswerError> {
+        match self {
+            Self::Ok(answer) => Ok(answer),
+            Self::Err(status, message) => {
+                let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+                Err(AnswerError::Relayed { status, message })
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_and_errors_keep_their_format_in_the_topic() {
+        let json = |result| serde_json::to_string(&Message::AnswerV1(Reply::new(result))).unwrap();
+        assert_eq!(json(Ok(Answer("[]".into()))), r#"{"answer-v1":{"Ok":"[]"}}"#);
+        assert_eq!(json(Err(AnswerError::Busy)), r#"{"answer-v1":{"Err":[503,"the history is busy; try again"]}}"#);
+    }
 }

@@ -2,14 +2,21 @@
 
 use super::*;
 
-/// Returns the readings of an event of the device `d` as `SERIES=TEXT UNIT`. `more` has further fields of its line.
-fn of(ty: &str, more: &str, data: &str) -> Vec<String> {
-    let line = format!(r#"{{"type":"{ty}","subject":"d","time":"2026-01-01T00:00:00Z",{more}"data":{data}}}"#);
-    let ((event, time), mut found) = (StoredEvent::parse(line.as_bytes()).unwrap(), Vec::new());
-    readings(&event, time, &mut |reading| {
-        let own_time = if reading.time == time { String::new() } else { format!(" at {}", reading.time.unix_ms()) };
-        let unit = reading.unit.map(|unit| format!(" {unit}")).unwrap_or_default();
-        found.push(format!("{}={}{unit}{own_time}", reading.series, reading.text));
+/// Returns the readings of an event of the device `d` as `SERIES=TEXT UNIT`. A time other than the event's is appended.
+/// `more_fields` is inserted into the stored line.
+fn readings(ty: &str, more_fields: &str, data: &str) -> Vec<String> {
+    let line = format!(r#"{{"type":"{ty}","subject":"d","time":"2026-01-01T00:00:00Z",{more_fields}"data":{data}}}"#);
+    let (event, event_time) = StoredEvent::parse(line.as_bytes()).unwrap();
+    let mut found = Vec::new();
+    for_each_reading(&event, event_time, &mut |reading| {
+        let mut description = format!("{}={}", reading.series, reading.text);
+        if let Some(unit) = reading.unit {
+            description += &format!(" {unit}");
+        }
+        if reading.time != event_time {
+            description += &format!(" at {}", reading.time.unix_ms());
+        }
+        found.push(description);
     });
     found
 }
@@ -18,28 +25,40 @@ fn of(ty: &str, more: &str, data: &str) -> Vec<String> {
 fn fields_are_flattened_and_a_bad_one_costs_only_itself() {
     let deep = format!("{}1{}", "[".repeat(500), "]".repeat(500));
     let data = format!(r#"{{"motor":{{"rpm":9.50}},"a":1e999,"b":{deep},"p":[1,null],"wave":[1,2,3,4,5,6,7,8,9]}}"#);
-    assert_eq!(of("reading", "", &data), ["a=1e999", "motor.rpm=9.50", "p[0]=1", "p[1]=null"]);
-    assert_eq!(of("pressure", "", r#""21.50""#), ["pressure=21.50"]);
+    assert_eq!(readings("reading", "", &data), ["a=1e999", "motor.rpm=9.50", "p[0]=1", "p[1]=null"]);
+    assert_eq!(readings("pressure", "", r#""21.50""#), ["pressure=21.50"]);
 }
 
 #[test]
 fn text_is_a_number_only_if_it_looks_like_a_measurement() {
     use Value::{Missing, Number, State};
-    let texts = ["21.50", "-3", "0.5", "true", "007", "12e4", "1e999", "ON", "", "NaN", "-Infinity"];
-    let expected =
-        [Number(21.5), Number(-3.0), Number(0.5), Number(1.0), State, State, State, State, State, Missing, Missing];
-    assert_eq!(texts.map(|text| Value::of(text, true)), expected);
-    assert_eq!(["+3", "+3.5", "03.5"].map(|text| Value::of(text, true)), [Number(3.0), Number(3.5), Number(3.5)]);
-    assert_eq!(["12e4", "1e999", "null"].map(|text| Value::of(text, false)), [Number(12e4), Missing, Missing]);
+    let numbers =
+        [("21.50", 21.5), ("-3", -3.0), ("0.5", 0.5), ("+3", 3.0), ("+3.5", 3.5), ("03.5", 3.5), ("true", 1.0)];
+    for (text, number) in numbers {
+        assert_eq!(Value::of_string(text), Number(number), "{text}");
+    }
+    for text in ["007", "12e4", "1e999", "ON", ""] {
+        assert_eq!(Value::of_string(text), State, "{text}");
+    }
+    for text in ["NaN", "-Infinity"] {
+        assert_eq!(Value::of_string(text), Missing, "{text}");
+    }
+    assert_eq!(["12e4", "1e999", "null"].map(Value::of_literal), [Number(12e4), Missing, Missing]);
 }
 
 #[test]
 fn a_quantity_that_names_itself_is_the_same_at_any_position() {
-    assert_eq!(of("reading", "", r#"[{"n":"p","v":2,"u":"bar"},{"n":"open","vb":true}]"#), ["p=2 bar", "open=true"]);
-    assert_eq!(of("reading", "", r#"{"t":{"value":20,"unit":"°C"},"name":"oven"}"#), ["name=oven", "t=20 °C"]);
+    assert_eq!(
+        readings("reading", "", r#"[{"n":"p","v":2,"u":"bar"},{"n":"open","vb":true}]"#),
+        ["p=2 bar", "open=true"]
+    );
+    assert_eq!(readings("reading", "", r#"{"t":{"value":20,"unit":"°C"},"name":"oven"}"#), ["name=oven", "t=20 °C"]);
     let declared = r#""extensions":{"tgunits":"{\"p\":\"W\"}"},"#;
-    assert_eq!(of("modbus.reading", declared, r#"{"p":2,"q":3}"#), ["p=2 W", "q=3"]);
-    assert_eq!(of("thingsboard.telemetry", "", r#"[{"ts":1767268800000,"values":{"t":1}}]"#), ["t=1 at 1767268800000"]);
+    assert_eq!(readings("modbus.reading", declared, r#"{"p":2,"q":3}"#), ["p=2 W", "q=3"]);
+    assert_eq!(
+        readings("thingsboard.telemetry", "", r#"[{"ts":1767268800000,"values":{"t":1}}]"#),
+        ["t=1 at 1767268800000"]
+    );
 }
 
 #[test]
@@ -55,7 +74,7 @@ fn senml_base_fields_apply_to_the_later_records() {
         "meter.sum=1007",
         "meter=5 W",
     ];
-    assert_eq!(of("reading", "", pack), expected);
+    assert_eq!(readings("reading", "", pack), expected);
 }
 
 #[test]
@@ -63,9 +82,9 @@ fn senml_record_that_cannot_be_understood_ends_its_pack() {
     let declared = r#""datacontenttype":"Application/SenML+JSON; charset=utf-8","#;
     for record in [r#"{"bver":11}"#, r#"{"factor_":10}"#, r#"{"bv":"10"}"#, "7"] {
         let pack = format!(r#"[{{"n":"a","v":1,"vendor":2}},{record},{{"n":"b","v":2}}]"#);
-        assert_eq!(of("reading", declared, &pack), ["a=1"], "{record}");
+        assert_eq!(readings("reading", declared, &pack), ["a=1"], "{record}");
     }
-    assert_eq!(of("reading", "", r#"[{"n":"a","v":1,"vendor":2}]"#), ["a=1", "a.vendor=2"], "this is not SenML");
+    assert_eq!(readings("reading", "", r#"[{"n":"a","v":1,"vendor":2}]"#), ["a=1", "a.vendor=2"], "this is not SenML");
 }
 
 #[test]
@@ -76,15 +95,15 @@ fn sparkplug_metrics_are_named_and_keep_their_time_and_unit() {
         {"name":"Motor","value":{"template_ref":"m","metrics":[{"name":"rpm","value":900}]}},
         {"name":"Pressure","value":2.5}]}"#;
     let expected = ["oven/Heat=-5 °C at 1767268800000", "oven/Motor/rpm=900", "oven/Pressure=2.5"];
-    assert_eq!(of("sparkplug.DBIRTH", "", data), expected);
+    assert_eq!(readings("sparkplug.DBIRTH", "", data), expected);
 }
 
 #[test]
 fn influx_tags_tell_series_apart() {
     let line =
         |path| format!(r#"{{"measurement":"disk","tags":{{"host":"d","path":"{path}"}},"fields":{{"used":5}}}}"#);
-    assert_eq!(of("telegraf.disk", "", &line("/")), ["disk.used{path=/}=5 B"]);
-    assert_eq!(of("reading", "", &line("/boot")), ["disk.used{path=/boot}=5 B"]);
+    assert_eq!(readings("telegraf.disk", "", &line("/")), ["disk.used{path=/}=5 B"]);
+    assert_eq!(readings("reading", "", &line("/boot")), ["disk.used{path=/boot}=5 B"]);
 }
 
 #[test]
@@ -109,26 +128,30 @@ fn presets_name_their_quantities() {
         ("aws.shadow.update", r#"{"state":{"reported":{"t":1},"desired":{"t":2}}}"#, "t=1"),
         ("tidegate.probe", r#"{"generation":1}"#, ""),
     ] {
-        assert_eq!(of(ty, "", data).join(", "), expected, "{ty}");
+        assert_eq!(readings(ty, "", data).join(", "), expected, "{ty}");
     }
 }
 
 #[test]
 fn unmapped_mqtt_topics_tell_series_apart() {
-    let on = |topic: &str, data| of("mqtt.message", &format!(r#""extensions":{{"mqtttopic":"{topic}"}},"#), data);
-    assert_eq!(on("devices/d/telemetry", r#"{"t":1}"#), ["t=1"]);
-    assert_eq!(on("devices/d/pressure", "2"), ["pressure=2"]);
-    let line = br#"{"type":"mqtt.message","subject":"a/b/bar","time":"2026-01-01T00:00:00Z","data":2,"extensions":{"mqtttopic":"a/b/bar"}}"#;
+    let on_topic = |topic: &str, data| {
+        let extensions = format!(r#""extensions":{{"mqtttopic":"{topic}"}},"#);
+        readings("mqtt.message", &extensions, data)
+    };
+    assert_eq!(on_topic("devices/d/telemetry", r#"{"t":1}"#), ["t=1"]);
+    assert_eq!(on_topic("devices/d/pressure", "2"), ["pressure=2"]);
+    let line = br#"{"type":"mqtt.message","subject":"a/b/bar","time":"2026-01-01T00:00:00Z","data":2,
+        "extensions":{"mqtttopic":"a/b/bar"}}"#;
     let (event, _) = StoredEvent::parse(line).unwrap();
-    assert_eq!(start_of_names(&event, None, true), "bar", "the whole topic is the device");
-    assert_eq!(on("devices/d/state", r#""on""#), ["state=on"]);
-    assert_eq!(on("d/status/switch:0", r#"{"apower":3}"#), ["status/switch:0.apower=3"]);
+    assert_eq!(name_of_single_value(&event, None), "bar", "the whole topic is the device");
+    assert_eq!(on_topic("devices/d/state", r#""on""#), ["state=on"]);
+    assert_eq!(on_topic("d/status/switch:0", r#"{"apower":3}"#), ["status/switch:0.apower=3"]);
 }
 
 #[test]
 fn scores_and_alarms_of_models_are_series() {
     let scored = r#""extensions":{"tgmodel":"a@3","tgscore":"0.9","tgshadowmodel":"a@4","tgshadowscore":"0.1"},"#;
-    assert_eq!(of("reading", scored, r#"{"t":1}"#), ["score.a=0.9", "shadow-score.a=0.1", "t=1"]);
+    assert_eq!(readings("reading", scored, r#"{"t":1}"#), ["score.a=0.9", "shadow-score.a=0.1", "t=1"]);
     let alarm = r#""source":"/gateways/gw/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"#;
-    assert_eq!(of("press.alarm", alarm, r#"{"score":0.9,"above":0.8}"#), ["alarm.a=0.9"]);
+    assert_eq!(readings("press.alarm", alarm, r#"{"score":0.9,"above":0.8}"#), ["alarm.a=0.9"]);
 }

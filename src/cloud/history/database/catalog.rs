@@ -1,0 +1,155 @@
+//! Looks up devices and series, with their last values.
+
+use std::ops::RangeInclusive;
+
+use rusqlite::{Connection, Result, Row, params};
+
+use super::retention::CROWDED_MS;
+use super::{select_all, select_one};
+use crate::history::batch::{SeriesKey, TimeSpan};
+
+const CROWDED_GATEWAYS_MAX: i64 = 10;
+
+/// Read access to the tables `gateways`, `devices` and `series`.
+pub struct Catalog<'d> {
+    pub(super) sql: &'d Connection,
+}
+
+pub struct DeviceRow {
+    pub id: i64,
+    pub name: String,
+    pub gateway: String,
+    /// When its last event was stored, in Unix milliseconds.
+    pub seen_ms: i64,
+    pub clock_offset_ms: Option<i64>,
+}
+
+/// A series and its last value.
+pub struct SeriesRow {
+    pub id: i64,
+    pub name: String,
+    pub unit: Option<String>,
+    pub at_ms: i64,
+    pub text: String,
+    pub number: Option<f64>,
+}
+
+/// Selects one page of a list.
+#[derive(Clone, Copy)]
+pub struct PageRequest<'n> {
+    /// Text that the names must contain, in upper or lower case. An empty text matches all.
+    pub search: &'n str,
+    pub offset: u32,
+    pub limit: i64,
+}
+
+pub struct Page<T> {
+    pub rows: Vec<T>,
+    /// The number of matches on all pages.
+    pub total: i64,
+}
+
+/// Selects devices by the time of their last event. In the patterns, `*` matches any characters.
+pub struct LastSeenFilter<'p> {
+    pub gateway_pattern: &'p str,
+    pub device_pattern: &'p str,
+    pub seen_ms: RangeInclusive<i64>,
+    pub limit: u32,
+}
+
+impl Catalog<'_> {
+    /// Lists the devices of one gateway, or of all. The search also applies to the gateway's name.
+    pub fn devices(&self, gateway: Option<&str>, page: PageRequest<'_>) -> Result<Page<DeviceRow>> {
+        // With two separate conditions, SQLite can use the index if there is a gateway.
+        let is_of_gateway = if gateway.is_some() { "gateway = ?1" } else { "?1 is null" };
+        let has_text = "?2 = '' or instr(lower(name), lower(?2)) or instr(lower(gateway), lower(?2))";
+        let matches = format!("from devices where {is_of_gateway} and ({has_text})");
+
+        let count = format!("select count(*) {matches}");
+        let total = self.sql.query_row(&count, params![gateway, page.search], |row| row.get(0))?;
+        let list = format!("select * {matches} order by name, gateway limit ?3 offset ?4");
+        let values = params![gateway, page.search, page.limit, page.offset];
+        Ok(Page { rows: select_all(self.sql, &list, values, DeviceRow::from_row)?, total })
+    }
+
+    /// Finds a device. Without a gateway, it takes the device of this name that has sent last.
+    pub fn device(&self, gateway: Option<&str>, name: &str) -> Result<Option<DeviceRow>> {
+        let query = "select * from devices where name = ?1 and (?2 is null or gateway = ?2)
+                     order by seen_ms desc limit 1";
+        select_one(self.sql, query, params![name, gateway], DeviceRow::from_row)
+    }
+
+    pub fn devices_last_seen(&self, filter: &LastSeenFilter<'_>) -> Result<Vec<DeviceRow>> {
+        let query = "select * from devices where seen_ms between ? and ? and gateway glob ? and name glob ? limit ?";
+        let gateway_glob = to_glob(filter.gateway_pattern);
+        let device_glob = to_glob(filter.device_pattern);
+        let values = params![filter.seen_ms.start(), filter.seen_ms.end(), gateway_glob, device_glob, filter.limit];
+        select_all(self.sql, query, values, DeviceRow::from_row)
+    }
+
+    /// Returns when the last event of `gateway` was stored.
+    pub fn gateway_seen_ms(&self, gateway: &str) -> Result<Option<i64>> {
+        self.sql.query_row("select max(seen_ms) from devices where gateway = ?", [gateway], |row| row.get(0))
+    }
+
+    /// Returns some of the gateways for whose new devices or series there was recently no room.
+    pub fn crowded_gateways(&self, now_ms: i64) -> Result<Vec<String>> {
+        let query = "select name from gateways where refused_ms > ? limit ?";
+        select_all(self.sql, query, [now_ms - CROWDED_MS, CROWDED_GATEWAYS_MAX], |row| row.get(0))
+    }
+
+    /// Lists the series of a device: first the numbers, then the states.
+    pub fn series(&self, device_id: i64, page: PageRequest<'_>) -> Result<Page<SeriesRow>> {
+        let matches = "from series where device = ?1 and (?2 = '' or instr(lower(name), lower(?2)))";
+        let is_state = "number is null and text != 'null'";
+
+        let count = format!("select count(*) {matches}");
+        let total = select_one(self.sql, &count, params![device_id, page.search], |row| row.get(0))?.unwrap_or(0);
+        let list = format!("select * {matches} order by {is_state}, name limit ?3 offset ?4");
+        let values = params![device_id, page.search, page.limit, page.offset];
+        Ok(Page { rows: select_all(self.sql, &list, values, SeriesRow::from_row)?, total })
+    }
+
+    /// Returns the times of a device's first and last value, or `None` if it has no series.
+    pub fn value_times(&self, device_id: i64) -> Result<Option<TimeSpan>> {
+        let query = "select min(first_ms), max(at_ms) from series where device = ? group by device";
+        select_one(self.sql, query, [device_id], |row| Ok(TimeSpan { min_ms: row.get(0)?, max_ms: row.get(1)? }))
+    }
+
+    /// Returns the time of a series' last value.
+    pub fn last_value_ms(&self, key: SeriesKey<'_>) -> Result<Option<i64>> {
+        let query = "select at_ms from series join devices on devices.id = series.device
+                     where devices.gateway = ? and devices.name = ? and series.name = ?";
+        select_one(self.sql, query, [key.gateway, key.device, key.series], |row| row.get(0))
+    }
+}
+
+impl DeviceRow {
+    fn from_row(row: &Row<'_>) -> Result<Self> {
+        Ok(Self {
+            id: row.get("id")?,
+            name: row.get("name")?,
+            gateway: row.get("gateway")?,
+            seen_ms: row.get("seen_ms")?,
+            clock_offset_ms: row.get("clock_offset_ms")?,
+        })
+    }
+}
+
+impl SeriesRow {
+    fn from_row(row: &Row<'_>) -> Result<Self> {
+        Ok(Self {
+            id: row.get("id")?,
+            name: row.get("name")?,
+            unit: row.get("unit")?,
+            at_ms: row.get("at_ms")?,
+            text: row.get("text")?,
+            number: row.get("number")?,
+        })
+    }
+}
+
+/// Escapes the characters other than `*` that are special to SQLite's `glob`.
+fn to_glob(pattern: &str) -> String {
+    pattern.replace('[', "[[]").replace('?', "[?]")
+}

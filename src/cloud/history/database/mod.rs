@@ -1,0 +1,196 @@
+//! Keeps history in an SQLite database. Every function blocks on disk I/O.
+//!
+//! One transaction stays open for minutes, and queries use the same connection. SQLite therefore writes a page once for
+//! many readings, which spares an SD card. After a crash, the follower reads the lost readings again from the stored
+//! events.
+
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, Result, Row};
+
+use self::blocks::Blocks;
+use self::catalog::Catalog;
+use self::extents::Extents;
+use self::quota::Quota;
+use super::HistoryError;
+use super::bucket::Level;
+use tidegate_common::sys::quarantine::{self, QuarantineError};
+use tidegate_config::history::History as Settings;
+
+mod block_format;
+mod blocks;
+pub mod catalog;
+pub mod extents;
+mod insert;
+mod quota;
+pub mod retention;
+
+const FILE: &str = "history.db";
+/// The suffix of SQLite's write-ahead log, which lies beside the database.
+const LOG_SUFFIX: &str = "-wal";
+/// The version of the schema. A database of another version is left untouched, and history stops.
+pub const VERSION: i64 = 3;
+/// Enough for every statement in this module.
+const CACHED_STATEMENTS: usize = 48;
+
+const SCHEMA: &str = "
+create table gateways (
+  name text primary key,
+  entries integer not null,
+  halvings integer not null,
+  refused_ms integer
+) without rowid;
+
+create table devices (
+  id integer primary key,
+  name text not null,
+  gateway text not null,
+  seen_ms integer not null,
+  clock_offset_ms integer,
+  unique (name, gateway)
+);
+create index devices_of_gateway on devices (gateway, name);
+
+create table series (
+  id integer primary key,
+  device integer not null,
+  name text not null,
+  unit text,
+  first_ms integer not null,
+  at_ms integer not null,
+  text text not null,
+  number real,
+  unit_ms integer,
+  unique (device, name)
+);
+
+create table blocks (
+  series integer,
+  level integer,
+  number integer,
+  buckets blob not null,
+  primary key (series, level, number)
+) without rowid;
+
+create table extents (
+  file text,
+  start integer,
+  end integer not null,
+  min_ms integer not null,
+  max_ms integer not null,
+  primary key (file, start)
+) without rowid;";
+
+/// The cache has 32 MiB, and the log shrinks to 4 MiB after a checkpoint.
+const PRAGMAS: &str = "
+pragma journal_mode = wal;
+pragma synchronous = normal;
+pragma cache_size = -32768;
+pragma journal_size_limit = 4194304;
+pragma temp_store = memory";
+
+pub struct Database {
+    sql: Connection,
+    dir: PathBuf,
+    settings: Settings,
+    quota: Quota,
+    /// The ID of the last series that the current round of trimming has visited.
+    last_trimmed_id: i64,
+    /// SQLite's count of changed rows at the last commit.
+    committed_changes: u64,
+}
+
+impl Database {
+    pub fn open(dir: &Path, settings: &Settings) -> Result<Self, HistoryError> {
+        let path = dir.join(FILE);
+        // SQLite would take a truncated file for a new database, and delete its log.
+        if path.metadata().is_ok_and(|file| file.len() == 0) {
+            quarantine::try_keep(&path, &[LOG_SUFFIX], "it is empty")?;
+        }
+        let sql = Connection::open(&path)?;
+        sql.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        // An exclusive lock needs no shared memory, which a network file system lacks.
+        sql.execute_batch("pragma locking_mode = exclusive")?;
+
+        let version: i64 = sql.query_row("pragma user_version", [], |row| row.get(0))?;
+        let is_new = version == 0 && !has_tables(&sql)?;
+        if !is_new && version != VERSION {
+            return Err(HistoryError::Version { path, version });
+        }
+        sql.execute_batch(PRAGMAS)?;
+        sql.execute_batch("begin")?;
+        if is_new {
+            sql.execute_batch(SCHEMA)?;
+            sql.execute_batch(&format!("pragma user_version = {VERSION}"))?;
+        }
+        let quota = load_quota(&sql, settings.max_bytes)?;
+        let settings = settings.clone();
+        Ok(Self { sql, dir: dir.to_owned(), settings, quota, last_trimmed_id: 0, committed_changes: 0 })
+    }
+
+    /// Commits, and begins the next transaction.
+    ///
+    /// The saved extents must cover all readings that were added. Otherwise a restart would count some of them twice.
+    pub fn commit(&mut self) -> Result<()> {
+        self.committed_changes = self.sql.total_changes();
+        self.sql.execute_batch("commit; begin")
+    }
+
+    pub fn uncommitted_rows(&self) -> u64 {
+        self.sql.total_changes() - self.committed_changes
+    }
+
+    pub fn catalog(&self) -> Catalog<'_> {
+        Catalog { sql: &self.sql }
+    }
+
+    pub fn blocks(&self, series_id: i64, level: Level) -> Blocks<'_> {
+        Blocks { sql: &self.sql, series_id, level }
+    }
+
+    pub fn extents(&self) -> Extents<'_> {
+        Extents { sql: &self.sql }
+    }
+}
+
+pub fn is_damage(error: &rusqlite::Error) -> bool {
+    matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
+}
+
+/// Moves a damaged database away, so that a new one is derived from the stored events.
+///
+/// The file is not deleted, because it may be the only record of events that are no longer stored.
+pub fn quarantine(dir: &Path, damage: &rusqlite::Error) -> Result<(), QuarantineError> {
+    quarantine::try_keep(&dir.join(FILE), &[LOG_SUFFIX], damage)
+}
+
+fn has_tables(sql: &Connection) -> Result<bool> {
+    sql.query_row("select count(*) > 0 from sqlite_schema", [], |row| row.get(0))
+}
+
+fn load_quota(sql: &Connection, max_bytes: u64) -> Result<Quota> {
+    let mut quota = Quota::new(max_bytes);
+    quota.entries = sql.query_row("select coalesce(sum(entries), 0) from gateways", [], |row| row.get(0))?;
+    quota.gateways = sql.query_row("select count(*) from gateways", [], |row| row.get(0))?;
+    Ok(quota)
+}
+
+/// Runs `query`, and converts each row with `read`.
+fn select_all<T>(
+    sql: &Connection,
+    query: &str,
+    values: impl Params,
+    read: impl FnMut(&Row<'_>) -> Result<T>,
+) -> Result<Vec<T>> {
+    sql.prepare_cached(query)?.query_map(values, read)?.collect()
+}
+
+/// Runs `query`, and converts the first row with `read`.
+fn select_one<T>(
+    sql: &Connection,
+    query: &str,
+    values: impl Params,
+    read: impl FnOnce(&Row<'_>) -> Result<T>,
+) -> Result<Option<T>> {
+    sql.prepare_cached(query)?.query_row(values, read).optional()
+}

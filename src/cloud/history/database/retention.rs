@@ -1,0 +1,162 @@
+//! Deletes expired values, and keeps the database within its size limit.
+//!
+//! When the database is full, the gateways with the most values keep them for half as long. Each gateway's row counts
+//! these *halvings*. They are undone one by one when there is room again.
+
+use std::fs;
+
+use rusqlite::{Result, Row};
+
+use super::{Database, FILE, select_all};
+use crate::history::bucket::{DAY_MS, Level};
+use tidegate_common::sys::files;
+
+/// A gateway counts as *crowded* for this long after the quota has refused one of its devices or series.
+pub const CROWDED_MS: i64 = DAY_MS;
+/// Time without a value after which a crowded gateway's series, or a device without series, is deleted.
+const UNUSED_MS: i64 = 7 * DAY_MS;
+/// Number of series that one call trims. Queries can run between two calls.
+const SERIES_PER_TRIM: i64 = 500;
+/// After this many halvings, five years have become five hours.
+const HALVINGS_MAX: i64 = 13;
+/// History may use this much even on a full disk.
+const DISK_BYTES_MIN: u64 = 1 << 20;
+
+/// Whether a round of trimming has visited every series.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrimRound {
+    Unfinished,
+    Finished,
+}
+
+/// A series, with the facts about its gateway that decide how long it is kept.
+struct SeriesToTrim {
+    id: i64,
+    last_value_ms: i64,
+    gateway: String,
+    halvings: i64,
+    refused_ms: Option<i64>,
+}
+
+impl Database {
+    /// Deletes the expired values of the next few series. The end of a round also deletes unused devices and gateways.
+    pub fn trim_next(&mut self, now_ms: i64) -> Result<TrimRound> {
+        let query = "select series.id, series.at_ms, gateways.name, gateways.halvings, gateways.refused_ms
+                     from series
+                     join devices on devices.id = series.device
+                     join gateways on gateways.name = devices.gateway
+                     where series.id > ? order by series.id limit ?";
+        let next = select_all(&self.sql, query, [self.last_trimmed_id, SERIES_PER_TRIM], SeriesToTrim::from_row)?;
+        let Some(last) = next.last() else {
+            self.last_trimmed_id = 0;
+            self.delete_unused_devices_and_gateways(now_ms)?;
+            return Ok(TrimRound::Finished);
+        };
+        self.last_trimmed_id = last.id;
+        for series in &next {
+            if self.has_expired(series, now_ms) {
+                self.delete_series(series)?;
+            } else {
+                self.delete_old_values(series, now_ms)?;
+            }
+        }
+        Ok(TrimRound::Unfinished)
+    }
+
+    /// Returns the bytes in use, divided by those that history may use.
+    pub fn fill_ratio(&self) -> Result<f64> {
+        let query = "select (page_count - freelist_count) * page_size
+                     from pragma_page_count, pragma_freelist_count, pragma_page_size";
+        let used_bytes: i64 = self.sql.query_row(query, [], |row| row.get(0))?;
+        let allowed_bytes = self.settings.max_bytes.min(self.disk_allowance());
+        Ok(used_bytes as f64 / allowed_bytes as f64)
+    }
+
+    /// Halves the time for which the gateways with the most values keep them, and starts a new round of trimming.
+    /// Returns `false` if no gateway's time can be halved again.
+    pub fn halve_retention(&mut self) -> Result<bool> {
+        // `entries / 2^halvings` estimates a gateway's values. Those with more than half of the maximum are affected.
+        let update = "update gateways set halvings = halvings + 1
+                      where halvings < ?1 and 2.0 * entries / (1 << halvings) >
+                        (select max(1.0 * entries / (1 << halvings)) from gateways where halvings < ?1)";
+        self.last_trimmed_id = 0;
+        let affected_gateways = self.sql.execute(update, [HALVINGS_MAX])?;
+        Ok(affected_gateways > 0)
+    }
+
+    /// Undoes one halving for every gateway.
+    pub fn double_retention(&self) -> Result<()> {
+        self.sql.execute("update gateways set halvings = halvings - 1 where halvings > 0", [])?;
+        Ok(())
+    }
+
+    pub(super) fn oldest_kept_slot(&self, level: Level, halvings: i64, now_ms: i64) -> i64 {
+        let kept_ms = level.kept_ms.min(self.keep_for_ms()) >> halvings;
+        level.slot_at(now_ms - kept_ms)
+    }
+
+    fn keep_for_ms(&self) -> i64 {
+        self.settings.keep_for.as_millis().try_into().unwrap_or(i64::MAX)
+    }
+
+    /// Returns how much of the disk history may use: a quarter of the space that nobody else uses.
+    fn disk_allowance(&self) -> u64 {
+        let file_bytes = fs::metadata(self.dir.join(FILE)).map_or(0, |file| file.len());
+        let free_bytes = files::free_bytes(&self.dir).unwrap_or(u64::MAX / 2);
+        let quarter = (file_bytes + free_bytes) / 4;
+        // The file never shrinks, so its pages stay usable on a disk that others have filled.
+        quarter.max(file_bytes).max(DISK_BYTES_MIN)
+    }
+
+    fn has_expired(&self, series: &SeriesToTrim, now_ms: i64) -> bool {
+        let is_crowded = series.refused_ms.is_some_and(|refused_ms| now_ms - refused_ms < CROWDED_MS);
+        let kept_ms = if is_crowded { UNUSED_MS } else { self.keep_for_ms() };
+        now_ms - series.last_value_ms > kept_ms
+    }
+
+    fn delete_old_values(&self, series: &SeriesToTrim, now_ms: i64) -> Result<()> {
+        for level in Level::ALL {
+            let oldest_slot = self.oldest_kept_slot(level, series.halvings, now_ms);
+            self.blocks(series.id, level).delete_before(oldest_slot)?;
+        }
+        Ok(())
+    }
+
+    fn delete_series(&mut self, series: &SeriesToTrim) -> Result<()> {
+        self.sql.execute("delete from blocks where series = ?", [series.id])?;
+        self.sql.execute("delete from series where id = ?", [series.id])?;
+        self.release_entry(&series.gateway)
+    }
+
+    fn delete_unused_devices_and_gateways(&mut self, now_ms: i64) -> Result<()> {
+        let delete = "delete from devices
+                      where seen_ms < ? and not exists (select 1 from series where device = devices.id)
+                      returning gateway";
+        let gateways_of_deleted: Vec<String> = select_all(&self.sql, delete, [now_ms - UNUSED_MS], |row| row.get(0))?;
+        for gateway in gateways_of_deleted {
+            self.release_entry(&gateway)?;
+        }
+        let deleted_gateways = self.sql.execute("delete from gateways where entries <= 0", [])?;
+        self.quota.gateways -= deleted_gateways as i64;
+        Ok(())
+    }
+
+    /// Returns the room of a deleted device or series to the quota.
+    fn release_entry(&mut self, gateway: &str) -> Result<()> {
+        self.quota.entries -= 1;
+        self.sql.execute("update gateways set entries = entries - 1 where name = ?", [gateway])?;
+        Ok(())
+    }
+}
+
+impl SeriesToTrim {
+    fn from_row(row: &Row<'_>) -> Result<Self> {
+        Ok(Self {
+            id: row.get(0)?,
+            last_value_ms: row.get(1)?,
+            gateway: row.get(2)?,
+            halvings: row.get(3)?,
+            refused_ms: row.get(4)?,
+        })
+    }
+}

@@ -1,0 +1,91 @@
+//! The questions that the keeper answers, and the reasons why it may not.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinError;
+
+use crate::alerts::SilenceError;
+use crate::history::HistoryError;
+use crate::history::query::Selection;
+use crate::topics::WriteError;
+use tidegate_api::alerts::Silence;
+
+/// A request to the API that only the keeper can serve.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Question {
+    Devices(Selection),
+    Series(Selection),
+    Events(Selection),
+    Alerts,
+    /// Adds a silence.
+    Silence(Silence),
+    /// Ends the silence with this ID.
+    Unsilence(String),
+}
+
+/// The body of the API's response. It is already JSON, so any process can pass it on.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Answer(pub String);
+
+impl Answer {
+    pub fn of(value: &impl Serialize) -> Result<Self, AnswerError> {
+        Ok(Self(serde_json::to_string(value)?))
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum AnswerError {
+    #[error("history and alerts are off; remove history.enabled = false from cloud.toml")]
+    Disabled,
+    #[error("the history has no device {0:?}")]
+    UnknownDevice(String),
+    #[error("there is no silence {0:?}")]
+    UnknownSilence(String),
+    #[error(transparent)]
+    Silence(#[from] SilenceError),
+    #[error(transparent)]
+    History(#[from] HistoryError),
+    #[error(transparent)]
+    Directory(Arc<DirectoryError>),
+    #[error("the history is busy; try again")]
+    Busy,
+    /// This process stopped being the keeper before it could answer.
+    #[error("the history is moving; try again")]
+    Moving,
+    #[error("cannot ask the cloud process that keeps the history: {0}")]
+    CannotAsk(#[from] WriteError),
+    #[error("the cloud process that keeps the history does not answer; try again")]
+    NoAnswer,
+    /// One of the other errors, as the keeper has sent it from another process.
+    #[error("{message}")]
+    Relayed { status: StatusCode, message: String },
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+impl AnswerError {
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::Disabled | Self::UnknownDevice(_) | Self::UnknownSilence(_) => StatusCode::NOT_FOUND,
+            Self::Silence(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::History(_) | Self::Directory(_) | Self::Busy | Self::Moving | Self::CannotAsk(_) | Self::NoAnswer => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Self::Relayed { status, .. } => *status,
+            Self::Json(_) | Self::Task(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot use {} for history and alerts: {source}; correct it, or set history.dir", dir.display())]
+pub struct DirectoryError {
+    pub dir: PathBuf,
+    pub source: std::io::Error,
+}

@@ -1,0 +1,114 @@
+//! Opens and runs history and alerts while this process is the keeper, and answers questions from them.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::question::{Answer, AnswerError, Question};
+use crate::alerts::{Alerts, Conditions};
+use crate::history::History;
+use crate::history::follower::{self, StopSignal};
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files::DirLock;
+use tidegate_common::sys::tasks;
+use tidegate_config::CloudConfig;
+
+/// Time limit for history's thread to commit and stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Services {
+    pub history: Arc<History>,
+    alerts: Arc<Alerts>,
+}
+
+impl Services {
+    /// The caller must hold the lock on `dir`. History follows the files in `sink_dir`. Blocks on disk I/O.
+    pub fn open(dir: &Path, sink_dir: &Path, config: &CloudConfig, clock: &Clock) -> Self {
+        let history = History::new(dir.to_owned(), sink_dir.to_owned(), config.history.clone(), clock.clone());
+        let alerts = Alerts::open(dir, config, clock.clone());
+        Self { history: Arc::new(history), alerts: Arc::new(alerts) }
+    }
+
+    /// Runs until `stop` completes, or one of the services fails.
+    pub async fn run(&self, lock: DirLock, conditions: Conditions, stop: impl Future<Output = ()>) {
+        let stop_follower = CancellationToken::new();
+        let stop_follower_on_drop = stop_follower.clone().drop_guard();
+        let mut follower_ended = match self.start_follower(lock, stop_follower) {
+            Ok(ended) => ended,
+            Err(error) => {
+                tracing::error!(%error, "cannot start the thread for history");
+                return;
+            }
+        };
+        tokio::select! {
+            () = self.alerts.clone().run(conditions, self.history.clone()) => {}
+            () = stop => {}
+            _ = &mut follower_ended => return,
+        }
+        drop(stop_follower_on_drop);
+        // A busy machine may starve the thread. The next keeper reads again what it has not committed.
+        if timeout(STOP_TIMEOUT, follower_ended).await.is_err() {
+            tracing::debug!("history has not stopped in time");
+        }
+    }
+
+    /// Blocks on disk I/O.
+    pub fn answer(&self, question: Question) -> Result<Answer, AnswerError> {
+        match question {
+            Question::Devices(selection) => Answer::of(&self.history.devices(&selection)?),
+            Question::Events(selection) => Answer::of(&self.history.events(&selection)?),
+            Question::Series(selection) => match self.history.chart(&selection)? {
+                Some(chart) => Answer::of(&chart),
+                None => Err(AnswerError::UnknownDevice(selection.device)),
+            },
+            Question::Alerts => Answer::of(&self.alerts.view()),
+            Question::Silence(silence) => {
+                self.alerts.add_silence(silence.clone())?;
+                Answer::of(&silence)
+            }
+            Question::Unsilence(id) => match self.alerts.remove_silence(&id) {
+                Some(ended) => Answer::of(&ended),
+                None => Err(AnswerError::UnknownSilence(id)),
+            },
+        }
+    }
+
+    /// Starts the thread that follows the sink, and returns a channel that closes when the thread ends.
+    ///
+    /// The thread holds `lock`, so no other process opens the database before it is closed here.
+    fn start_follower(&self, lock: DirLock, stop: CancellationToken) -> io::Result<oneshot::Receiver<()>> {
+        let Self { history, alerts } = self.clone();
+        let stop = BlockingStop { token: stop, runtime: Handle::current() };
+        let (ended_sender, ended) = oneshot::channel();
+        tasks::background_thread("history", move || {
+            follower::run(&history, &*alerts, &stop);
+            drop(lock);
+            drop(ended_sender);
+        })?;
+        Ok(ended)
+    }
+}
+
+/// Lets a thread outside the runtime wait for a cancellation token.
+struct BlockingStop {
+    token: CancellationToken,
+    runtime: Handle,
+}
+
+impl StopSignal for BlockingStop {
+    fn is_set(&self) -> bool {
+        self.token.is_cancelled()
+    }
+
+    fn is_set_within(&self, time: Duration) -> bool {
+        self.is_set() || self.runtime.block_on(async { timeout(time, self.token.cancelled()).await.is_ok() })
+    }
+}
