@@ -36,9 +36,6 @@ pub struct DeviceView {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Series"))]
 pub struct SeriesView {
-    /// The series' row in the cloud's database. It is not sent.
-    #[serde(skip)]
-    pub id: i64,
     pub name: String,
     pub unit: Option<String>,
     /// The latest value: its time, its text as it was sent, and its number. A boolean is 1 or 0.

@@ -18,7 +18,8 @@ use crate::store::dead_letters::DeadLetters;
 use crate::store::lane_monitor::{LaneMonitor, LaneStatus, blocking_problem};
 use crate::store::metrics::{CloudMetrics, StoringCollector};
 use crate::store::observer::Observers;
-use crate::store::partition_consumer::{self, Purpose};
+use crate::store::partition_consumer::{LaneContext, Purpose};
+use crate::store::senders::Senders;
 use crate::store::sinks::LaneLock;
 use crate::store::sinks::bucket::Uploader;
 use crate::store::{lane, retention, standby};
@@ -82,8 +83,11 @@ impl RunningCloud {
     /// Starts the cloud side, which is ready once the API listens. It does not wait for Pulsar: an outage shows in the
     /// status line and is no reason for a restart.
     pub fn start(config: &CloudConfig, listener: api::Listener) -> Result<Self, AppError> {
-        let (tasks, spans) = (Tasks::new(), Tasks::new());
-        let (http, clock) = (listener.local_addr(), Clock::system());
+        let tasks = Tasks::new();
+        // The export of spans stops after all other tasks, so that it gets their last spans.
+        let spans = Tasks::new();
+        let http = listener.local_addr();
+        let clock = Clock::system();
         let metrics = Metrics::of_process(&clock);
         spans::start(&spans, collector(config, http.port()), &clock, &metrics);
         let (monitors, control) = start(&tasks, config, listener, clock, &metrics)?;
@@ -118,54 +122,28 @@ pub fn start(
     metrics: &Metrics,
 ) -> Result<(Arc<[LaneMonitor]>, Control), StartError> {
     config.sinks.iter().try_for_each(create_sink_directory)?;
-    let new_monitor = |sink: &Sink, lane: &cloud::Lane| LaneMonitor::new(&lane.name, sink.name(), clock.clone());
-    let of_sink = |sink| config.lanes.iter().map(move |lane| new_monitor(sink, lane));
-    let monitors: Arc<[LaneMonitor]> = config.sinks.iter().flat_map(of_sink).collect();
+    let monitors = new_monitors(config, &clock);
     let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
     let models = Models::start(tasks, config, control.clone(), &clock, metrics)?;
     let replays = Replays::new(tasks, config, control.senders().clone(), &clock)?;
     let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
-    let has_certificate = config.tls.certificate_file.is_some();
-    let tls = has_certificate.then(|| ServerTls::load(&config.tls, &clock)).transpose()?;
-    tls.as_ref().map_or(Ok(()), |tls| tls.watch(tasks, metrics))?;
+    let tls = load_tls(tasks, config, &clock, metrics)?;
     metrics.register(|r| r.register_collector(Box::new(StoringCollector(monitors.clone()))));
-    let (cloud_metrics, live) = (CloudMetrics::new(metrics), LiveStream::new(config.http.max_listeners, metrics));
+    let cloud_metrics = CloudMetrics::new(metrics);
+    let live = LiveStream::new(config.http.max_listeners, metrics);
     tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
     let keeper = Keeper::start(tasks, config, control.clone(), monitors.clone(), clock.clone())?;
-    let observers = Observers::new([Box::new(live.clone())]);
-    let mut free = monitors.iter().cloned();
-    for (at, sink) in config.sinks.iter().enumerate() {
-        // Only the first sink feeds the live stream, so that it gets each event once.
-        let observers = if at == 0 { observers.clone() } else { Observers::default() };
-        let mut uploads = Vec::new();
-        for (lane, monitor) in config.lanes.iter().zip(free.by_ref()) {
-            let lock = LaneLock::default();
-            uploads.push((monitor.clone(), cloud_metrics.of((&*lane.name, sink.name())), lock.clone()));
-            let (cluster, dead_topic) =
-                (Cluster::of(&config.pulsar)?, names::dead_topic(&config.pulsar.tenant, &lane.name));
-            let consume = partition_consumer::LaneContext {
-                pulsar: cloud::Pulsar { subscription: config.subscription(sink), ..config.pulsar.clone() },
-                purpose: Purpose::of(sink),
-                consumer_name: format!("tidegate-{}", random::hex16()),
-                topic: names::lane_topic(&config.pulsar.tenant, &lane.name),
-                monitor,
-                metrics: cloud_metrics.of((&*lane.name, sink.name())),
-                senders: control.senders().clone(),
-                dead_letters: (at == 0).then(|| DeadLetters::start(tasks, cluster, dead_topic, clock.clone())),
-                stopping: tasks.stopping().clone(),
-                writer_failed: CancellationToken::new(),
-            };
-            if at == 0 {
-                tasks.spawn_contained("standby live stream", standby::run(consume.clone(), observers.clone()));
-            }
-            let (sink, clock, observers) = (sink.clone(), clock.clone(), observers.clone());
-            tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink, lock, clock, observers }));
-        }
-        retention::start(tasks, sink, &monitors, &clock);
-        if let Sink::Files(config) = sink {
-            let uploads = Uploader { config: config.clone(), lanes: uploads };
-            tasks.spawn_contained("completed files", uploads.run(tasks.stopping().clone()));
-        }
+    let sinks = SinkStarter {
+        tasks,
+        config,
+        clock: &clock,
+        monitors: &monitors,
+        metrics: &cloud_metrics,
+        senders: control.senders(),
+        live: &live,
+    };
+    for sink in &config.sinks {
+        sinks.start(sink)?;
     }
     api::serve(
         listener,
@@ -187,6 +165,100 @@ pub fn start(
         },
     );
     Ok((monitors, control))
+}
+
+/// Returns a monitor for each lane in each sink, ordered by sink.
+fn new_monitors(config: &CloudConfig, clock: &Clock) -> Arc<[LaneMonitor]> {
+    let mut monitors = Vec::new();
+    for sink in &config.sinks {
+        for lane in &config.lanes {
+            monitors.push(LaneMonitor::new(&lane.name, sink.name(), clock.clone()));
+        }
+    }
+    monitors.into()
+}
+
+/// Loads the API's certificate, if it has one, and watches its files.
+fn load_tls(
+    tasks: &Tasks,
+    config: &CloudConfig,
+    clock: &Clock,
+    metrics: &Metrics,
+) -> Result<Option<ServerTls>, ServerTlsError> {
+    if config.tls.certificate_file.is_none() {
+        return Ok(None);
+    }
+    let tls = ServerTls::load(&config.tls, clock)?;
+    tls.watch(tasks, metrics)?;
+    Ok(Some(tls))
+}
+
+/// The parts of the process that the tasks of every sink use.
+struct SinkStarter<'s> {
+    tasks: &'s Tasks,
+    config: &'s CloudConfig,
+    clock: &'s Clock,
+    monitors: &'s Arc<[LaneMonitor]>,
+    metrics: &'s CloudMetrics,
+    senders: &'s Senders,
+    live: &'s LiveStream,
+}
+
+impl SinkStarter<'_> {
+    /// Starts the tasks that store each lane in `sink`, delete its old events, and upload its files.
+    fn start(&self, sink: &Sink) -> Result<(), TopicError> {
+        let monitors = self.monitors.iter().filter(|monitor| monitor.sink() == sink.name());
+        let mut uploaded_lanes = Vec::new();
+        for (lane, monitor) in self.config.lanes.iter().zip(monitors) {
+            let lock = LaneLock::default();
+            let consume = self.lane_context(sink, lane, monitor);
+            uploaded_lanes.push((monitor.clone(), consume.metrics.clone(), lock.clone()));
+            self.start_lane(sink, lane, consume, lock)?;
+        }
+        retention::start(self.tasks, sink, self.monitors, self.clock);
+        if let Sink::Files(files) = sink {
+            let uploader = Uploader { config: files.clone(), lanes: uploaded_lanes };
+            self.tasks.spawn_contained("completed files", uploader.run(self.tasks.stopping().clone()));
+        }
+        Ok(())
+    }
+
+    fn start_lane(
+        &self,
+        sink: &Sink,
+        lane: &cloud::Lane,
+        mut consume: LaneContext,
+        lock: LaneLock,
+    ) -> Result<(), TopicError> {
+        let mut observers = Observers::default();
+        // Only the first sink feeds the live stream and the dead letters, so that these get each event once.
+        let is_first_sink = self.config.sinks.first().is_some_and(|first| first.name() == sink.name());
+        if is_first_sink {
+            let cluster = Cluster::of(&self.config.pulsar)?;
+            let dead_topic = names::dead_topic(&self.config.pulsar.tenant, &lane.name);
+            consume.dead_letters = Some(DeadLetters::start(self.tasks, cluster, dead_topic, self.clock.clone()));
+            observers = Observers::new([Box::new(self.live.clone())]);
+            self.tasks.spawn_contained("standby live stream", standby::run(consume.clone(), observers.clone()));
+        }
+        let setup = lane::LaneSetup { consume, sink: sink.clone(), lock, clock: self.clock.clone(), observers };
+        self.tasks.spawn("cloud lane", lane::run(setup));
+        Ok(())
+    }
+
+    fn lane_context(&self, sink: &Sink, lane: &cloud::Lane, monitor: &LaneMonitor) -> LaneContext {
+        LaneContext {
+            pulsar: cloud::Pulsar { subscription: self.config.subscription(sink), ..self.config.pulsar.clone() },
+            purpose: Purpose::of(sink),
+            consumer_name: format!("tidegate-{}", random::hex16()),
+            topic: names::lane_topic(&self.config.pulsar.tenant, &lane.name),
+            monitor: monitor.clone(),
+            metrics: self.metrics.of((&*lane.name, sink.name())),
+            senders: self.senders.clone(),
+            dead_letters: None,
+            stopping: self.tasks.stopping().clone(),
+            writer_failed: CancellationToken::new(),
+        }
+    }
 }
 
 fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {
@@ -220,8 +292,8 @@ fn status_line(monitors: &[LaneMonitor]) -> String {
             format!("consuming {} lanes", names.len())
         }
         Some(lane) => {
-            let why = blocking_problem(lane).map_or("connecting", |problem| problem.text.as_str());
-            format!("not storing lane {} in {}: {why}", lane.lane, lane.sink)
+            let reason = blocking_problem(lane).map_or("connecting", |problem| problem.text.as_str());
+            format!("not storing lane {} in {}: {reason}", lane.lane, lane.sink)
         }
     }
 }

@@ -156,8 +156,10 @@ fn bucket_rejects_a_former_owner_also_after_old_commits_were_deleted() {
     let (config, _) = tidegate_config::CloudConfig::load(Some(&file), &tidegate_config::Env::empty()).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let open = || {
-        let (sink, never) = ((&config.sinks[0], &LaneLock::default()), Default::default());
-        match sinks::open(sink, &config.pulsar, "lane", &Clock::system(), runtime.handle(), &never).unwrap() {
+        let sink = &config.sinks[0];
+        let lock = LaneLock::default();
+        let never = Default::default();
+        match sinks::open(sink, &lock, &config.pulsar, "lane", &Clock::system(), runtime.handle(), &never).unwrap() {
             OpenOutcome::Owned(writer, checkpoint) => (writer, checkpoint),
             OpenOutcome::OwnedByOther(_) => panic!("a bucket has no standby"),
         }

@@ -8,10 +8,10 @@ use warp::reply::{Reply as _, Response};
 use super::body::parse_json;
 use super::response::{Problem, Query, RequestSummary, json, typed};
 use super::{ApiContext, AuthorizedRequest, no_handler, stream};
-use crate::alerts::{self};
-use crate::export::{Exports, Format, Plan};
+use crate::alerts;
+use crate::export::{Export, Exports, Format, Plan};
 use crate::history::query::Selection;
-use crate::keeper::Question;
+use crate::keeper::{Answer, Question};
 use tidegate_api::List;
 use tidegate_api::alerts::{Silence, SilenceRequest};
 use tidegate_common::event::Timestamp;
@@ -37,7 +37,7 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
         }
         ("GET", ["alerts"]) => Question::Alerts,
         ("POST", ["alerts", "test"]) => {
-            let results = alerts::test(&keeper.config().receivers, request.by, keeper.clock()).await;
+            let results = alerts::send_samples(&keeper.config().receivers, request.by, keeper.clock().unix_ms()).await;
             return Ok(json(StatusCode::OK, &List { items: results }));
         }
         ("POST", ["alerts", "silences"]) => {
@@ -52,8 +52,8 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
         ("DELETE", ["alerts", "silences", id]) => Question::Unsilence((*id).to_owned()),
         _ => return Err(no_handler(request)),
     };
-    let refused = |(status, why)| Problem::new(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), why);
-    let mut response = typed(StatusCode::OK, "application/json", keeper.ask(question).await.map_err(refused)?);
+    let Answer(answer) = keeper.ask(question).await.map_err(|error| Problem::new(error.status(), error.to_string()))?;
+    let mut response = typed(StatusCode::OK, "application/json", answer);
     response.extensions_mut().insert(RequestSummary(about));
     Ok(response)
 }
@@ -118,9 +118,9 @@ fn export(exports: &Exports, query: &Query) -> Result<Response, Problem> {
     let [from, to] = time_range(query)?;
     let (from, to) =
         (from.unwrap_or(Timestamp::from_unix_ms(ALL_TIME_MS.0)), to.unwrap_or(Timestamp::from_unix_ms(ALL_TIME_MS.1)));
-    let (id, body) = exports
+    let Export { id, body } = exports
         .start(Plan { filter: stream::filter(query)?, series, from, to, format })
-        .map_err(Problem::unavailable)?;
+        .map_err(|error| Problem::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response.headers_mut().extend(HeaderValue::from_str(&format!("/v1/exports/{id}")).map(|at| (header::LOCATION, at)));

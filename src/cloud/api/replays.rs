@@ -53,7 +53,8 @@ pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -
 }
 
 fn create(replays: &Replays, replay: &ReplayRequest, by: &str, created: StatusCode) -> Result<Response, Problem> {
-    let plan = replays.plan(replay).map_err(|why| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why))?;
+    let plan =
+        replays.plan(replay).map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))?;
     let full = || {
         let text =
             format!("the limit of {RUNNING_MAX} running replays is reached; wait for one to finish, or stop one");

@@ -92,7 +92,8 @@ pub fn of_runs(stream: &StreamAudit) -> Vec<RunBalance> {
         count_losses(stream, reporter, &balances, &mut spans);
     }
     for span in spans {
-        let (of, left) = (&mut balances[span.run], span.absent - span.lost);
+        let of = &mut balances[span.run];
+        let left = span.absent - span.lost;
         of.totals.lost += span.lost;
         match span.fate {
             Fate::Accepted => of.totals.accepted += left,
@@ -102,7 +103,8 @@ pub fn of_runs(stream: &StreamAudit) -> Vec<RunBalance> {
             }
             Fate::Missing if left == 0 => {}
             Fate::Missing => {
-                (of.totals.missing, of.last_missing) = (of.totals.missing + left, Some(span.last));
+                of.totals.missing = of.totals.missing + left;
+                of.last_missing = Some(span.last);
                 let gaps = stream.runs[span.run].seen.gaps(span.first, span.last);
                 let gaps = gaps.flat_map(|gap| losses::without(gap, &span.explained));
                 of.missing_ranges.extend(gaps.take(RANGES_MAX - of.missing_ranges.len()));
@@ -150,16 +152,20 @@ fn count_losses(stream: &StreamAudit, reporter: usize, balances: &[RunBalance], 
     let mut regions = losses::regions(&stream.runs[reporter].losses);
     deduct_retired(&stream.retired, &mut regions);
     for span in spans {
-        let (mut lost, mut explained) = (0, Vec::new());
+        let mut lost = 0;
+        let mut explained = Vec::new();
         for region in &mut regions {
-            let (first, last) = (region.first.max(span.first), region.last.min(span.last).min(ends[span.run]));
+            let first = region.first.max(span.first);
+            let last = region.last.min(span.last).min(ends[span.run]);
             let absent = stream.runs[span.run].seen.absent(balances[span.run].origin.first, first, last);
             let counts = absent.min(region.events).min(span.absent - lost);
-            (region.events, lost) = (region.events - counts, lost + counts);
+            region.events = region.events - counts;
+            lost = lost + counts;
             explained.extend((absent > 0 && counts == absent).then_some((first, last)));
         }
         if lost > span.lost {
-            (span.lost, span.explained) = (lost, explained);
+            span.lost = lost;
+            span.explained = explained;
         }
     }
 }

@@ -124,9 +124,10 @@ impl Intervals {
     /// In the low range that was discarded to save memory, only their total is known. They count as its lowest numbers.
     pub fn absent(&self, start: u64, first: u64, last: u64) -> u64 {
         let above = || self.iter().map(|(start, end)| end - start + 1).sum::<u64>();
-        let forgotten = match first <= self.floor {
-            true => (self.floor + 1).saturating_sub(start).saturating_sub(self.count.saturating_sub(above())),
-            false => 0,
+        let forgotten = if first <= self.floor {
+            (self.floor + 1).saturating_sub(start).saturating_sub(self.count.saturating_sub(above()))
+        } else {
+            0
         };
         let below = (start + forgotten).min(last.saturating_add(1)).saturating_sub(first).min(forgotten);
         let first = first.max(self.floor + 1);
@@ -202,8 +203,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sequence_number_set_reports_same_counts_and_gaps_as_plain_set(numbers in proptest::collection::vec(1u64..60, 0..120)) {
-            let (mut set, mut model) = (Intervals::default(), BTreeSet::new());
+        fn sequence_number_set_reports_same_counts_and_gaps_as_plain_set(
+            numbers in proptest::collection::vec(1u64..60, 0..120),
+        ) {
+            let mut set = Intervals::default();
+            let mut model = BTreeSet::new();
             for n in numbers {
                 let expected = if model.insert(n) { Outcome::New } else { Outcome::Known };
                 prop_assert_eq!(set.insert(n), expected, "{}", n);

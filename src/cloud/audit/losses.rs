@@ -61,7 +61,8 @@ pub fn regions(losses: &[Loss]) -> Vec<Region> {
 
 /// Returns the parts of a gap that none of the sorted `ranges` covers.
 pub fn without((first, last): (u64, u64), ranges: &[(u64, u64)]) -> Vec<(u64, u64)> {
-    let (mut next, mut parts) = (first, Vec::new());
+    let mut next = first;
+    let mut parts = Vec::new();
     for range in ranges.iter().filter(|range| range.1 >= first && range.0 <= last) {
         if range.0 > next {
             parts.push((next, range.0 - 1));

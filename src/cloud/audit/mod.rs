@@ -39,7 +39,8 @@ pub const STREAMS_MAX: usize = 100_000;
 /// Name under which the audit counts the events of all streams that it has no capacity for.
 pub const OTHERS: &str = "(others)";
 
-/// Maximum number of tracked runs (about 250 bytes each) for all streams of a lane. Beyond it, only new streams get one.
+/// Maximum number of tracked runs (about 250 bytes each) for all streams of a lane. Beyond it, only new streams get
+/// one.
 const RUNS_MAX: usize = 1 << 20;
 
 /// Number of retired runs (about 130 bytes each) of a lane from which each stream keeps only an equal share of them.
@@ -216,7 +217,8 @@ impl LaneAudit {
         let index = match progress.runs.last() {
             None => self.names.get(&*format!("{gateway}.{}", progress.lane)).copied(),
             Some(newest) => self.index(gateway, &progress.lane).or_else(|| {
-                let (others, events) = (self.others(), newest.last - newest.first + 1);
+                let others = self.others();
+                let events = newest.last - newest.first + 1;
                 let unchecked = &mut self.mark_changed(others).unchecked;
                 *unchecked = events.max(*unchecked);
                 self.reopen(others);
@@ -234,10 +236,12 @@ impl LaneAudit {
     /// Applies an operator's action to the open streams whose gateway `selects` returns `true` for. Returns the number
     /// of streams, and of the events that are no longer expected or unchecked.
     pub fn apply(&mut self, action: AuditAction, selects: impl Fn(&str) -> bool) -> (u64, u64) {
-        let (mut streams, mut events) = (0, 0_u64);
+        let mut streams = 0;
+        let mut events = 0_u64;
         for index in 0..self.streams.len() {
             if !self.streams[index].closed && selects(gateway_of(&self.streams[index].name)) {
-                (streams, events) = (streams + 1, events.saturating_add(self.update(index, |s, _| s.apply(action))));
+                streams += 1;
+                events = events.saturating_add(self.update(index, |stream, _| stream.apply(action)));
             }
         }
         (streams, events)
@@ -286,7 +290,8 @@ impl LaneAudit {
         self.mark_changed(index);
         let retired_share = RETIRED_MAX / self.streams.len();
         let stream = &mut self.streams[index];
-        let (before, was_closed) = (stream.size(), stream.closed);
+        let before = stream.size();
+        let was_closed = stream.closed;
         if self.size.runs >= RUNS_MAX / 4 * 3 {
             stream.retire_early();
         }
@@ -329,13 +334,15 @@ impl LaneAudit {
     /// not clear the list of changes.
     pub fn changed(&self) -> impl Iterator<Item = (&str, Summary, Vec<u8>)> {
         self.changed.iter().map(|&index| {
-            let (stream, mut part) = (&self.streams[index], Vec::new());
+            let stream = &self.streams[index];
+            let mut part = Vec::new();
             snapshot::write(stream, &mut part);
             (&*stream.name, stream.summary(), part)
         })
     }
 
-    /// Adds or replaces the streams in `parts`, a series of states from [`LaneAudit::changed`]. They count as unchanged.
+    /// Adds or replaces the streams in `parts`, a series of states from [`LaneAudit::changed`]. They count as
+    /// unchanged.
     pub fn replace(&mut self, parts: &[u8]) -> Result<(), SnapshotError> {
         let mut fields = FieldReader(parts);
         while !fields.0.is_empty() {
@@ -346,9 +353,10 @@ impl LaneAudit {
             };
             let was_changed = self.streams[index].changed;
             self.update(index, |known, _| *known = stream);
-            match was_changed {
-                true => self.changed.retain(|changed| *changed != index),
-                false => _ = self.changed.pop(),
+            if was_changed {
+                self.changed.retain(|changed| *changed != index);
+            } else {
+                self.changed.pop();
             }
         }
         Ok(())
@@ -385,7 +393,8 @@ impl LaneAudit {
 
     /// Parses the output of [`LaneAudit::snapshot`]. Trailing bytes are an error.
     pub fn restore(bytes: &[u8]) -> Result<Self, SnapshotError> {
-        let (mut fields, mut audit) = (FieldReader(bytes), Self::default());
+        let mut fields = FieldReader(bytes);
+        let mut audit = Self::default();
         let [version, streams] = snapshot::read_numbers(&mut fields).ok_or(SnapshotError)?;
         let is_valid = version == u64::from(SNAPSHOT_VERSION)
             && (0..streams).all(|_| snapshot::read(&mut fields).is_some_and(|stream| audit.insert(stream)));

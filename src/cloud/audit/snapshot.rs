@@ -43,7 +43,8 @@ pub fn read(fields: &mut FieldReader<'_>) -> Option<StreamAudit> {
     let name = read_text(fields)?.into();
     let [duplicates, violations, unchecked, delivered, lost, accepted] = read_numbers(fields)?;
     let [first_ms, last_ms, flags] = read_numbers(fields)?;
-    let (run, [last, confirmed, runs]) = (read_text(fields)?, read_numbers(fields)?);
+    let run = read_text(fields)?;
+    let [last, confirmed, runs] = read_numbers(fields)?;
     let runs = (0..runs.min(RUNS_MAX as u64)).map(|_| read_run(fields)).collect::<Option<_>>()?;
     let mut retired = if flags & HAS_RETIRED == 0 { RetiredRuns::default() } else { read_retired(fields)? };
     retired.totals = Balance { delivered, lost, accepted, ..Balance::default() };
@@ -138,7 +139,8 @@ fn write_run(run: &RunAudit, out: &mut Vec<u8>) {
 }
 
 fn read_run(fields: &mut FieldReader<'_>) -> Option<RunAudit> {
-    let (id, after) = (read_text(fields)?, read_text(fields)?);
+    let id = read_text(fields)?;
+    let after = read_text(fields)?;
     let [first, reported, succeeded_at, closed] = read_numbers(fields)?;
     let [through, accepted_reported, partition, highest] = read_numbers(fields)?;
     let [floor, count, intervals, losses] = read_numbers(fields)?;

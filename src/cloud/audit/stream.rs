@@ -226,7 +226,8 @@ impl StreamAudit {
         let newest = self.disk.as_ref().map_or(0, |disk| disk.last);
         self.retired.forgotten_through = self.retired.forgotten_through.min(newest);
         if action == AuditAction::Close {
-            (self.closed, self.disk) = (true, None);
+            self.closed = true;
+            self.disk = None;
             self.retired.close_all();
         }
         let mut events = std::mem::take(&mut self.unchecked);
@@ -249,7 +250,8 @@ impl StreamAudit {
     }
 
     pub fn summary(&self) -> Summary {
-        let (balances, mut totals) = (balance::of_runs(self), self.retired.totals);
+        let balances = balance::of_runs(self);
+        let mut totals = self.retired.totals;
         balances.iter().for_each(|of| totals.add(&of.totals));
         let runs = self.runs.iter().zip(balances).filter(|(run, of)| of.totals.missing > 0 || !run.closed);
         let mut runs: Vec<RunSummary> = runs

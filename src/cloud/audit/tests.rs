@@ -46,7 +46,8 @@ proptest! {
         events in proptest::collection::vec((0u8..3, 0u32..3, 1u64..40, any::<bool>()), 0..200),
         cut in 0usize..200,
     ) {
-        let (mut audit, mut model) = (LaneAudit::default(), Model::default());
+        let mut audit = LaneAudit::default();
+        let mut model = Model::default();
         for (i, (stream, partition, seq, is_redelivery)) in events.into_iter().enumerate() {
             let stream = format!("gateway{stream}.life.lane");
             let arrival = EventArrival { partition, at_ms: i as i64, is_redelivery };
@@ -76,7 +77,8 @@ proptest! {
         seqs in Just((1u64..80).collect::<Vec<_>>()).prop_shuffle(), partitions in 1u64..5,
     ) {
         // Any interleaving of partitions that keeps each one's order.
-        let mut queues: Vec<Vec<u64>> = (0..partitions).map(|p| (1..80).filter(|s| s % partitions == p).rev().collect()).collect();
+        let mut queues: Vec<Vec<u64>> =
+            (0..partitions).map(|p| (1..80).filter(|s| s % partitions == p).rev().collect()).collect();
         let mut audit = LaneAudit::default();
         for pick in seqs {
             let p = (pick % partitions) as usize;

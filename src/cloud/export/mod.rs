@@ -1,35 +1,33 @@
-//! Streams stored events, selected by their own time, as CSV, Parquet or NDJSON. Memory does not grow with their number.
+//! Streams stored events as CSV, Parquet or NDJSON. Events are selected by their own time, and memory does not grow
+//! with their number.
 
 use std::collections::VecDeque;
-use std::io::{self, BufWriter, Write};
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use self::table::{Csv, Parquet, Row, Table};
-use crate::history::{Part, query, series};
+use self::job::{BodyWriter, Job};
 use crate::keeper::Keeper;
-use crate::store::sinks::postgres::{self, RowSelection};
-use crate::store::stored::{self, StoredEvent};
-use crate::stream::{Filter, FilterInput};
+use crate::stream::Filter;
 use tidegate_api::exports::Progress;
 use tidegate_common::event::Timestamp;
-use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::{random, tasks};
 use tidegate_config::cloud::{FilesSink, PostgresSink, Sink};
 use tidegate_config::history::COPY;
 
+mod job;
 mod table;
 
-pub const RUNNING_MAX: usize = 4;
-/// Number of exports whose progress can be asked for.
+const RUNNING_MAX: usize = 4;
+/// Number of exports whose progress is remembered, including finished ones.
 const LISTED_MAX: usize = 32;
-/// Time for which a client may read nothing.
-const STALL_MAX: Duration = Duration::from_secs(300);
+/// Number of chunks that may wait for the client. A full queue blocks the export.
+const QUEUED_CHUNKS_MAX: usize = 4;
+const ONLY_COPY_NOTE: &str = "this cloud can read only the last days again; query its sink for older events";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -48,170 +46,92 @@ pub struct Plan {
     pub format: Format,
 }
 
-/// Cheap to clone.
+/// An export that has started.
+pub struct Export {
+    pub id: String,
+    /// The bytes of the file. They end with an error if the export fails.
+    pub body: mpsc::Receiver<io::Result<Bytes>>,
+}
+
+/// A reason why an export cannot start now, or not in this process.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    #[error("{RUNNING_MAX} exports are running; try again when one has finished")]
+    TooMany,
+    #[error("this process cannot read the stored events; ask the one that keeps the history")]
+    NoSource,
+    #[error("cannot start a thread: {0}")]
+    Thread(#[source] io::Error),
+}
+
+/// The running and recently finished exports of this process. Cheap to clone.
 #[derive(Clone)]
 pub struct Exports {
     keeper: Keeper,
     stopping: CancellationToken,
-    jobs: Arc<Mutex<VecDeque<Arc<Mutex<Progress>>>>>,
+    /// The progress of each export, oldest first.
+    listed: Arc<Mutex<VecDeque<Arc<Mutex<Progress>>>>>,
 }
 
-#[derive(Clone)]
 enum Source {
     Files(FilesSink),
     Postgres(PostgresSink),
 }
 
-pub type Body = mpsc::Receiver<io::Result<Bytes>>;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Exports {
     pub fn new(keeper: Keeper, stopping: CancellationToken) -> Self {
-        Self { keeper, stopping, jobs: Arc::default() }
+        Self { keeper, stopping, listed: Arc::default() }
     }
 
     pub fn progress(&self, id: &str) -> Option<Progress> {
-        lock(&self.jobs).iter().map(|job| lock(job).clone()).find(|job| job.id == id)
+        lock(&self.listed).iter().map(|progress| lock(progress).clone()).find(|progress| progress.id == id)
     }
 
-    /// Returns the export's ID and its bytes, which end with an error if it fails. Fails with a reason to try later.
-    pub fn start(&self, plan: Plan) -> Result<(String, Body), String> {
-        let (source, id) = (self.source()?, random::hex16());
+    pub fn start(&self, plan: Plan) -> Result<Export, ExportError> {
+        let source = self.choose_source()?;
+        let mut listed = lock(&self.listed);
+        if listed.iter().filter(|progress| !lock(progress).is_finished).count() >= RUNNING_MAX {
+            return Err(ExportError::TooMany);
+        }
+        let id = random::hex16();
         let is_copy = matches!(&source, Source::Files(files) if files.name == COPY);
-        let note =
-            is_copy.then(|| "this cloud can read only the last days again; query its sink for older events".to_owned());
+        let note = is_copy.then(|| ONLY_COPY_NOTE.to_owned());
         let progress = Arc::new(Mutex::new(Progress { id: id.clone(), note, ..Progress::default() }));
-        let mut jobs = lock(&self.jobs);
-        if jobs.iter().filter(|job| !lock(job).is_finished).count() >= RUNNING_MAX {
-            return Err(format!("{RUNNING_MAX} exports are running; try again when one has finished"));
+
+        let (chunks, body) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let writer = BodyWriter { chunks, runtime: Handle::current(), stopping: self.stopping.clone() };
+        let job = Job { plan, source, keeper: self.keeper.clone(), progress: progress.clone(), body: writer };
+        tasks::background_thread("export", move || job.run()).map_err(ExportError::Thread)?;
+
+        if listed.len() >= LISTED_MAX
+            && let Some(oldest_finished) = listed.iter().position(|progress| lock(progress).is_finished)
+        {
+            listed.remove(oldest_finished);
         }
-        let (sender, body) = mpsc::channel(4);
-        let job = Job { plan, exports: self.clone(), progress: progress.clone(), runtime: Handle::current(), sender };
-        tasks::background_thread("export", move || job.run(&source))
-            .map_err(|e| format!("cannot start a thread: {e}"))?;
-        if let Some(oldest) = jobs.iter().position(|job| lock(job).is_finished).filter(|_| jobs.len() >= LISTED_MAX) {
-            jobs.remove(oldest);
-        }
-        jobs.push_back(progress);
-        Ok((id, body))
+        listed.push_back(progress);
+        Ok(Export { id, body })
     }
 
-    fn source(&self) -> Result<Source, String> {
+    /// Prefers the user's files sink, then PostgreSQL, and last the copy of recent events that history keeps.
+    fn choose_source(&self) -> Result<Source, ExportError> {
         let config = self.keeper.config();
-        let table =
-            config.sinks.iter().find_map(|sink| if let Sink::Postgres(table) = sink { Some(table) } else { None });
-        match (config.local_files(), table) {
-            (Some(files), _) if files.name != COPY => Ok(Source::Files(files.clone())),
-            (_, Some(table)) => Ok(Source::Postgres(table.clone())),
-            (Some(copy), _) if self.keeper.history().is_some() => Ok(Source::Files(copy.clone())),
-            _ => Err("this process cannot read the stored events; ask the one that keeps the history".to_owned()),
+        if let Some(files) = config.local_files()
+            && files.name != COPY
+        {
+            return Ok(Source::Files(files.clone()));
+        }
+        for sink in &config.sinks {
+            if let Sink::Postgres(postgres) = sink {
+                return Ok(Source::Postgres(postgres.clone()));
+            }
+        }
+        match config.local_files() {
+            Some(copy) if self.keeper.history().is_some() => Ok(Source::Files(copy.clone())),
+            _ => Err(ExportError::NoSource),
         }
     }
 }
 
-struct Job {
-    plan: Plan,
-    exports: Exports,
-    progress: Arc<Mutex<Progress>>,
-    runtime: Handle,
-    sender: mpsc::Sender<io::Result<Bytes>>,
-}
-
-impl Job {
-    fn run(&self, source: &Source) {
-        let result = self.write(source, &mut BufWriter::with_capacity(64 << 10, self));
-        lock(&self.progress).error = result.as_ref().err().map(ToString::to_string);
-        lock(&self.progress).is_finished = true;
-        // This breaks the connection, so that the client does not take the file for complete.
-        let _ = result.map_err(|error| self.send(Err(error)));
-    }
-
-    fn send(&self, piece: io::Result<Bytes>) -> io::Result<()> {
-        let sent = self.runtime.block_on(async {
-            self.exports.stopping.run_until_cancelled(self.sender.send_timeout(piece, STALL_MAX)).await
-        });
-        sent.and_then(Result::ok)
-            .ok_or_else(|| io::Error::other("the client has stopped reading, or the cloud is stopping"))
-    }
-
-    fn write(&self, source: &Source, out: &mut (dyn Write + Send)) -> io::Result<()> {
-        let range = self.plan.from..self.plan.to;
-        let mut table: Box<dyn Table> = match self.plan.format {
-            Format::Csv => Box::new(Csv::new(out)?),
-            Format::Parquet => Box::new(Parquet::new(out)?),
-            Format::Ndjson => {
-                self.events(
-                    source,
-                    |_, time, line| if range.contains(&time) { out.write_all(line).map(|()| 1) } else { Ok(0) },
-                )?;
-                return out.flush();
-            }
-        };
-        self.events(source, |event, time, _| {
-            let mut rows = Ok(0);
-            series::readings(event, time, &mut |reading| {
-                let is_wanted = self.plan.series.as_ref().is_none_or(|pattern| matches(pattern, reading.series));
-                if let (Ok(before), true) = (&rows, is_wanted && range.contains(&reading.time)) {
-                    rows = table.add(Row::new(event.gateway(), event.device(), &reading)).map(|()| before + 1);
-                }
-            });
-            rows
-        })?;
-        table.finish()
-    }
-
-    /// Passes the events that match the filter to `take`, which returns the number of rows that it has written.
-    fn events(
-        &self,
-        source: &Source,
-        mut take: impl FnMut(&StoredEvent<'_>, Timestamp, &[u8]) -> io::Result<u64>,
-    ) -> io::Result<()> {
-        let Plan { filter, from, to, .. } = &self.plan;
-        let finder = query::finder(filter.device.as_deref().unwrap_or_default());
-        let mut take_line = |line: &[u8]| {
-            if self.sender.is_closed() || self.exports.stopping.is_cancelled() {
-                return Err(io::Error::other("the export was interrupted"));
-            }
-            let Some((event, time)) = finder.find(line).and_then(|_| StoredEvent::parse(line)) else { return Ok(()) };
-            let (gateway, device, ty) = (Some(event.gateway()), Some(event.device()), Some(event.ty()));
-            if filter.matches(FilterInput { lane: event.lane(), gateway, device, ty, line }) {
-                let rows = take(&event, time, line)?;
-                lock(&self.progress).rows += rows;
-            }
-            Ok(())
-        };
-        let files = match source {
-            Source::Files(files) => files,
-            Source::Postgres(table) => {
-                let selection = RowSelection { from: *from, to: *to, device: filter.device.as_deref() };
-                return postgres::scan(table, selection, (&self.runtime, &self.exports.stopping), take_line);
-            }
-        };
-        let indexed =
-            self.exports.keeper.history().and_then(|history| history.parts(from.unix_ms(), to.unix_ms() + 1).ok());
-        let whole = || {
-            stored::all_files(&files.dir)
-                .map(|all| all.into_iter().map(|file| Part { start: 0, end: file.bytes, file }).collect())
-        };
-        let parts: Vec<Part> = indexed.map_or_else(whole, Ok)?;
-        lock(&self.progress).total_bytes = parts.iter().map(|part| part.end - part.start).sum();
-        for part in parts {
-            part.read(&mut take_line).map_err(|e| io::Error::other(format!("{}: {e}", part.file.key())))?;
-            lock(&self.progress).read_bytes += part.end - part.start;
-        }
-        Ok(())
-    }
-}
-
-impl Write for &Job {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.send(Ok(Bytes::copy_from_slice(bytes))).map(|()| bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -14,7 +14,7 @@ use parquet::schema::parser::parse_message_type;
 use crate::history::series::{Reading, Value};
 use tidegate_common::event::Timestamp;
 
-/// Microseconds and signed types are what every reader takes.
+/// Every reader understands microseconds and signed types.
 const SCHEMA: &str = "message reading {
     required int64 time (timestamp(micros, true));
     optional binary gateway (string);
@@ -26,37 +26,48 @@ const SCHEMA: &str = "message reading {
 }";
 /// Size at which a row group is written, in bytes of memory.
 const GROUP_BYTES: usize = 24 << 20;
+/// The memory that a row takes besides its texts.
 const ROW_BYTES: usize = 300;
 /// From here on, a double no longer holds every integer.
 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 
-/// An empty text is null.
+/// One reading. An empty text is written as null.
 #[derive(Clone, Copy)]
 pub struct Row<'r> {
     time_us: i64,
-    /// Gateway, device and series.
-    names: [&'r str; 3],
-    /// Never NaN, which the statistics of Parquet hide from readers.
+    gateway: &'r str,
+    device: &'r str,
+    series: &'r str,
+    /// Never NaN, because the statistics of Parquet would hide such rows from readers.
     value: Option<f64>,
-    /// What was sent, if `value` does not say it.
+    /// The value as it was sent, if it is a state, a boolean, or a number that `value` does not hold exactly.
     text: &'r str,
     unit: &'r str,
 }
 
 impl<'r> Row<'r> {
     pub fn new(gateway: &'r str, device: &'r str, reading: &Reading<'r>) -> Self {
-        let value = if let Value::Number(number) = reading.value { Some(number) } else { None };
-        let is_said = value.is_some_and(|number| number.abs() < EXACT_MAX) && !matches!(reading.text, "true" | "false");
-        let text = if is_said || reading.value == Value::Missing { "" } else { reading.text };
-        let (time_us, unit) = (reading.time.unix_ns().div_euclid(1000), reading.unit.unwrap_or_default());
-        Self { time_us, names: [gateway, device, reading.series], value, text, unit }
+        let needs_text = match reading.value {
+            Value::Number(number) => reading.is_boolean() || number.abs() >= EXACT_MAX,
+            Value::State => true,
+            Value::Missing => false,
+        };
+        Self {
+            time_us: reading.time.unix_ns().div_euclid(1000),
+            gateway,
+            device,
+            series: reading.series,
+            value: reading.value.number(),
+            text: if needs_text { reading.text } else { "" },
+            unit: reading.unit.unwrap_or_default(),
+        }
     }
 }
 
 pub trait Table {
     fn add(&mut self, row: Row<'_>) -> io::Result<()>;
 
-    fn finish(self: Box<Self>) -> io::Result<()>;
+    fn finish(self) -> io::Result<()>;
 }
 
 pub struct Csv<W: Write>(csv::Writer<W>);
@@ -68,8 +79,8 @@ impl<W: Write> Csv<W> {
         Ok(Self(writer))
     }
 
-    /// Puts an apostrophe before what a spreadsheet would run as a formula.
-    fn text(&mut self, text: &str) -> csv::Result<()> {
+    /// Puts an apostrophe before a text that a spreadsheet would run as a formula.
+    fn write_text(&mut self, text: &str) -> csv::Result<()> {
         let is_formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
         if is_formula { self.0.write_field(format!("'{text}")) } else { self.0.write_field(text) }
     }
@@ -77,72 +88,120 @@ impl<W: Write> Csv<W> {
 
 impl<W: Write> Table for Csv<W> {
     fn add(&mut self, row: Row<'_>) -> io::Result<()> {
-        // Readers guess one format for a column, so every time has all six digits.
-        let second = Timestamp::from_unix_ms(row.time_us.div_euclid(1_000_000) * 1000).to_string();
-        self.0.write_field(format!(
-            "{}.{:06}Z",
-            second.get(..19).unwrap_or_default(),
-            row.time_us.rem_euclid(1_000_000)
-        ))?;
-        row.names.iter().try_for_each(|name| self.text(name))?;
+        self.0.write_field(format_time(row.time_us))?;
+        self.write_text(row.gateway)?;
+        self.write_text(row.device)?;
+        self.write_text(row.series)?;
         // `{:?}` writes 21 as 21.0, so that no reader takes the column for integers.
         self.0.write_field(row.value.map(|value| format!("{value:?}")).unwrap_or_default())?;
-        [row.text, row.unit].iter().try_for_each(|text| self.text(text))?;
+        self.write_text(row.text)?;
+        self.write_text(row.unit)?;
+        // A record without further fields ends the line.
         Ok(self.0.write_record(None::<&[u8]>)?)
     }
 
-    fn finish(mut self: Box<Self>) -> io::Result<()> {
+    fn finish(mut self) -> io::Result<()> {
         self.0.flush()
     }
 }
 
-pub struct Parquet<W: Write + Send> {
-    writer: SerializedFileWriter<W>,
-    group: Group,
+/// Always writes six decimal places, because readers guess one format for the whole column.
+fn format_time(unix_us: i64) -> String {
+    let whole_second = Timestamp::from_unix_ms(unix_us.div_euclid(1_000_000) * 1000).to_string();
+    let date_and_time = whole_second.get(.."2026-01-31T12:00:00".len()).unwrap_or_default();
+    format!("{date_and_time}.{:06}Z", unix_us.rem_euclid(1_000_000))
 }
 
+pub struct Parquet<W: Write + Send> {
+    writer: SerializedFileWriter<W>,
+    group: RowGroup,
+}
+
+/// The rows that have not been written yet, by column.
 #[derive(Default)]
-struct Group {
+struct RowGroup {
     times: Vec<i64>,
-    /// Gateway, device, series, text and unit.
-    texts: [Column<ByteArray>; 5],
-    values: Column<f64>,
+    gateways: OptionalColumn<ByteArray>,
+    devices: OptionalColumn<ByteArray>,
+    series: OptionalColumn<ByteArray>,
+    values: OptionalColumn<f64>,
+    texts: OptionalColumn<ByteArray>,
+    units: OptionalColumn<ByteArray>,
+    /// An estimate of the memory in use.
     bytes: usize,
 }
 
 #[derive(Default)]
-struct Column<T> {
+struct OptionalColumn<T> {
     present: Vec<T>,
-    /// 1 for a row with a value, and 0 for null.
+    /// Parquet's definition levels: 1 for a row with a value, and 0 for null.
     levels: Vec<i16>,
-}
-
-impl<T> Column<T> {
-    fn push(&mut self, value: Option<T>) {
-        self.levels.push(value.is_some().into());
-        self.present.extend(value);
-    }
 }
 
 impl<W: Write + Send> Parquet<W> {
     pub fn new(out: W) -> io::Result<Self> {
         let properties = WriterProperties::builder().set_compression(Compression::SNAPPY).build();
         let writer = SerializedFileWriter::new(out, Arc::new(parse_message_type(SCHEMA)?), Arc::new(properties))?;
-        Ok(Self { writer, group: Group::default() })
+        Ok(Self { writer, group: RowGroup::default() })
     }
 
+    /// Writes the columns in the order of [`SCHEMA`].
     fn write_group(&mut self) -> Result<(), ParquetError> {
-        let Group { times, texts, values, .. } = std::mem::take(&mut self.group);
+        let RowGroup { times, gateways, devices, series, values, texts, units, .. } = std::mem::take(&mut self.group);
         let mut group = self.writer.next_row_group()?;
         write_column::<Int64Type, W>(&mut group, &times, None)?;
-        for (index, column) in texts.iter().enumerate() {
-            if index == 3 {
-                write_column::<DoubleType, W>(&mut group, &values.present, Some(&values.levels))?;
-            }
+        for column in [gateways, devices, series] {
             write_column::<ByteArrayType, W>(&mut group, &column.present, Some(&column.levels))?;
         }
-        group.close().map(drop)
+        write_column::<DoubleType, W>(&mut group, &values.present, Some(&values.levels))?;
+        for column in [texts, units] {
+            write_column::<ByteArrayType, W>(&mut group, &column.present, Some(&column.levels))?;
+        }
+        group.close()?;
+        Ok(())
     }
+}
+
+impl<W: Write + Send> Table for Parquet<W> {
+    fn add(&mut self, row: Row<'_>) -> io::Result<()> {
+        self.group.push(row);
+        if self.group.bytes >= GROUP_BYTES {
+            self.write_group()?;
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> io::Result<()> {
+        if !self.group.times.is_empty() {
+            self.write_group()?;
+        }
+        self.writer.into_inner()?.flush()
+    }
+}
+
+impl RowGroup {
+    fn push(&mut self, row: Row<'_>) {
+        self.times.push(row.time_us);
+        self.gateways.push(text_or_null(row.gateway));
+        self.devices.push(text_or_null(row.device));
+        self.series.push(text_or_null(row.series));
+        self.values.push(row.value);
+        self.texts.push(text_or_null(row.text));
+        self.units.push(text_or_null(row.unit));
+        let text_bytes = row.gateway.len() + row.device.len() + row.series.len() + row.text.len() + row.unit.len();
+        self.bytes += ROW_BYTES + text_bytes;
+    }
+}
+
+impl<T> OptionalColumn<T> {
+    fn push(&mut self, value: Option<T>) {
+        self.levels.push(value.is_some().into());
+        self.present.extend(value);
+    }
+}
+
+fn text_or_null(text: &str) -> Option<ByteArray> {
+    if text.is_empty() { None } else { Some(text.into()) }
 }
 
 fn write_column<T: DataType, W: Write + Send>(
@@ -153,24 +212,4 @@ fn write_column<T: DataType, W: Write + Send>(
     let mut column = group.next_column()?.ok_or_else(|| ParquetError::General("a column is missing".to_owned()))?;
     column.typed::<T>().write_batch(values, levels, None)?;
     column.close()
-}
-
-impl<W: Write + Send> Table for Parquet<W> {
-    fn add(&mut self, row: Row<'_>) -> io::Result<()> {
-        self.group.times.push(row.time_us);
-        self.group.values.push(row.value);
-        for (column, text) in self.group.texts.iter_mut().zip(row.names.into_iter().chain([row.text, row.unit])) {
-            column.push((!text.is_empty()).then(|| text.into()));
-            self.group.bytes += text.len();
-        }
-        self.group.bytes += ROW_BYTES;
-        if self.group.bytes >= GROUP_BYTES { Ok(self.write_group()?) } else { Ok(()) }
-    }
-
-    fn finish(mut self: Box<Self>) -> io::Result<()> {
-        if !self.group.times.is_empty() {
-            self.write_group()?;
-        }
-        self.writer.into_inner()?.flush()
-    }
 }

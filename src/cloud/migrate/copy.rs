@@ -1,7 +1,7 @@
 //! Copies one topic or partition, and the positions of its subscriptions.
 //!
-//! The source no longer changes, so the target must hold the beginning of the source's entries. One comparison therefore
-//! finds foreign data, finds the place to resume, and verifies the result.
+//! The source no longer changes, so the target must hold the beginning of the source's entries. One comparison
+//! therefore finds foreign data, finds the place to resume, and verifies the result.
 
 use tidegate_pulsar::wire::Payload;
 
@@ -49,7 +49,8 @@ impl TopicCopy<'_> {
         if originals.next.is_some() {
             let mut writer = MirrorWriter::open(self.target, self.topic).await?;
             while let Some(entry) = originals.advance().await? {
-                let (bytes, max) = (entry.data.len(), writer.message_max());
+                let bytes = entry.data.len();
+                let max = writer.message_max();
                 if bytes > max {
                     return Err(MigrateError::TooLarge { topic: self.topic.to_owned(), bytes, max });
                 }
@@ -77,11 +78,14 @@ impl TopicCopy<'_> {
         let mut may_have_expired = self.expires;
         while let Some((position, copy)) = copies.next().await? {
             match (&originals.next, copy) {
-                (Some((at, original)), Ok(copy)) if is_copy(&copy, original) => {
-                    self.subscriptions.iter_mut().for_each(|each| each.observe(*at, position, copy.is_chunk()));
+                (Some((original_position, original)), Ok(copy)) if is_copy(&copy, original) => {
+                    for subscription in &mut *self.subscriptions {
+                        subscription.observe(*original_position, position, copy.is_chunk());
+                    }
                     originals.advance().await?;
                     may_have_expired = false;
                 }
+                // The target may begin with entries that the source has deleted since an earlier run.
                 _ if may_have_expired => originals.copies += 1,
                 _ => return Err(MigrateError::OtherData { topic: self.topic.to_owned() }),
             }
@@ -99,7 +103,8 @@ impl TopicCopy<'_> {
             }
             consumer.close().await;
         };
-        tokio::join!(driver.run(), acknowledge).0
+        let (result, ()) = tokio::join!(driver.run(), acknowledge);
+        result
     }
 }
 
@@ -124,8 +129,10 @@ impl Originals {
         while self.next.is_none()
             && let Some((position, entry)) = self.range.next().await?
         {
+            if self.from.is_some_and(|from| position < from) {
+                continue;
+            }
             match entry {
-                _ if Some(position) < self.from => {}
                 Ok(entry) => self.next = Some((position, entry)),
                 Err(_) => self.unreadable += 1,
             }

@@ -75,9 +75,17 @@ struct Endpoint {
     admin: Admin,
 }
 
-/// The last stored entry of each partition and subscription. Copying a partition replaces them by their copies.
+/// The last entry that each sink has stored, by partition. Copying a partition replaces its entries by their copies.
 #[derive(Debug, Default)]
-pub struct StoredPositions(BTreeMap<String, BTreeMap<String, Option<EntryId>>>);
+pub struct StoredPositions(BTreeMap<String, PositionsBySubscription>);
+
+type PositionsBySubscription = BTreeMap<String, Option<EntryId>>;
+
+impl StoredPositions {
+    fn get(&self, partition: &str, subscription: &str) -> Option<EntryId> {
+        *self.0.get(partition)?.get(subscription)?
+    }
+}
 
 impl Migration {
     pub fn new(config: CloudConfig, target: &cloud::Pulsar, runtime: Handle) -> Result<Self, MigrateError> {
@@ -114,10 +122,16 @@ impl Migration {
         }
         let mut to_copy = self.source.topics(tenant)?;
         to_copy.retain(|topic| if self.is_lane(topic) { configured.contains(topic) } else { is_plain(topic) });
-        let (copied, mut left_behind) = (BTreeSet::from_iter(&to_copy), BTreeMap::new());
-        for topic in self.source.topics_of_all_tenants()?.into_iter().filter(|topic| !copied.contains(topic)) {
+        let copied = BTreeSet::from_iter(&to_copy);
+        let mut left_behind = BTreeMap::new();
+        for topic in self.source.topics_of_all_tenants()? {
+            if copied.contains(&topic) {
+                continue;
+            }
             let unread = self.source.unread_entries(&topic)?;
-            left_behind.extend((unread > 0).then_some((topic, unread)));
+            if unread > 0 {
+                left_behind.insert(topic, unread);
+            }
         }
         Ok(SourceTopics { to_copy, left_behind })
     }
@@ -145,21 +159,19 @@ impl Migration {
         positions: &mut StoredPositions,
         progress: &mut dyn FnMut(Copied),
     ) -> Result<Copied, MigrateError> {
-        let (source, target) = (&self.source.cluster, &self.target.cluster);
-        let mut stored = positions.0.get(topic).cloned().unwrap_or_default();
-        for name in self.source.list(&admin_path(topic, "subscriptions"))? {
-            stored.entry(name).or_default();
-        }
-        let mut subscriptions = Vec::new();
-        for (name, stored) in stored {
-            let position = self.runtime.block_on(unacknowledged(source, topic, &name))?;
-            subscriptions.push(Subscription::new(name, position.unwrap_or(EntryId { ledger: 0, entry: 0 }), stored));
-        }
-        let from = subscriptions.iter().map(|each| each.unacknowledged).min().filter(|_| self.is_queue(topic));
-        let expires = topic == names::Shard::FIRST.reports_topic(&self.config.pulsar.tenant);
-        let copy = TopicCopy { source, target, topic, from, expires, subscriptions: &mut subscriptions };
+        let mut subscriptions = self.source_subscriptions(topic, positions)?;
+        let first_unacknowledged = subscriptions.iter().map(|subscription| subscription.unacknowledged).min();
+        let copy = TopicCopy {
+            source: &self.source.cluster,
+            target: &self.target.cluster,
+            topic,
+            from: if self.is_queue(topic) { first_unacknowledged } else { None },
+            expires: topic == names::Shard::FIRST.reports_topic(&self.config.pulsar.tenant),
+            subscriptions: &mut subscriptions,
+        };
         let copied = self.runtime.block_on(Box::pin(copy.run(progress)))?;
-        positions.0.insert(topic.to_owned(), subscriptions.into_iter().map(|s| (s.name, s.acknowledge)).collect());
+        let moved = subscriptions.into_iter().map(|subscription| (subscription.name, subscription.acknowledge));
+        positions.0.insert(topic.to_owned(), moved.collect());
         Ok(copied)
     }
 
@@ -171,12 +183,15 @@ impl Migration {
                 let topic = names::partition(&names::lane_topic(&self.config.pulsar.tenant, &lane.name), index);
                 // An interrupted run may have moved the position already.
                 let mut moved = self.position_in(&self.target, &topic, before.get(&index))?;
-                let copy = copies.0.get(&topic).and_then(|of| *of.get(&self.config.subscription(sink))?);
-                if let (None, Some(copy)) = (moved, copy) {
+                if moved.is_none()
+                    && let Some(copy) = copies.get(&topic, &self.config.subscription(sink))
+                {
                     let entry = self.runtime.block_on(entry_at(&self.target.cluster, &topic, copy))?;
                     moved = entry.map(|entry| Position::new(copy, u32::MAX, fingerprint(&entry)));
                 }
-                checkpoint.through.extend(moved.map(|at| (index, at)));
+                if let Some(position) = moved {
+                    checkpoint.through.insert(index, position);
+                }
             }
             if checkpoint.through != before && writer.commit(&checkpoint)?.is_none() {
                 writer.finish_commit()?;
@@ -185,28 +200,50 @@ impl Migration {
         })
     }
 
-    /// Returns `at` if it is a position in the topic of this `broker`.
+    /// Returns the subscriptions of `topic` in the source, and those for which a sink has a position.
+    fn source_subscriptions(
+        &self,
+        topic: &str,
+        positions: &StoredPositions,
+    ) -> Result<Vec<Subscription>, MigrateError> {
+        let mut stored_by_name = positions.0.get(topic).cloned().unwrap_or_default();
+        for name in self.source.list(&admin_path(topic, "subscriptions"))? {
+            stored_by_name.entry(name).or_default();
+        }
+        let mut subscriptions = Vec::new();
+        for (name, stored) in stored_by_name {
+            let position = self.runtime.block_on(unacknowledged(&self.source.cluster, topic, &name))?;
+            subscriptions.push(Subscription::new(name, position.unwrap_or(EntryId { ledger: 0, entry: 0 }), stored));
+        }
+        Ok(subscriptions)
+    }
+
+    /// Returns `position` if it belongs to the topic of this `broker`.
     fn position_in(
         &self,
         broker: &Endpoint,
         topic: &str,
-        at: Option<&Position>,
+        position: Option<&Position>,
     ) -> Result<Option<Position>, TopicError> {
-        let Some(&at) = at else { return Ok(None) };
-        Ok(self.runtime.block_on(contains(&broker.cluster, topic, at))?.then_some(at))
+        let Some(&position) = position else { return Ok(None) };
+        let is_there = self.runtime.block_on(contains(&broker.cluster, topic, position))?;
+        Ok(is_there.then_some(position))
     }
 
     fn for_each_checkpoint(
         &self,
         mut visit: impl FnMut(&Sink, &cloud::Lane, &mut dyn LaneSink, Checkpoint) -> Result<(), MigrateError>,
     ) -> Result<(), MigrateError> {
-        let (clock, never) = (Clock::system(), CancellationToken::new());
+        let clock = Clock::system();
+        let never_stop = CancellationToken::new();
         for sink in &self.config.sinks {
             for lane in &self.config.lanes {
                 // With a service of its own, the migration shares a database with no running process.
-                let (service, subscription) = ("migration".to_owned(), self.config.subscription(sink));
+                let service = "migration".to_owned();
+                let subscription = self.config.subscription(sink);
                 let pulsar = cloud::Pulsar { service, subscription, ..self.config.pulsar.clone() };
-                match sinks::open((sink, &LaneLock::default()), &pulsar, &lane.name, &clock, &self.runtime, &never)? {
+                match sinks::open(sink, &LaneLock::default(), &pulsar, &lane.name, &clock, &self.runtime, &never_stop)?
+                {
                     OpenOutcome::Owned(mut writer, checkpoint) => visit(sink, lane, &mut *writer, checkpoint)?,
                     OpenOutcome::OwnedByOther(_) => {
                         return Err(MigrateError::SinkInUse { sink: sink.name().to_owned(), lane: lane.name.clone() });
@@ -258,7 +295,7 @@ impl Endpoint {
 
     /// Returns the largest backlog of the topic's subscriptions. Without a subscription, every entry is unread.
     fn unread_entries(&self, topic: &str) -> Result<u64, AdminError> {
-        let get = |what| self.admin.get::<Value>(&admin_path(topic, what)).map(Option::unwrap_or_default);
+        let get = |resource| self.admin.get::<Value>(&admin_path(topic, resource)).map(Option::unwrap_or_default);
         let stats = get("stats")?;
         let subscriptions = stats["subscriptions"].as_object().into_iter().flatten();
         match subscriptions.filter_map(|(_, subscription)| subscription["msgBacklog"].as_u64()).max() {
@@ -272,8 +309,8 @@ impl Endpoint {
     }
 }
 
-/// Returns the admin API's path for the resource `what` of `topic`.
-fn admin_path(topic: &str, what: &str) -> String {
+/// Returns the admin API's path for a `resource` of `topic`.
+fn admin_path(topic: &str, resource: &str) -> String {
     let segments: Vec<String> = topic.replacen("://", "/", 1).split('/').map(encode).collect();
-    format!("{}/{what}", segments.join("/"))
+    format!("{}/{resource}", segments.join("/"))
 }

@@ -51,7 +51,8 @@ impl ProducerNames {
             self.highest.insert(name.clone(), metadata.sequence_id.max(metadata.highest_sequence_id()));
         } else {
             PRODUCER.clone_into(&mut metadata.producer_name);
-            (metadata.sequence_id, metadata.highest_sequence_id) = (number, None);
+            metadata.sequence_id = number;
+            metadata.highest_sequence_id = None;
         }
     }
 }
@@ -91,9 +92,11 @@ mod tests {
 
     #[test]
     fn topic_migration_keeps_gateway_producer_name_only_while_sequence_ids_increase() {
-        let (mut names, gateway) = (ProducerNames::default(), "press-7.00ff.telemetry@standalone");
+        let mut names = ProducerNames::default();
+        let gateway = "press-7.00ff.telemetry@standalone";
         let mut assign = |name: &str, sequence_id, highest, number| {
-            let (producer_name, highest_sequence_id) = (name.to_owned(), Some(highest));
+            let producer_name = name.to_owned();
+            let highest_sequence_id = Some(highest);
             let mut metadata =
                 MessageMetadata { producer_name, sequence_id, highest_sequence_id, ..Default::default() };
             names.assign(&mut metadata, number);

@@ -13,12 +13,13 @@ mod target;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::request::ReplayPlan;
+use self::request::{PlanError, ReplayPlan};
 pub use self::request::{ReplayRequest, Target};
 use self::run::{ReplayError, ReplayTask};
 use self::target::{CHUNKS_MAX, Copier, Sink};
@@ -37,6 +38,9 @@ pub const RUNNING_MAX: usize = 4;
 
 /// Maximum number of replays in the list, including finished ones.
 const LISTED_MAX: usize = 100;
+
+/// Time limit for aborting a download, so that a client that has stopped reading cannot block shutdown.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receiver for the chunks of a download's response body.
 pub type Download = mpsc::Receiver<Result<Bytes, std::io::Error>>;
@@ -77,7 +81,13 @@ struct Progress {
     unreadable: u64,
     forged: u64,
     problem: Option<String>,
-    ended: Option<(ReplayState, i64)>,
+    ending: Option<Ending>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Ending {
+    state: ReplayState,
+    at_ms: i64,
 }
 
 impl ReplayJob {
@@ -107,16 +117,20 @@ impl ReplayJob {
     }
 
     pub fn is_finished(&self) -> bool {
-        self.progress().ended.is_some()
+        self.progress().ending.is_some()
     }
 
     pub fn view(&self) -> ReplayView {
         let progress = self.progress().clone();
         let time = |ms| Timestamp::from_unix_ms(ms).to_string();
-        let now = if self.is_paused() { ReplayState::Paused } else { ReplayState::Running };
+        let state = match progress.ending {
+            Some(ending) => ending.state,
+            None if self.is_paused() => ReplayState::Paused,
+            None => ReplayState::Running,
+        };
         ReplayView {
             id: self.id.clone(),
-            state: progress.ended.map_or(now, |(state, _)| state),
+            state,
             topic: self.plan.topic.clone(),
             partition: progress.partition,
             at: progress.at.map(|at| format!("{}:{}", at.ledger, at.entry)),
@@ -133,7 +147,7 @@ impl ReplayJob {
             problem: progress.problem,
             by: self.by.clone(),
             began: time(self.started_ms),
-            ended: progress.ended.map(|(_, ms)| time(ms)),
+            ended: progress.ending.map(|ending| time(ending.at_ms)),
         }
     }
 }
@@ -156,13 +170,34 @@ impl Replays {
     }
 
     /// Validates `request` against the tenant and the lanes of this process.
-    pub fn plan(&self, request: &ReplayRequest) -> Result<ReplayPlan, String> {
-        let lanes: Vec<&str> = self.0.lanes.iter().map(String::as_str).collect();
-        request::plan(request, &self.0.tenant, &lanes)
+    pub fn plan(&self, request: &ReplayRequest) -> Result<ReplayPlan, PlanError> {
+        request::plan(request, &self.0.tenant, &self.0.lanes)
     }
 
     /// Starts a replay, or returns `None` if [`RUNNING_MAX`] replays are already running.
     pub fn start(&self, plan: ReplayPlan, by: &str) -> Option<(Arc<ReplayJob>, Option<Download>)> {
+        let job = self.register(plan, by)?;
+        let mut download = None;
+        let sink = match &job.plan.target {
+            Target::Count => Sink::Discard,
+            Target::Download => {
+                let (out, chunks) = mpsc::channel(CHUNKS_MAX);
+                download = Some(chunks);
+                Sink::Download { lines: Vec::new(), out }
+            }
+            Target::Topic(topic) => {
+                let copier = Copier::new(self.0.cluster.clone(), self.0.clock.clone(), topic.clone(), job.id.clone());
+                Sink::Topic(Box::new(copier))
+            }
+        };
+        let senders = self.is_lane(&job.plan.topic).then(|| self.0.senders.clone());
+        let task = ReplayTask { job: job.clone(), cluster: self.0.cluster.clone(), senders, sink };
+        self.0.tasks.spawn_contained("replay", run_replay(task, self.0.clock.clone()));
+        Some((job, download))
+    }
+
+    /// Adds a job to the list, unless too many are running.
+    fn register(&self, plan: ReplayPlan, by: &str) -> Option<Arc<ReplayJob>> {
         let mut jobs = self.jobs();
         if jobs.iter().filter(|job| !job.is_finished()).count() >= RUNNING_MAX {
             return None;
@@ -182,26 +217,14 @@ impl Replays {
         {
             jobs.remove(oldest);
         }
-        drop(jobs);
-        let (cluster, clock) = (self.0.cluster.clone(), self.0.clock.clone());
-        let mut download = None;
-        let sink = match &job.plan.target {
-            Target::Count => Sink::Discard,
-            Target::Download => {
-                let (out, pieces) = mpsc::channel(CHUNKS_MAX);
-                download = Some(pieces);
-                Sink::Download { lines: Vec::new(), out }
-            }
-            Target::Topic(topic) => {
-                Sink::Topic(Box::new(Copier::new(cluster.clone(), clock.clone(), topic.clone(), job.id.clone())))
-            }
-        };
-        let source = job.plan.topic.rsplit_once("-partition-").map_or(&*job.plan.topic, |(topic, _)| topic);
-        let is_lane = |lane: &String| [source, &job.plan.topic].contains(&&*names::lane_topic(&self.0.tenant, lane));
-        let senders = self.0.lanes.iter().any(is_lane).then(|| self.0.senders.clone());
-        let run = ReplayTask { job: job.clone(), cluster, senders, sink };
-        self.0.tasks.spawn_contained("replay", run_replay(run, clock));
-        Some((job, download))
+        Some(job)
+    }
+
+    /// Returns whether `topic` is the topic of a lane, or one of its partitions.
+    fn is_lane(&self, topic: &str) -> bool {
+        let without_partition = topic.rsplit_once("-partition-").map_or(topic, |(parent, _)| parent);
+        let mut lane_topics = self.0.lanes.iter().map(|lane| names::lane_topic(&self.0.tenant, lane));
+        lane_topics.any(|lane_topic| lane_topic == topic || lane_topic == without_partition)
     }
 
     pub fn find(&self, id: &str) -> Option<Arc<ReplayJob>> {
@@ -214,23 +237,23 @@ impl Replays {
     }
 }
 
-async fn run_replay(mut run: ReplayTask, clock: Clock) {
-    let job = run.job.clone();
-    let ended = job.stop.run_until_cancelled(run.run()).await;
+async fn run_replay(mut task: ReplayTask, clock: Clock) {
+    let job = task.job.clone();
+    let ended = job.stop.run_until_cancelled(task.run()).await;
     let (state, problem) = match ended {
         Some(Ok(())) => (ReplayState::Done, None),
         None => (ReplayState::Stopped, None),
         Some(Err(e @ ReplayError::ClientClosed)) => (ReplayState::Stopped, Some(e.to_string())),
         Some(Err(e)) => (ReplayState::Failed, Some(e.to_string())),
     };
-    let (id, by) = (&job.id, &job.by);
     job.update_progress(|progress| {
-        tracing::info!(replay = id, by, events = progress.events, problem, "replay ended with state {}", state.text());
-        (progress.ended, progress.problem) = (Some((state, clock.unix_ms())), problem.clone());
+        let events = progress.events;
+        tracing::info!(replay = job.id, by = job.by, events, problem, "replay ended with state {}", state.text());
+        progress.ending = Some(Ending { state, at_ms: clock.unix_ms() });
+        progress.problem.clone_from(&problem);
     });
     if state != ReplayState::Done {
-        let why = problem.unwrap_or_else(|| "the replay was stopped".to_owned());
-        // The timeout keeps a client that has stopped reading from blocking shutdown.
-        let _ = tokio::time::timeout(std::time::Duration::from_secs(5), run.sink.abort(&why)).await;
+        let reason = problem.as_deref().unwrap_or("the replay was stopped");
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, task.sink.abort(reason)).await;
     }
 }

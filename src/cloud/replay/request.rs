@@ -1,9 +1,10 @@
 //! Validates a replay request and turns it into a [`ReplayPlan`]. [pure]
 
-use crate::stream::Filter;
+use crate::stream::{Filter, FilterError};
 use crate::topics::EntryId;
 pub use tidegate_api::replays::ReplayRequest;
 use tidegate_common::event::Timestamp;
+use tidegate_common::event::time::TimeError;
 use tidegate_pulsar::names;
 
 /// Default replay rate in events per second, chosen to be small compared with live traffic on a broker.
@@ -54,132 +55,174 @@ impl ReplayPlan {
     }
 }
 
-/// Validates the request against the configured `lanes`. The error is a message for the client.
-pub fn plan(request: &ReplayRequest, tenant: &str, lanes: &[&str]) -> Result<ReplayPlan, String> {
-    let topic = source(request, tenant, lanes)?;
-    // An unset variable in a script must not start a replay of the whole topic.
-    let fields = [
-        ("from", &request.from),
-        ("to", &request.to),
-        ("gateway", &request.gateway),
-        ("device", &request.device),
-        ("type", &request.ty),
-    ];
-    if let Some((name, _)) = fields.iter().find(|(_, value)| value.as_deref() == Some("")) {
-        return Err(format!("`{name}` is empty; give a value, or omit it"));
-    }
-    let own = |text: &Option<String>| text.as_deref().map(Into::into);
-    let mut filter = Filter {
-        gateway: own(&request.gateway),
-        device: own(&request.device),
-        ty: own(&request.ty),
-        ..Filter::default()
-    };
-    for (path, value) in &request.conditions {
-        filter.require(path, value).map_err(|e| e.to_string())?;
-    }
+#[derive(Debug, thiserror::Error)]
+pub enum PlanError {
+    #[error("specify either a lane or a topic to replay, not both")]
+    LaneAndTopic,
+    #[error("lane {lane:?} does not exist; use one of: {}", lanes.join(", "))]
+    UnknownLane { lane: String, lanes: Vec<String> },
+    #[error("the lane to replay is missing; use one of: {}", lanes.join(", "))]
+    MissingLane { lanes: Vec<String> },
+    #[error("the request names no lane, topic, range, filter or target; to count all events of {topic}, name it")]
+    EmptyRequest { topic: String },
+    #[error("`{field}` is empty; give a value, or omit it")]
+    EmptyField { field: &'static str },
+    #[error(transparent)]
+    Filter(#[from] FilterError),
+    #[error("the replay rate {0} is out of range; use 1 to {RATE_MAX} events per second")]
+    Rate(u32),
+    #[error("{0}, or use an entry ID such as 1042:17")]
+    Bound(#[from] TimeError),
+    #[error("the time range is empty: `from` must be earlier than `to`")]
+    EmptyRange,
+    #[error("{name:?} is not a valid topic name; use persistent://tenant/namespace/name")]
+    TopicName { name: String },
+    #[error("the topic {name:?} is outside this cloud's tenant {tenant:?}; use persistent://{tenant}/namespace/name")]
+    OtherTenant { name: String, tenant: String },
+    #[error("cannot replay {topic}, because its namespace holds the fleet's secrets; replay a lane instead")]
+    SecretSource { topic: String },
+    #[error(
+        "cannot replay into Tidegate's own topic {topic}, where events would count as duplicates or corrupt state; use \
+         another namespace, such as persistent://{tenant}/replays/name"
+    )]
+    ReservedTarget { topic: String, tenant: String },
+    #[error("a topic cannot be copied into itself")]
+    TargetIsSource,
+}
+
+/// Validates `request` for a cloud with this `tenant` and these `lanes`.
+pub fn plan(request: &ReplayRequest, tenant: &str, lanes: &[String]) -> Result<ReplayPlan, PlanError> {
+    let topic = source_topic(request, tenant, lanes)?;
+    reject_empty_fields(request)?;
+    let filter = build_filter(request)?;
     let rate = request.rate.unwrap_or(DEFAULT_RATE);
     if !(1..=RATE_MAX).contains(&rate) {
-        return Err(format!("the replay rate {rate} is out of range; use 1 to {RATE_MAX} events per second"));
+        return Err(PlanError::Rate(rate));
     }
-    let (from, to) = (parse_bound(request.from.as_deref())?, parse_bound(request.to.as_deref())?);
-    if let (RangeBound::Time(from), RangeBound::Time(to)) = (from, to)
-        && from >= to
+    let from = parse_bound(request.from.as_deref())?;
+    let to = parse_bound(request.to.as_deref())?;
+    if let (RangeBound::Time(from_ms), RangeBound::Time(to_ms)) = (from, to)
+        && from_ms >= to_ms
     {
-        return Err("the time range is empty: `from` must be earlier than `to`".to_owned());
+        return Err(PlanError::EmptyRange);
     }
     let target = match request.target.as_deref() {
         None | Some("count") => Target::Count,
         Some("download") => Target::Download,
         Some(name) => Target::Topic(validate_target(name, tenant, &topic)?),
     };
-    let is_whole = (from, to) == (RangeBound::Open, RangeBound::Open) && filter == Filter::default();
-    if is_whole && request.lane.is_none() && request.topic.is_none() && request.target.is_none() {
-        return Err(format!(
-            "the request names no lane, topic, range, filter or target; to count all events of {topic}, name it"
-        ));
+    let selects_all = from == RangeBound::Open && to == RangeBound::Open && filter == Filter::default();
+    if selects_all && request.lane.is_none() && request.topic.is_none() && request.target.is_none() {
+        return Err(PlanError::EmptyRequest { topic });
     }
     Ok(ReplayPlan { topic, partition: request.partition, from, to, filter, target, rate })
 }
 
-fn source(request: &ReplayRequest, tenant: &str, lanes: &[&str]) -> Result<String, String> {
-    let known = || lanes.join(", ");
-    match (&request.lane, &request.topic) {
-        (Some(_), Some(_)) => Err("specify either a lane or a topic to replay, not both".to_owned()),
-        (None, Some(topic)) if topic.contains('/') => replayable_topic(topic, tenant),
-        (Some(lane), None) | (None, Some(lane)) => match lanes.contains(&lane.as_str()) {
-            true => Ok(names::lane_topic(tenant, lane)),
-            false => Err(format!("lane {lane:?} does not exist; use one of: {}", known())),
-        },
+fn source_topic(request: &ReplayRequest, tenant: &str, lanes: &[String]) -> Result<String, PlanError> {
+    let lane = match (&request.lane, &request.topic) {
+        (Some(_), Some(_)) => return Err(PlanError::LaneAndTopic),
+        (None, Some(topic)) if topic.contains('/') => return replayable_topic(topic, tenant),
+        // A topic without a namespace is taken for a lane.
+        (Some(lane), None) | (None, Some(lane)) => lane,
         (None, None) => match lanes {
-            [lane] => Ok(names::lane_topic(tenant, lane)),
-            _ => Err(format!("the lane to replay is missing; use one of: {}", known())),
+            [only_lane] => only_lane,
+            _ => return Err(PlanError::MissingLane { lanes: lanes.to_vec() }),
         },
+    };
+    if !lanes.contains(lane) {
+        return Err(PlanError::UnknownLane { lane: lane.clone(), lanes: lanes.to_vec() });
     }
+    Ok(names::lane_topic(tenant, lane))
 }
 
-fn parse_bound(text: Option<&str>) -> Result<RangeBound, String> {
-    let Some(text) = text else { return Ok(RangeBound::Open) };
-    let place = || {
-        let (ledger, entry) = text.split_once(':')?;
-        Some(EntryId { ledger: ledger.parse().ok()?, entry: entry.parse().ok()? })
-    };
-    if let Some(place) = place() {
-        return Ok(RangeBound::Position(place));
+/// An unset variable in a script must not start a replay of the whole topic.
+fn reject_empty_fields(request: &ReplayRequest) -> Result<(), PlanError> {
+    for (field, value) in [
+        ("from", &request.from),
+        ("to", &request.to),
+        ("gateway", &request.gateway),
+        ("device", &request.device),
+        ("type", &request.ty),
+    ] {
+        if value.as_deref() == Some("") {
+            return Err(PlanError::EmptyField { field });
+        }
     }
-    let time = Timestamp::parse(text).map_err(|e| format!("{e}, or use an entry ID such as 1042:17"))?;
-    Ok(RangeBound::Time(time.unix_ms()))
+    Ok(())
+}
+
+fn build_filter(request: &ReplayRequest) -> Result<Filter, FilterError> {
+    let mut filter = Filter {
+        gateway: request.gateway.as_deref().map(Box::from),
+        device: request.device.as_deref().map(Box::from),
+        ty: request.ty.as_deref().map(Box::from),
+        ..Filter::default()
+    };
+    for (path, value) in &request.conditions {
+        filter.require(path, value)?;
+    }
+    Ok(filter)
+}
+
+fn parse_bound(text: Option<&str>) -> Result<RangeBound, PlanError> {
+    let Some(text) = text else { return Ok(RangeBound::Open) };
+    if let Some(position) = parse_entry_id(text) {
+        return Ok(RangeBound::Position(position));
+    }
+    Ok(RangeBound::Time(Timestamp::parse(text)?.unix_ms()))
+}
+
+fn parse_entry_id(text: &str) -> Option<EntryId> {
+    let (ledger, entry) = text.split_once(':')?;
+    Some(EntryId { ledger: ledger.parse().ok()?, entry: entry.parse().ok()? })
 }
 
 /// Normalizes a topic name to `persistent://tenant/namespace/topic`. The scheme is optional in the input.
 ///
 /// Fails for a topic of another tenant. The cloud's role may be a superuser, but its operators run only this fleet.
-fn qualify_topic(name: &str, tenant: &str) -> Result<String, String> {
-    let short = name.strip_prefix("persistent://").unwrap_or(name);
-    let is_part = |part: &str| !part.is_empty() && part.chars().all(|c| !c.is_whitespace() && !c.is_control());
-    if short.split('/').count() != 3 || !short.split('/').all(is_part) || short.contains("://") {
-        return Err(format!("{name:?} is not a valid topic name; use persistent://tenant/namespace/name"));
+fn qualify_topic(name: &str, tenant: &str) -> Result<String, PlanError> {
+    let path = name.strip_prefix("persistent://").unwrap_or(name);
+    let parts: Vec<&str> = path.split('/').collect();
+    let is_valid_part = |part: &&str| !part.is_empty() && part.chars().all(|c| !c.is_whitespace() && !c.is_control());
+    if parts.len() != 3 || !parts.iter().all(is_valid_part) {
+        return Err(PlanError::TopicName { name: name.to_owned() });
     }
-    if short.split('/').next() != Some(tenant) {
-        return Err(format!(
-            "the topic {name:?} is outside this cloud's tenant {tenant:?}; use persistent://{tenant}/namespace/name"
-        ));
+    if parts[0] != tenant {
+        return Err(PlanError::OtherTenant { name: name.to_owned(), tenant: tenant.to_owned() });
     }
-    Ok(format!("persistent://{short}"))
+    Ok(format!("persistent://{path}"))
 }
 
-/// Returns whether `topic` holds secrets or control state.
-fn is_control_topic(topic: &str) -> bool {
-    let is_control = |of| [names::REPORTS, names::ROLLOUTS].contains(&of) || names::Shard::of_namespace(of).is_some();
-    topic.rsplit('/').nth(1).is_some_and(is_control)
+/// Returns the namespace of a name that [`qualify_topic`] has returned.
+fn namespace_of(topic: &str) -> &str {
+    topic.rsplit('/').nth(1).unwrap_or_default()
 }
 
-fn replayable_topic(name: &str, tenant: &str) -> Result<String, String> {
-    match qualify_topic(name, tenant)? {
-        topic if is_control_topic(&topic) => Err(format!(
-            "cannot replay {topic}, because its namespace holds the fleet's secrets; replay a lane instead"
-        )),
-        topic => Ok(topic),
+/// Returns whether the topics in `namespace` hold secrets or control state.
+fn is_control_namespace(namespace: &str) -> bool {
+    [names::REPORTS, names::ROLLOUTS].contains(&namespace) || names::Shard::of_namespace(namespace).is_some()
+}
+
+fn replayable_topic(name: &str, tenant: &str) -> Result<String, PlanError> {
+    let topic = qualify_topic(name, tenant)?;
+    if is_control_namespace(namespace_of(&topic)) {
+        return Err(PlanError::SecretSource { topic });
     }
+    Ok(topic)
 }
 
 /// Validates the target topic, which must be outside Tidegate's own namespaces.
 ///
 /// Events copied into a lane would show up as duplicates in the audit and reach the lane's other consumers twice. The
 /// other namespaces hold the control state of the gateways and the cloud.
-fn validate_target(name: &str, tenant: &str, source: &str) -> Result<String, String> {
+fn validate_target(name: &str, tenant: &str, source: &str) -> Result<String, PlanError> {
     let topic = qualify_topic(name, tenant)?;
-    let ours = [names::TELEMETRY, names::MODELS, names::CLOUD];
-    if is_control_topic(&topic)
-        || ours.iter().any(|namespace| topic.starts_with(&format!("persistent://{tenant}/{namespace}/")))
-    {
-        return Err(format!(
-            "cannot replay into Tidegate's own topic {topic}, where events would count as duplicates or corrupt \
-             state; use another namespace, such as persistent://{tenant}/replays/name"
-        ));
+    let namespace = namespace_of(&topic);
+    if is_control_namespace(namespace) || [names::TELEMETRY, names::MODELS, names::CLOUD].contains(&namespace) {
+        return Err(PlanError::ReservedTarget { topic, tenant: tenant.to_owned() });
     }
     if topic == source {
-        return Err("a topic cannot be copied into itself".to_owned());
+        return Err(PlanError::TargetIsSource);
     }
     Ok(topic)
 }
@@ -188,14 +231,15 @@ fn validate_target(name: &str, tenant: &str, source: &str) -> Result<String, Str
 mod tests {
     use super::*;
 
-    fn plan(json: &str) -> Result<ReplayPlan, String> {
-        super::plan(&serde_json::from_str(json).map_err(|e| e.to_string())?, "t", &["alarms", "telemetry"])
+    fn plan(json: &str) -> Result<ReplayPlan, Box<dyn std::error::Error>> {
+        Ok(super::plan(&serde_json::from_str(json)?, "t", &["alarms".into(), "telemetry".into()])?)
     }
 
     #[test]
     fn replay_request_parses_source_filter_and_target() {
         let made = plan(
-            r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"7:9","gateway":"a","where":{"$.x":"1"},"target":"download"}"#,
+            r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"7:9",
+                "gateway":"a","where":{"$.x":"1"},"target":"download"}"#,
         )
         .unwrap();
         assert_eq!((made.topic.as_str(), made.lane()), ("persistent://t/telemetry/alarms", "alarms"));
@@ -233,7 +277,7 @@ mod tests {
             (r#"{"lane":"alarms","device":""}"#, "`device` is empty"),
             (r#"{"line":"alarms"}"#, "unknown field"),
         ] {
-            let error = plan(json).unwrap_err();
+            let error = plan(json).unwrap_err().to_string();
             assert!(error.contains(part), "{json}: {error}");
         }
     }

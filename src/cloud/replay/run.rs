@@ -1,8 +1,8 @@
 //! Runs one replay: reads each partition in order, at a limited rate, up to the end of the requested range.
 //!
-//! A time range costs a read of the whole partition, and each entry is filtered by its own publish time. Those times come
-//! from the producers' clocks, so they are in no order. The search by time of Pulsar 4.0.7 and of the embedded broker
-//! assumes an order: one gateway whose clock is behind makes it skip the entries of all others.
+//! A time range costs a read of the whole partition, and each entry is filtered by its own publish time. Those times
+//! come from the producers' clocks, so they are in no order. The search by time of Pulsar 4.0.7 and of the embedded
+//! broker assumes an order: one gateway whose clock is behind makes it skip the entries of all others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,8 +40,10 @@ pub enum ReplayError {
     Target(TopicError),
     #[error("the client closed the connection before the replay finished")]
     ClientClosed,
-    #[error("{0}")]
-    InvalidRequest(String),
+    #[error("an entry ID is only meaningful within one partition; specify the partition")]
+    PartitionMissing,
+    #[error("topic {topic} has no partition {index}: its partition count is {partitions}")]
+    UnknownPartition { topic: String, index: u32, partitions: u32 },
 }
 
 /// Task that reads the range planned in `job` and writes the matching events to `sink`.
@@ -55,14 +57,22 @@ pub struct ReplayTask {
 
 /// Read position within one partition, kept across reconnects.
 #[derive(Default)]
-struct PartitionProgress {
+struct PartitionCursor {
+    /// The last entry that was handled.
     last: Option<EntryId>,
     /// Last entry of the partition when it was first opened. Later entries are not replayed.
     end: Option<EntryId>,
-    is_open: bool,
+    was_opened: bool,
     /// Progress at the last flush, restored if writing to the target fails.
     flushed: Progress,
     joiner: ChunkJoiner,
+}
+
+/// The reason why reading over one connection has ended without an error.
+enum SessionEnd {
+    Finished,
+    /// The replay was paused, and has now been resumed. It continues on a new connection.
+    Resumed,
 }
 
 impl ReplayTask {
@@ -75,34 +85,32 @@ impl ReplayTask {
             matches!(plan.from, RangeBound::Position(_)) || matches!(plan.to, RangeBound::Position(_));
         let indexes = match (plan.partition, partitions) {
             (None, 0) => return self.replay_partition(plan.topic.clone()).await,
-            (None, _) if has_entry_bound => {
-                return Err(ReplayError::InvalidRequest(
-                    "an entry ID is only meaningful within one partition; specify the partition".to_owned(),
-                ));
-            }
+            (None, _) if has_entry_bound => return Err(ReplayError::PartitionMissing),
             (None, _) => 0..partitions,
             (Some(index), _) if index < partitions => index..index + 1,
             (Some(index), _) => {
-                return Err(ReplayError::InvalidRequest(format!(
-                    "topic {} has no partition {index}: its partition count is {partitions}",
-                    plan.topic
-                )));
+                return Err(ReplayError::UnknownPartition { topic: plan.topic.clone(), index, partitions });
             }
         };
         for index in indexes {
-            job.update_progress(|progress| (progress.partition, progress.at) = (Some(index), None));
+            job.update_progress(|progress| {
+                progress.partition = Some(index);
+                progress.at = None;
+            });
             self.replay_partition(names::partition(&plan.topic, index)).await?;
         }
         Ok(())
     }
 
     async fn replay_partition(&mut self, topic: String) -> Result<(), ReplayError> {
-        let mut at = PartitionProgress { flushed: self.job.progress().clone(), ..PartitionProgress::default() };
-        let (mut backoff, mut tries, mut furthest) = (Backoff::default(), 0, None);
+        let mut cursor = PartitionCursor { flushed: self.job.progress().clone(), ..PartitionCursor::default() };
+        let mut backoff = Backoff::default();
+        let mut tries = 0;
+        let mut furthest = None;
         loop {
-            let error = match self.run_session(&topic, &mut at).await {
-                Ok(true) => return Ok(()),
-                Ok(false) => {
+            let error = match self.run_session(&topic, &mut cursor).await {
+                Ok(SessionEnd::Finished) => return Ok(()),
+                Ok(SessionEnd::Resumed) => {
                     backoff.reset();
                     continue;
                 }
@@ -110,41 +118,41 @@ impl ReplayTask {
                 Err(ReplayError::Target(e)) if tries < RETRIES_MAX && self.sink.is_retryable(&e) => {
                     self.sink.reopen();
                     // Events after the last flush may not have been stored, so write them again.
-                    at.last = at.flushed.at;
-                    self.job.update_progress(|progress| *progress = at.flushed.clone());
+                    cursor.last = cursor.flushed.at;
+                    self.job.update_progress(|progress| *progress = cursor.flushed.clone());
                     e
                 }
                 Err(e) => return Err(e),
             };
-            tries = if at.last > furthest { 0 } else { tries + 1 };
-            furthest = furthest.max(at.last);
+            tries = if cursor.last > furthest { 0 } else { tries + 1 };
+            furthest = furthest.max(cursor.last);
             self.job.update_progress(|progress| progress.problem = Some(format!("{error}; retrying")));
             backoff.wait().await;
         }
     }
 
-    /// Replays a partition over one connection. Returns `true` if it is finished, or `false` if the replay was paused.
-    ///
-    /// Resuming requires a new connection.
-    async fn run_session(&mut self, topic: &str, at: &mut PartitionProgress) -> Result<bool, ReplayError> {
+    /// Replays a partition over one connection.
+    async fn run_session(&mut self, topic: &str, cursor: &mut PartitionCursor) -> Result<SessionEnd, ReplayError> {
         let job = self.job.clone();
         let plan = &job.plan;
         let after = match plan.from {
-            RangeBound::Position(entry_id) => at.last.max(Some(entry_id)),
-            _ => at.last,
+            RangeBound::Position(entry_id) => cursor.last.max(Some(entry_id)),
+            _ => cursor.last,
         };
-        let mut part = TopicRange::open(&self.cluster, topic, after.into()).await.map_err(ReplayError::Source)?;
-        if !std::mem::replace(&mut at.is_open, true) {
-            at.end = part.end;
+        let mut range = TopicRange::open(&self.cluster, topic, after.into()).await.map_err(ReplayError::Source)?;
+        if !cursor.was_opened {
+            cursor.was_opened = true;
+            cursor.end = range.end;
         }
         if let Some(senders) = self.senders.as_ref().filter(|senders| senders.is_joinable()) {
             senders.catch_up(Instant::now().into_std()).await.map_err(ReplayError::Source)?;
         }
         job.update_progress(|progress| progress.problem = None);
         let mut pace = RateLimiter::new(plan.rate);
-        let (mut flushed_at, mut since) = (Instant::now(), 0);
-        while at.last < at.end
-            && let Some((entry_id, entry)) = part.next().await.map_err(ReplayError::Source)?
+        let mut flushed_at = Instant::now();
+        let mut unflushed_events = 0;
+        while cursor.last < cursor.end
+            && let Some((entry_id, entry)) = range.next().await.map_err(ReplayError::Source)?
         {
             if Some(entry_id) <= after {
                 continue;
@@ -154,38 +162,39 @@ impl ReplayTask {
             }
             // A copy keeps the chunks, because the whole message is too large for a topic.
             let entry = match entry {
-                Ok(entry) if !matches!(self.sink, Sink::Topic(_)) => at.joiner.join(entry_id, entry).map(Ok),
+                Ok(entry) if !matches!(self.sink, Sink::Topic(_)) => cursor.joiner.join(entry_id, entry).map(Ok),
                 other => Some(other),
             };
-            at.joiner.forget_through(entry_id);
+            cursor.joiner.forget_through(entry_id);
             let count = match entry {
-                Some(entry) => self.handle_entry(plan, (topic, entry_id), entry).await?,
+                Some(entry) => self.handle_entry(plan, topic, entry_id, entry).await?,
                 None => 0,
             };
-            at.last = Some(entry_id);
-            since += count;
-            if since >= FLUSH_EVENTS || flushed_at.elapsed() > FLUSH_INTERVAL {
-                self.flush(at).await?;
-                (flushed_at, since) = (Instant::now(), 0);
+            cursor.last = Some(entry_id);
+            unflushed_events += count;
+            if unflushed_events >= FLUSH_EVENTS || flushed_at.elapsed() > FLUSH_INTERVAL {
+                self.flush(cursor).await?;
+                flushed_at = Instant::now();
+                unflushed_events = 0;
             }
             pace.throttle(count).await;
             if job.is_paused() {
-                self.flush(at).await?;
-                drop(part);
+                self.flush(cursor).await?;
+                drop(range);
                 job.wait_until_resumed().await;
-                return Ok(false);
+                return Ok(SessionEnd::Resumed);
             }
         }
         self.sink.flush().await?;
-        job.update_progress(|progress| progress.at = at.last.or(progress.at));
-        Ok(true)
+        job.update_progress(|progress| progress.at = cursor.last.or(progress.at));
+        Ok(SessionEnd::Finished)
     }
 
-    async fn flush(&mut self, at: &mut PartitionProgress) -> Result<(), ReplayError> {
+    async fn flush(&mut self, cursor: &mut PartitionCursor) -> Result<(), ReplayError> {
         self.sink.flush().await?;
         self.job.update_progress(|progress| {
-            progress.at = at.last;
-            at.flushed = progress.clone();
+            progress.at = cursor.last;
+            cursor.flushed = progress.clone();
         });
         Ok(())
     }
@@ -194,36 +203,35 @@ impl ReplayTask {
     async fn handle_entry(
         &mut self,
         plan: &ReplayPlan,
-        (partition, position): (&str, EntryId),
+        partition: &str,
+        position: EntryId,
         entry: Result<Payload, EntryError>,
     ) -> Result<u64, ReplayError> {
-        if let Ok(entry) = &entry {
-            let at = published_ms(entry);
-            let is_early = matches!(plan.from, RangeBound::Time(from) if at < from);
-            if is_early || matches!(plan.to, RangeBound::Time(to) if at >= to) {
-                // A skipped entry does not count against the rate limit.
-                return Ok(0);
-            }
+        if entry.as_ref().is_ok_and(|entry| !is_in_time_range(plan, entry)) {
+            // A skipped entry does not count against the rate limit.
+            return Ok(0);
         }
-        let (proof, messages) =
-            match entry.and_then(|entry| Ok((Proof::of(position, &entry), unpack::messages(entry)?))) {
-                Ok(unpacked) => unpacked,
-                Err(error) => {
-                    tracing::warn!(topic = plan.topic, %error, "replay skipped an unreadable entry");
-                    self.job.update_progress(|progress| progress.unreadable += 1);
-                    return Ok(1);
-                }
-            };
+        let (proof, messages) = match unpack_with_proof(position, entry) {
+            Ok(unpacked) => unpacked,
+            Err(error) => {
+                tracing::warn!(topic = plan.topic, %error, "replay skipped an unreadable entry");
+                self.job.update_progress(|progress| progress.unreadable += 1);
+                return Ok(1);
+            }
+        };
         let count = messages.len() as u64;
         if self.senders.as_ref().is_some_and(|senders| senders.check(partition, &proof, messages.iter()).is_err()) {
             self.job.update_progress(|progress| progress.forged += count);
             return Ok(count);
         }
-        let (mut matched, mut bytes, mut line) = (0, 0, Vec::new());
+        let mut matched = 0;
+        let mut bytes = 0;
+        let mut line = Vec::new();
         for message in messages {
             line.clear();
             if encode_and_match(&mut line, plan, &message) {
-                (matched, bytes) = (matched + 1, bytes + message.data.len() as u64);
+                matched += 1;
+                bytes += message.data.len() as u64;
                 self.sink.write(&line, message).await?;
             }
         }
@@ -251,8 +259,21 @@ fn encode_and_match(line: &mut Vec<u8>, plan: &ReplayPlan, message: &Payload) ->
     })
 }
 
-fn published_ms(entry: &Payload) -> i64 {
-    i64::try_from(entry.metadata.publish_time).unwrap_or(i64::MAX)
+fn is_in_time_range(plan: &ReplayPlan, entry: &Payload) -> bool {
+    let published_ms = i64::try_from(entry.metadata.publish_time).unwrap_or(i64::MAX);
+    let is_early = matches!(plan.from, RangeBound::Time(from_ms) if published_ms < from_ms);
+    let is_late = matches!(plan.to, RangeBound::Time(to_ms) if published_ms >= to_ms);
+    !is_early && !is_late
+}
+
+/// Returns the proof of an entry's sender, and its messages.
+fn unpack_with_proof(
+    position: EntryId,
+    entry: Result<Payload, EntryError>,
+) -> Result<(Proof, Vec<Payload>), EntryError> {
+    let entry = entry?;
+    let proof = Proof::of(position, &entry);
+    Ok((proof, unpack::messages(entry)?))
 }
 
 /// Limits the average read rate. After a slow period, catches up on at most one second's worth of events.
@@ -277,7 +298,7 @@ impl RateLimiter {
 mod tests {
     use pulsar::message::proto::MessageMetadata;
 
-    use super::super::request::ReplayRequest;
+    use super::super::request::{self, ReplayRequest};
     use super::*;
 
     #[test]
@@ -285,19 +306,17 @@ mod tests {
         let metadata = MessageMetadata { partition_key: Some("dev-2".to_owned()), ..MessageMetadata::default() };
         let message = Payload { metadata, data: b"1".to_vec().into() };
         let is_wanted = |device: &str| {
-            let order = ReplayRequest { device: Some(device.to_owned()), ..ReplayRequest::default() };
-            encode_and_match(
-                &mut Vec::new(),
-                &crate::replay::request::plan(&order, "t", &["telemetry"]).unwrap(),
-                &message,
-            )
+            let request = ReplayRequest { device: Some(device.to_owned()), ..ReplayRequest::default() };
+            let plan = request::plan(&request, "t", &["telemetry".into()]).unwrap();
+            encode_and_match(&mut Vec::new(), &plan, &message)
         };
         assert!(is_wanted("dev-2") && !is_wanted("dev-1"));
     }
 
     #[tokio::test(start_paused = true)]
     async fn replay_rate_limit_holds_without_bursts_after_idle_time() {
-        let (mut pace, begun) = (RateLimiter::new(100), Instant::now());
+        let mut pace = RateLimiter::new(100);
+        let begun = Instant::now();
         for _ in 0..10 {
             pace.throttle(50).await;
         }
@@ -307,6 +326,6 @@ mod tests {
         for _ in 0..4 {
             pace.throttle(50).await;
         }
-        assert_eq!(begun.elapsed().as_millis(), 1000, "a minute of silence gives no minute of haste");
+        assert_eq!(begun.elapsed().as_millis(), 1000, "an idle minute allows a burst of only one second");
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pulsar::message::proto::{KeyValue, ProducerAccessMode};
+use pulsar::message::proto::{KeyValue, MessageMetadata, ProducerAccessMode};
 use tidegate_pulsar::wire::Payload;
 use tokio::sync::mpsc;
 
@@ -49,7 +49,7 @@ impl Sink {
                     self.flush().await?;
                 }
             }
-            Self::Topic(copier) => copier.copy(message).await?,
+            Self::Topic(copier) => copier.copy(message).await.map_err(ReplayError::Target)?,
         }
         Ok(())
     }
@@ -62,7 +62,7 @@ impl Sink {
             Self::Download { lines, out } => {
                 out.send(Ok(std::mem::take(lines).into())).await.map_err(|_| ReplayError::ClientClosed)
             }
-            Self::Topic(copier) => copier.flush().await,
+            Self::Topic(copier) => copier.flush().await.map_err(ReplayError::Target),
         }
     }
 
@@ -80,10 +80,10 @@ impl Sink {
     }
 
     /// Aborts a download with an error, so that the client cannot mistake it for a complete one.
-    pub async fn abort(self, why: &str) {
+    pub async fn abort(self, reason: &str) {
         if let Self::Download { out, .. } = self {
             // Sending fails only if the client is already gone.
-            let _ = out.send(Err(io::Error::other(why.to_owned()))).await;
+            let _ = out.send(Err(io::Error::other(reason.to_owned()))).await;
         }
     }
 }
@@ -94,56 +94,78 @@ pub struct Copier {
     cluster: Cluster,
     clock: Clock,
     topic: String,
-    replay: String,
+    replay_id: String,
     /// Partition count of the target topic, looked up on the first write.
     partitions: Option<u32>,
-    producers: BTreeMap<u32, (PipelinedWriter, Instant)>,
+    /// By the index of the partition.
+    producers: BTreeMap<u32, Producer>,
     /// Whether a producer was ever opened, which proves that the topic exists and is writable.
     has_opened: bool,
     /// Round-robin counter that spreads messages without a key over the partitions.
     round_robin: u32,
 }
 
+struct Producer {
+    writer: PipelinedWriter,
+    used_at: Instant,
+}
+
 impl Copier {
-    pub fn new(cluster: Cluster, clock: Clock, topic: String, replay: String) -> Self {
+    pub fn new(cluster: Cluster, clock: Clock, topic: String, replay_id: String) -> Self {
         let producers = BTreeMap::new();
-        Self { cluster, clock, topic, replay, partitions: None, producers, has_opened: false, round_robin: 0 }
+        Self { cluster, clock, topic, replay_id, partitions: None, producers, has_opened: false, round_robin: 0 }
     }
 
-    async fn copy(&mut self, mut message: Payload) -> Result<(), ReplayError> {
-        let partitions = match self.partitions {
-            Some(partitions) => partitions,
-            None => *self.partitions.insert(self.cluster.partitions(&self.topic).await.map_err(ReplayError::Target)?),
-        };
-        self.round_robin = self.round_robin.wrapping_add(1);
-        // All chunks of a message have the same UUID, and must go to the same partition.
-        let key = message.metadata.partition_key.as_ref().or(message.metadata.uuid.as_ref());
-        let hash = key.map_or(self.round_robin, |key| murmur::java(key.as_bytes()));
-        let index = hash.checked_rem(partitions).unwrap_or(0);
-        if self.producers.get(&index).is_some_and(|(_, used)| used.elapsed() > IDLE_MAX)
-            && let Some((mut old, _)) = self.producers.remove(&index)
-        {
-            old.wait_until_confirmed().await.map_err(ReplayError::Target)?;
-        }
-        if !self.producers.contains_key(&index) {
-            let topic = if partitions == 0 { self.topic.clone() } else { names::partition(&self.topic, index) };
-            let opened = PipelinedWriter::open(&self.cluster, &topic, ProducerAccessMode::Shared).await;
-            let producer = opened.map_err(ReplayError::Target)?;
-            self.producers.insert(index, (producer, Instant::now()));
-            self.has_opened = true;
-        }
-        let Some((producer, used)) = self.producers.get_mut(&index) else { return Ok(()) };
-        *used = Instant::now();
-        message.metadata.properties.retain(|property| property.key != names::REPLAY);
-        message.metadata.properties.push(KeyValue { key: names::REPLAY.to_owned(), value: self.replay.clone() });
-        let now = self.clock.unix_ms_or_zero();
-        producer.copy(now, &message.metadata, &message.data).await.map_err(ReplayError::Target)
+    async fn copy(&mut self, mut message: Payload) -> Result<(), TopicError> {
+        let partitions = self.partition_count().await?;
+        let index = self.choose_partition(&message.metadata, partitions);
+        let mut writer = self.take_writer(index, partitions).await?;
+
+        let properties = &mut message.metadata.properties;
+        properties.retain(|property| property.key != names::REPLAY);
+        properties.push(KeyValue { key: names::REPLAY.to_owned(), value: self.replay_id.clone() });
+        let used_at = Instant::now();
+        writer.copy(self.clock.unix_ms_or_zero(), &message.metadata, &message.data).await?;
+        self.producers.insert(index, Producer { writer, used_at });
+        Ok(())
     }
 
-    async fn flush(&mut self) -> Result<(), ReplayError> {
-        for (producer, _) in self.producers.values_mut() {
-            producer.wait_until_confirmed().await.map_err(ReplayError::Target)?;
+    async fn flush(&mut self) -> Result<(), TopicError> {
+        for producer in self.producers.values_mut() {
+            producer.writer.wait_until_confirmed().await?;
         }
         Ok(())
+    }
+
+    /// Returns 0 if the topic is not partitioned.
+    async fn partition_count(&mut self) -> Result<u32, TopicError> {
+        if let Some(partitions) = self.partitions {
+            return Ok(partitions);
+        }
+        let partitions = self.cluster.partitions(&self.topic).await?;
+        self.partitions = Some(partitions);
+        Ok(partitions)
+    }
+
+    fn choose_partition(&mut self, metadata: &MessageMetadata, partitions: u32) -> u32 {
+        self.round_robin = self.round_robin.wrapping_add(1);
+        // All chunks of a message have the same UUID, and must go to the same partition.
+        let key = metadata.partition_key.as_ref().or(metadata.uuid.as_ref());
+        let hash = key.map_or(self.round_robin, |key| murmur::java(key.as_bytes()));
+        hash.checked_rem(partitions).unwrap_or(0)
+    }
+
+    /// Takes the writer of a partition out of `producers`. Opens a new one if there is none, or it was idle too long.
+    async fn take_writer(&mut self, index: u32, partitions: u32) -> Result<PipelinedWriter, TopicError> {
+        if let Some(Producer { mut writer, used_at }) = self.producers.remove(&index) {
+            if used_at.elapsed() <= IDLE_MAX {
+                return Ok(writer);
+            }
+            writer.wait_until_confirmed().await?;
+        }
+        let topic = if partitions == 0 { self.topic.clone() } else { names::partition(&self.topic, index) };
+        let writer = PipelinedWriter::open(&self.cluster, &topic, ProducerAccessMode::Shared).await?;
+        self.has_opened = true;
+        Ok(writer)
     }
 }

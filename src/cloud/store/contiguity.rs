@@ -156,7 +156,10 @@ mod tests {
 
         /// Only stored entries are acknowledged, wherever the broker resumes.
         #[test]
-        fn cloud_never_acknowledges_unstored_entries_that_pulsar_skipped(log in log(), steps in prop::collection::vec(step(), 0..40)) {
+        fn cloud_never_acknowledges_unstored_entries_that_pulsar_skipped(
+            log in log(),
+            steps in prop::collection::vec(step(), 0..40),
+        ) {
             let stored = vec![false; log.len()];
             let joint = ContiguityTracker::new(None);
             let mut world = World { log, joint, taken: Vec::new(), last: 0, stored };

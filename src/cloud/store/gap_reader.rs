@@ -23,9 +23,10 @@ pub struct GapReader {
 
 impl GapReader {
     pub async fn open(pulsar: &cloud::Pulsar, topic: &str, range: Range<EntryId>) -> Result<Self, TopicError> {
-        let part = match range.is_empty() {
-            true => None,
-            false => Some(TopicRange::open(&Cluster::of(pulsar)?, topic, Start::At(range.start)).await?),
+        let part = if range.is_empty() {
+            None
+        } else {
+            Some(TopicRange::open(&Cluster::of(pulsar)?, topic, Start::At(range.start)).await?)
         };
         Ok(Self { part, range })
     }

@@ -19,7 +19,7 @@ use super::checkpoint::Position;
 use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{LaneWriter, MessageChunk};
 use super::observer::Observers;
-use super::partition_consumer::{self, Purpose};
+use super::partition_consumer::{self, Purpose, consume_partition};
 use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
 use crate::topics::{Cluster, TopicError};
 use tidegate_common::sys::backoff::Backoff;
@@ -92,7 +92,8 @@ enum LaneExit {
 
 /// Consumes a lane's Pulsar topic and writes its events to the sink until shutdown, restarting after failures.
 pub async fn run(mut setup: LaneSetup) -> Result<(), std::convert::Infallible> {
-    let (mut backoff, mut overtaken) = (Backoff::default(), None::<Instant>);
+    let mut backoff = Backoff::default();
+    let mut overtaken = None::<Instant>;
     let stopping = setup.consume.stopping.clone();
     while !stopping.is_cancelled() {
         let started = Instant::now();
@@ -143,8 +144,10 @@ async fn run_session(setup: &LaneSetup) -> Result<LaneExit, LaneError> {
     let (chunks, from_consumers) = mpsc::channel(CHUNKS);
     let (opened, is_open) = oneshot::channel();
     let (ended, mut has_ended) = oneshot::channel();
-    let (own, runtime) = (setup.clone(), Handle::current());
-    let thread = tasks::thread("store", move || _ = ended.send(store(&own, opened, from_consumers, &runtime)))?;
+    let thread_setup = setup.clone();
+    let runtime = Handle::current();
+    let thread =
+        tasks::thread("store", move || _ = ended.send(store(&thread_setup, opened, from_consumers, &runtime)))?;
     if let Ok(through) = is_open.await {
         setup.consume.monitor.clear_problem(&opening(&setup.sink));
         let store_failed = CancellationToken::new();
@@ -203,7 +206,8 @@ fn store(
     runtime: &Handle,
 ) -> Result<LaneExit, LaneError> {
     let partition_consumer::LaneContext { monitor, .. } = &setup.consume;
-    let (mut opened, mut conflicts) = (Some(opened), 0);
+    let mut opened = Some(opened);
+    let mut conflicts = 0;
     while let Some(writer) = open_writer(setup, runtime).map_err(LaneError::Opening)? {
         if let Some(opened) = opened.take() {
             let _ = opened.send(writer.through().clone());
@@ -231,12 +235,13 @@ fn store(
 /// Opens the sink and creates the lane's writer. Returns `None` if another process has locked the lane.
 fn open_writer(setup: &LaneSetup, runtime: &Handle) -> Result<Option<LaneWriter>, SinkError> {
     let LaneSetup { consume, sink, lock, clock, observers } = setup;
-    let (monitor, metrics) = (consume.monitor.clone(), consume.metrics.clone());
-    let opened = sinks::open((sink, lock), &consume.pulsar, monitor.lane(), clock, runtime, &consume.stopping)?;
+    let monitor = consume.monitor.clone();
+    let metrics = consume.metrics.clone();
+    let opened = sinks::open(sink, lock, &consume.pulsar, monitor.lane(), clock, runtime, &consume.stopping)?;
     monitor.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
     match opened {
         OpenOutcome::Owned(lane, account) => {
-            Ok(Some(LaneWriter::new((lane, account), sinks::commit_after(sink), monitor, metrics, observers.clone())))
+            Ok(Some(LaneWriter::new(lane, account, sinks::commit_after(sink), monitor, metrics, observers.clone())))
         }
         OpenOutcome::OwnedByOther(account) => {
             let missing = monitor.update_streams(account.audit.summaries(), account.without_stream);
@@ -257,7 +262,8 @@ pub async fn run_consumers(
     let mut running = FuturesUnordered::new();
     let mut known = 0;
     let mut backoff = Backoff::default();
-    let (stopping, store_failed) = (lane.stopping.clone(), lane.writer_failed.clone());
+    let stopping = lane.stopping.clone();
+    let store_failed = lane.writer_failed.clone();
     let mut query = std::pin::pin!(partition_count_after(lane.clone(), Duration::ZERO));
     loop {
         tokio::select! {
@@ -278,7 +284,7 @@ pub async fn run_consumers(
                         let Some(chunks) = &chunks else { continue };
                         for index in known..partitions {
                             let through = through.get(&index).copied();
-                            running.push(partition_consumer::consume_partition(lane.clone(), index, through, chunks.clone()));
+                            running.push(consume_partition(lane.clone(), index, through, chunks.clone()));
                         }
                         known = known.max(partitions);
                         backoff.reset();
@@ -287,7 +293,7 @@ pub async fn run_consumers(
                     // Running consumers are not affected by a failed partition query.
                     Err(problem) => {
                         if known == 0 {
-                            lane.monitor.set_problem("topic", problem);
+                            lane.monitor.set_problem("topic", problem.to_string());
                         }
                         backoff.after_failure(random::bits())
                     }
@@ -301,18 +307,29 @@ pub async fn run_consumers(
     }
 }
 
-async fn partition_count_after(lane: partition_consumer::LaneContext, wait: Duration) -> Result<u32, String> {
+#[derive(Debug, thiserror::Error)]
+enum PartitionCountError {
+    #[error("topic {topic} does not exist or has no partitions; run `tidegate broker provision`")]
+    NoPartitions { topic: String },
+    #[error("cannot look up topic {topic}: {source}")]
+    Refused { topic: String, source: TopicError },
+    #[error("cannot connect to {service}: {source}")]
+    Unreachable { service: String, source: TopicError },
+}
+
+async fn partition_count_after(
+    lane: partition_consumer::LaneContext,
+    wait: Duration,
+) -> Result<u32, PartitionCountError> {
     tokio::time::sleep(wait).await;
-    let answer = async { Cluster::of(&lane.pulsar)?.partitions(&lane.topic).await };
+    let answer = async { Cluster::of(&lane.pulsar)?.partitions(&lane.topic).await }.await;
     // Subscribing to a missing topic could auto-create it without partitions, which would make provisioning fail.
-    match answer.await {
-        Ok(0) => {
-            Err(format!("topic {} does not exist or has no partitions; run `tidegate broker provision`", lane.topic))
-        }
+    match answer {
+        Ok(0) => Err(PartitionCountError::NoPartitions { topic: lane.topic.clone() }),
         Ok(partitions) => Ok(partitions),
-        Err(e @ TopicError::Link(LinkError::Refused { .. })) => {
-            Err(format!("cannot look up topic {}: {e}", lane.topic))
+        Err(source @ TopicError::Link(LinkError::Refused { .. })) => {
+            Err(PartitionCountError::Refused { topic: lane.topic.clone(), source })
         }
-        Err(e) => Err(format!("cannot connect to {}: {e}", lane.pulsar.service)),
+        Err(source) => Err(PartitionCountError::Unreachable { service: lane.pulsar.service.clone(), source }),
     }
 }

@@ -264,7 +264,8 @@ impl LaneMonitor {
     }
 
     pub fn count_forged(&self, Forgery { gateway, reason }: Forgery, events: u64) {
-        let (forged, mut key) = (&mut self.lock().forged, (gateway, reason));
+        let forged = &mut self.lock().forged;
+        let mut key = (gateway, reason);
         if forged.len() >= FORGED_NAMES_MAX && !forged.contains_key(&key) {
             key.0.clear();
         }
@@ -298,7 +299,8 @@ impl LaneMonitor {
     /// Applies the queued reports to `audit`: all of them, or with a shared sink those of the claimed partitions.
     /// Returns `true` if that changed it.
     pub fn apply_reports(&self, audit: &mut LaneAudit, is_shared: bool) -> bool {
-        let (reports, mut is_changed) = (self.lock().reports.take(), false);
+        let reports = self.lock().reports.take();
+        let mut is_changed = false;
         for (gateway, progress) in reports {
             let mut inner = self.lock();
             if is_shared && !inner.stores_stream(audit, &gateway, &progress.lane) {
@@ -341,7 +343,9 @@ impl LaneMonitor {
     /// Forgets the audit counters before a checkpoint is loaded, because a restored one may lack streams.
     pub fn clear_streams(&self) {
         let mut inner = self.lock();
-        (inner.streams, inner.missing, inner.is_read) = (BTreeMap::new(), 0, false);
+        inner.streams = BTreeMap::new();
+        inner.missing = 0;
+        inner.is_read = false;
     }
 
     /// Updates the audit counters that the API serves after a commit, and returns the lane's total number of missing
@@ -374,17 +378,16 @@ impl LaneMonitor {
             inner.problems.retain(|part, _| !is_blocking(part));
         }
         drop(inner);
-        let (lane, sink) = (&*self.name, &*self.sink);
-        match (was_elsewhere, is_elsewhere) {
-            (false, true) => tracing::info!(
+        let lane = &*self.name;
+        let sink = &*self.sink;
+        if is_elsewhere && !was_elsewhere {
+            tracing::info!(
                 lane,
                 sink,
                 "another process is writing this lane's events to the sink; this process is on standby"
-            ),
-            (true, false) => {
-                tracing::info!(lane, sink, "this process is no longer on standby and now writes events to the sink")
-            }
-            _ => {}
+            );
+        } else if was_elsewhere && !is_elsewhere {
+            tracing::info!(lane, sink, "this process is no longer on standby and now writes events to the sink");
         }
     }
 

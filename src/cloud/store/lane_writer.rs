@@ -114,7 +114,8 @@ struct PendingCommit {
 impl LaneWriter {
     /// Creates a writer that resumes from the sink's stored checkpoint.
     pub fn new(
-        (sink, checkpoint): (Box<dyn LaneSink>, Checkpoint),
+        sink: Box<dyn LaneSink>,
+        checkpoint: Checkpoint,
         commit_after: Duration,
         monitor: LaneMonitor,
         metrics: LaneMetrics,

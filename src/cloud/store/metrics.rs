@@ -44,7 +44,8 @@ tidegate_common::metrics! {
         pub forged: Counter = "cloud_forged", "Events not stored because they failed the check of their sender";
         /// Counts the Pulsar entries acknowledged after a commit. An entry is one message or one batch of messages.
         pub acknowledged: Counter = "cloud_acknowledged_entries", "Entries acknowledged to Pulsar";
-        pub commit_seconds: Histogram = "cloud_commit_seconds", "Duration of a commit to the sink", Histogram::new(COMMIT_SECONDS);
+        pub commit_seconds: Histogram = "cloud_commit_seconds", "Duration of a commit to the sink",
+            Histogram::new(COMMIT_SECONDS);
         pub files: Counter = "cloud_files", "Files completed";
         pub raw_bytes: Counter = "cloud_raw_bytes", "Bytes of NDJSON stored, before compression";
         pub compressed_bytes: Counter = "cloud_compressed_bytes", "Bytes written to the disk or the database";
@@ -82,7 +83,8 @@ mod tests {
 
     #[test]
     fn cloud_storing_metric_is_one_only_while_connected_and_not_on_standby() {
-        let (board, metrics) = (LaneMonitor::new("alarms", "files", Clock::set_to(0).0), Metrics::default());
+        let board = LaneMonitor::new("alarms", "files", Clock::set_to(0).0);
+        let metrics = Metrics::default();
         metrics.register(|r| r.register_collector(Box::new(StoringCollector([board.clone()].into()))));
         let shows = |value: u8| {
             let line = format!("tidegate_cloud_storing{{lane=\"alarms\",sink=\"files\"}} {value}\n");

@@ -136,9 +136,10 @@ impl<'a> Attributes<'a> {
     pub fn data(&self, payload: &'a Payload) -> Readable<'a> {
         // In Avro and in Pulsar's number schemas, a closing zero byte is part of the value.
         let is_encoded = schema_version(payload).is_some() && payload.data.ends_with(b"\0");
-        match is_encoded || payload.is_opaque() {
-            true => Data::Binary(&payload.data).into(),
-            false => Readable::new(self.content_type, &payload.data),
+        if is_encoded || payload.is_opaque() {
+            Data::Binary(&payload.data).into()
+        } else {
+            Readable::new(self.content_type, &payload.data)
         }
     }
 
@@ -164,7 +165,8 @@ impl<'a> Attributes<'a> {
                 optional(out, value);
             }
         }
-        let (notes, decode_error) = (pulsar_notes(payload), data.decode_error(self.decode_error));
+        let notes = pulsar_notes(payload);
+        let decode_error = data.decode_error(self.decode_error);
         if self.others > 0 || self.unusable_time.is_some() || !notes.is_empty() || decode_error.is_some() {
             self.write_extensions(out, payload, &notes, decode_error.as_deref());
         }
@@ -483,10 +485,15 @@ mod tests {
         }
 
         #[test]
-        fn file_sink_preserves_json_value_when_removing_whitespace(text in "\\PC{0,20}", n in any::<i64>(), f in any::<f64>()) {
+        fn file_sink_preserves_json_value_when_removing_whitespace(
+            text in "\\PC{0,20}",
+            n in any::<i64>(),
+            f in any::<f64>(),
+        ) {
             let original = json!({&*text: [n, f, {"\n": text}], "": null});
             let pretty = serde_json::to_vec_pretty(&original).unwrap();
-            prop_assert_eq!(&typed("application/json", &pretty)["data"], &serde_json::from_slice::<Value>(&pretty).unwrap());
+            let expected: Value = serde_json::from_slice(&pretty).unwrap();
+            prop_assert_eq!(&typed("application/json", &pretty)["data"], &expected);
         }
     }
 }

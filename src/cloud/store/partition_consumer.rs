@@ -199,8 +199,9 @@ impl PartitionConsumer {
     fn new(lane: LaneContext, index: u32, through: Option<Position>, chunks: mpsc::Sender<MessageChunk>) -> Self {
         let (acks, stored) = watch::channel(None);
         let topic = tidegate_pulsar::names::partition(&lane.topic, index);
-        let (chunks, acks) = (Some(chunks), Some(Arc::new(acks)));
-        let this = Self {
+        let chunks = Some(chunks);
+        let acks = Some(Arc::new(acks));
+        let consumer = Self {
             lane,
             index,
             topic,
@@ -215,8 +216,8 @@ impl PartitionConsumer {
             unreadable: LogThrottle::default(),
             forged: LogThrottle::default(),
         };
-        this.release();
-        this
+        consumer.release();
+        consumer
     }
 
     fn is_sharing(&self) -> bool {
@@ -282,11 +283,13 @@ impl PartitionConsumer {
         let mut waited = Duration::ZERO;
         // The former consumer may still acknowledge entries that the broker has not yet sent to this one.
         let mut is_newly_served = false;
-        let (mut is_served, mut has_read) = (false, false);
+        let mut is_served = false;
+        let mut has_read = false;
         self.lane.monitor.set_elsewhere(self.index, self.is_sharing());
         loop {
             self.expire_chunks(std::mem::take(&mut waited), consumer).await;
-            let (since, claim) = (Instant::now(), self.claim.clone());
+            let since = Instant::now();
+            let claim = self.claim.clone();
             let next = async {
                 let came = timeout(IDLE_TIMEOUT, consumer.next()).await;
                 waited = since.elapsed().min(IDLE_TIMEOUT);
@@ -370,8 +373,11 @@ impl PartitionConsumer {
     fn restart_after(&mut self, through: Option<Position>, topic_replaced: bool) {
         // Commits of earlier messages must not acknowledge the entries that have their IDs now.
         let (acks, stored) = watch::channel(None);
-        (self.acks, self.stored) = (Some(Arc::new(acks)), stored);
-        (self.through, self.topic_replaced, self.joiner) = (through, topic_replaced, ChunkJoiner::default());
+        self.acks = Some(Arc::new(acks));
+        self.stored = stored;
+        self.through = through;
+        self.topic_replaced = topic_replaced;
+        self.joiner = ChunkJoiner::default();
     }
 
     /// Continues after the stored position, which another process may have moved. `has_read` says that the broker has
@@ -413,7 +419,9 @@ impl PartitionConsumer {
         for message in &messages {
             through = if message.at.is_after(through.as_ref()) { Some(message.at) } else { through };
         }
-        let (partition, claim, topic_replaced) = (self.index, self.claim.clone(), self.topic_replaced);
+        let partition = self.index;
+        let claim = self.claim.clone();
+        let topic_replaced = self.topic_replaced;
         let chunk = MessageChunk { partition, claim, topic_replaced, acks, messages, empty };
         let mut sent = std::pin::pin!(chunks.send(chunk));
         loop {
@@ -450,7 +458,9 @@ impl PartitionConsumer {
     fn report_forged(&self, EntryId { ledger, entry }: EntryId, forgery: Forgery, messages: Vec<Payload>) {
         let (Forgery { gateway, reason }, events) = (&forgery, messages.len() as u64);
         if self.forged.should_log(&format!("{gateway} {}", reason.code())) {
-            let (topic, code, advice) = (&self.topic, reason.code(), reason.advice());
+            let topic = &self.topic;
+            let code = reason.code();
+            let advice = reason.advice();
             tracing::error!(
                 topic,
                 ledger,
@@ -482,7 +492,8 @@ impl PartitionConsumer {
     async fn read_gap(&mut self, range: Range<EntryId>, consumer: &mut Consumer) -> Result<bool, ConsumeError> {
         let EntryId { ledger, entry } = range.start;
         let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, range).await?;
-        let (mut count, opened) = (0, Instant::now());
+        let mut count = 0;
+        let opened = Instant::now();
         while let Some(entry) = gap.next().await? {
             if !*consumer.is_active.borrow() {
                 self.release();
@@ -522,7 +533,8 @@ impl PartitionConsumer {
     /// Builds a chunk from `first` and any further Pulsar entries that have already arrived. Stops at a possible gap,
     /// and returns the entry after the gap separately.
     fn gather(&mut self, first: RawEntry, consumer: &mut Consumer) -> (ChunkBuilder, Option<RawEntry>) {
-        let (mut gathered, mut next) = (ChunkBuilder::default(), Some(first));
+        let mut gathered = ChunkBuilder::default();
+        let mut next = Some(first);
         while let Some((entry, payload)) = next {
             if self.is_storing() && !self.contiguity.accepts(entry) {
                 return (gathered, Some((entry, payload)));
@@ -546,7 +558,7 @@ impl PartitionConsumer {
         if !self.is_storing() {
             self.joiner.forget_through(entry);
         }
-        let why = match payload.and_then(|payload| Ok((Proof::of(entry, &payload), unpack::messages(payload)?))) {
+        let reason = match payload.and_then(|payload| Ok((Proof::of(entry, &payload), unpack::messages(payload)?))) {
             Ok((proof, messages)) if !messages.is_empty() => {
                 if self.lane.senders.check(&self.topic, &proof, messages.iter()).is_err() {
                     let start = gathered.messages.len();
@@ -557,10 +569,10 @@ impl PartitionConsumer {
                 return;
             }
             Ok(_) => "the batch has no messages".to_owned(),
-            Err(why) => why.to_string(),
+            Err(error) => error.to_string(),
         };
         gathered.empty = Some(entry);
-        self.report_unreadable(entry, &why);
+        self.report_unreadable(entry, &reason);
     }
 
     /// Discards chunked messages whose remaining chunks did not arrive in time. Then sends any acknowledgment that
@@ -572,11 +584,11 @@ impl PartitionConsumer {
         }
     }
 
-    fn report_unreadable(&self, entry: EntryId, why: &str) {
+    fn report_unreadable(&self, entry: EntryId, reason: &str) {
         self.lane.metrics.undecodable.inc();
-        if self.unreadable.should_log(why) {
+        if self.unreadable.should_log(reason) {
             let EntryId { ledger, entry } = entry;
-            tracing::error!(topic = self.topic, ledger, entry, why, "skipping an unreadable Pulsar entry");
+            tracing::error!(topic = self.topic, ledger, entry, why = reason, "skipping an unreadable Pulsar entry");
         }
     }
 

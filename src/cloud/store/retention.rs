@@ -29,7 +29,8 @@ const SHORT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Interval between checks of a size limit, per MiB of it.
 const INTERVAL_PER_MIB: Duration = Duration::from_millis(2);
 /// The growth of the files is measured over the last week, but at least over an hour.
-const GROWTH_WINDOW_MS: (i64, i64) = (3_600_000, 7 * 86_400_000);
+const GROWTH_WINDOW_MS_MIN: i64 = 3_600_000;
+const GROWTH_WINDOW_MS_MAX: i64 = 7 * 86_400_000;
 /// A disk that is full sooner than this is worth a warning.
 const WARNING_TIME: Duration = Duration::from_secs(14 * 86_400);
 const FREE_BYTES_MIN: u64 = 16 << 20;
@@ -74,8 +75,11 @@ async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Clock, stopping: Can
     monitors.iter().for_each(|monitor| monitor.set_retention_pending(true));
     let mut pause = interval.min(SHORT_INTERVAL_MAX);
     while stopping.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
-        let (own, now_ms, own_stopping, runtime) = (sink.clone(), clock.unix_ms(), stopping.clone(), Handle::current());
-        let deleting = tokio::task::spawn_blocking(move || delete(&own, now_ms, &runtime, &own_stopping));
+        let task_sink = sink.clone();
+        let now_ms = clock.unix_ms();
+        let task_stopping = stopping.clone();
+        let runtime = Handle::current();
+        let deleting = tokio::task::spawn_blocking(move || delete(&task_sink, now_ms, &runtime, &task_stopping));
         // The panic hook has logged a panic.
         let Ok(deleted) = deleting.await else { continue };
         if stopping.is_cancelled() {
@@ -135,10 +139,10 @@ impl Forecast {
     }
 
     fn new(config: &FilesSink, all: &[StoredFile], free_bytes: u64, now_ms: i64) -> Self {
-        let recent = || all.iter().filter(|file| now_ms - file.written_ms < GROWTH_WINDOW_MS.1);
+        let recent = || all.iter().filter(|file| now_ms - file.written_ms < GROWTH_WINDOW_MS_MAX);
         let since_ms = recent().map(|file| begun_ms(file).unwrap_or(file.written_ms)).min().unwrap_or(now_ms);
         let per_ms =
-            recent().map(|file| file.bytes).sum::<u64>() as f64 / (now_ms - since_ms).max(GROWTH_WINDOW_MS.0) as f64;
+            recent().map(|file| file.bytes).sum::<u64>() as f64 / (now_ms - since_ms).max(GROWTH_WINDOW_MS_MIN) as f64;
         let limits =
             [config.max_bytes.map(|max| max as f64), config.keep_for.map(|time| time.as_millis() as f64 * per_ms)];
         let to_come = limits.into_iter().flatten().fold(f64::INFINITY, f64::min)
@@ -157,7 +161,8 @@ impl Forecast {
 
     /// Describes the forecast, as in "is full in 12 days, at 80 MB a day with 960 MB free".
     pub fn describe(&self) -> String {
-        let (free, growth) = (self.free_bytes / 1_000_000, self.bytes_per_day as f64 / 1e6);
+        let free = self.free_bytes / 1_000_000;
+        let growth = self.bytes_per_day as f64 / 1e6;
         match self.full_in.map(|time| time.as_secs() / 3600) {
             _ if self.free_bytes < FREE_BYTES_MIN => format!("is full, with {free} MB free"),
             Some(hours @ ..48) => format!("is full in {hours} hours, at {growth:.1} MB a day with {free} MB free"),

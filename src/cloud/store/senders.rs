@@ -163,7 +163,8 @@ impl Senders {
         let Inner { cluster, keys_topic, read_through, .. } = &*self.0;
         let mut current_at = self.0.current_at.lock().await;
         if current_at.is_none_or(|current_at| current_at < time) {
-            let (started, end) = (Instant::now(), topics::newest(cluster, keys_topic).await?);
+            let started = Instant::now();
+            let end = topics::newest(cluster, keys_topic).await?;
             let mut position = read_through.subscribe();
             let is_read = tokio::time::timeout(CATCH_UP_MAX, position.wait_for(|read| *read >= end)).await.is_ok();
             if !is_read {
@@ -188,7 +189,7 @@ impl Senders {
         }
         let is_before = |cut: &Cut| {
             let retained_since_ms = self.0.clock.unix_ms_or_zero().saturating_sub(self.0.retention_ms);
-            cut.includes(&self.0.cluster, (partition, proof.position), proof.published_ms, retained_since_ms)
+            cut.includes(&self.0.cluster, partition, proof.position, proof.published_ms, retained_since_ms)
         };
         let forgery = |gateway: &str, reason| Forgery { gateway: gateway_name(gateway).unwrap_or_default(), reason };
         let mut gateways = messages.flat_map(gateways_of).peekable();

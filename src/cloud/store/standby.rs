@@ -53,7 +53,8 @@ async fn forward(lane: &LaneContext, observers: &Observers, mut received: mpsc::
         for message in chunk.messages {
             let attributes = Attributes::of(&message.payload);
             let (stream, seq) = attributes.position().unzip();
-            let (lane, payload) = (lane.monitor.lane(), &message.payload);
+            let lane = lane.monitor.lane();
+            let payload = &message.payload;
             let origin = EventOrigin { lane, stream, seq: seq.unwrap_or(0) };
             text.clear();
             let data_at = observers.needs_lines().then(|| ndjson::write(&mut text, origin, &attributes, payload));

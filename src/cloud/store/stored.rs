@@ -182,7 +182,8 @@ pub fn all_files(sink: &Path) -> io::Result<Vec<StoredFile>> {
     for dir in lanes(sink)? {
         for name in files::completed(&dir)? {
             let Ok(file) = fs::metadata(dir.join(&name)) else { continue };
-            let (dir, written_ms) = (dir.clone(), written_ms(&file));
+            let dir = dir.clone();
+            let written_ms = written_ms(&file);
             found.push(StoredFile { name, dir, bytes: file.len(), written_ms, is_open: false });
         }
     }

@@ -22,8 +22,11 @@ pub async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, mut feed: Subscr
 
 async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Subscription) -> io::Result<()> {
     let (mut input, mut output) = tokio::io::split(stream);
-    let (mut reader, mut out, mut buffer) = (FrameDecoder::accepting_text(), VecDeque::new(), [0; 1024]);
-    let (mut is_connected, mut is_open) = (true, true);
+    let mut reader = FrameDecoder::accepting_text();
+    let mut out = VecDeque::new();
+    let mut buffer = [0; 1024];
+    let mut is_connected = true;
+    let mut is_open = true;
     while is_connected && is_open {
         tokio::select! {
             more = feed.fill(&mut out) => is_open = more,
@@ -36,10 +39,12 @@ async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Subscriptio
             out.push_back(close_frame(feed));
         }
         while let Some(bytes) = out.front_mut() {
-            match with_stall_timeout(output.write_buf(bytes)).await? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                _ if bytes.is_empty() => drop(out.pop_front()),
-                _ => {}
+            let written = with_stall_timeout(output.write_buf(bytes)).await?;
+            if written == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            if bytes.is_empty() {
+                out.pop_front();
             }
         }
         with_stall_timeout(output.flush()).await?;

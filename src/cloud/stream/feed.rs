@@ -19,15 +19,15 @@ impl Observer for LiveStream {
 
     fn observe(&self, event: &ObservedEvent<'_>) {
         let Some((line, data_at)) = event.line else { return };
-        let (head, whole) = (&line[..data_at], &line[..line.len() - 1]);
-        let line = if whole.len() <= LINE_BYTES_MAX {
-            Bytes::copy_from_slice(whole)
+        let without_newline = &line[..line.len() - 1];
+        let line = if without_newline.len() <= LINE_BYTES_MAX {
+            Bytes::copy_from_slice(without_newline)
         } else {
-            [head, b",\"data_left_out\":true}"].concat().into()
+            [&line[..data_at], b",\"data_left_out\":true}"].concat().into()
         };
         self.send(LiveEvent {
             lane: event.lane.clone(),
-            gateway: event.stream.and_then(|s| s.split('.').next()).map(Into::into),
+            gateway: event.stream.and_then(|stream| stream.split('.').next()).map(Into::into),
             device: event.attributes.device(event.payload).map(Into::into),
             ty: event.attributes.ty.map(Into::into),
             line,
@@ -53,9 +53,9 @@ mod tests {
         let mut huge = message("a.b.c", 2, 2, 0, 1);
         huge.payload.data = format!("[{}1]", "1,".repeat(LINE_BYTES_MAX)).into();
         store_with(Observers::new([Box::new(live)]), vec![message("a.b.c", 1, 1, 0, 1), huge]);
-        let mut told = VecDeque::new();
-        assert!(listener.fill(&mut told).await);
-        let lines: Vec<serde_json::Value> = String::from_utf8(Vec::from(told).concat())
+        let mut received = VecDeque::new();
+        assert!(listener.fill(&mut received).await);
+        let lines: Vec<serde_json::Value> = String::from_utf8(Vec::from(received).concat())
             .unwrap()
             .lines()
             .filter_map(|line| line.strip_prefix("data: "))
@@ -74,8 +74,8 @@ mod tests {
         foreign.payload.metadata =
             MessageMetadata { partition_key: Some("dev-2".to_owned()), ..MessageMetadata::default() };
         store_with(Observers::new([Box::new(live)]), vec![foreign]);
-        let mut told = VecDeque::new();
-        assert!(listener.fill(&mut told).await);
-        assert!(String::from_utf8(Vec::from(told).concat()).unwrap().contains("\"subject\":\"dev-2\""));
+        let mut received = VecDeque::new();
+        assert!(listener.fill(&mut received).await);
+        assert!(String::from_utf8(Vec::from(received).concat()).unwrap().contains("\"subject\":\"dev-2\""));
     }
 }

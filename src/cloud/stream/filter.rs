@@ -47,17 +47,20 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Adds a condition such as `$.a=1`, `$.a>=1` or `$.a<1`, which was split at its first `=` if it has one.
-    pub fn require(&mut self, before: &str, after: &str) -> Result<(), PathError> {
+    /// Adds a condition such as `$.a=1`, `$.a>=1` or `$.a<1`.
+    ///
+    /// The condition arrives like a query parameter, split at its first `=`. Without one, `after` is empty.
+    pub fn require(&mut self, before: &str, after: &str) -> Result<(), FilterError> {
         if self.data.len() == CONDITIONS_MAX {
-            return Err(PathError(format!("the filter has more than {CONDITIONS_MAX} conditions on the event data")));
+            return Err(FilterError::TooManyConditions);
         }
         self.data.push(Condition::parse(before, after)?);
         Ok(())
     }
 
     pub fn matches(&self, event: FilterInput<'_>) -> bool {
-        let fits = |expected: &Option<Box<str>>, is: Option<&str>| expected.as_deref().is_none_or(|w| is == Some(w));
+        let fits =
+            |expected: &Option<Box<str>>, actual: Option<&str>| expected.is_none() || expected.as_deref() == actual;
         fits(&self.gateway, event.gateway)
             && fits(&self.device, event.device)
             && fits(&self.ty, event.ty)
@@ -75,8 +78,7 @@ impl Filter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     path: Vec<Step>,
-    /// The results of comparing the data with `value` for which the condition holds.
-    allowed: &'static [Ordering],
+    operator: Operator,
     value: Box<str>,
 }
 
@@ -86,66 +88,115 @@ enum Step {
     Index(usize),
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operator {
+    Equal,
+    NotEqual,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+}
+
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct PathError(String);
+pub enum FilterError {
+    #[error("the filter has more than {CONDITIONS_MAX} conditions on the event data")]
+    TooManyConditions,
+    #[error("invalid JSON path {path:?}; use a form such as $.motors[0].state or $[\"a.b\"]")]
+    InvalidPath { path: String },
+    #[error("the JSON path {path:?} has more than {STEPS_MAX} segments")]
+    PathTooLong { path: String },
+    #[error("{condition:?} has no valid operator; use =, !=, <, <=, > or >=")]
+    InvalidOperator { condition: String },
+    #[error("{value:?} is not a number; compare text only with = or !=")]
+    NotANumber { value: String },
+}
 
 /// Parses a JSON path such as `$.motors[0].state` or `$["a.b"]`.
-fn parse_path(path: &str) -> Result<Vec<Step>, PathError> {
-    let wrong = || PathError(format!("invalid JSON path {path:?}; use a form such as $.motors[0].state or $[\"a.b\"]"));
-    let mut rest = path.strip_prefix('$').ok_or_else(wrong)?;
+fn parse_path(path: &str) -> Result<Vec<Step>, FilterError> {
+    let invalid = || FilterError::InvalidPath { path: path.to_owned() };
+    let mut rest = path.strip_prefix('$').ok_or_else(invalid)?;
     let mut steps = Vec::new();
     while !rest.is_empty() {
         if steps.len() == STEPS_MAX {
-            return Err(PathError(format!("the JSON path {path:?} has more than {STEPS_MAX} segments")));
+            return Err(FilterError::PathTooLong { path: path.to_owned() });
         }
-        let step;
-        (step, rest) = if let Some(name) = rest.strip_prefix('.') {
-            let (name, rest) = name.split_at(name.find(['.', '[']).unwrap_or(name.len()));
-            (Some(Step::Name(name.into())).filter(|_| !name.is_empty()), rest)
-        } else if let Some(quoted) = rest.strip_prefix("[\"") {
-            let (name, rest) = quoted.split_once("\"]").ok_or_else(wrong)?;
-            (Some(Step::Name(name.into())), rest)
-        } else {
-            let (index, rest) = rest.strip_prefix('[').and_then(|rest| rest.split_once(']')).ok_or_else(wrong)?;
-            (index.parse().ok().map(Step::Index), rest)
-        };
-        steps.push(step.ok_or_else(wrong)?);
+        let (step, after_step) = parse_step(rest).ok_or_else(invalid)?;
+        steps.push(step);
+        rest = after_step;
     }
     Ok(steps)
 }
 
+/// Parses `.name`, `["name"]` or `[index]` at the start of `text`. Returns the step and the rest of the text.
+fn parse_step(text: &str) -> Option<(Step, &str)> {
+    if let Some(text) = text.strip_prefix('.') {
+        let (name, rest) = text.split_at(text.find(['.', '[']).unwrap_or(text.len()));
+        if name.is_empty() {
+            return None;
+        }
+        return Some((Step::Name(name.into()), rest));
+    }
+    if let Some(text) = text.strip_prefix("[\"") {
+        let (name, rest) = text.split_once("\"]")?;
+        return Some((Step::Name(name.into()), rest));
+    }
+    let (index, rest) = text.strip_prefix('[')?.split_once(']')?;
+    Some((Step::Index(index.parse().ok()?), rest))
+}
+
+/// Splits `text` where its operator begins. A quoted name in the path may contain the characters of an operator.
+fn split_at_operator(text: &str) -> (&str, &str) {
+    let search_from = text.rfind("\"]").unwrap_or(0);
+    match text[search_from..].find(['<', '>', '!']) {
+        Some(offset) => text.split_at(search_from + offset),
+        None => (text, ""),
+    }
+}
+
+/// Returns the operator and the value. `before` is the text between the path and the `=`, and `after` follows the `=`.
+fn parse_operator<'t>(before: &'t str, after: &'t str) -> Option<(Operator, &'t str)> {
+    match before {
+        "" => Some((Operator::Equal, after)),
+        "!" => Some((Operator::NotEqual, after)),
+        "<" => Some((Operator::LessOrEqual, after.trim())),
+        ">" => Some((Operator::GreaterOrEqual, after.trim())),
+        // The remaining operators have no `=`, so their value is part of `before`.
+        _ if !after.is_empty() => None,
+        _ => match before.split_at(1) {
+            ("<", value) => Some((Operator::Less, value.trim())),
+            (">", value) => Some((Operator::Greater, value.trim())),
+            _ => None,
+        },
+    }
+}
+
 impl Condition {
-    fn parse(before: &str, after: &str) -> Result<Self, PathError> {
-        use Ordering::{Equal, Greater, Less};
-        let quoted = before.rfind("\"]").unwrap_or(0);
-        let (path, rest) =
-            before.split_at(before[quoted..].find(['<', '>', '!']).map_or(before.len(), |at| quoted + at));
-        let (allowed, value): (&[Ordering], _) = match (rest.split_at(rest.len().min(1)), after) {
-            (("", _), value) => (&[Equal], value),
-            (("!", ""), value) => (&[Less, Greater], value),
-            (("<", ""), value) => (&[Less, Equal], value.trim()),
-            ((">", ""), value) => (&[Greater, Equal], value.trim()),
-            (("<", value), "") => (&[Less], value.trim()),
-            ((">", value), "") => (&[Greater], value.trim()),
-            _ => return Err(PathError(format!("{before:?} has no valid operator; use =, !=, <, <=, > or >="))),
+    fn parse(before: &str, after: &str) -> Result<Self, FilterError> {
+        let (path, after_path) = split_at_operator(before);
+        let Some((operator, value)) = parse_operator(after_path, after) else {
+            return Err(FilterError::InvalidOperator { condition: before.to_owned() });
         };
-        let is_ordered = allowed.contains(&Less) != allowed.contains(&Greater);
-        if is_ordered && number(value).is_none() {
-            return Err(PathError(format!("{value:?} is not a number; compare text only with = or !=")));
+        let needs_number = !matches!(operator, Operator::Equal | Operator::NotEqual);
+        if needs_number && number(value).is_none() {
+            return Err(FilterError::NotANumber { value: value.to_owned() });
         }
         // Spaces around the operator belong to neither side.
         let value = if path.ends_with(' ') { value.trim() } else { value };
-        Ok(Self { path: parse_path(path.trim_end())?, allowed, value: value.into() })
+        Ok(Self { path: parse_path(path.trim_end())?, operator, value: value.into() })
     }
 
     fn holds(&self, data: &str) -> bool {
         let Some(found) = self.path.iter().try_fold(data, descend) else { return false };
-        match self.allowed {
-            [Ordering::Equal] => is_value(found, &self.value),
-            [Ordering::Less, Ordering::Greater] => !is_value(found, &self.value),
-            // MQTT devices send numbers such as 21.50 as text.
-            allowed => compare(found.trim_matches('"'), &self.value).is_some_and(|order| allowed.contains(&order)),
+        // MQTT devices send numbers such as 21.50 as text.
+        let order = || compare(found.trim_matches('"'), &self.value);
+        match self.operator {
+            Operator::Equal => is_value(found, &self.value),
+            Operator::NotEqual => !is_value(found, &self.value),
+            Operator::Less => order().is_some_and(Ordering::is_lt),
+            Operator::LessOrEqual => order().is_some_and(Ordering::is_le),
+            Operator::Greater => order().is_some_and(Ordering::is_gt),
+            Operator::GreaterOrEqual => order().is_some_and(Ordering::is_ge),
         }
     }
 }
@@ -159,11 +210,11 @@ fn is_value(json: &str, expected: &str) -> bool {
     }
 }
 
-fn compare(is: &str, expected: &str) -> Option<Ordering> {
-    match (is.parse::<i128>(), expected.parse::<i128>()) {
+fn compare(actual: &str, expected: &str) -> Option<Ordering> {
+    match (actual.parse::<i128>(), expected.parse::<i128>()) {
         // Long serial numbers that differ in their last digits are the same `f64`.
-        (Ok(is), Ok(expected)) => Some(is.cmp(&expected)),
-        _ => number(is)?.partial_cmp(&number(expected)?),
+        (Ok(actual), Ok(expected)) => Some(actual.cmp(&expected)),
+        _ => number(actual)?.partial_cmp(&number(expected)?),
     }
 }
 
@@ -194,8 +245,8 @@ impl<'de> Visitor<'de> for StepVisitor<'_> {
         let Step::Name(name) = self.0 else { return Ok(None) };
         let mut found = None;
         // Read to the end, because the last of duplicate keys wins, as in most JSON parsers.
-        while let Some(is_it) = map.next_key_seed(KeyEquals(name))? {
-            if is_it {
+        while let Some(is_wanted_key) = map.next_key_seed(KeyEquals(name))? {
+            if is_wanted_key {
                 found = Some(map.next_value()?);
             } else {
                 map.next_value::<IgnoredAny>()?;
@@ -257,10 +308,14 @@ mod tests {
 
     #[test]
     fn stream_filter_requires_all_conditions_to_match() {
-        let own = |text: &str| Some(text.into());
-        let mut filter = Filter { gateway: own("press-7"), ty: own("hot"), lane: own("alarms"), ..Filter::default() };
+        let mut filter = Filter {
+            gateway: Some("press-7".into()),
+            ty: Some("hot".into()),
+            lane: Some("alarms".into()),
+            ..Filter::default()
+        };
         assert!(filter.matches(event("1").filter_input()));
-        filter.device = own("dev-1");
+        filter.device = Some("dev-1".into());
         assert!(!filter.matches(event("1").filter_input()), "it has no device");
     }
 

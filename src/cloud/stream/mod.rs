@@ -23,8 +23,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use self::filter::{Filter, FilterInput};
-use self::ring::{EncodedEvent, EventRing};
+pub use self::filter::{Filter, FilterError, FilterInput};
+use self::ring::{EventRing, NextEvents};
 pub use self::ring::{StreamPosition, Transport};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
@@ -95,6 +95,7 @@ struct Inner {
     new_event: Notify,
     /// One notifier per group of subscribers, so that subscribers can be woken a few at a time instead of all together.
     groups: Box<[Notify]>,
+    /// Number of subscriptions since the start.
     joined: AtomicUsize,
     permits: Arc<Semaphore>,
     /// Limits the number of Server-Sent Events subscribers, which need much more memory than WebSocket subscribers.
@@ -159,18 +160,20 @@ impl LiveStream {
     /// event.
     pub fn subscribe(
         &self,
-        wire: Transport,
+        transport: Transport,
         filter: Filter,
         after: Option<StreamPosition>,
     ) -> Result<Subscription, SubscriberLimitError> {
-        let (semaphores, max) = match wire {
+        let (semaphores, max) = match transport {
             Transport::WebSocket => (vec![&self.0.permits], self.0.listeners_max),
             Transport::Sse => {
                 (vec![&self.0.permits, &self.0.sse_permits], self.0.listeners_max.min(SSE_SUBSCRIBERS_MAX))
             }
         };
-        let places = semaphores.into_iter().map(|semaphore| semaphore.clone().try_acquire_owned());
-        let places = places.collect::<Result<Box<[_]>, _>>().map_err(|_| SubscriberLimitError(max))?;
+        let mut permits = Vec::with_capacity(semaphores.len());
+        for semaphore in semaphores {
+            permits.push(semaphore.clone().try_acquire_owned().map_err(|_| SubscriberLimitError(max))?);
+        }
         let ring = self.ring_mut();
         self.0.is_active.store(true, Ordering::Relaxed);
         self.0.metrics.listeners.inc();
@@ -178,7 +181,7 @@ impl LiveStream {
         Ok(Subscription {
             peer: None,
             live: self.clone(),
-            wire,
+            transport,
             filter,
             at: resumed.unwrap_or_else(|| ring.end()),
             is_new: true,
@@ -187,13 +190,13 @@ impl LiveStream {
             lags: 0,
             group: self.0.joined.fetch_add(1, Ordering::Relaxed) % GROUPS,
             recheck: None,
-            _permits: places,
+            _permits: permits.into(),
         })
     }
 
     /// Wakes the subscribers whenever new events arrive, until shutdown.
     pub async fn pump(self, stopping: CancellationToken) {
-        let mut rest = tokio::time::interval(IDLE_RETENTION);
+        let mut idle_check = tokio::time::interval(IDLE_RETENTION);
         let mut joined = 0;
         loop {
             tokio::select! {
@@ -202,7 +205,7 @@ impl LiveStream {
                     self.wake().await;
                     tokio::time::sleep(WAKE_INTERVAL).await;
                 }
-                _ = rest.tick() => joined = self.clear_if_idle(joined),
+                _ = idle_check.tick() => joined = self.clear_if_idle(joined),
             }
         }
         self.0.is_closed.store(true, Ordering::Relaxed);
@@ -210,12 +213,14 @@ impl LiveStream {
     }
 
     async fn wake(&self) {
-        let (each, mut woken) = (self.listeners(), 0);
-        for group in self.0.groups.iter() {
+        let listeners = self.listeners();
+        // A group has `listeners / GROUPS` subscribers. Counting in units of `1 / GROUPS` avoids the rounding.
+        let mut woken_times_groups = 0;
+        for group in &self.0.groups {
             group.notify_waiters();
-            woken += each;
-            if woken >= WOKEN_MAX * GROUPS {
-                woken = 0;
+            woken_times_groups += listeners;
+            if woken_times_groups >= WOKEN_MAX * GROUPS {
+                woken_times_groups = 0;
                 tokio::task::yield_now().await;
             }
         }
@@ -223,16 +228,18 @@ impl LiveStream {
 
     /// Clears the ring buffer if there has been no subscriber since the previous call.
     ///
-    /// Returns a subscription count, which the caller passes back as `joined` on the next call.
-    fn clear_if_idle(&self, joined: usize) -> usize {
+    /// Returns a subscription count, which the caller passes back as `joined_before` on the next call.
+    fn clear_if_idle(&self, joined_before: usize) -> usize {
         let mut ring = self.ring_mut();
-        let now = self.0.joined.load(Ordering::Relaxed);
-        if now == joined && self.is_active() && self.listeners() == 0 {
+        let joined = self.0.joined.load(Ordering::Relaxed);
+        if joined == joined_before && self.is_active() && self.listeners() == 0 {
             self.0.is_active.store(false, Ordering::Relaxed);
             let forgotten = std::mem::replace(&mut *ring, EventRing::new(new_run()));
-            drop((ring, forgotten)); // unlock first: the lane writer may be waiting
+            // Unlock before the events are freed, because the lane writer may be waiting.
+            drop(ring);
+            drop(forgotten);
         }
-        now
+        joined
     }
 
     fn ring(&self) -> RwLockReadGuard<'_, EventRing> {
@@ -267,7 +274,7 @@ pub struct Subscription {
     /// The subscriber's address, to report it if it is too slow.
     pub peer: Option<std::net::IpAddr>,
     live: LiveStream,
-    wire: Transport,
+    transport: Transport,
     filter: Filter,
     /// Position of the last event that was sent or filtered out.
     at: StreamPosition,
@@ -325,7 +332,7 @@ impl Subscription {
                 tokio::time::timeout_at(silent_until, notified).await.is_err()
             };
             if is_silent {
-                out.push_back(self.wire.keep_alive("still here", self.at));
+                out.push_back(self.transport.keep_alive("still here", self.at));
                 return true;
             }
         }
@@ -346,18 +353,18 @@ impl Subscription {
         if std::mem::take(&mut self.is_new) {
             // Response headers go out with the first bytes, so send the start position right away to confirm the
             // subscription.
-            out.push_back(self.wire.keep_alive("listening", self.at));
+            out.push_back(self.transport.keep_alive("listening", self.at));
         }
         if std::mem::take(&mut self.resume_failed) {
-            out.push_back(self.wire.notice("lagged", self.at, "{\"skipped\":null}"));
+            out.push_back(self.transport.notice("lagged", self.at, "{\"skipped\":null}"));
         }
-        let (skipped, events) = self.live.ring().after(self.at.number, BATCH_MAX);
+        let NextEvents { skipped, events } = self.live.ring().after(self.at.number, BATCH_MAX);
         if skipped > 0 {
             self.at.number += skipped;
             self.lags += 1;
             let is_too_slow = self.lags > LAGS_MAX;
             let name = if is_too_slow { "dropped" } else { "lagged" };
-            out.push_back(self.wire.notice(name, self.at, &format!("{{\"skipped\":{skipped}}}")));
+            out.push_back(self.transport.notice(name, self.at, &format!("{{\"skipped\":{skipped}}}")));
             if is_too_slow {
                 self.count_dropped();
                 return false;
@@ -368,8 +375,11 @@ impl Subscription {
             self.lags = 0;
         }
         self.at.number += events.len() as u64;
-        let is_wanted = |shown: &&Arc<EncodedEvent>| self.filter.matches(shown.event.filter_input());
-        out.extend(events.iter().filter(is_wanted).map(|shown| shown.text(self.wire)));
+        for encoded in &events {
+            if self.filter.matches(encoded.event.filter_input()) {
+                out.push_back(encoded.text(self.transport));
+            }
+        }
         true
     }
 

@@ -58,11 +58,11 @@ pub enum Transport {
 
 impl Transport {
     /// Encodes an event as an SSE or WebSocket message, using its stream position as the message ID.
-    fn event(self, place: StreamPosition, line: &[u8]) -> Bytes {
-        let place = place.to_string();
+    fn event(self, position: StreamPosition, line: &[u8]) -> Bytes {
+        let position = position.to_string();
         match self {
-            Self::Sse => [&b"data: "[..], line, b"\nid: ", place.as_bytes(), b"\n\n"].concat().into(),
-            Self::WebSocket => message(&[b"{\"id\":\"", place.as_bytes(), b"\",\"data\":", line, b"}"]),
+            Self::Sse => [&b"data: "[..], line, b"\nid: ", position.as_bytes(), b"\n\n"].concat().into(),
+            Self::WebSocket => message(&[b"{\"id\":\"", position.as_bytes(), b"\",\"data\":", line, b"}"]),
         }
     }
 
@@ -101,13 +101,13 @@ pub struct EncodedEvent {
 }
 
 impl EncodedEvent {
-    /// Returns the event encoded for `wire`. All subscribers share the same bytes.
-    pub fn text(&self, wire: Transport) -> Bytes {
-        let text = match wire {
+    /// Returns the event encoded for `transport`. All subscribers share the same bytes.
+    pub fn text(&self, transport: Transport) -> Bytes {
+        let text = match transport {
             Transport::Sse => &self.sse,
             Transport::WebSocket => &self.websocket,
         };
-        text.get_or_init(|| wire.event(self.position, &self.event.line)).clone()
+        text.get_or_init(|| transport.event(self.position, &self.event.line)).clone()
     }
 }
 
@@ -155,14 +155,20 @@ impl EventRing {
         position.run == self.run && position.number < self.next
     }
 
-    /// Returns up to `max` events that follow sequence number `after`, along with the number of events missed because
-    /// they were evicted.
-    pub fn after(&self, after: u64, max: usize) -> (u64, Vec<Arc<EncodedEvent>>) {
-        let first = self.next - self.events.len() as u64;
-        let skipped = first.saturating_sub(after + 1);
-        let at = usize::try_from((after + 1).saturating_sub(first)).unwrap_or(usize::MAX).min(self.events.len());
-        (skipped, self.events.range(at..).take(max).cloned().collect())
+    /// Returns up to `max` of the events that follow the one with the sequence number `after`.
+    pub fn after(&self, after: u64, max: usize) -> NextEvents {
+        let wanted = after + 1;
+        let oldest = self.next - self.events.len() as u64;
+        let index = usize::try_from(wanted.saturating_sub(oldest)).unwrap_or(usize::MAX).min(self.events.len());
+        let events = self.events.range(index..).take(max).cloned().collect();
+        NextEvents { skipped: oldest.saturating_sub(wanted), events }
     }
+}
+
+pub struct NextEvents {
+    /// Number of events before these that were evicted.
+    pub skipped: u64,
+    pub events: Vec<Arc<EncodedEvent>>,
 }
 
 fn size(event: &LiveEvent) -> usize {
@@ -181,17 +187,19 @@ mod tests {
     fn live_event_is_encoded_once_per_transport() {
         let mut ring = EventRing::new(0xab);
         ring.push(event("{\"n\":1}"));
-        let (_, shown) = ring.after(0, 9);
-        assert_eq!(shown[0].text(Transport::Sse), "data: {\"n\":1}\nid: 000000ab-1\n\n");
+        let events = ring.after(0, 9).events;
+        assert_eq!(events[0].text(Transport::Sse), "data: {\"n\":1}\nid: 000000ab-1\n\n");
         let text = "{\"id\":\"000000ab-1\",\"data\":{\"n\":1}}";
-        let message = shown[0].text(Transport::WebSocket);
+        let message = events[0].text(Transport::WebSocket);
         assert_eq!(message, [&[0x81, text.len() as u8], text.as_bytes()].concat());
-        assert_eq!(message.as_ptr(), shown[0].text(Transport::WebSocket).as_ptr());
-        let place = ring.end();
-        assert_eq!(Transport::Sse.notice("lagged", place, "{}"), "event: lagged\ndata: {}\nid: 000000ab-1\n\n");
-        assert_eq!(Transport::Sse.keep_alive("alive", place), ": alive\nid: 000000ab-1\n\n");
+        assert_eq!(message.as_ptr(), events[0].text(Transport::WebSocket).as_ptr());
+        let position = ring.end();
+        assert_eq!(Transport::Sse.notice("lagged", position, "{}"), "event: lagged\ndata: {}\nid: 000000ab-1\n\n");
+        assert_eq!(Transport::Sse.keep_alive("alive", position), ": alive\nid: 000000ab-1\n\n");
         assert!(
-            Transport::WebSocket.keep_alive("alive", place).ends_with(b"{\"event\":\"alive\",\"id\":\"000000ab-1\"}")
+            Transport::WebSocket
+                .keep_alive("alive", position)
+                .ends_with(b"{\"event\":\"alive\",\"id\":\"000000ab-1\"}")
         );
     }
 
@@ -203,28 +211,23 @@ mod tests {
             ring.push(event(&large));
         }
         let kept = CAPACITY_BYTES / size(&event(&large));
-        let (skipped, next) = ring.after(10, 5);
+        let NextEvents { skipped, events: next } = ring.after(10, 5);
         assert_eq!((skipped, next.len()), (1000 - kept as u64 - 10, 5));
         assert_eq!(next[0].position.number, 1000 - kept as u64 + 1);
-        assert_eq!(ring.after(998, 5).1.len(), 2);
-        assert_eq!(ring.after(1000, 5), (0, Vec::new()));
-    }
-
-    impl PartialEq for EncodedEvent {
-        fn eq(&self, other: &Self) -> bool {
-            self.position == other.position
-        }
+        assert_eq!(ring.after(998, 5).events.len(), 2);
+        let at_end = ring.after(1000, 5);
+        assert_eq!((at_end.skipped, at_end.events.len()), (0, 0));
     }
 
     #[test]
     fn live_stream_resume_position_is_valid_only_in_process_that_issued_it() {
         let mut ring = EventRing::new(7);
         ring.push(event("1"));
-        let place: StreamPosition = ring.end().to_string().parse().unwrap();
-        assert!(ring.is_valid_position(place));
+        let position: StreamPosition = ring.end().to_string().parse().unwrap();
+        assert!(ring.is_valid_position(position));
         assert!(
-            !ring.is_valid_position(StreamPosition { number: 2, ..place })
-                && !EventRing::new(8).is_valid_position(place)
+            !ring.is_valid_position(StreamPosition { number: 2, ..position })
+                && !EventRing::new(8).is_valid_position(position)
         );
         for text in ["", "1", "x-1", "1-", "1-x", "100000000-1"] {
             assert_eq!(text.parse::<StreamPosition>(), Err(ParsePositionError), "{text}");

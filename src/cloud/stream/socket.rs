@@ -77,7 +77,7 @@ impl SocketSubscriber {
         let mut buffer = [0; 1024];
         match self.stream.try_read(&mut buffer) {
             Ok(0) => Ok(false),
-            Ok(n) => Ok(handle_input(&mut self.reader, &mut buffer[..n], &mut self.out)),
+            Ok(length) => Ok(handle_input(&mut self.reader, &mut buffer[..length], &mut self.out)),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(true),
             Err(e) => Err(e),
         }
@@ -108,9 +108,9 @@ impl SocketSubscriber {
             return Err(io::ErrorKind::WriteZero.into());
         }
         while let Some(first) = self.out.front_mut() {
-            let n = written.min(first.len());
-            first.advance(n);
-            written -= n;
+            let of_first = written.min(first.len());
+            first.advance(of_first);
+            written -= of_first;
             if !first.is_empty() {
                 break;
             }
@@ -122,13 +122,15 @@ impl SocketSubscriber {
 
 /// Builds the WebSocket close frame, with the reason why the subscription ended.
 pub(super) fn close_frame(feed: &Subscription) -> Bytes {
-    let is_revoked = feed.recheck.as_ref().is_some_and(|guest| guest.is_revoked);
-    let (why, text) = match (feed.is_closed(), is_revoked) {
-        (true, _) => (CloseCode::GoingAway, "the server is shutting down; reconnect with the last id"),
-        (false, true) => (CloseCode::Policy, "access was revoked by a change of control.operators_file"),
-        (false, false) => (CloseCode::Policy, "the subscriber is too slow; use a filter"),
+    let is_revoked = feed.recheck.as_ref().is_some_and(|recheck| recheck.is_revoked);
+    let frame = if feed.is_closed() {
+        FrameBuf::close_with(CloseCode::GoingAway, "the server is shutting down; reconnect with the last id")
+    } else if is_revoked {
+        FrameBuf::close_with(CloseCode::Policy, "access was revoked by a change of control.operators_file")
+    } else {
+        FrameBuf::close_with(CloseCode::Policy, "the subscriber is too slow; use a filter")
     };
-    bytes(&FrameBuf::close_with(why, text))
+    to_bytes(&frame)
 }
 
 /// Decodes what the subscriber sent and queues the reply in `out`. Returns whether the connection stays open.
@@ -137,10 +139,10 @@ pub(super) fn handle_input(reader: &mut FrameDecoder, input: &mut [u8], out: &mu
         Ok(fed) => (fed.reply, !fed.closed),
         Err(fault) => (Some(FrameBuf::close_for_error(fault)), false),
     };
-    out.extend(answer.as_ref().map(bytes));
+    out.extend(answer.as_ref().map(to_bytes));
     is_open
 }
 
-fn bytes(small: &FrameBuf) -> Bytes {
-    Bytes::copy_from_slice(small.remaining())
+fn to_bytes(frame: &FrameBuf) -> Bytes {
+    Bytes::copy_from_slice(frame.remaining())
 }

@@ -17,12 +17,12 @@ fn event(gateway: &str, n: usize) -> LiveEvent {
     }
 }
 
-fn of(gateway: &str) -> Filter {
+fn of_gateway(gateway: &str) -> Filter {
     Filter { gateway: Some(gateway.into()), ..Filter::default() }
 }
 
 /// Returns the pending messages of `feed`, without keep-alives.
-async fn told(feed: &mut Subscription) -> Vec<String> {
+async fn receive(feed: &mut Subscription) -> Vec<String> {
     let mut out = VecDeque::new();
     feed.fill(&mut out).await;
     let texts = out.iter().map(|bytes| String::from_utf8(bytes.to_vec()).unwrap());
@@ -33,12 +33,12 @@ async fn told(feed: &mut Subscription) -> Vec<String> {
 async fn live_subscriber_gets_matching_events_and_keep_alives() {
     let live = LiveStream::default();
     assert!(!live.is_active());
-    let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
+    let mut feed = live.subscribe(Transport::Sse, of_gateway("a"), None).unwrap();
     assert!(live.is_active() && live.listeners() == 1);
     for (i, gateway) in ["a", "b", "a"].into_iter().enumerate() {
         live.send(event(gateway, i));
     }
-    assert_eq!(told(&mut feed).await, ["data: {\"n\":0}", "data: {\"n\":2}"]);
+    assert_eq!(receive(&mut feed).await, ["data: {\"n\":0}", "data: {\"n\":2}"]);
     let pump = live.clone().pump(CancellationToken::new());
     let busy = async {
         loop {
@@ -48,11 +48,11 @@ async fn live_subscriber_gets_matching_events_and_keep_alives() {
     };
     let begun = Instant::now();
     tokio::select! {
-        told = told(&mut feed) => assert!(told.is_empty()),
+        messages = receive(&mut feed) => assert!(messages.is_empty()),
         () = pump => panic!("it ended"),
         () = busy => {}
     }
-    assert_eq!(begun.elapsed().as_secs(), KEEP_ALIVE.as_secs(), "also while others are told");
+    assert_eq!(begun.elapsed().as_secs(), KEEP_ALIVE.as_secs(), "also while other subscribers get events");
     drop(feed);
     assert_eq!(live.listeners(), 0);
 }
@@ -60,18 +60,19 @@ async fn live_subscriber_gets_matching_events_and_keep_alives() {
 #[tokio::test(start_paused = true)]
 async fn live_subscriber_with_selective_filter_does_not_lag() {
     let live = LiveStream::default();
-    let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
-    assert!(told(&mut feed).await.is_empty(), "only that it listens");
+    let mut feed = live.subscribe(Transport::Sse, of_gateway("a"), None).unwrap();
+    assert!(receive(&mut feed).await.is_empty(), "only that it listens");
     (0..1000).for_each(|i| live.send(event("b", i)));
     live.send(event("a", 1000));
-    assert_eq!(told(&mut feed).await, ["data: {\"n\":1000}"]);
+    assert_eq!(receive(&mut feed).await, ["data: {\"n\":1000}"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn live_stream_ends_when_subscriber_loses_authorization() {
     let live = LiveStream::default();
-    let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
-    let (may_stay, begun) = (Arc::new(AtomicBool::new(true)), Instant::now());
+    let mut feed = live.subscribe(Transport::Sse, of_gateway("a"), None).unwrap();
+    let may_stay = Arc::new(AtomicBool::new(true));
+    let begun = Instant::now();
     let asked = may_stay.clone();
     feed.only_while(move || asked.load(Ordering::Relaxed));
     let mut out = VecDeque::new();
@@ -88,12 +89,12 @@ async fn reconnecting_live_subscriber_resumes_or_gets_lag_notice() {
     let live = LiveStream::default();
     let mut feed = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
     live.send(event("a", 1));
-    told(&mut feed).await;
+    receive(&mut feed).await;
     let at = feed.at;
     drop(feed);
     live.send(event("a", 2));
     let mut feed = live.subscribe(Transport::Sse, Filter::default(), Some(at)).unwrap();
-    assert_eq!(told(&mut feed).await, ["data: {\"n\":2}"]);
+    assert_eq!(receive(&mut feed).await, ["data: {\"n\":2}"]);
     drop(feed);
 
     // No subscriber joined between two checks.
@@ -102,7 +103,7 @@ async fn reconnecting_live_subscriber_resumes_or_gets_lag_notice() {
     live.clear_if_idle(joined);
     assert!(!live.is_active());
     let mut feed = live.subscribe(Transport::Sse, Filter::default(), Some(at)).unwrap();
-    assert_eq!(told(&mut feed).await, ["event: lagged\ndata: {\"skipped\":null}"]);
+    assert_eq!(receive(&mut feed).await, ["event: lagged\ndata: {\"skipped\":null}"]);
 }
 
 #[tokio::test]
@@ -114,7 +115,7 @@ async fn slow_live_subscriber_gets_lag_notices_and_is_then_dropped() {
     let mut times = 0;
     loop {
         flood();
-        let first = told(&mut feed).await.swap_remove(0);
+        let first = receive(&mut feed).await.swap_remove(0);
         if first.starts_with("event: dropped") {
             break;
         }
@@ -124,7 +125,7 @@ async fn slow_live_subscriber_gets_lag_notices_and_is_then_dropped() {
     }
     assert_eq!(times, LAGS_MAX);
     let mut fresh = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
-    assert!(told(&mut fresh).await.is_empty(), "others are not disturbed");
+    assert!(receive(&mut fresh).await.is_empty(), "others are not disturbed");
 }
 
 #[tokio::test]
@@ -146,7 +147,8 @@ async fn pair() -> (TcpStream, TcpStream) {
 
 /// Reads the next frame, which must be shorter than 126 bytes, and returns its first byte and payload.
 async fn frame(stream: &mut TcpStream) -> (u8, String) {
-    let (first, len) = (stream.read_u8().await.unwrap(), stream.read_u8().await.unwrap());
+    let first = stream.read_u8().await.unwrap();
+    let len = stream.read_u8().await.unwrap();
     let mut payload = vec![0; len.into()];
     stream.read_exact(&mut payload).await.unwrap();
     (first, String::from_utf8_lossy(&payload).into_owned())
@@ -154,9 +156,10 @@ async fn frame(stream: &mut TcpStream) -> (u8, String) {
 
 #[tokio::test]
 async fn websocket_stream_sends_events_answers_pings_and_closes_cleanly() {
-    let (live, stopping) = (LiveStream::default(), CancellationToken::new());
+    let live = LiveStream::default();
+    let stopping = CancellationToken::new();
     let (ours, mut theirs) = pair().await;
-    let feed = live.subscribe(Transport::WebSocket, of("a"), None).unwrap();
+    let feed = live.subscribe(Transport::WebSocket, of_gateway("a"), None).unwrap();
     // A ping that arrived with the request, followed by text that is ignored.
     let early = vec![0x89, 0x81, 0, 0, 0, 0, b'1'];
     let story = async {

@@ -64,7 +64,8 @@ impl MultiplexedConnection {
     /// are dropped.
     pub fn new(connection: Connection) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let (requests, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        let (broker, message_max) = (connection.broker.as_str().into(), connection.message_max);
+        let broker = connection.broker.as_str().into();
+        let message_max = connection.message_max;
         (Self { requests, numbers: Arc::default(), broker, message_max }, run(connection, waiting))
     }
 
@@ -110,12 +111,12 @@ async fn run(mut connection: Connection, mut requests: mpsc::Receiver<PendingReq
         let has_capacity = connection.output().len() < GATHER_BYTES;
         tokio::select! {
             biased;
-            order = requests.recv(), if has_capacity => {
-                let Some(PendingRequest { key, frames, reply }) = order else { return };
+            request = requests.recv(), if has_capacity => {
+                let Some(PendingRequest { key, frames, reply }) = request else { return };
                 connection.output().extend_from_slice(&frames);
                 waiting.insert(key, reply);
                 if waiting.len() > WAITING_MAX {
-                    waiting.retain(|_, told| !told.is_closed());
+                    waiting.retain(|_, reply| !reply.is_closed());
                 }
             }
             frame = connection.next() => match frame {
@@ -168,12 +169,12 @@ mod tests {
     async fn pulsar_connection_is_marked_closed_before_pending_requests_fail() {
         let (ours, theirs) = tokio::io::duplex(1 << 10);
         let (channel, work) = MultiplexedConnection::new(Connection::from_io(ours));
-        let told = Arc::new(OpenOnWakeProbe(channel.clone(), AtomicBool::new(true)));
+        let probe = Arc::new(OpenOnWakeProbe(channel.clone(), AtomicBool::new(true)));
         let mut asking = pin!(channel.request(|_| BaseCommand::default()));
-        assert!(asking.as_mut().poll(&mut Context::from_waker(&told.clone().into())).is_pending());
+        assert!(asking.as_mut().poll(&mut Context::from_waker(&probe.clone().into())).is_pending());
         drop(theirs);
         work.await;
-        assert!(!told.1.load(Ordering::Relaxed));
+        assert!(!probe.1.load(Ordering::Relaxed));
         assert_eq!(asking.await, Err(ExchangeError::ConnectionLost));
     }
 }

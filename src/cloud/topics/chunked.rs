@@ -49,7 +49,8 @@ impl ChunkJoiner {
         if !entry.is_chunk() || !entry.metadata.encryption_keys.is_empty() {
             return Some(entry);
         }
-        let (uuid, chunk) = (blake3::hash(entry.metadata.uuid().as_bytes()), entry.metadata.chunk_id());
+        let uuid = blake3::hash(entry.metadata.uuid().as_bytes());
+        let chunk = entry.metadata.chunk_id();
         if chunk == 0 {
             self.start(uuid, at, &entry.metadata);
         }
@@ -63,7 +64,9 @@ impl ChunkJoiner {
             return Some(entry);
         }
         message.data.extend_from_slice(&entry.data);
-        (message.last, message.next_chunk, message.waited) = (at, chunk + 1, Duration::ZERO);
+        message.last = at;
+        message.next_chunk = chunk + 1;
+        message.waited = Duration::ZERO;
         if message.next_chunk < entry.metadata.num_chunks_from_msg() {
             return None;
         }
@@ -82,8 +85,15 @@ impl ChunkJoiner {
             && self.incomplete.len() < INCOMPLETE_MAX
             && self.incomplete.iter().all(|message| message.uuid != uuid)
         {
-            let (data, waited) = (Vec::new(), Duration::ZERO);
-            self.incomplete.push(IncompleteMessage { uuid, first: at, last: at, next_chunk: 0, size, data, waited });
+            self.incomplete.push(IncompleteMessage {
+                uuid,
+                first: at,
+                last: at,
+                next_chunk: 0,
+                size,
+                data: Vec::new(),
+                waited: Duration::ZERO,
+            });
         }
     }
 
@@ -110,7 +120,9 @@ impl ChunkJoiner {
     ///
     /// Returns the ID of the first chunk of each discarded message.
     pub fn expire(&mut self, waited: Duration) -> Vec<EntryId> {
-        self.incomplete.iter_mut().for_each(|message| message.waited += waited);
+        for message in &mut self.incomplete {
+            message.waited += waited;
+        }
         self.incomplete.extract_if(.., |message| message.waited >= WAIT_MAX).map(|message| message.first).collect()
     }
 }

@@ -77,11 +77,12 @@ impl Consumer {
         connection.set_read_size(READ_BYTES);
         let closing = connection.next_id();
         let (entries, waiting) = mpsc::unbounded_channel();
-        let (commands, ordered) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+        let (commands, queued_commands) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let memory = Arc::new(Semaphore::new(WAITING_KIB_MAX));
         let (sender, is_active) = watch::channel(false);
         let topic = topic.to_owned();
-        let driver = ConsumerDriver { connection, topic, entries, memory, commands: ordered, is_active: sender };
+        let driver =
+            ConsumerDriver { connection, topic, entries, memory, commands: queued_commands, is_active: sender };
         (Self { waiting, commands, permits: Permits::new(permits), closing, is_active }, driver)
     }
 
@@ -142,12 +143,12 @@ impl ConsumerDriver {
                 self.is_active.send_replace(self.connection.is_active_consumer);
             }
             let frame = tokio::select! {
-                order = self.commands.recv() => {
-                    let Some(order) = order else { return Ok(()) };
+                command = self.commands.recv() => {
+                    let Some(command) = command else { return Ok(()) };
                     // Skip redelivery requests during a slow entry, or the broker would send that entry again for each
                     // request.
-                    if order.redeliver_unacknowledged_messages.is_none() || !self.connection.is_receiving() {
-                        self.connection.send(&order).await?;
+                    if command.redeliver_unacknowledged_messages.is_none() || !self.connection.is_receiving() {
+                        self.connection.send(&command).await?;
                     }
                     continue;
                 }
@@ -166,7 +167,7 @@ impl ConsumerDriver {
                 Some(Frame::Command(command)) if command.success.is_some() => return Ok(()),
                 Some(Frame::Entry(entry)) => {
                     let (raw, counted) = topic::unpack_entry(&self.connection.broker, *entry)?;
-                    let reservation = self.reserve_memory(raw.1.as_ref().map_or(0, bytes)).await?;
+                    let reservation = self.reserve_memory(raw.1.as_ref().map_or(0, estimate_bytes)).await?;
                     // The send fails only if the consumer was dropped, which also ends this loop.
                     let _ = self.entries.send(BufferedEntry { entry: raw, counted, _reservation: reservation });
                 }
@@ -181,11 +182,11 @@ impl ConsumerDriver {
     /// connection within a minute (Pulsar 4.0.7, `PulsarHandler.handleKeepAliveTimeout`).
     async fn reserve_memory(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, LinkError> {
         let kib = (1 + bytes / 1024).min(WAITING_KIB_MAX) as u32;
-        let mut room = std::pin::pin!(self.memory.clone().acquire_many_owned(kib));
+        let mut reserving = std::pin::pin!(self.memory.clone().acquire_many_owned(kib));
         loop {
             tokio::select! {
-                room = &mut room => return Ok(room.ok()),
-                Some(order) = self.commands.recv() => self.connection.send(&order).await?,
+                reserved = &mut reserving => return Ok(reserved.ok()),
+                Some(command) = self.commands.recv() => self.connection.send(&command).await?,
                 () = tokio::time::sleep(PING_AFTER) => self.connection.send(&requests::ping()).await?,
             }
         }
@@ -193,7 +194,7 @@ impl ConsumerDriver {
 }
 
 /// Estimates the memory use of an entry, in bytes.
-fn bytes(payload: &Payload) -> usize {
+fn estimate_bytes(payload: &Payload) -> usize {
     let Payload { metadata, data } = payload;
     let repeated = metadata.properties.len() + metadata.replicate_to.len() + metadata.encryption_keys.len();
     data.len() + metadata.encoded_len() + repeated * REPEATED_BYTES
@@ -225,8 +226,8 @@ mod tests {
         let (ours, theirs) = duplex(64 << 10);
         let mut connection = Connection::from_io(ours);
         connection.accept_entries(5 << 20);
-        let (consumer, pump) = Consumer::from_connection(connection, "topic", 2000);
-        (consumer, pump, theirs)
+        let (consumer, driver) = Consumer::from_connection(connection, "topic", 2000);
+        (consumer, driver, theirs)
     }
 
     /// An entry as a broker sends it.
@@ -265,29 +266,29 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut pulsar = CloudConfig::default().pulsar;
         pulsar.service = format!("pulsar://{}", listener.local_addr().unwrap());
-        let mut said = BytesMut::new();
-        answers(pulsar.service.clone()).iter().chain(&more).for_each(|answer| frame::command(&mut said, answer));
-        let speaks = async move {
+        let mut responses = BytesMut::new();
+        answers(pulsar.service.clone()).iter().chain(&more).for_each(|answer| frame::command(&mut responses, answer));
+        let serving = async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            stream.write_all(&said).await.unwrap();
+            stream.write_all(&responses).await.unwrap();
             stream
         };
-        (Cluster::of(&pulsar).unwrap(), speaks)
+        (Cluster::of(&pulsar).unwrap(), serving)
     }
 
     #[tokio::test]
     async fn pulsar_consumer_subscribes_even_if_last_message_in_topic_is_unreadable() {
-        let (cluster, speaks) = broker(Vec::new()).await;
+        let (cluster, serving) = broker(Vec::new()).await;
         let (opened, _stream) =
-            tokio::join!(Consumer::open(&cluster, "topic", CommandSubscribe::default(), 1000), speaks);
+            tokio::join!(Consumer::open(&cluster, "topic", CommandSubscribe::default(), 1000), serving);
         assert!(opened.is_ok(), "{:?}", opened.err());
     }
 
     #[tokio::test]
     async fn fetching_pulsar_entry_fails_when_broker_closes_the_consumer() {
         let close = CommandCloseConsumer { consumer_id: CONSUMER, request_id: u64::MAX };
-        let (cluster, speaks) = broker(vec![BaseCommand { close_consumer: Some(close), ..Default::default() }]).await;
-        let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", EntryId { ledger: 1, entry: 1 }), speaks);
+        let (cluster, serving) = broker(vec![BaseCommand { close_consumer: Some(close), ..Default::default() }]).await;
+        let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", EntryId { ledger: 1, entry: 1 }), serving);
         assert!(matches!(fetched, Err(TopicError::Closed { .. })), "{fetched:?}");
     }
 
@@ -297,15 +298,15 @@ mod tests {
         let last = MessageIdData { ledger_id: 1, entry_id: 7, ..Default::default() };
         let found = CommandGetLastMessageIdResponse { last_message_id: last, request_id: 5, ..Default::default() };
         let found = BaseCommand { get_last_message_id_response: Some(found), ..Default::default() };
-        let (cluster, speaks) = broker(vec![found]).await;
-        let (part, _stream) = tokio::join!(TopicRange::open(&cluster, "topic", Start::First), speaks);
+        let (cluster, serving) = broker(vec![found]).await;
+        let (part, _stream) = tokio::join!(TopicRange::open(&cluster, "topic", Start::First), serving);
         assert_eq!(part.unwrap().end, Some(EntryId { ledger: 1, entry: 7 }));
     }
 
     /// Small entries fill the buffer, and then a large one replaces each entry that is consumed.
     #[tokio::test(start_paused = true)]
     async fn consumer_buffer_stays_bounded_behind_slow_sink() {
-        let (mut consumer, pump, mut broker) = subscribed();
+        let (mut consumer, driver, mut broker) = subscribed();
         let sent = Cell::new(0);
         let sends = async {
             for entry in 0.. {
@@ -325,7 +326,7 @@ mod tests {
             }
         };
         tokio::select! {
-            ended = pump.run() => unreachable!("{ended:?}"),
+            ended = driver.run() => unreachable!("{ended:?}"),
             () = sends => unreachable!(),
             () = takes => {}
         }
@@ -333,7 +334,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pulsar_consumer_requests_no_redelivery_while_an_entry_is_partly_received() {
-        let (mut consumer, pump, mut broker) = subscribed();
+        let (mut consumer, driver, mut broker) = subscribed();
         let entry = delivered(0, 1 << 10);
         let (beginning, rest) = entry.split_at(100);
         let comes = async {
@@ -346,14 +347,14 @@ mod tests {
             }
         };
         tokio::select! {
-            ended = pump.run() => unreachable!("{ended:?}"),
+            ended = driver.run() => unreachable!("{ended:?}"),
             () = comes => {}
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn consumer_keeps_broker_connection_alive_while_sink_is_stalled() {
-        let (_consumer, pump, broker) = subscribed();
+        let (_consumer, driver, broker) = subscribed();
         let (mut input, mut output) = split(broker);
         let sends = async {
             for entry in 0.. {
@@ -368,7 +369,7 @@ mod tests {
             }
         };
         tokio::select! {
-            ended = pump.run() => unreachable!("{ended:?}"),
+            ended = driver.run() => unreachable!("{ended:?}"),
             () = sends => unreachable!(),
             () = hears => {}
         }

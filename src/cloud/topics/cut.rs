@@ -38,19 +38,22 @@ impl Cut {
         Ok(Self { cluster: cluster.address(), at_ms, ends: ends.into_iter().flatten().collect() })
     }
 
-    /// Returns whether an entry of `partition` was written before the cut. In another cluster, as after a migration,
-    /// only its publish time can tell. That can be forged, so it counts only for a cut after `retained_since_ms`, before
-    /// which genuine entries have expired.
+    /// Returns whether an entry of `partition` was written before the cut.
+    ///
+    /// In another cluster, as after a migration, only the entry's publish time can tell. That time can be forged, so it
+    /// counts only while genuine entries from before the cut can still exist: those since `retained_since_ms`.
     pub fn includes(
         &self,
         cluster: &Cluster,
-        (partition, position): (&str, EntryId),
+        partition: &str,
+        position: EntryId,
         published_ms: u64,
         retained_since_ms: u64,
     ) -> bool {
-        match self.cluster == cluster.address() {
-            true => self.ends.get(partition).is_some_and(|end| (position.ledger, position.entry) <= *end),
-            false => published_ms.max(retained_since_ms) <= self.at_ms,
+        if self.cluster == cluster.address() {
+            self.ends.get(partition).is_some_and(|end| (position.ledger, position.entry) <= *end)
+        } else {
+            published_ms <= self.at_ms && retained_since_ms <= self.at_ms
         }
     }
 }

@@ -18,6 +18,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_pulsar::wire::error::refused;
+use tidegate_pulsar::wire::frame::Sender;
 use tidegate_pulsar::wire::lookup::{BrokerAddress, Lookup};
 use tidegate_pulsar::wire::requests::{close_producer, last_sequence, producer};
 
@@ -65,13 +66,13 @@ enum BrokerLink {
 
 /// A send error, and whether the message may already have reached the broker.
 struct SendFailure {
-    why: SendError,
+    error: SendError,
     is_written: bool,
 }
 
 impl From<SendError> for SendFailure {
-    fn from(why: SendError) -> Self {
-        Self { why, is_written: false }
+    fn from(error: SendError) -> Self {
+        Self { error, is_written: false }
     }
 }
 
@@ -114,28 +115,28 @@ impl FanoutWriter {
     ) -> Result<(), SendError> {
         match self.attempt(topic, message, &is_due).await {
             // The cached connection was dead and nothing was written, so retry once silently.
-            Err(SendFailure { why: SendError::Link(_), is_written: false }) => {
-                self.attempt(topic, message, &is_due).await.map_err(|failed| failed.why)
+            Err(SendFailure { error: SendError::Link(_), is_written: false }) => {
+                self.attempt(topic, message, &is_due).await.map_err(|failed| failed.error)
             }
-            done => done.map_err(|failed| failed.why),
+            done => done.map_err(|failed| failed.error),
         }
     }
 
     async fn attempt(&self, topic: &str, message: &OutgoingMessage, is_due: IsDue<'_>) -> Result<(), SendFailure> {
         let address = self.find(topic).await?;
         let channel = self.channel(&address).await?;
-        let (producer_id, name) = (channel.next_id(), &self.0.name);
+        let producer_id = channel.next_id();
         let broker = channel.broker.clone();
-        let request = |id| producer(topic, producer_id, id, name, ProducerAccessMode::Shared);
+        let request = |id| producer(topic, producer_id, id, &self.0.name, ProducerAccessMode::Shared);
         let mut opened = OpenProducer { inboxes: self, channel: &channel, id: Some(producer_id) };
         // After a timeout, the broker may still open the producer later.
-        let answer = channel.request(request).await.map_err(|none| no_answer(&broker, "opening the inbox", &none))?;
+        let answer = channel.request(request).await.map_err(|error| no_answer(&broker, "opening the inbox", &error))?;
         let last = last_sequence(&broker, topic, answer).map_err(|e| {
             opened.id = None;
             SendError::Topic(error_text(e))
         })?;
         let sequence = last.map_or(1, |last| last + 1);
-        let sent = self.put(&channel, (producer_id, sequence), message, is_due).await;
+        let sent = self.put(&channel, producer_id, sequence, message, is_due).await;
         // Wait for the close, because the next producer on this topic has the same name.
         let _ = channel.request(|id| close_producer(producer_id, id)).await;
         opened.id = None;
@@ -145,7 +146,8 @@ impl FanoutWriter {
     async fn put(
         &self,
         channel: &MultiplexedConnection,
-        (producer_id, sequence): (u64, u64),
+        producer_id: u64,
+        sequence: u64,
         message: &OutgoingMessage,
         is_due: IsDue<'_>,
     ) -> Result<(), SendFailure> {
@@ -154,15 +156,15 @@ impl FanoutWriter {
             let max = channel.message_max;
             return Err(SendError::Topic(format!("the message has {bytes} bytes, the broker's limit is {max}")).into());
         }
-        let now = self.0.clock.unix_ms_or_zero();
+        let sender = Sender { producer_id, name: &self.0.name, publish_time_ms: self.0.clock.unix_ms_or_zero() };
         let mut frames = BytesMut::new();
-        append(&mut frames, (producer_id, &self.0.name, sequence), now, message);
+        append(&mut frames, sender, sequence, message);
         if !is_due() {
             return Err(SendError::Stale.into());
         }
         let answer = channel.message(producer_id, frames).await;
-        let answer = answer.map_err(|none| no_answer(&channel.broker, "storing the message", &none));
-        let why = match answer {
+        let answer = answer.map_err(|error| no_answer(&channel.broker, "storing the message", &error));
+        let error = match answer {
             Ok(BaseCommand { send_receipt: Some(_), .. }) => return Ok(()),
             Ok(BaseCommand { send_error: Some(error), .. }) => {
                 SendError::Topic(error_text(refused(&channel.broker, "the message", error.error, error.message)))
@@ -170,9 +172,9 @@ impl FanoutWriter {
             Ok(_) => {
                 SendError::Topic("the broker closed the inbox topic, which is moving to another broker".to_owned())
             }
-            Err(why) => why,
+            Err(error) => error,
         };
-        Err(SendFailure { why, is_written: true })
+        Err(SendFailure { error, is_written: true })
     }
 
     /// Looks up the broker that owns `topic`.
@@ -181,7 +183,7 @@ impl FanoutWriter {
         loop {
             let channel = self.channel(lookup.next()).await?;
             let answer = channel.request(|id| lookup.request(id)).await;
-            let answer = answer.map_err(|none| no_answer(&channel.broker, "looking up the inbox", &none))?;
+            let answer = answer.map_err(|error| no_answer(&channel.broker, "looking up the inbox", &error))?;
             if let Some(owner) =
                 lookup.handle_response(&channel.broker, answer).map_err(|e| SendError::Topic(error_text(e)))?
             {
@@ -203,7 +205,7 @@ impl FanoutWriter {
         let mut link = link.lock().await;
         match &*link {
             BrokerLink::Up(channel) if channel.is_open() => return Ok(channel.clone()),
-            BrokerLink::Down(since, why) if since.elapsed() < DOWN_FOR => return Err(SendError::Link(why.clone())),
+            BrokerLink::Down(since, error) if since.elapsed() < DOWN_FOR => return Err(SendError::Link(error.clone())),
             _ => {}
         }
         match self.0.cluster.brokers().connect(address).await {
@@ -217,9 +219,9 @@ impl FanoutWriter {
                 Ok(channel)
             }
             Err(e) => {
-                let why = error_text(e);
-                *link = BrokerLink::Down(Instant::now(), why.clone());
-                Err(SendError::Link(why))
+                let error = error_text(e);
+                *link = BrokerLink::Down(Instant::now(), error.clone());
+                Err(SendError::Link(error))
             }
         }
     }

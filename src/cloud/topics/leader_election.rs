@@ -120,15 +120,15 @@ mod tests {
     async fn leader_election_backs_off_from_unreachable_broker() {
         let mut pulsar = CloudConfig::default().pulsar;
         pulsar.service = "pulsar://127.0.0.1:1".to_owned();
-        let (lead, asked) =
-            (LeaderElection::new(Cluster::of(&pulsar).unwrap(), "lead".to_owned()), AtomicUsize::new(0));
-        let waits = |why: Option<String>| {
-            assert!(why.is_some());
-            asked.fetch_add(1, Ordering::Relaxed);
+        let election = LeaderElection::new(Cluster::of(&pulsar).unwrap(), "lead".to_owned());
+        let attempts = AtomicUsize::new(0);
+        let on_retry = |error: Option<String>| {
+            assert!(error.is_some());
+            attempts.fetch_add(1, Ordering::Relaxed);
         };
-        let asks = lead.run(CancellationToken::new(), |_| unreachable!(), waits);
-        assert!(tokio::time::timeout(Duration::from_secs(600), asks).await.is_err());
-        let asked = asked.load(Ordering::Relaxed);
-        assert!((10..150).contains(&asked), "{asked} times in ten minutes");
+        let running = election.run(CancellationToken::new(), |_| unreachable!(), on_retry);
+        assert!(tokio::time::timeout(Duration::from_secs(600), running).await.is_err());
+        let attempts = attempts.load(Ordering::Relaxed);
+        assert!((10..150).contains(&attempts), "{attempts} times in ten minutes");
     }
 }

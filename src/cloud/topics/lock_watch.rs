@@ -16,16 +16,18 @@ use tidegate_pulsar::locked;
 
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 
-/// The same while a topic is locked, so that the operator soon sees whether the remedy has worked.
+/// The interval while a topic is locked. It is shorter, so that the operator soon sees whether the remedy has worked.
 const RECHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Starts the checks, and returns the current problems with their remedies.
 pub fn start(tasks: &Tasks, config: &CloudConfig, metrics: &Metrics) -> watch::Receiver<Vec<String>> {
-    let ((problems, current), count) = (watch::channel(Vec::new()), Gauge::default());
+    let (problems, current) = watch::channel(Vec::new());
+    let count = Gauge::default();
     let help = "Topics and partitions that a client has locked with an exclusive producer";
     metrics.register(|r| r.register("cloud_locked_topics", help, count.clone()));
     if !config.is_embedded && config.pulsar.has_admin() {
-        let (stopping, work) = (tasks.stopping().clone(), run(Arc::new(config.clone()), problems, count));
+        let stopping = tasks.stopping().clone();
+        let work = run(Arc::new(config.clone()), problems, count);
         tasks.spawn_contained("locked topics", async move {
             stopping.run_until_cancelled(work).await;
         });
@@ -45,7 +47,9 @@ async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<String>>, cou
             Ok(Ok(locked)) => {
                 let found: Vec<String> = locked.iter().map(ToString::to_string).collect();
                 let before = problems.send_replace(found.clone());
-                found.iter().filter(|text| !before.contains(text)).for_each(|text| tracing::error!("{text}"));
+                for new_problem in found.iter().filter(|text| !before.contains(text)) {
+                    tracing::error!("{new_problem}");
+                }
                 if found.is_empty() && !before.is_empty() {
                     tracing::info!("no topic is locked any more");
                 }

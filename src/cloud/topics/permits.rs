@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn pulsar_consumer_keeps_requesting_messages_despite_false_batch_sizes() {
-        let (mut permits, mut broker) = (Permits::new(1000), 0_i32);
+        let mut permits = Permits::new(1000);
+        let mut broker = 0_i32;
         for count in [1000, 1, i32::MAX, i32::MIN, -5, i32::MAX, i32::MAX, i32::MIN + 1, 0, 5000, -1000] {
             while let Some(more) = permits.more() {
                 let more = i32::try_from(more.flow.unwrap().message_permits).unwrap();

@@ -13,6 +13,7 @@ use pulsar::message::proto::{MessageMetadata, ProducerAccessMode};
 use super::topic::{Cluster, TopicError};
 use super::writer::{OutgoingMessage, PRODUCER, append, append_like, open_producer, receipt};
 use tidegate_pulsar::wire::Connection;
+use tidegate_pulsar::wire::frame::Sender;
 
 /// Maximum number of messages in flight. At 256 KiB each, they fill a gigabit link with a 30 ms round trip.
 const WINDOW: usize = 16;
@@ -46,19 +47,24 @@ impl PipelinedWriter {
 
     /// Sends a message, waiting first if the window is full. Discard the writer after an error or a cancellation.
     pub async fn write(&mut self, publish_time_ms: u64, message: &OutgoingMessage) -> Result<(), TopicError> {
-        self.send(|out, sender| append(out, sender, publish_time_ms, message)).await
+        self.send(publish_time_ms, |out, sender, sequence_id| append(out, sender, sequence_id, message)).await
     }
 
     /// Like [`Self::write`], but copies the key, properties and event time from an existing message.
     pub async fn copy(&mut self, publish_time_ms: u64, like: &MessageMetadata, data: &[u8]) -> Result<(), TopicError> {
-        self.send(|out, sender| append_like(out, sender, publish_time_ms, like, data)).await
+        self.send(publish_time_ms, |out, sender, sequence_id| append_like(out, sender, sequence_id, like, data)).await
     }
 
-    async fn send(&mut self, append: impl FnOnce(&mut BytesMut, (u64, &str, u64))) -> Result<(), TopicError> {
+    async fn send(
+        &mut self,
+        publish_time_ms: u64,
+        append: impl FnOnce(&mut BytesMut, Sender<'_>, u64),
+    ) -> Result<(), TopicError> {
         while self.in_flight.len() >= WINDOW {
             self.receipt().await?;
         }
-        append(self.connection.output(), (PRODUCER, &self.name, self.next));
+        let sender = Sender { producer_id: PRODUCER, name: &self.name, publish_time_ms };
+        append(self.connection.output(), sender, self.next);
         self.connection.flush().await?;
         self.in_flight.push_back(self.next);
         self.next += 1;

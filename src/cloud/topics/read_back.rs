@@ -37,16 +37,20 @@ impl<T> ReadBackWriter<T> {
     /// message may be stored. After [`READ_BACK_MAX`], fails with the write's error, or with `not_read_back` if the
     /// write succeeded.
     pub async fn write<E: From<WriteError>>(&self, mut message: OutgoingMessage, not_read_back: E) -> Result<T, E> {
-        let (waiter, (sender, receiver)) = (Waiter { of: self, id: random::hex16() }, oneshot::channel());
+        let waiter = WaiterGuard { writer: self, id: random::hex16() };
+        let (sender, receiver) = oneshot::channel();
         self.waiting().insert(waiter.id.clone(), sender);
         message.properties.insert(0, (ID, waiter.id.clone()));
         let written = self.writer.write(message).await;
         if let Err(e @ WriteError::NotStored { .. }) = written {
             return Err(e.into());
         }
-        match tokio::time::timeout(READ_BACK_MAX, receiver).await {
-            Ok(Ok(result)) => Ok(result),
-            _ => Err(written.err().map_or(not_read_back, E::from)),
+        if let Ok(Ok(result)) = tokio::time::timeout(READ_BACK_MAX, receiver).await {
+            return Ok(result);
+        }
+        match written {
+            Ok(()) => Err(not_read_back),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -61,13 +65,14 @@ impl<T> ReadBackWriter<T> {
     }
 }
 
-struct Waiter<'w, T> {
-    of: &'w ReadBackWriter<T>,
+/// Removes a caller from the waiting list, even if its future is canceled.
+struct WaiterGuard<'w, T> {
+    writer: &'w ReadBackWriter<T>,
     id: String,
 }
 
-impl<T> Drop for Waiter<'_, T> {
+impl<T> Drop for WaiterGuard<'_, T> {
     fn drop(&mut self) {
-        self.of.waiting().remove(&self.id);
+        self.writer.waiting().remove(&self.id);
     }
 }

@@ -137,12 +137,13 @@ impl EntryReader {
     /// Returns [`UNNAMED`] if the broker cannot report the position.
     pub async fn end(&mut self) -> Result<Option<EntryId>, TopicError> {
         let Some(found) = last_message(&mut self.connection, &self.topic).await? else { return Ok(Some(UNNAMED)) };
-        let (last, before) = (found.last_message_id, found.consumer_mark_delete_position);
+        let last = found.last_message_id;
         // -1 in either field means none. The protobuf fields are unsigned, but the broker's Java values are signed.
         let signed = |id: &MessageIdData| (id.ledger_id.cast_signed(), id.entry_id.cast_signed());
-        let is_there = last.ledger_id.cast_signed() >= 0 && last.entry_id.cast_signed() >= 0;
-        let is_to_come = before.as_ref().is_none_or(|before| signed(before) < signed(&last));
-        Ok((is_there && is_to_come).then_some(EntryId::from(&last)))
+        let has_last = last.ledger_id.cast_signed() >= 0 && last.entry_id.cast_signed() >= 0;
+        let acknowledged = found.consumer_mark_delete_position;
+        let will_be_delivered = acknowledged.is_none_or(|acknowledged| signed(&acknowledged) < signed(&last));
+        if has_last && will_be_delivered { Ok(Some(EntryId::from(&last))) } else { Ok(None) }
     }
 
     /// Returns the next entry, or `None` if none has arrived for some time. Reading can continue after `None`.
@@ -169,7 +170,8 @@ impl EntryReader {
             Some(Frame::Entry(entry)) => {
                 let (raw, counted) = topic::unpack_entry(&self.connection.broker, *entry)?;
                 self.permits.used(counted);
-                (self.last, self.is_at_end) = (Some(raw.0), false);
+                self.last = Some(raw.0);
+                self.is_at_end = false;
                 Ok(Some(raw))
             }
         }
@@ -236,7 +238,8 @@ pub async fn tail_after(
             Ok(()) => {
                 tracing::warn!(
                     topic,
-                    "the broker no longer has the last message that was read, as after a restore; reading the topic again"
+                    "the broker no longer has the last message that was read, as after a restore; reading the topic \
+                     again"
                 );
                 last = None;
                 take(TopicEvent::Rewound);
@@ -261,17 +264,21 @@ async fn read(
     if end < position_of(*last) {
         return Ok(());
     }
+    // The subscription starts with the last entry that was read. It must arrive again, and be the same.
     let mut expected = *last;
     let mut is_caught_up = end.is_none();
     if is_caught_up {
         take(TopicEvent::CaughtUp);
     }
-    let (mut last_received, mut is_reported) = (Instant::now(), false);
+    let mut last_received = Instant::now();
+    let mut is_reported = false;
     loop {
         if let Some((position, payload)) = entries.next().await? {
             let origin = payload.as_ref().ok().map(|read| (read.metadata.publish_time, read.metadata.sequence_id));
             let bookmark = Bookmark { position, origin };
-            if expected.take_if(|expected| position >= expected.position).is_some_and(|expected| expected != bookmark) {
+            if let Some(expected) = expected.take_if(|expected| position >= expected.position)
+                && expected != bookmark
+            {
                 return Ok(());
             }
             if Some(position) > position_of(*last) {
@@ -282,7 +289,8 @@ async fn read(
                 }
             }
             backoff.reset();
-            (last_received, is_reported) = (Instant::now(), false);
+            last_received = Instant::now();
+            is_reported = false;
         }
         if is_caught_up {
             continue;
@@ -340,7 +348,7 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
     connection.accept_entries(connection.message_max);
     let start = match start {
         Start::First => requests::Start::First,
-        Start::At(place) => requests::Start::At(id(place)),
+        Start::At(position) => requests::Start::At(id(position)),
     };
     let name = format!("tidegate-reader-{}", random::hex16());
     let reader = |id| requests::reader(topic, name, CONSUMER, id, start);
@@ -387,8 +395,12 @@ pub(super) async fn start_subscription(
 ) -> Result<(), LinkError> {
     connection.accept_entries(connection.message_max);
     let subscribe = |request_id| {
-        let (topic, consumer_id) = (topic.to_owned(), CONSUMER);
-        requests::subscribe(CommandSubscribe { topic, consumer_id, request_id, ..subscribe })
+        requests::subscribe(CommandSubscribe {
+            topic: topic.to_owned(),
+            consumer_id: CONSUMER,
+            request_id,
+            ..subscribe
+        })
     };
     let answer = connection.request("subscribing", subscribe).await?;
     requests::subscribed(&connection.broker, topic, answer)
@@ -402,12 +414,13 @@ async fn last_message(
     connection: &mut Connection,
     topic: &str,
 ) -> Result<Option<CommandGetLastMessageIdResponse>, LinkError> {
-    let mut more = 1..LAST_MESSAGE_ATTEMPTS;
+    let mut attempts = 0;
     loop {
         let question = |id| requests::last_message(CONSUMER, id);
         let answer = connection.request("asking for the last message", question).await?;
         let found = requests::parse_last_message(&connection.broker, topic, answer)?;
-        if found.is_some() || more.next().is_none() {
+        attempts += 1;
+        if found.is_some() || attempts == LAST_MESSAGE_ATTEMPTS {
             return Ok(found);
         }
         tokio::time::sleep(LAST_MESSAGE_RETRY_DELAY).await;

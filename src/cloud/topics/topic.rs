@@ -98,19 +98,18 @@ impl Cluster {
 /// A received entry: its position in the topic, and its content or the reason why it cannot be read.
 pub type RawEntry = (EntryId, Result<Payload, EntryError>);
 
-/// Returns an entry and the number of permits that the broker counts for it. Fails if the entry was damaged in transit; the
-/// broker sends it again on a new connection.
-pub(super) fn unpack_entry(
-    broker: &str,
-    Entry { command: to, permits: counted, payload }: Entry,
-) -> Result<(RawEntry, i32), LinkError> {
+/// Returns an entry and the number of permits that the broker counts for it.
+///
+/// Fails if the entry was damaged in transit. The broker sends it again on a new connection.
+pub(super) fn unpack_entry(broker: &str, entry: Entry) -> Result<(RawEntry, i32), LinkError> {
+    let Entry { command, permits, payload } = entry;
     if payload == Err(EntryError::Checksum)
-        && !CHECKSUM_HISTORY.lock().unwrap_or_else(PoisonError::into_inner).is_persistent(&to.message_id)
+        && !CHECKSUM_HISTORY.lock().unwrap_or_else(PoisonError::into_inner).is_persistent(&command.message_id)
     {
         let reason = "a message was corrupted in transit".to_owned();
         return Err(LinkError::Lost { broker: broker.to_owned(), reason });
     }
-    Ok(((EntryId::from(&to.message_id), payload), counted.unwrap_or(1)))
+    Ok(((EntryId::from(&command.message_id), payload), permits.unwrap_or(1)))
 }
 
 /// Distinguishes messages corrupted in transit from messages stored with a wrong checksum.
@@ -120,7 +119,7 @@ pub(super) fn unpack_entry(
 /// message is requested again.
 #[derive(Debug)]
 struct ChecksumHistory {
-    last: Option<(u64, u64)>,
+    last: Option<EntryId>,
     found_in_topic: bool,
 }
 
@@ -131,7 +130,7 @@ static CHECKSUM_HISTORY: Mutex<ChecksumHistory> = Mutex::new(ChecksumHistory { l
 impl ChecksumHistory {
     /// Records a checksum failure, and returns whether a redelivery would presumably fail too.
     fn is_persistent(&mut self, id: &MessageIdData) -> bool {
-        let position = Some((id.ledger_id, id.entry_id));
+        let position = Some(EntryId::from(id));
         self.found_in_topic |= self.last == position;
         self.last = position;
         self.found_in_topic

@@ -25,7 +25,10 @@ pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<EntryId>, T
 /// Returns the entry with the ID `position`, or `None` if the topic has no such entry or it is unreadable.
 pub async fn entry_at(cluster: &Cluster, topic: &str, position: EntryId) -> Result<Option<Payload>, TopicError> {
     let mut range = TopicRange::of(EntryReader::open(cluster, topic, Start::At(position), 1).await?).await?;
-    Ok(range.next().await?.filter(|(found, _)| *found == position).and_then(|(_, payload)| payload.ok()))
+    match range.next().await? {
+        Some((found, payload)) if found == position => Ok(payload.ok()),
+        _ => Ok(None),
+    }
 }
 
 /// Calls `take` for each message currently in `topic`, stopping early if it returns `Break`. Prefetches up to `permits`
@@ -39,7 +42,8 @@ pub async fn read_all(
     let entries = EntryReader::open(cluster, topic, Start::First, permits).await?;
     let mut range = TopicRange::of(entries).await?;
     while let Some((position, payload)) = range.next().await? {
-        if payload.is_ok_and(|payload| take(Entry::new(position, payload)).is_break()) {
+        let Ok(payload) = payload else { continue };
+        if take(Entry::new(position, payload)).is_break() {
             break;
         }
     }
@@ -55,7 +59,9 @@ pub async fn read_from(
 ) -> Result<(), TopicError> {
     let mut range = TopicRange::open(cluster, topic, start).await?;
     while let Some((position, payload)) = range.next().await? {
-        payload.into_iter().for_each(|payload| take(Entry::new(position, payload)));
+        if let Ok(payload) = payload {
+            take(Entry::new(position, payload));
+        }
     }
     Ok(())
 }

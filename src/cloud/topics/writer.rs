@@ -28,11 +28,11 @@ pub(super) const PRODUCER: u64 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     /// The message was definitely not stored.
-    #[error("cannot write to {topic}: {why}")]
-    NotStored { topic: String, why: String },
+    #[error("cannot write to {topic}: {reason}")]
+    NotStored { topic: String, reason: String },
     /// The message may or may not have been stored.
-    #[error("the write to {topic} was not confirmed, so the message may or may not be stored: {why}")]
-    Unknown { topic: String, why: String },
+    #[error("the write to {topic} was not confirmed, so the message may or may not be stored: {reason}")]
+    Unknown { topic: String, reason: String },
 }
 
 struct WriteRequest {
@@ -70,7 +70,7 @@ impl Writer {
     /// Writes one message and waits for its receipt, which times out after about 30 seconds.
     pub async fn write(&self, message: OutgoingMessage) -> Result<(), WriteError> {
         let stopped =
-            || WriteError::NotStored { topic: self.topic.clone(), why: "the process is shutting down".to_owned() };
+            || WriteError::NotStored { topic: self.topic.clone(), reason: "the process is shutting down".to_owned() };
         let (done, answer) = oneshot::channel();
         self.requests.send(WriteRequest { message, done }).await.map_err(|_| stopped())?;
         answer.await.unwrap_or_else(|_| Err(stopped()))
@@ -93,12 +93,12 @@ struct OpenTopicWriter {
 impl WriterTask {
     async fn run(mut self, mut waiting: mpsc::Receiver<WriteRequest>, stop: CancellationToken) {
         loop {
-            let order = tokio::select! {
+            let request = tokio::select! {
                 () = stop.cancelled() => return,
-                order = waiting.recv() => order,
+                request = waiting.recv() => request,
                 () = idle(&mut self.open) => continue,
             };
-            let Some(WriteRequest { message, done }) = order else { return };
+            let Some(WriteRequest { message, done }) = request else { return };
             let Some(outcome) = stop.run_until_cancelled(self.write(&message)).await else { return };
             let _ = done.send(outcome);
         }
@@ -111,15 +111,15 @@ impl WriterTask {
             None => {
                 let opened = open_producer(&self.cluster, &topic, ProducerAccessMode::Shared).await;
                 let (connection, name) =
-                    opened.map_err(|e| WriteError::NotStored { topic: topic.clone(), why: e.to_string() })?;
+                    opened.map_err(|e| WriteError::NotStored { topic: topic.clone(), reason: e.to_string() })?;
                 OpenTopicWriter { connection, name, next: 0 }
             }
         };
-        let now = self.clock.unix_ms_or_zero();
+        let sender = Sender { producer_id: PRODUCER, name: &open.name, publish_time_ms: self.clock.unix_ms_or_zero() };
         let sequence = open.next;
         open.next += 1;
-        append(open.connection.output(), (PRODUCER, &open.name, sequence), now, message);
-        let unknown = |e: TopicError| WriteError::Unknown { topic: topic.clone(), why: e.to_string() };
+        append(open.connection.output(), sender, sequence, message);
+        let unknown = |e: TopicError| WriteError::Unknown { topic: topic.clone(), reason: e.to_string() };
         let outcome = receipt(&mut open.connection, &topic, Some(sequence), RECEIPT_MAX).await.map_err(unknown);
         if outcome.is_ok() {
             self.open = Some(open);
@@ -183,27 +183,22 @@ async fn idle(open: &mut Option<OpenTopicWriter>) {
     }
 }
 
-/// Appends the send frame for `message`. `sender` is the producer ID, producer name and sequence ID.
-pub fn append(out: &mut BytesMut, sender: (u64, &str, u64), publish_time_ms: u64, message: &OutgoingMessage) {
+/// Appends the send frame for `message`.
+pub fn append(out: &mut BytesMut, sender: Sender<'_>, sequence_id: u64, message: &OutgoingMessage) {
     let properties = message.properties.iter();
     let like = MessageMetadata {
         partition_key: Some(message.key.clone()),
         properties: properties.map(|(key, value)| KeyValue { key: (*key).to_owned(), value: value.clone() }).collect(),
         ..MessageMetadata::default()
     };
-    append_like(out, sender, publish_time_ms, &like, &message.payload);
+    append_like(out, sender, sequence_id, &like, &message.payload);
 }
 
 /// Appends a send frame with the key, properties and event time copied from `like`.
 ///
 /// Chunked and encrypted entries were not unpacked, so they also keep the metadata that a consumer needs to do that.
-pub fn append_like(
-    out: &mut BytesMut,
-    (producer_id, name, sequence_id): (u64, &str, u64),
-    publish_time_ms: u64,
-    like: &MessageMetadata,
-    data: &[u8],
-) {
+pub fn append_like(out: &mut BytesMut, sender: Sender<'_>, sequence_id: u64, like: &MessageMetadata, data: &[u8]) {
+    let producer_id = sender.producer_id;
     let mut metadata = MessageMetadata {
         partition_key: like.partition_key.clone(),
         partition_key_b64_encoded: like.partition_key_b64_encoded,
@@ -211,7 +206,7 @@ pub fn append_like(
         properties: like.properties.clone(),
         event_time: like.event_time,
         null_value: like.null_value,
-        ..Sender { producer_id, name, publish_time_ms }.metadata(sequence_id)
+        ..sender.metadata(sequence_id)
     };
     if like.num_chunks_from_msg() > 1 || !like.encryption_keys.is_empty() {
         metadata = MessageMetadata {

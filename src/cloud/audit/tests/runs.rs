@@ -12,11 +12,13 @@ use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 fn progress(runs: &[(&str, u64)], confirmed: u64, losses: &[(u64, u64, u64)]) -> LaneProgress {
     let run = |(at, (id, last)): (usize, &(&str, u64))| {
         let before = at.checked_sub(1).map(|at| runs[at]);
-        let (first, after) = (before.map_or(1, |(_, last)| last + 1), before.map(|(id, _)| id.to_owned()));
+        let first = before.map_or(1, |(_, last)| last + 1);
+        let after = before.map(|(id, _)| id.to_owned());
         RunProgress { id: (*id).to_owned(), first, last: *last, after, closed: false }
     };
     let loss = |&(first, last, events): &(u64, u64, u64)| LostEvents { first, last, events, reason: "full".into() };
-    let (runs, losses) = (runs.iter().enumerate().map(run).collect(), losses.iter().map(loss).collect());
+    let runs = runs.iter().enumerate().map(run).collect();
+    let losses = losses.iter().map(loss).collect();
     LaneProgress { lane: "l".into(), confirmed, runs, losses }
 }
 
@@ -133,7 +135,8 @@ fn audit_still_finds_gaps_after_operator_accepts_gap_from_forged_sequence_number
 
 #[test]
 fn audit_reopens_closed_stream_on_new_event_but_not_on_repeated_report() {
-    let (mut audit, report) = (LaneAudit::default(), progress(&[("a", 100)], 50, &[]));
+    let mut audit = LaneAudit::default();
+    let report = progress(&[("a", 100)], 50, &[]);
     deliver(&mut audit, "a", 1..=40);
     audit.report("g", &report);
     assert_eq!(audit.apply(AuditAction::Close, |gateway| gateway == "other"), (0, 0));
@@ -160,7 +163,8 @@ fn streams_beyond_audit_limit_stay_unchecked_until_others_close() {
 fn audit_keeps_gaps_in_bounded_memory_over_years_of_restarts() {
     let mut audit = LaneAudit::default();
     for day in 0..3000_u64 {
-        let (run, before) = (day.to_string(), day.checked_sub(1).map(|day| day.to_string()));
+        let run = day.to_string();
+        let before = day.checked_sub(1).map(|day| day.to_string());
         audit.start(&format!("g.{run}.l"), RunStart { first: 2 * day + 1, after: before.as_deref() });
         deliver(&mut audit, &run, (2 * day + 1..=2 * day + 2).filter(|seq| *seq != 8));
     }
@@ -187,18 +191,24 @@ proptest! {
         let of = |wanted: &[u8]| -> BTreeSet<u64> {
             (1..).zip(&fates).filter(|(_, fate)| wanted.contains(fate)).map(|(seq, _)| seq).collect()
         };
-        let (last, restart) = (fates.len() as u64, restart.index(fates.len() - 1) as u64 + 1);
+        let last = fates.len() as u64;
+        let restart = restart.index(fates.len() - 1) as u64 + 1;
         // 0, 1, 2: arrived. 3: lost. 4: arrived and reported lost. 5: missing.
-        let (came, reported) = (of(&[0, 1, 2, 4]), of(&[3, 4]).into_iter().collect::<Vec<_>>());
+        let came = of(&[0, 1, 2, 4]);
+        let reported = of(&[3, 4]).into_iter().collect::<Vec<_>>();
         let audit = |width: usize| {
             let mut audit = LaneAudit::default();
             came.iter().for_each(|seq| deliver(&mut audit, if *seq <= restart { "a" } else { "b" }, [*seq]));
-            let losses: Vec<_> = reported.chunks(width).map(|part| (part[0], part[part.len() - 1], part.len() as u64)).collect();
+            let losses: Vec<_> =
+                reported.chunks(width).map(|part| (part[0], part[part.len() - 1], part.len() as u64)).collect();
             audit.report("g", &progress(&[("a", restart), ("b", last)], last, &losses));
             summary(&audit)
         };
-        let (exact, merged) = (audit(1), audit(width));
-        prop_assert_eq!((exact.acknowledged, exact.lost, exact.missing), (last, of(&[3]).len() as u64, of(&[5]).len() as u64));
+        let exact = audit(1);
+        let merged = audit(width);
+        prop_assert_eq!(exact.acknowledged, last);
+        prop_assert_eq!(exact.lost, of(&[3]).len() as u64);
+        prop_assert_eq!(exact.missing, of(&[5]).len() as u64);
         let listed = exact.runs.iter().flat_map(|run| &run.missing_ranges).flat_map(|(first, last)| *first..=*last);
         prop_assert_eq!(listed.collect::<BTreeSet<_>>(), of(&[5]));
         // With losses merged into counted ranges, every event is still counted exactly once.
@@ -224,7 +234,8 @@ fn removal_closes_only_a_complete_stream() {
 fn lane_near_its_limit_retires_finished_runs_early() {
     let mut audit = LaneAudit { size: Size { runs: RUNS_MAX - 10, ..Size::default() }, ..LaneAudit::default() };
     for n in 1..=30 {
-        let (run, before) = (format!("r{n}"), format!("r{}", n - 1));
+        let run = format!("r{n}");
+        let before = format!("r{}", n - 1);
         audit.start(&format!("g.{run}.l"), RunStart { first: n, after: (n > 1).then_some(&before) });
         deliver(&mut audit, &run, [n]);
     }

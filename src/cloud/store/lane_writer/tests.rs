@@ -41,7 +41,8 @@ impl Bench {
         let opened = sinks::open_files(&config, &sinks::LaneLock::default(), "lane", &Clock::set_to(0).0).unwrap();
         let sinks::OpenOutcome::Owned(lane, account) = opened else { panic!("another process has the directory") };
         LaneWriter::new(
-            (lane, account),
+            lane,
+            account,
             config.commit_after,
             self.board.clone(),
             self.meters.clone(),
@@ -50,8 +51,10 @@ impl Bench {
     }
 
     fn open_table(&self, table: Table, account: Checkpoint) -> LaneWriter {
-        let (board, meters, observers) = (self.board.clone(), self.meters.clone(), self.observers.clone());
-        LaneWriter::new((Box::new(table), account), Duration::ZERO, board, meters, observers)
+        let board = self.board.clone();
+        let meters = self.meters.clone();
+        let observers = self.observers.clone();
+        LaneWriter::new(Box::new(table), account, Duration::ZERO, board, meters, observers)
     }
 
     fn stored(&self) -> String {

@@ -42,7 +42,8 @@ impl AuditLog {
             }
             None => {
                 audit.write_streams(&mut bytes);
-                (self.bytes_max, self.is_alone) = (BYTES_MIN.max(2 * bytes.len() as u64), false);
+                self.bytes_max = BYTES_MIN.max(2 * bytes.len() as u64);
+                self.is_alone = false;
                 let name = format!("{PREFIX}{}", random::hex16());
                 let file = File::create_new(dir.join(&name))?;
                 files::sync_dir(dir)?;
@@ -54,7 +55,8 @@ impl AuditLog {
         file.write_all(&bytes).and_then(|()| file.sync_data()).inspect_err(discard)?;
         let mut crc = crc32fast::Hasher::new_with_initial(extent.crc);
         crc.update(&bytes);
-        (extent.length, extent.crc) = (extent.length + bytes.len() as u64, crc.finalize());
+        extent.length = extent.length + bytes.len() as u64;
+        extent.crc = crc.finalize();
         self.open = Some((file, extent.clone()));
         Ok(Some(extent))
     }

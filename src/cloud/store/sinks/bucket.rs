@@ -46,8 +46,8 @@ pub enum BucketError {
     Secret { path: PathBuf, reason: String },
     #[error("{0}; check ca_file in the [[sink]] section")]
     Trust(#[from] TlsError),
-    #[error("a request to {bucket} ({name}) failed: {why}; nothing is lost, and it will be retried")]
-    Request { bucket: String, name: String, why: String },
+    #[error("a request to {bucket} ({name}) failed: {reason}; nothing is lost, and it will be retried")]
+    Request { bucket: String, name: String, reason: String },
     #[error(
         "the server of {bucket} lets two writers create the same object (If-None-Match), so processes cannot share \
          it; use a server with conditional writes, or remove shared from the [[sink]]"
@@ -75,9 +75,13 @@ impl Uploader {
     /// Uploads completed files until `stopping` is canceled. An interrupted upload is repeated after the next start.
     pub async fn run(self, stopping: CancellationToken) {
         let Some(url) = self.config.bucket.clone() else { return };
-        let (this, mut backoff, mut wait) = (Arc::new(self), Backoff::default(), SCAN_INTERVAL);
+        let uploader = Arc::new(self);
+        let mut backoff = Backoff::default();
+        let mut wait = SCAN_INTERVAL;
         while stopping.run_until_cancelled(tokio::time::sleep(wait)).await.is_some() {
-            let (uploads, url, stop) = (this.clone(), url.clone(), stopping.clone());
+            let uploads = uploader.clone();
+            let url = url.clone();
+            let stop = stopping.clone();
             let all = tokio::task::spawn_blocking(move || uploads.upload_all(&url, &stop)).await;
             wait = SCAN_INTERVAL;
             match all {
@@ -122,7 +126,7 @@ impl Uploader {
             let path = dir.join(&name);
             let (hash, bytes) = digest(&path).map_err(io("read", &path))?;
             let body = || File::open(&path).map_err(io("open", &path));
-            client.put(&object_key(lane, &name, &hash), (&hash, bytes), false, body)?;
+            client.put(&object_key(lane, &name, &hash), &hash, bytes, false, body)?;
             fs::remove_file(&path).map_err(io("remove", &path))?;
             metrics.uploaded.inc();
         }
@@ -139,7 +143,10 @@ pub fn object_key(lane: &str, name: &str, hash: &[u8]) -> String {
 
 /// Returns the SHA-256 hash of a file and its length in bytes.
 fn digest(path: &Path) -> io::Result<(Vec<u8>, u64)> {
-    let (mut file, mut hash, mut buffer, mut bytes) = (File::open(path)?, Context::new(&SHA256), vec![0; 64 << 10], 0);
+    let mut file = File::open(path)?;
+    let mut hash = Context::new(&SHA256);
+    let mut buffer = vec![0; 64 << 10];
+    let mut bytes = 0;
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok((hash.finish().as_ref().to_vec(), bytes)),
@@ -165,8 +172,8 @@ mod tests {
     #[test]
     fn local_file_is_deleted_only_after_bucket_confirms_upload() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, secret) =
-            (dir.path().join("lane/2026-11-23T06-00-00Z-000001.ndjson.zst"), dir.path().join("secret"));
+        let path = dir.path().join("lane/2026-11-23T06-00-00Z-000001.ndjson.zst");
+        let secret = dir.path().join("secret");
         fs::create_dir(dir.path().join("lane")).unwrap();
         fs::write(&secret, "s3cret").unwrap();
         let config = FilesSink {

@@ -5,9 +5,9 @@
 //! _checkpoints/SUBSCRIPTION/LANE/full-N     says that commit N has all rows, so that earlier ones can be deleted
 //! LANE/DAY/NAME.ndjson.zst                  the same file, for readers
 //! ```
-//! A process reads all commits, and then creates the next one on the condition that it does not exist. That write is the
-//! commit, so a former owner of a partition finds its successor's rows first. Only then is the file published. Whoever
-//! reads a commit publishes its file if that is missing.
+//! A process reads all commits, and then creates the next one on the condition that it does not exist. That write is
+//! the commit, so a former owner of a partition finds its successor's rows first. Only then is the file published.
+//! Whoever reads a commit publishes its file if that is missing.
 //!
 //! A process that was paused may create a commit whose number is free only because it was deleted. A commit therefore
 //! counts only if no later full one exists after it was written or read.
@@ -28,11 +28,13 @@ use tidegate_common::sys::fields::FieldReader;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::FilesSink;
 
-/// Maximum time that an event waits for its commit. A shorter one makes more objects, and a longer one delays the audit.
+/// Maximum time that an event waits for its commit. A shorter one makes more objects, and a longer one delays the
+/// audit.
 pub const COMMIT_AFTER_MAX: Duration = Duration::from_secs(30);
 
 /// Range of the number of commits between two full ones. A start reads that many, and a full one costs all rows.
-const FULL_EVERY: (u64, u64) = (16, 512);
+const FULL_EVERY_MIN: u64 = 16;
+const FULL_EVERY_MAX: u64 = 512;
 
 /// Number of attempts to create a commit while other processes take its number.
 const ATTEMPTS_MAX: usize = 16;
@@ -112,7 +114,8 @@ impl BucketSink {
 
     /// Some servers ignore the condition, and some check it before they write.
     fn probe(&self) -> Result<(), BucketError> {
-        let (client, key) = (&self.client, self.key("probe", random::bits()));
+        let client = &self.client;
+        let key = self.key("probe", random::bits());
         let create = || client.put_bytes(&key, b"probe", true);
         let created: Result<Vec<bool>, _> = std::thread::scope(|scope| {
             let writers = [(); PROBES].map(|()| scope.spawn(create));
@@ -173,12 +176,14 @@ impl BucketSink {
         if SharedCheckpoint::conflicts(&news, changes) {
             return Err(self.changed());
         }
-        let (number, version) = (self.last + 1, self.shared.version_after(self.shared.newest(&news)));
+        let number = self.last + 1;
+        let version = self.shared.version_after(self.shared.newest(&news));
         let every = (self.rows.len() / changes.len().max(1)) as u64;
-        let is_full = number - self.full >= every.clamp(FULL_EVERY.0, FULL_EVERY.1);
-        let own = changes.iter().map(|change| Row { name: change.name.clone(), version, state: change.state.clone() });
+        let is_full = number - self.full >= every.clamp(FULL_EVERY_MIN, FULL_EVERY_MAX);
+        let changed_rows =
+            changes.iter().map(|change| Row { name: change.name.clone(), version, state: change.state.clone() });
         let mut rows = if is_full { self.rows.clone() } else { BTreeMap::new() };
-        rows.extend(own.clone().map(|row| (row.name.clone(), row)));
+        rows.extend(changed_rows.clone().map(|row| (row.name.clone(), row)));
         commit.rows = rows.into_values().collect();
         if !commit.file.is_empty() {
             let name = file_name(self.clock.unix_ms(), number);
@@ -190,7 +195,7 @@ impl BucketSink {
         self.confirm(number)?;
         self.last = number;
         self.shared.record(changes, version);
-        self.rows.extend(own.map(|row| (row.name.clone(), row)));
+        self.rows.extend(changed_rows.map(|row| (row.name.clone(), row)));
         if !commit.file.is_empty() {
             self.client.put_bytes(&commit.key, &commit.file, false)?;
         }
@@ -233,7 +238,8 @@ impl LaneSink for BucketSink {
     }
 
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
-        let (changes, lines) = (self.shared.take_changes(checkpoint), std::mem::take(&mut self.lines));
+        let changes = self.shared.take_changes(checkpoint);
+        let lines = std::mem::take(&mut self.lines);
         if changes.is_empty() && lines.is_empty() {
             return Ok(Some(CommitStats::default()));
         }
@@ -245,7 +251,8 @@ impl LaneSink for BucketSink {
                 // The next full commit finds what is left.
                 let old = self.garbage.split_off(self.garbage.len().saturating_sub(DELETES_MAX));
                 let _ = old.iter().try_for_each(|key| self.client.delete(key));
-                let (bytes, files) = (commit.file.len() as u64, u64::from(!commit.file.is_empty()));
+                let bytes = commit.file.len() as u64;
+                let files = u64::from(!commit.file.is_empty());
                 return Ok(Some(CommitStats { bytes, files, ..CommitStats::default() }));
             }
         }
@@ -259,7 +266,8 @@ fn compress(bytes: &[u8], level: i32) -> std::io::Result<Vec<u8>> {
     compressor.compress(bytes)
 }
 
-/// `version u8 · key · file · { name · version i64 · state } · crc32`. Texts and bytes start with their length as `u32`.
+/// `version u8 · key · file · { name · version i64 · state } · crc32`. Texts and bytes start with their length as
+/// `u32`.
 impl Commit {
     fn encode(&self) -> Vec<u8> {
         let sized = |bytes: &[u8]| [&(bytes.len() as u32).to_le_bytes(), bytes].concat();
@@ -278,8 +286,12 @@ impl Commit {
         }
         let (body, crc) = bytes.split_last_chunk()?;
         let mut fields = FieldReader(body);
-        (crc32fast::hash(body) == u32::from_le_bytes(*crc) && fields.u8()? == FORMAT_VERSION).then_some(())?;
-        let (key, file, mut rows) = (String::from_utf8(sized(&mut fields)?).ok()?, sized(&mut fields)?, Vec::new());
+        if crc32fast::hash(body) != u32::from_le_bytes(*crc) || fields.u8()? != FORMAT_VERSION {
+            return None;
+        }
+        let key = String::from_utf8(sized(&mut fields)?).ok()?;
+        let file = sized(&mut fields)?;
+        let mut rows = Vec::new();
         while !fields.0.is_empty() {
             let name = String::from_utf8(sized(&mut fields)?).ok()?;
             rows.push(Row { name, version: fields.u64()?.cast_signed(), state: sized(&mut fields)? });

@@ -42,7 +42,8 @@ const CHECKPOINT_ATTEMPTS: u32 = 64;
 /// ClickHouse settings for inserts. `async_insert` is off so that the server only responds after storing the rows.
 ///
 /// JSON values of any type are stored as text, exactly as sent.
-const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_fields = 1, input_format_null_as_default = 1, \
+const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_fields = 1, \
+    input_format_null_as_default = 1, \
     date_time_input_format = 'best_effort', input_format_json_read_numbers_as_strings = 1, \
     input_format_json_read_bools_as_strings = 1, input_format_json_read_arrays_as_strings = 1, \
     input_format_json_read_objects_as_strings = 1";
@@ -58,8 +59,8 @@ const TABLES: [&str; 3] = [
      non_replicated_deduplication_window = 1000",
     "create table if not exists {}_rejected (lane LowCardinality(String), line String, reason String, place String, \
        received_at DateTime64(3, 'UTC') default now64(3)) engine = ReplacingMergeTree order by (lane, place)",
-    "create table if not exists {}_streams (subscription String, lane String, stream String, delivered UInt64, missing UInt64, \
-       last_at DateTime64(3, 'UTC'), number UInt64, state String) \
+    "create table if not exists {}_streams (subscription String, lane String, stream String, delivered UInt64, \
+       missing UInt64, last_at DateTime64(3, 'UTC'), number UInt64, state String) \
      engine = ReplacingMergeTree(number) order by (subscription, lane, stream) \
      settings non_replicated_deduplication_window = 1000",
 ];
@@ -68,10 +69,10 @@ const TABLES: [&str; 3] = [
 pub enum ClickHouseError {
     /// The server is unreachable or rejected the request.
     #[error(
-        "a request to ClickHouse at {url} failed: {action}: {why}; nothing is lost because Pulsar keeps the events \
+        "a request to ClickHouse at {url} failed: {action}: {reason}; nothing is lost because Pulsar keeps the events \
          until a retry succeeds"
     )]
-    Failed { url: String, action: &'static str, why: String },
+    Failed { url: String, action: &'static str, reason: String },
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
     Password { path: PathBuf, reason: String },
     #[error("{0}; check ca_file in the [[sink]] section")]
@@ -92,7 +93,7 @@ pub enum ClickHouseError {
 struct ServerError {
     /// ClickHouse error code, or 0 if the server sent none.
     code: u32,
-    why: String,
+    reason: String,
 }
 
 struct Server {
@@ -119,7 +120,7 @@ impl Server {
         if let Some(password) = &self.password {
             request = request.header("x-clickhouse-key", password);
         }
-        let away = |e: ureq::Error| ServerError { code: 0, why: e.to_string() };
+        let away = |e: ureq::Error| ServerError { code: 0, reason: e.to_string() };
         let mut answer = request.send(data).map_err(away)?;
         let status = answer.status();
         let text = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_string().map_err(away)?;
@@ -128,12 +129,12 @@ impl Server {
         }
         let code = text.strip_prefix("Code: ").and_then(|rest| rest.split('.').next()?.parse().ok());
         let line = text.lines().next().unwrap_or_default();
-        Err(ServerError { code: code.unwrap_or(0), why: format!("{line} ({status})") })
+        Err(ServerError { code: code.unwrap_or(0), reason: format!("{line} ({status})") })
     }
 
     fn failed(&self, action: &'static str) -> impl Fn(ServerError) -> ClickHouseError + use<> {
         let url = self.config.url.clone();
-        move |no| ClickHouseError::Failed { url: url.clone(), action, why: no.why }
+        move |error| ClickHouseError::Failed { url: url.clone(), action, reason: error.reason }
     }
 }
 
@@ -199,15 +200,16 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str, clock: &Clo
 
 impl Table {
     /// Reads the rows of all partitions, those that other processes have written since the last refresh, and those with
-    /// the version `own`.
-    fn read_checkpoint(&self, own: i64) -> Result<Vec<Row>, ClickHouseError> {
+    /// the version `written`.
+    fn read_checkpoint(&self, written: i64) -> Result<Vec<Row>, ClickHouseError> {
         let Self { subscription, lane, merged, .. } = self;
-        let (table, writer) = (&self.server.config.table, self.shared.writer());
+        let table = &self.server.config.table;
+        let writer = self.shared.writer();
         // Subscription and lane names cannot contain quotes.
         let query = format!(
             "select encodeURLComponent(stream), number, state from {table}_streams final \
              where subscription = '{subscription}' and lane = '{lane}' and stream != '' and (startsWith(stream, '#') \
-             or {merged} = 0 or number > {merged} and number % {WRITERS} != {writer} or number = {own}) \
+             or {merged} = 0 or number > {merged} and number % {WRITERS} != {writer} or number = {written}) \
              format TabSeparated"
         );
         let text = self.server.query(&query, b"").map_err(self.server.failed("cannot read the checkpoint"))?;
@@ -244,16 +246,19 @@ impl Table {
         while let Some(part) = left.pop().filter(|part| !part.is_empty()) {
             let token = random::hex16();
             let query = format!(
-                "insert into {table} settings {INSERT_SETTINGS}, insert_deduplication_token = '{token}' format JSONEachRow"
+                "insert into {table} settings {INSERT_SETTINGS}, insert_deduplication_token = '{token}' \
+                 format JSONEachRow"
             );
             match self.server.query(&query, self.part(&part)) {
                 Ok(_) => {}
-                Err(no) if !is_row_error(no.code) => return Err(self.server.failed("cannot store events")(no)),
+                Err(error) if !is_row_error(error.code) => {
+                    return Err(self.server.failed("cannot store events")(error));
+                }
                 Err(_) if part.len() > 1 => {
                     let middle = part.start + part.len() / 2;
                     left.extend([middle..part.end, part.start..middle]);
                 }
-                Err(no) => rejected.push((self.part(&part), no.why)),
+                Err(error) => rejected.push((self.part(&part), error.reason)),
             }
         }
         rejected.extend(self.unlikely.iter().map(|line| (&line[..], unlikely_time::REASON.to_owned())));
@@ -293,7 +298,8 @@ impl Table {
 
     /// Stores `changes`, unless another process has changed one of their rows.
     fn store_checkpoint(&mut self, changes: &[RowChange]) -> Result<(), ClickHouseError> {
-        let (mut newest, mut repeats) = (self.check(changes)?, 0);
+        let mut newest = self.check(changes)?;
+        let mut repeats = 0;
         for attempt in 1..=CHECKPOINT_ATTEMPTS {
             // The server still knows the tokens of commits that a restore has removed. All writers skip them alike.
             let turn = if attempt == CHECKPOINT_ATTEMPTS { random::hex16() } else { repeats.to_string() };
@@ -307,18 +313,22 @@ impl Table {
                 break;
             }
             let now = self.shared.newest(&rows);
-            (newest, repeats) = (now, if now == newest { repeats + 1 } else { 0 });
+            repeats = if now == newest { repeats + 1 } else { 0 };
+            newest = now;
         }
         Err(self.overtaken())
     }
 
     fn insert_checkpoint(&self, changes: &[RowChange], version: i64, token: &str) -> Result<(), ClickHouseError> {
-        let (subscription, lane, mut rows) = (&self.subscription, &self.lane, String::new());
+        let subscription = &self.subscription;
+        let lane = &self.lane;
+        let mut rows = String::new();
         for RowChange { name, state, delivered, summary, .. } in changes {
             let (missing, last_ms) = summary.as_ref().map_or((0, 0), |stream| (stream.missing, stream.last_ms));
             let row = serde_json::json!({
                 "subscription": subscription, "lane": lane, "stream": name, "delivered": delivered, "missing": missing,
-                "last_at": Timestamp::from_unix_ms(last_ms).to_string(), "number": version, "state": STANDARD.encode(state),
+                "last_at": Timestamp::from_unix_ms(last_ms).to_string(), "number": version,
+                "state": STANDARD.encode(state),
             });
             // Writing to a string cannot fail.
             let _ = writeln!(rows, "{row}");
@@ -350,13 +360,13 @@ impl LaneSink for Table {
         };
         if self.is_partitioned_by_time && unlikely_time::is_unlikely(event, self.clock.unix_ms()) {
             let mut line = Vec::new();
-            event.write_line_with(("place", &place), &mut line);
+            event.write_line_with("place", &place, &mut line);
             let bytes = line.len() as u64;
             self.unlikely.push(line);
             return Ok(bytes);
         }
         let before = self.lines.len();
-        event.write_line_with(("place", &place), &mut self.lines);
+        event.write_line_with("place", &place, &mut self.lines);
         self.ends.push(self.lines.len());
         Ok((self.lines.len() - before) as u64)
     }
@@ -411,19 +421,24 @@ mod tests {
 
     #[test]
     fn rows_rejected_by_full_clickhouse_are_neither_checkpointed_nor_dead_lettered() {
-        let (inserts, is_full) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
-        let (inserted, full) = (inserts.clone(), is_full.clone());
+        let inserts = Arc::new(Mutex::new(Vec::new()));
+        let is_full = Arc::new(AtomicBool::new(true));
+        let inserted = inserts.clone();
+        let full = is_full.clone();
         let address = http::testing::server(move |asked| {
             let query = percent_decode_str(asked.lines().next().unwrap_or_default()).decode_utf8_lossy();
-            let own = query.split_once("or number = ").and_then(|(_, rest)| rest.split_once(')'));
-            if let Some((own, _)) = own.filter(|(own, _)| *own != "0") {
-                return ("200 OK", format!("%230\t{own}\t\n").leak());
+            let after_number = query.split_once("or number = ").and_then(|(_, rest)| rest.split_once(')'));
+            if let Some((version, _)) = after_number
+                && version != "0"
+            {
+                return ("200 OK", format!("%230\t{version}\t\n").leak());
             }
             let Some((_, into)) = query.split_once("insert into ") else { return ("200 OK", "") };
             inserted.lock().unwrap().push(into.split(' ').next().unwrap_or_default().to_owned());
-            match full.load(Ordering::Relaxed) {
-                true => ("500 Internal Server Error", "Code: 243. DB::Exception: Cannot reserve 1.00 MiB"),
-                false => ("200 OK", ""),
+            if full.load(Ordering::Relaxed) {
+                ("500 Internal Server Error", "Code: 243. DB::Exception: Cannot reserve 1.00 MiB")
+            } else {
+                ("200 OK", "")
             }
         });
         let config = ClickHouseSink { url: format!("http://{address}"), ..ClickHouseSink::default() };

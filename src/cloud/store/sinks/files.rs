@@ -38,7 +38,8 @@ pub enum FilesError {
          succeeds", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "cannot load {}: {reason}; run the version that wrote it, or remove it to rebuild it from the files", path.display()
+        "cannot load {}: {reason}; run the version that wrote it, or remove it to rebuild it from the files",
+        path.display()
     )]
     State { path: PathBuf, reason: StateError },
     #[error(
@@ -97,8 +98,11 @@ impl LaneFiles {
         files::create_dir_durable(&dir).map_err(failed("cannot create directory", &dir))?;
         let (state, checkpoint) = recovery::recover(&dir)?;
         let encoder = encoder(config.level).map_err(failed("cannot set up compression for", &dir))?;
-        let (config, clock, state_stamp) = (retention::with_small_files(config), clock.clone(), state_stamp(&dir));
-        let (out, log) = (Vec::with_capacity(OUT_BYTES), AuditLog::default());
+        let config = retention::with_small_files(config);
+        let clock = clock.clone();
+        let state_stamp = state_stamp(&dir);
+        let out = Vec::with_capacity(OUT_BYTES);
+        let log = AuditLog::default();
         let mut lane = Self { dir, config, clock, state, state_stamp, log, open: None, encoder, in_frame: false, out };
         lane.open = lane.state.current.as_ref().map(|current| lane.reopen(current)).transpose()?;
         Ok((lane, checkpoint))
@@ -119,10 +123,8 @@ impl LaneFiles {
             let both = fs::metadata(&open.path).ok().zip(open.file.metadata().ok());
             both.is_some_and(|(named, ours)| named.ino() == ours.ino() && named.len() == open.length)
         };
-        match state_stamp(&self.dir) == self.state_stamp && self.open.as_ref().is_none_or(is_ours) {
-            true => Ok(()),
-            false => Err(FilesError::Changed { dir: self.dir.clone() }),
-        }
+        let is_unchanged = state_stamp(&self.dir) == self.state_stamp && self.open.as_ref().is_none_or(is_ours);
+        if is_unchanged { Ok(()) } else { Err(FilesError::Changed { dir: self.dir.clone() }) }
     }
 
     /// Appends complete lines. They become durable with the next [`LaneFiles::commit`].
@@ -146,15 +148,16 @@ impl LaneFiles {
         Ok(())
     }
 
-    /// Syncs the written data to disk and saves `checkpoint` with it. Rotates the output file if it has reached its size
-    /// or age limit.
+    /// Syncs the written data to disk and saves `checkpoint` with it. Rotates the output file if it has reached its
+    /// size or age limit.
     pub fn commit(&mut self, checkpoint: &Checkpoint) -> Result<FileCommit, FilesError> {
         let frame_end = self.end_frame()?;
         let mut done = FileCommit::default();
         let committed = self.state.current.as_ref().map_or(0, |current| current.committed);
         if let (Some(open), Some(current)) = (&mut self.open, &mut self.state.current) {
             open.add(&frame_end);
-            (current.committed, current.crc) = (open.length, open.crc.clone().finalize());
+            current.committed = open.length;
+            current.crc = open.crc.clone().finalize();
             done.bytes = open.length - committed;
         }
         let path = self.dir.join(state::FILE);

@@ -46,7 +46,9 @@ pub mod testing {
         let address = listener.local_addr().unwrap();
         let serve = move || {
             for stream in listener.incoming() {
-                let (mut stream, mut request, mut some) = (stream.unwrap(), Vec::new(), [0; 4096]);
+                let mut stream = stream.unwrap();
+                let mut request = Vec::new();
+                let mut some = [0; 4096];
                 while !is_whole(&request) {
                     let read = stream.read(&mut some).unwrap();
                     assert!(read > 0, "the request broke off");

@@ -49,16 +49,17 @@ pub struct Event<'a> {
 }
 
 impl Event<'_> {
-    /// Appends the event as a line of a file. One without a stream gets its position, because nothing else identifies it.
+    /// Appends the event as a line of a file. An event without a stream gets its position, because nothing else
+    /// identifies it.
     fn write_to_file(&self, out: &mut Vec<u8>) {
         match self.place.stream {
             Some(_) => out.extend_from_slice(self.line),
-            None => self.write_line_with(("position", &self.at.1.name(self.at.0)), out),
+            None => self.write_line_with("position", &self.at.1.name(self.at.0), out),
         }
     }
 
     /// Appends the event's line with one more field at its start.
-    fn write_line_with(&self, (name, value): (&str, &str), out: &mut Vec<u8>) {
+    fn write_line_with(&self, name: &str, value: &str, out: &mut Vec<u8>) {
         out.push(b'{');
         ndjson::string(out, name);
         out.push(b':');
@@ -184,7 +185,8 @@ pub trait LaneSink {
 ///
 /// Only the file sink uses `lane_lock`. Waiting for a server ends when `stopping` is canceled.
 pub fn open(
-    (sink, lane_lock): (&Sink, &LaneLock),
+    sink: &Sink,
+    lane_lock: &LaneLock,
     pulsar: &Pulsar,
     lane: &str,
     clock: &Clock,

@@ -1,7 +1,8 @@
 //! Makes a lane's checkpoint match its files after a crash, damage, or the restore of some or all of the directory.
 //!
 //! Recovery starts from the latest state whose open file is intact, and adds the events in all frames that this state
-//! does not cover. Events that are in no file are then not in the checkpoint either, and are read again from the broker.
+//! does not cover. Events that are in no file are then not in the checkpoint either, and are read again from the
+//! broker.
 //!
 //! Only two things are deleted: the incomplete frame that a crash leaves, and a partial file whose bytes are all in the
 //! completed file of the same name. Other unreadable bytes are kept in a file that ends in `.damaged`.
@@ -103,9 +104,12 @@ fn list(dir: &Path) -> Result<Vec<EventFile>, FilesError> {
             continue;
         }
         let length = fs::metadata(&file.path).map_err(failed("cannot read", &file.path))?.len();
-        match crc_of(&file.path, length)?.is_some_and(|crc| crc_of(&completed, length).is_ok_and(|c| c == Some(crc))) {
-            true => fs::remove_file(&file.path).map_err(failed("cannot remove", &file.path))?,
-            false => set_aside(&file, 0)?,
+        let crc = crc_of(&file.path, length)?;
+        let is_copy = crc.is_some() && crc_of(&completed, length).is_ok_and(|completed_crc| completed_crc == crc);
+        if is_copy {
+            fs::remove_file(&file.path).map_err(failed("cannot remove", &file.path))?;
+        } else {
+            set_aside(&file, 0)?;
         }
     }
     found.sort_unstable();
@@ -114,7 +118,9 @@ fn list(dir: &Path) -> Result<Vec<EventFile>, FilesError> {
 
 /// Loads the latest state that matches the files. Also returns the lowest file number that no state has used.
 fn load(dir: &Path) -> Result<(Recovery, u64), FilesError> {
-    let (path, mut states, mut is_crash) = (dir.join(state::FILE), Vec::new(), true);
+    let path = dir.join(state::FILE);
+    let mut states = Vec::new();
+    let mut is_crash = true;
     for (path, is_staged) in [(files::staged(&path), true), (path, false), (dir.join(state::BASE_FILE), false)] {
         match read_state(&path) {
             Ok(Some(state)) => states.push((state, is_staged)),
@@ -163,7 +169,9 @@ impl Recovery {
         let metadata = reader.get_ref().metadata().map_err(&unreadable)?;
         let is_redelivery = current.is_none() && file.number < self.state.next;
         let arrival = EventArrival { partition: u32::MAX, at_ms: metadata.mtime().saturating_mul(1000), is_redelivery };
-        let (mut intact, mut events, mut is_torn) = (covered, 0, true);
+        let mut intact = covered;
+        let mut events = 0;
+        let mut is_torn = true;
         reader.seek(SeekFrom::Start(covered)).map_err(&unreadable)?;
         while intact < metadata.len() {
             let Ok(frame) = read_frame(&mut reader).inspect_err(|e| is_torn = e.kind() == io::ErrorKind::UnexpectedEof)
@@ -242,7 +250,9 @@ fn crc_of(path: &Path, length: u64) -> Result<Option<u32>, FilesError> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file.map_err(failed("cannot open", path))?,
     };
-    let (mut file, mut crc, mut buffer) = (file.take(length), crc32fast::Hasher::new(), vec![0; 64 << 10]);
+    let mut file = file.take(length);
+    let mut crc = crc32fast::Hasher::new();
+    let mut buffer = vec![0; 64 << 10];
     while let Ok(read @ 1..) = file.read(&mut buffer) {
         crc.update(&buffer[..read]);
     }
@@ -267,7 +277,8 @@ pub fn read_state(path: &Path) -> Result<Option<State>, FilesError> {
 
 /// Replaces a state file unless it is up to date, so that a lane also opens on a full disk.
 pub fn write_state(dir: &Path, name: &str, state: &FileSinkState, checkpoint: &Checkpoint) -> Result<(), FilesError> {
-    let (path, bytes) = (dir.join(name), state::encode(state, checkpoint));
+    let path = dir.join(name);
+    let bytes = state::encode(state, checkpoint);
     let is_equal = |(state, checkpoint): State| state::encode(&state, &checkpoint) == bytes;
     if read_state(&path).is_ok_and(|present| present.is_some_and(is_equal)) {
         return files::sync_dir(dir).map_err(failed("cannot sync directory", dir));

@@ -44,7 +44,8 @@ pub struct S3Client {
 impl S3Client {
     /// Reads the credentials. A new client makes rotated key files take effect.
     pub fn new(url: &str, config: &FilesSink) -> Result<Self, BucketError> {
-        let refused = |why: String| BucketError::Request { bucket: url.to_owned(), name: "any file".to_owned(), why };
+        let refused =
+            |reason: String| BucketError::Request { bucket: url.to_owned(), name: "any file".to_owned(), reason };
         // The URL was validated by `config::urls`.
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let (host, path) = rest.split_once('/').unwrap_or_default();
@@ -61,11 +62,13 @@ impl S3Client {
     pub fn put<B: AsSendBody>(
         &self,
         key: &str,
-        (hash, bytes): (&[u8], u64),
+        hash: &[u8],
+        bytes: u64,
         is_new: bool,
         body: impl Fn() -> Result<B, BucketError>,
     ) -> Result<bool, BucketError> {
-        let (name, sum) = (format!("{}{key}", self.prefix), STANDARD.encode(hash));
+        let name = format!("{}{key}", self.prefix);
+        let sum = STANDARD.encode(hash);
         let send = |sum: Option<&str>| {
             let headers = sum.map(|sum| (CHECKSUM, sum)).into_iter().chain(is_new.then_some(("if-none-match", "*")));
             let mut action = self.bucket.put_object(Some(&self.key), &name);
@@ -85,15 +88,16 @@ impl S3Client {
             return Ok(false);
         }
         // S3 returns an ETag for every stored object (S3 API, PutObject). A web console returns 200 for any request.
-        match self.check(key, Ok(answer))?.headers().contains_key(ETAG) {
-            true => Ok(true),
-            false => Err(self.error(key, "the response is not from S3 (is this the URL of the server's web console?)")),
+        if self.check(key, Ok(answer))?.headers().contains_key(ETAG) {
+            Ok(true)
+        } else {
+            Err(self.error(key, "the response is not from S3 (is this the URL of the server's web console?)"))
         }
     }
 
     /// Like [`Self::put`], for bytes in memory.
     pub fn put_bytes(&self, key: &str, bytes: &[u8], is_new: bool) -> Result<bool, BucketError> {
-        self.put(key, (digest(&SHA256, bytes).as_ref(), bytes.len() as u64), is_new, || Ok(bytes))
+        self.put(key, digest(&SHA256, bytes).as_ref(), bytes.len() as u64, is_new, || Ok(bytes))
     }
 
     pub fn get(&self, key: &str) -> Result<Option<Vec<u8>>, BucketError> {
@@ -139,8 +143,8 @@ impl S3Client {
         Err(self.error(key, format!("{} ({})", parse_s3_error(&text), answer.status())))
     }
 
-    fn error(&self, key: &str, why: impl ToString) -> BucketError {
-        BucketError::Request { bucket: self.url.clone(), name: key.to_owned(), why: why.to_string() }
+    fn error(&self, key: &str, reason: impl ToString) -> BucketError {
+        BucketError::Request { bucket: self.url.clone(), name: key.to_owned(), reason: reason.to_string() }
     }
 }
 

@@ -104,7 +104,8 @@ impl SharedCheckpoint {
         let mut uncounted = checkpoint.without_stream.saturating_sub(self.without_stream());
         let mut changes = Vec::new();
         for index in checkpoint.through.keys().chain(self.partitions.keys()).copied().collect::<BTreeSet<_>>() {
-            let (saved, now) = (self.partitions.entry(index).or_default(), checkpoint.through.get(&index).copied());
+            let saved = self.partitions.entry(index).or_default();
+            let now = checkpoint.through.get(&index).copied();
             if saved.0 != now {
                 *saved = (now, saved.1 + std::mem::take(&mut uncounted));
                 let through = now.map(|at| (index, at)).into_iter().collect();
@@ -155,9 +156,9 @@ mod tests {
 
     impl Process {
         fn open(id: u64, table: &Table) -> Self {
-            let mut this = Self(SharedCheckpoint::new(id), Checkpoint::default());
-            this.refresh(table);
-            this
+            let mut process = Self(SharedCheckpoint::new(id), Checkpoint::default());
+            process.refresh(table);
+            process
         }
 
         fn refresh(&mut self, table: &Table) -> Vec<String> {
@@ -171,7 +172,8 @@ mod tests {
             checkpoint.audit.observe(&format!("{gateway}.run.lane"), seq, arrival);
             checkpoint.through.insert(partition, Position::new(EntryId { ledger: 1, entry: seq }, 0, 0));
             checkpoint.without_stream += 1;
-            let (changes, version) = (shared.take_changes(checkpoint), shared.version_after(shared.newest(&[])));
+            let changes = shared.take_changes(checkpoint);
+            let version = shared.version_after(shared.newest(&[]));
             assert_eq!((changes.len(), checkpoint.audit.take_changed().count()), (2, 1));
             if SharedCheckpoint::conflicts(&rows(table), &changes) {
                 return false;

@@ -88,7 +88,8 @@ impl LaneFixture {
 /// Does what the lane writer does. Odd events have a stream, and even ones have none.
 fn write(files: &mut LaneFiles, checkpoint: &mut Checkpoint, last: u64) {
     for n in checkpoint.through.get(&0).map_or(1, |at| at.resume.entry)..=last {
-        let (at, seq) = (Position::new(EntryId { ledger: 1, entry: n }, 0, 7), n.div_ceil(2));
+        let at = Position::new(EntryId { ledger: 1, entry: n }, 0, 7);
+        let seq = n.div_ceil(2);
         checkpoint.through.insert(0, at);
         let arrival = EventArrival { partition: 0, at_ms: 5, is_redelivery: false };
         let identity = if n % 2 == 0 {
@@ -107,7 +108,8 @@ fn write(files: &mut LaneFiles, checkpoint: &mut Checkpoint, last: u64) {
 fn file_of_an_unsupported_format_stops_the_sink() {
     let mut lane = LaneFixture::new();
     lane.complete(1);
-    let (name, line) = (lane.names().remove(0), br#"{"gateway":"a","incarnation":"b","lane":"lane","seq":1}"#);
+    let name = lane.names().remove(0);
+    let line = br#"{"gateway":"a","incarnation":"b","lane":"lane","seq":1}"#;
     lane.backup().keys().for_each(|name| fs::remove_file(lane.path(name)).unwrap());
     fs::write(lane.path(&name), zstd::encode_all(&line[..], 1).unwrap()).unwrap();
     let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
@@ -128,10 +130,14 @@ fn file_sink_reads_back_committed_events_with_their_checkpoint() {
 fn file_sink_commit_is_atomic_across_crashes() {
     let lane = LaneFixture::new();
     lane.store(1);
-    let (path, before, old) = (lane.newest(), lane.backup(), lane.open().1);
+    let path = lane.newest();
+    let before = lane.backup();
+    let old = lane.open().1;
     let committed = fs::read(&path).unwrap();
     lane.store(3);
-    let (longer, staged, new) = (fs::read(&path).unwrap(), fs::read(lane.path("state")).unwrap(), lane.open().1);
+    let longer = fs::read(&path).unwrap();
+    let staged = fs::read(lane.path("state")).unwrap();
+    let new = lane.open().1;
     for length in committed.len()..=longer.len() {
         lane.lay_over(&before);
         fs::write(lane.path("state.new"), &staged).unwrap();
@@ -278,7 +284,9 @@ fn damaged_open_sink_file_is_kept_and_events_are_stored_again() {
     lane.store(4);
     let first_frame = fs::read(lane.newest()).unwrap().len();
     lane.store(6);
-    let (path, backup, good) = (lane.newest(), lane.backup(), fs::read(lane.newest()).unwrap());
+    let path = lane.newest();
+    let backup = lane.backup();
+    let good = fs::read(lane.newest()).unwrap();
     for at in [0, 3, first_frame - 1, first_frame + 1, good.len() - 9] {
         for filler in [vec![0; good.len() - at], vec![0xff]] {
             fs::remove_dir_all(lane.path("")).and_then(|()| fs::create_dir(lane.path(""))).unwrap();
@@ -335,10 +343,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
     #[test]
-    fn file_sink_loses_no_event_across_restores_and_damage(steps in prop::collection::vec((0..9u8, 0..400usize), 0..14)) {
-        let (mut lane, mut last) = (LaneFixture::new(), 1);
+    fn file_sink_loses_no_event_across_restores_and_damage(
+        steps in prop::collection::vec((0..9u8, 0..400usize), 0..14),
+    ) {
+        let mut lane = LaneFixture::new();
+        let mut last = 1;
         lane.store(last);
-        let (mut backup, mut may_repeat) = (lane.backup(), false);
+        let mut backup = lane.backup();
+        let mut may_repeat = false;
         for (step, at) in steps {
             lane.hand.fetch_add(1000, Ordering::Relaxed);
             let partial = lane.names().pop().filter(|name| name.ends_with(PARTIAL)).map(|name| lane.path(&name));

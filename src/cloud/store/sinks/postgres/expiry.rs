@@ -39,7 +39,8 @@ type TimeRange = RangeInclusive<SystemTime>;
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot delete the rows older than keep_for from PostgreSQL at {url}: {source}; fix that, or the table keeps growing"
+    "cannot delete the rows older than keep_for from PostgreSQL at {url}: {source}; fix that, or the table keeps \
+     growing"
 )]
 pub struct ExpiryError {
     url: String,

@@ -14,11 +14,12 @@ use tidegate_config::cloud::PostgresSink;
 const ROWS: u64 = 2000;
 
 /// The SQL that turns a row into the JSON of the files sink.
-const LINE: &str = "(jsonb_build_object('gateway', nullif(gateway, ''), 'run', run, 'lane', lane, 'seq', seq, 'id', id, \
-    'source', source, 'type', type, 'subject', device, \
+const LINE: &str = "(jsonb_build_object('gateway', nullif(gateway, ''), 'run', run, 'lane', lane, 'seq', seq, \
+    'id', id, 'source', source, 'type', type, 'subject', device, \
     'time', to_char(time at time zone 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')) \
     || coalesce(attributes, '{}') \
-    || case when bytes is not null then jsonb_build_object('data_base64', translate(encode(bytes, 'base64'), E'\\n', '')) \
+    || case when bytes is not null \
+            then jsonb_build_object('data_base64', translate(encode(bytes, 'base64'), E'\\n', '')) \
             when data is not null then jsonb_build_object('data', data) else '{}' end)::text || E'\\n'";
 
 pub struct RowSelection<'s> {
@@ -32,7 +33,8 @@ pub struct RowSelection<'s> {
 pub fn scan(
     config: &PostgresSink,
     RowSelection { from, to, device }: RowSelection<'_>,
-    (runtime, stopping): (&Handle, &CancellationToken),
+    runtime: &Handle,
+    stopping: &CancellationToken,
     mut take: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let failed = |e: SessionError| io::Error::other(format!("cannot read from PostgreSQL at {}: {e}", config.url));

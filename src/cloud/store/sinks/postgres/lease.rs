@@ -32,7 +32,8 @@ impl Lease {
         let seconds_max = LENGTH_MAX.as_secs();
         let statement = format!(
             "insert into \"{table}_leases\" as lease values ($1, $2, $3, clock_timestamp() + interval '{seconds} s') \
-             on conflict (subscription, lane) do update set service = excluded.service, expires_at = excluded.expires_at \
+             on conflict (subscription, lane) \
+             do update set service = excluded.service, expires_at = excluded.expires_at \
              where lease.service = excluded.service \
                or lease.expires_at not between clock_timestamp() and clock_timestamp() + interval '{seconds_max} s' \
              returning 1"

@@ -126,7 +126,8 @@ impl Table {
 
     /// Adds the commits of other processes to `checkpoint`, and returns the streams that they have changed.
     fn read_checkpoint(&mut self, checkpoint: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
-        let (mut session, seen) = (self.session()?, self.shared.seen());
+        let mut session = self.session()?;
+        let seen = self.shared.seen();
         let Committer { table, subscription, lane, .. } = &*self.commit;
         let rows =
             session.wait(async |client| schema::read_checkpoint(client, table, [subscription, lane], &seen).await);
@@ -168,7 +169,8 @@ pub fn open(
     runtime: &Handle,
     stopping: &CancellationToken,
 ) -> Result<OpenOutcome, SinkError> {
-    let (url, table) = (config.url.clone(), config.table.clone());
+    let url = config.url.clone();
+    let table = config.table.clone();
     let failed = |action| failed(config, action);
     let mut session = DbSession::open(config, runtime, stopping).map_err(failed("cannot connect"))?;
     let probe = session.wait(async |client| schema::inspect(client, &table).await);
@@ -237,7 +239,8 @@ impl LaneSink for Table {
     }
 
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
-        let (session, committer) = (self.session()?, self.commit.clone());
+        let session = self.session()?;
+        let committer = self.commit.clone();
         let changes = self.shared.take_changes(checkpoint);
         let version = self.shared.version_after(self.shared.newest(&[]));
         self.shared.record(&changes, version);

@@ -41,14 +41,16 @@ impl Rows {
 
     /// Appends `event` as a row and returns the row's size in bytes.
     pub fn add(&mut self, event: &Event<'_>) -> usize {
-        let (start, attributes) = (self.text.len(), event.attributes);
+        let start = self.text.len();
+        let attributes = event.attributes;
         self.key(event);
         self.text(attributes.device(event.payload).as_deref());
         self.text(attributes.ty);
         self.text(Some(&attributes.time(event.payload).to_string()));
         self.text(attributes.id);
         self.text(attributes.source);
-        let (mut data, mut bytes) = (None, None);
+        let mut data = None;
+        let mut bytes = None;
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
         let readable = attributes.data(event.payload);
@@ -152,7 +154,8 @@ impl Batch {
 }
 
 fn unescape(field: &[u8]) -> Vec<u8> {
-    let (mut out, mut bytes) = (Vec::with_capacity(field.len()), field.iter());
+    let mut out = Vec::with_capacity(field.len());
+    let mut bytes = field.iter();
     while let Some(&byte) = bytes.next() {
         let escaped = if byte == b'\\' { bytes.next() } else { None };
         out.push(match escaped {
@@ -187,7 +190,8 @@ mod tests {
         let at = (3, Position::new(EntryId { ledger: 7, entry: 8 }, 9, 55));
         let mut rows = Rows::default();
         let event = Event { at, place, attributes: &attributes, payload: &payload, line: b"" };
-        let (first, second) = (rows.add(&event), rows.add(&event));
+        let first = rows.add(&event);
+        let second = rows.add(&event);
         let batch = rows.take();
         assert_eq!((rows.len(), batch.len(), batch.bytes()), (0, 2, (first + second) as u64));
         assert_eq!(batch.part(0..1), batch.part(1..2));
@@ -249,7 +253,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn postgres_row_escapes_arbitrary_field_content(id in "[\\x00-\\x1f\\\\a-d]{0,20}", text in "[\\x00-\\x1f\\\\N.]{0,20}") {
+        fn postgres_row_escapes_arbitrary_field_content(
+            id in "[\\x00-\\x1f\\\\a-d]{0,20}",
+            text in "[\\x00-\\x1f\\\\N.]{0,20}",
+        ) {
             let columns = row(&[("ce_id", &id), ("ce_type", &text), ("content-type", "text/x")], text.as_bytes());
             prop_assert_eq!(&columns[7], &Some(id.replace('\0', "\u{fffd}")));
             prop_assert_eq!(&columns[5], &Some(text.replace('\0', "\u{fffd}")));

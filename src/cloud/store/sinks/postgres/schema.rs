@@ -82,7 +82,8 @@ pub async fn migrate(client: &Client, table: &str, found: i32) -> Result<Result<
         steps += &step.replace("{}", table);
     }
     steps += &format!(
-        "insert into {VERSIONS} values ('{table}', {latest}) on conflict (name) do update set version = excluded.version"
+        "insert into {VERSIONS} values ('{table}', {latest}) \
+         on conflict (name) do update set version = excluded.version"
     );
     client.batch_execute(&steps).await?;
     client.batch_execute("commit").await?;
@@ -135,7 +136,8 @@ impl Statements {
             "with changed as (select *, to_timestamp(nullif(last_ms, 0) / 1000.0) last_at \
                from unnest($3, $4, $5, $6, $7, $8, $9, $10, $11, $12) \
                  s (stream, delivered, missing, first_seq, last_seq, twice, late, last_ms, state, previous)), \
-             updated as (update \"{table}_streams\" t set (delivered, missing, first_seq, last_seq, duplicates_removed, \
+             updated as (update \"{table}_streams\" t \
+             set (delivered, missing, first_seq, last_seq, duplicates_removed, \
                  order_violations, last_at, state, version) \
                = (c.delivered, c.missing, c.first_seq, c.last_seq, c.twice, c.late, c.last_at, c.state, $13) \
                from changed c where (t.subscription, t.lane, t.stream, t.version) = ($1, $2, c.stream, c.previous) \

@@ -153,7 +153,7 @@ pub async fn check(sink: &PostgresSink) -> Result<(), SessionError> {
         client.batch_execute(BEGIN).await?;
         client.batch_execute("commit").await
     };
-    drive((&mut driver, &never), SHUTDOWN_GRACE, transaction).await
+    drive(&mut driver, &never, SHUTDOWN_GRACE, transaction).await
 }
 
 impl DbSession {
@@ -183,7 +183,7 @@ impl DbSession {
         work: impl AsyncFnOnce(&Client) -> Result<T, Error>,
     ) -> Result<T, SessionError> {
         let Self { client, driver, runtime, shutdown } = self;
-        runtime.block_on(drive((driver, shutdown), grace, work(client)))
+        runtime.block_on(drive(driver, shutdown, grace, work(client)))
     }
 
     /// Runs `work` in a background task that owns the connection. Call [`RunningQuery::wait`] to get the connection
@@ -195,7 +195,7 @@ impl DbSession {
         let runtime = self.runtime.clone();
         let task = tasks::spawn_for_result(&runtime, async move {
             let Self { client, driver, shutdown, .. } = &mut self;
-            let done = drive((driver, shutdown), SHUTDOWN_GRACE, work(client)).await?;
+            let done = drive(driver, shutdown, SHUTDOWN_GRACE, work(client)).await?;
             Ok((self, done))
         });
         RunningQuery { task, result: None, runtime }
@@ -237,7 +237,8 @@ impl<T> RunningQuery<T> {
 
 /// Awaits `work` while driving the connection. `grace` is the grace period during shutdown.
 async fn drive<T>(
-    (driver, ending): (&mut Driver, &ShutdownTimer),
+    driver: &mut Driver,
+    ending: &ShutdownTimer,
     grace: Duration,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, SessionError> {

@@ -1,0 +1,199 @@
+//! Runs one export on a thread of its own: reads the events, filters them, and sends the encoded bytes to the client.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::table::{Csv, Parquet, Row, Table};
+use super::{Format, Plan, Source, lock};
+use crate::history::part::{DevicePrefilter, Part};
+use crate::history::series::{self, Reading};
+use crate::keeper::Keeper;
+use crate::store::sinks::postgres::{self, RowSelection};
+use crate::store::stored::{self, StoredEvent};
+use crate::stream::FilterInput;
+use tidegate_api::exports::Progress;
+use tidegate_common::event::Timestamp;
+use tidegate_common::event::pattern::matches;
+use tidegate_config::cloud::FilesSink;
+
+/// The export fails if the client reads nothing for this long.
+const STALL_MAX: Duration = Duration::from_secs(300);
+/// Size of the pieces in which the response is sent.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// All methods block.
+pub struct Job {
+    pub plan: Plan,
+    pub source: Source,
+    pub keeper: Keeper,
+    pub progress: Arc<Mutex<Progress>>,
+    pub body: BodyWriter,
+}
+
+/// Sends bytes from the export's thread to the response.
+#[derive(Clone)]
+pub struct BodyWriter {
+    pub chunks: mpsc::Sender<io::Result<Bytes>>,
+    pub runtime: Handle,
+    pub stopping: CancellationToken,
+}
+
+impl Job {
+    pub fn run(self) {
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, self.body.clone());
+        let result = self.write(&mut out);
+        drop(out);
+
+        let mut progress = lock(&self.progress);
+        progress.error = result.as_ref().err().map(ToString::to_string);
+        progress.is_finished = true;
+        drop(progress);
+
+        if let Err(error) = result {
+            // This breaks the connection, so that the client does not take the file for complete.
+            let _ = self.body.send(Err(error));
+        }
+    }
+
+    fn write(&self, out: &mut BufWriter<BodyWriter>) -> io::Result<()> {
+        match self.plan.format {
+            Format::Csv => self.write_readings(Csv::new(out)?),
+            Format::Parquet => self.write_readings(Parquet::new(out)?),
+            Format::Ndjson => self.write_events(out),
+        }
+    }
+
+    fn write_events(&self, out: &mut impl Write) -> io::Result<()> {
+        self.for_each_matching_event(|_, time, line| {
+            if self.is_in_range(time) {
+                out.write_all(line)?;
+                lock(&self.progress).rows += 1;
+            }
+            Ok(())
+        })?;
+        out.flush()
+    }
+
+    fn write_readings(&self, mut table: impl Table) -> io::Result<()> {
+        self.for_each_matching_event(|event, time, _| {
+            let mut result = Ok(());
+            let mut rows = 0;
+            series::for_each_reading(event, time, &mut |reading| {
+                if result.is_ok() && self.wants_reading(&reading) {
+                    result = table.add(Row::new(event.gateway(), event.device(), &reading));
+                    rows += 1;
+                }
+            });
+            result?;
+            lock(&self.progress).rows += rows;
+            Ok(())
+        })?;
+        table.finish()
+    }
+
+    fn wants_reading(&self, reading: &Reading<'_>) -> bool {
+        self.is_in_range(reading.time)
+            && self.plan.series.as_ref().is_none_or(|pattern| matches(pattern, reading.series))
+    }
+
+    fn is_in_range(&self, time: Timestamp) -> bool {
+        (self.plan.from..self.plan.to).contains(&time)
+    }
+
+    /// Passes each event that matches the filter to `visit`, with its time and its line.
+    ///
+    /// The event's time can be outside the range, because its readings may have times of their own.
+    fn for_each_matching_event(
+        &self,
+        mut visit: impl FnMut(&StoredEvent<'_>, Timestamp, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let filter = &self.plan.filter;
+        let prefilter = DevicePrefilter::new(filter.device.as_deref().unwrap_or_default());
+        self.for_each_line(|line| {
+            if self.body.is_interrupted() {
+                return Err(io::Error::other("the export was interrupted"));
+            }
+            if prefilter.may_match(line)
+                && let Some((event, time)) = StoredEvent::parse(line)
+                && filter.matches(filter_input(&event, line))
+            {
+                visit(&event, time, line)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn for_each_line(&self, visit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+        match &self.source {
+            Source::Files(sink) => self.read_files(sink, visit),
+            Source::Postgres(sink) => {
+                let Plan { from, to, filter, .. } = &self.plan;
+                let selection = RowSelection { from: *from, to: *to, device: filter.device.as_deref() };
+                postgres::scan(sink, selection, &self.body.runtime, &self.body.stopping, visit)
+            }
+        }
+    }
+
+    fn read_files(&self, sink: &FilesSink, mut visit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+        let parts = self.parts_to_read(sink)?;
+        lock(&self.progress).total_bytes = parts.iter().map(Part::bytes).sum();
+        for part in parts {
+            if let Err(error) = part.for_each_line(&mut visit) {
+                return Err(io::Error::other(format!("{}: {error}", part.file.key())));
+            }
+            lock(&self.progress).read_bytes += part.bytes();
+        }
+        Ok(())
+    }
+
+    /// History knows which parts of the files have events in the range. Without it, all files are read.
+    fn parts_to_read(&self, sink: &FilesSink) -> io::Result<Vec<Part>> {
+        if let Some(history) = self.keeper.history()
+            && let Ok(parts) = history.parts(self.plan.from.unix_ms(), self.plan.to.unix_ms() + 1)
+        {
+            return Ok(parts);
+        }
+        Ok(stored::all_files(&sink.dir)?.into_iter().map(Part::whole).collect())
+    }
+}
+
+fn filter_input<'e>(event: &'e StoredEvent<'_>, line: &'e [u8]) -> FilterInput<'e> {
+    FilterInput {
+        lane: event.lane(),
+        gateway: Some(event.gateway()),
+        device: Some(event.device()),
+        ty: Some(event.ty()),
+        line,
+    }
+}
+
+impl BodyWriter {
+    fn is_interrupted(&self) -> bool {
+        self.chunks.is_closed() || self.stopping.is_cancelled()
+    }
+
+    fn send(&self, chunk: io::Result<Bytes>) -> io::Result<()> {
+        let sending = self.stopping.run_until_cancelled(self.chunks.send_timeout(chunk, STALL_MAX));
+        match self.runtime.block_on(sending) {
+            Some(Ok(())) => Ok(()),
+            Some(Err(_)) | None => Err(io::Error::other("the client has stopped reading, or the cloud is stopping")),
+        }
+    }
+}
+
+impl Write for BodyWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.send(Ok(Bytes::copy_from_slice(bytes)))?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
