@@ -39,7 +39,8 @@ function build(element, attributes, children) {
 }
 
 /** @type {(children: any[]) => (Node | string)[]} */
-const flatten = (children) => children.flat(Infinity).filter((c) => c !== null && c !== undefined && c !== false);
+const flatten = (children) =>
+  children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false);
 
 /**
  * Updates the children of `target` in place, which preserves focus, selection and scroll position.
@@ -121,48 +122,52 @@ const grouped = new Intl.NumberFormat("en");
 
 /**
  * 12,345
- * @param {number} n
+ * @param {number} value
  */
-export const number = (n) => (n === null || n === undefined ? "unknown" : grouped.format(n));
+export const number = (value) => (value === null || value === undefined ? "unknown" : grouped.format(value));
 
 /**
  * "1 event", "2 events"
- * @param {number} n
+ * @param {number} total
  * @param {string} one
  */
-export const count = (n, one, many = `${one}s`) => `${number(n)} ${n === 1 ? one : many}`;
+export const count = (total, one, many = `${one}s`) => `${number(total)} ${total === 1 ? one : many}`;
 
 /**
  * 3.4 MB
- * @param {number} n
+ * @param {number} size
  */
-export function bytes(n) {
-  if (n === null || n === undefined) return "unknown";
+export function bytes(size) {
+  if (size === null || size === undefined) return "unknown";
   let unit = 0;
-  while (n >= 999.5 && unit < 4) {
-    n /= 1000;
+  while (size >= 999.5 && unit < 4) {
+    size /= 1000;
     unit += 1;
   }
-  return `${unit && n < 9.95 ? n.toFixed(1) : Math.round(n)} ${["B", "kB", "MB", "GB", "TB"][unit]}`;
+  return `${unit && size < 9.95 ? size.toFixed(1) : Math.round(size)} ${["B", "kB", "MB", "GB", "TB"][unit]}`;
 }
 
 /**
  * Formats events per second: 0.3, 12, 1,200
- * @param {number} n
+ * @param {number} value
  */
-export const rate = (n) => (n > 0 && n < 9.95 ? n.toFixed(1) : number(Math.round(n)));
+export const rate = (value) => (value > 0 && value < 9.95 ? value.toFixed(1) : number(Math.round(value)));
 
 /**
  * 45 s, 12 min, 3 h 5 min, 2 d 4 h
  * @param {number} seconds
  */
 export function duration(seconds) {
-  const s = Math.max(0, Math.floor(seconds));
-  const [d, hours, m] = [Math.floor(s / 86400), Math.floor(s / 3600) % 24, Math.floor(s / 60) % 60];
-  if (d >= 10) return `${number(d)} d`;
-  if (d) return hours ? `${d} d ${hours} h` : `${d} d`;
-  if (hours) return m ? `${hours} h ${m} min` : `${hours} h`;
-  return m ? `${m} min` : `${s} s`;
+  const whole = Math.max(0, Math.floor(seconds));
+  const [days, hours, minutes] = [
+    Math.floor(whole / 86400),
+    Math.floor(whole / 3600) % 24,
+    Math.floor(whole / 60) % 60,
+  ];
+  if (days >= 10) return `${number(days)} d`;
+  if (days) return hours ? `${days} d ${hours} h` : `${days} d`;
+  if (hours) return minutes ? `${hours} h ${minutes} min` : `${hours} h`;
+  return minutes ? `${minutes} min` : `${whole} s`;
 }
 
 const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
@@ -220,8 +225,9 @@ export function table(caption, columns, rows, empty) {
       content,
     );
   };
-  /** @param {Row & { key?: string, class?: string, cells?: Child[] }} r */
-  const row = (r) => h("tr", { "data-key": r.key, class: r.class }, (r.cells ?? /** @type {Child[]} */ (r)).map(cell));
+  /** @param {Row & { key?: string, class?: string, cells?: Child[] }} entry */
+  const row = (entry) =>
+    h("tr", { "data-key": entry.key, class: entry.class }, (entry.cells ?? /** @type {Child[]} */ (entry)).map(cell));
   const none = rows.length ? null : h("tr", { class: "none" }, h("td", { colspan: columns.length }, empty));
   return h(
     "div",
@@ -240,6 +246,18 @@ export const facts = (...pairs) =>
     {},
     pairs.filter(Array.isArray).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))),
   );
+
+/**
+ * Renders one of the large numbers at the top of a page.
+ * @type {(name: string, value: Child, note?: Child) => HTMLElement}
+ */
+export const figure = (name, value, note) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, note)));
+
+/** @type {(title: Child, ...content: Child[]) => HTMLElement} */
+export const section = (title, ...content) => h("section", {}, h("h2", {}, title), content);
+
+/** @param {...Child} text */
+export const hint = (...text) => h("p", { class: "soft" }, text);
 
 // --- API requests ---
 

@@ -1,6 +1,6 @@
 // What the pages share to make changes: a dialog that asks first, and requests to a gateway.
 
-import { $, ask, h, show } from "./common.js";
+import { $, ask, h, hint, show } from "./common.js";
 
 export const again = () => dispatchEvent(new Event("again"));
 
@@ -112,7 +112,7 @@ export async function askGateway(gateway, action) {
  */
 export async function showAnswer(target, work) {
   const turn = (target.turn = Symbol());
-  show(target, h("p", { class: "soft" }, "Asking the gateway…"));
+  show(target, hint("Asking the gateway…"));
   const result = await work().catch((error) => notes(explain(error)));
   if (target.turn === turn) show(target, result);
 }

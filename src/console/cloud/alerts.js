@@ -5,16 +5,22 @@ import { again, button, confirm, explain, field, link, onAction } from "./action
 
 const RECEIVER = '[[notify]]\nname = "phone"\nurl = "https://ntfy.example/plant-7"\nformat = "text"';
 
-/** @param {Api["Alert"] & Partial<Api["OpenAlert"]>} a */
-function mark(a) {
-  if (a.state === "resolved") return state("ok", "resolved");
-  if (a.is_silenced) return state("off", "silenced");
-  return a.state === "pending" ? state("busy", "pending") : state(a.severity === "critical" ? "bad" : "warn", "firing");
+/** @param {Api["Alert"] & Partial<Api["OpenAlert"]>} alert */
+function mark(alert) {
+  if (alert.state === "resolved") return state("ok", "resolved");
+  if (alert.is_silenced) return state("off", "silenced");
+  return alert.state === "pending"
+    ? state("busy", "pending")
+    : state(alert.severity === "critical" ? "bad" : "warn", "firing");
 }
 
-/** @param {Api["Alert"]} a */
-const about = (a) =>
-  a.device ? link("devices", a.device, { gateway: a.gateway }) : a.gateway ? link("gateways", a.gateway) : "–";
+/** @param {Api["Alert"]} alert */
+const about = (alert) =>
+  alert.device
+    ? link("devices", alert.device, { gateway: alert.gateway })
+    : alert.gateway
+      ? link("gateways", alert.gateway)
+      : "–";
 
 /** @param {DOMStringMap} alert */
 function silence({ rule, gateway, device }) {
@@ -44,7 +50,9 @@ function test() {
     h(
       "ul",
       {},
-      (await ask("/v1/alerts/test", {})).items.map((r) => h("li", {}, `${r.name}: ${r.error ?? "sent"}`)),
+      (await ask("/v1/alerts/test", {})).items.map((result) =>
+        h("li", {}, `${result.name}: ${result.error ?? "sent"}`),
+      ),
     );
   confirm({ title: "Send a sample", text: "Every receiver gets a sample alert.", label: "Send", send });
 }
@@ -77,30 +85,46 @@ export function alerts(view) {
         (rows.length > 0 || none) && table(title, columns, rows, none),
         more,
       );
-    /** @param {Api["OpenAlert"]} a */
-    const quiet = (a) =>
-      !a.is_silenced &&
-      button("silence", "Silence…", { "data-rule": a.rule, "data-gateway": a.gateway, "data-device": a.device });
-    const open = all.items.map((a) => ({
-      key: JSON.stringify([a.rule, a.gateway, a.device, a.series]),
-      cells: [a.rule, mark(a), about(a), a.summary, ago(a.since_ms, serverNow), quiet(a) || "–"],
+    /** @param {Api["OpenAlert"]} alert */
+    const quiet = (alert) =>
+      !alert.is_silenced &&
+      button("silence", "Silence…", {
+        "data-rule": alert.rule,
+        "data-gateway": alert.gateway,
+        "data-device": alert.device,
+      });
+    const open = all.items.map((alert) => ({
+      key: JSON.stringify([alert.rule, alert.gateway, alert.device, alert.series]),
+      cells: [
+        alert.rule,
+        mark(alert),
+        about(alert),
+        alert.summary,
+        ago(alert.since_ms, serverNow),
+        quiet(alert) || "–",
+      ],
     }));
-    const silences = all.silences.map((s) => [
-      s.rule,
-      s.gateway,
-      s.device,
-      moment(s.until_ms, serverNow),
-      `${s.by}${s.reason && `: ${s.reason}`}`,
-      button("unsilence", "End", { "data-id": s.id }),
+    const silences = all.silences.map((entry) => [
+      entry.rule,
+      entry.gateway,
+      entry.device,
+      moment(entry.until_ms, serverNow),
+      `${entry.by}${entry.reason && `: ${entry.reason}`}`,
+      button("unsilence", "End", { "data-id": entry.id }),
     ]);
-    const receivers = all.receivers.map((r) => [
-      r.name,
-      r.error ? [state("bad", "failing"), `: ${r.error}`] : state("ok", "no errors"),
-      number(r.waiting),
+    const receivers = all.receivers.map((receiver) => [
+      receiver.name,
+      receiver.error ? [state("bad", "failing"), `: ${receiver.error}`] : state("ok", "no errors"),
+      number(receiver.waiting),
     ]);
     const recent = all.recent
       .slice(0, 30)
-      .map((a) => [moment(a.state === "resolved" ? a.last_ms : a.since_ms, serverNow), a.rule, mark(a), a.summary]);
+      .map((alert) => [
+        moment(alert.state === "resolved" ? alert.last_ms : alert.since_ms, serverNow),
+        alert.rule,
+        mark(alert),
+        alert.summary,
+      ]);
     const setup = receivers.length
       ? button("test", "Send a sample…")
       : [
@@ -121,7 +145,7 @@ export function alerts(view) {
       section(
         "Rules",
         [["Rule"], ["Fires if", "wide"], ["Severity"]],
-        all.rules.map((r) => [r.name, r.condition, r.severity]),
+        all.rules.map((rule) => [rule.name, rule.condition, rule.severity]),
         "All rules are off.",
       ),
       section("Recent notifications", [["Time"], ["Rule"], ["State"], ["Summary", "wide"]], recent, "None yet."),

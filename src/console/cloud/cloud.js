@@ -41,22 +41,22 @@ const PAGES = {
 
 /**
  * Shows the problems of this process on every page, grouped by cause.
- * @param {Status} s
+ * @param {Status} status
  * @param {Error} [error]
  */
-function troubles(s, error) {
-  const lanes = s.lanes.flatMap(({ lane, problems }) =>
-    Object.entries(problems).map(([part, p]) => ({ ...p, where: `lane ${lane}`, part })),
+function troubles(status, error) {
+  const lanes = status.lanes.flatMap(({ lane, problems }) =>
+    Object.entries(problems).map(([part, problem]) => ({ ...problem, where: `lane ${lane}`, part })),
   );
-  const locked = s.problems.map((text) => ({ text, where: "the broker" }));
-  const control = s.control.problems.map((text) => ({ text, where: "rollouts and gateways" }));
+  const locked = status.problems.map((text) => ({ text, where: "the broker" }));
+  const control = status.control.problems.map((text) => ({ text, where: "rollouts and gateways" }));
   /** @type {(Partial<Api["LaneProblem"]> & { where: string, part?: string })[]} */
   const problems = [...lanes, ...locked, ...control];
-  const causes = groups(problems, (p) => p.text);
+  const causes = groups(problems, (problem) => problem.text);
   const found = [...causes].map(([text, all]) => {
-    const since = Math.min(...all.map((p) => p.since_ms ?? Infinity));
-    const parts = [...new Set(all.map((p) => p.part).filter(Boolean))].join(", ");
-    const where = `${[...new Set(all.map((p) => p.where))].join(", ")}${parts && ` (${parts})`}`;
+    const since = Math.min(...all.map((problem) => problem.since_ms ?? Infinity));
+    const parts = [...new Set(all.map((problem) => problem.part).filter(Boolean))].join(", ");
+    const where = `${[...new Set(all.map((problem) => problem.where))].join(", ")}${parts && ` (${parts})`}`;
     return h(
       "li",
       {},
@@ -65,7 +65,7 @@ function troubles(s, error) {
       since < Infinity && [" – since ", moment(since, serverNow)],
     );
   });
-  const connecting = s.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
+  const connecting = status.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
   if (connecting.length)
     found.push(
       h(
@@ -75,7 +75,7 @@ function troubles(s, error) {
         `: lane ${[...new Set(connecting.map((lane) => lane.lane))].join(", ")}`,
       ),
     );
-  if (s.control.reading && !s.control.problems.length) {
+  if (status.control.reading && !status.control.problems.length) {
     found.push(
       h(
         "li",
@@ -100,26 +100,26 @@ const showTroubles = (found) =>
 
 async function status() {
   /** @type {Status} */
-  const s = await ask("/v1/status");
+  const answer = await ask("/v1/status");
   // Alerts may come from another process, and the rest of the page does not wait for that.
   const asked = ask("/v1/alerts").catch((error) => error);
-  s.alerts = await Promise.race([
+  answer.alerts = await Promise.race([
     asked,
     new Promise((done) => setTimeout(done, 1500, known?.alerts ?? new Error("the alerts have not arrived yet"))),
   ]);
-  const { firing } = /** @type {Api["Alerts"]} */ (s.alerts);
+  const { firing } = /** @type {Api["Alerts"]} */ (answer.alerts);
   show($("firing"), firing ? String(firing) : "");
-  return (known = s);
+  return (known = answer);
 }
 
 async function look() {
   const mine = page;
-  let s = null;
+  let current = null;
   try {
-    s = await status();
-    if (mine === page) await mine.look?.(s);
+    current = await status();
+    if (mine === page) await mine.look?.(current);
     if (mine !== page) return;
-    troubles(s);
+    troubles(current);
     fresh.good();
     mine.shown = true;
   } catch (error) {
@@ -127,7 +127,7 @@ async function look() {
     if (error.status === 401) return signIn(token.get() ? "The token is no longer valid." : "", false);
     fresh.bad(error);
     // A page that has been shown has earlier data to fall back on.
-    if (s) troubles(s, !mine.shown && error);
+    if (current) troubles(current, !mine.shown && error);
     else if (!mine.shown) showTroubles([noData(error)]);
   }
 }

@@ -1,10 +1,27 @@
 // The table of devices, and the page of one device with its charts, events, commands and export.
 
-import { $, ago, ask, bytes, count, duration, h, moment, number, serverNow, show, table, token } from "./common.js";
+import {
+  $,
+  ago,
+  ask,
+  bytes,
+  count,
+  duration,
+  h,
+  hint,
+  moment,
+  number,
+  serverNow,
+  show,
+  table,
+  token,
+} from "./common.js";
 import { again, askGateway, button, confirm, field, link, notes, onAction, showAnswer } from "./actions.js";
 import { last, plot, trend } from "./plot.js";
 
-const EXAMPLE = `curl -H 'content-type: application/json' -d '{"temperature":21.5}' http://127.0.0.1:8800/v1/devices/sensor-1/events`;
+const EXAMPLE =
+  `curl -H 'content-type: application/json' -d '{"temperature":21.5}' ` +
+  "http://127.0.0.1:8800/v1/devices/sensor-1/events";
 /** @type {Record<string, number>} */
 const RANGES = {
   "1 hour": 3600e3,
@@ -23,33 +40,41 @@ const params = (values) =>
   new URLSearchParams(
     Object.entries(values).filter(([, value]) => value !== undefined && value !== null && value !== ""),
   );
-/** @param {Api["DevicePage"] | Api["Chart"]} answer */
+/** @param {DevicePage | Chart} answer */
 const behind = (answer) =>
   answer.behind_bytes > 1e6 && `History is catching up, with ${bytes(answer.behind_bytes)} of stored events to go.`;
 
 /**
  * Renders a page of `/v1/devices`.
- * @param {Api["DevicePage"]} page
+ * @param {DevicePage} page
  * @param {string} none
  */
 export function deviceTable({ items }, none, withGateway = true) {
-  /** @param {Api["Series"]} s */
-  const value = (s) =>
-    h("span", { class: "value" }, h("span", { class: "soft" }, s.name), " ", h("b", {}, last(s)), trend(s));
-  /** @param {Api["Device"]} d */
-  const row = (d) => ({
-    key: JSON.stringify([d.device, d.gateway]),
+  /** @param {Series} series */
+  const value = (series) =>
+    h(
+      "span",
+      { class: "value" },
+      h("span", { class: "soft" }, series.name),
+      " ",
+      h("b", {}, last(series)),
+      trend(series),
+    );
+  /** @param {Api["Device"]} device */
+  const row = (device) => ({
+    key: JSON.stringify([device.device, device.gateway]),
     cells: [
-      link("devices", d.device, { gateway: d.gateway }),
-      ...(withGateway ? [d.gateway ? link("gateways", d.gateway) : "–"] : []),
+      link("devices", device.device, { gateway: device.gateway }),
+      ...(withGateway ? [device.gateway ? link("gateways", device.gateway) : "–"] : []),
       h(
         "div",
         { class: "values" },
-        d.series.map(value),
-        d.total > d.series.length && h("span", { class: "soft" }, `${number(d.total - d.series.length)} more`),
-        !d.total && "–",
+        device.series.map(value),
+        device.total > device.series.length &&
+          h("span", { class: "soft" }, `${number(device.total - device.series.length)} more`),
+        !device.total && "–",
       ),
-      ago(d.seen_ms, serverNow),
+      ago(device.seen_ms, serverNow),
     ],
   });
   return table(
@@ -62,7 +87,7 @@ export function deviceTable({ items }, none, withGateway = true) {
 
 /**
  * @param {number} offset
- * @param {Api["DevicePage"] | Api["Chart"]} answer
+ * @param {DevicePage | Chart} answer
  */
 function pager(offset, { total, page }) {
   return (
@@ -81,10 +106,11 @@ function pager(offset, { total, page }) {
   );
 }
 
-/** @param {Api["DevicePage"] | Api["Chart"]} answer */
+/** @param {DevicePage | Chart} answer */
 const quarantined = ({ quarantined: files }) =>
   files.length > 0 &&
-  `Old values or silences may be missing, because ${files.join(", ")} could not be read. Restore a backup, or delete the file.`;
+  `Old values or silences may be missing, because ${files.join(", ")} could not be read. ` +
+    "Restore a backup, or delete the file.";
 
 /** @type {OpenPage} */
 export function devices(view, _, query) {
@@ -130,7 +156,7 @@ export function device(view, [name], query) {
   // The range is the last `span` milliseconds, or `from` to `to`, or else the cloud's choice.
   /** @type {TimeRange} */
   let range = Object.fromEntries(["span", "from", "to"].map((key) => [key, Number(query.get(key)) || undefined]));
-  /** @type {Api["Chart"]} */
+  /** @type {Chart} */
   let chart = null;
   /** @type {string} */
   let layout = null;
@@ -214,49 +240,46 @@ export function device(view, [name], query) {
       : range.from && range.to
         ? { from: iso(range.from), to: iso(range.to) }
         : {};
+    const selected = new URLSearchParams({ device: name });
+    if (query.has("gateway")) selected.set("gateway", query.get("gateway"));
     /** @param {object} more */
-    const of = (more) =>
-      `${new URLSearchParams(query.has("gateway") ? { device: name, gateway: query.get("gateway") } : { device: name })}&${params(more)}`;
+    const of = (more) => `${selected}&${params(more)}`;
     const answer = await ask(`/v1/series?${of({ name: $("filter").value.trim(), offset, ...when })}`);
     if (mine !== serial || !page.isConnected) return;
     chart = answer;
     drawHead(chart, range);
     // The charts keep their focus and pointer as long as the layout stays.
-    const wanted = JSON.stringify(chart.series.map((s) => s.name));
+    const wanted = JSON.stringify(chart.series.map((series) => series.name));
     if (wanted !== layout) $("charts").replaceChildren(...chart.series.map(() => h("div", {}, h("h3"), h("div"))));
     layout = wanted;
-    chart.series.forEach((s, at) => {
+    chart.series.forEach((series, at) => {
       const [title, target] = /** @type {HTMLCollectionOf<HTMLElement>} */ ($("charts").children[at].children);
       show(
         title,
         h(
           "span",
           {},
-          s.name,
+          series.name,
           " ",
-          h("small", { class: "soft" }, serverNow - s.at_ms > 120e3 && ago(s.at_ms, serverNow)),
+          h("small", { class: "soft" }, serverNow - series.at_ms > 120e3 && ago(series.at_ms, serverNow)),
         ),
-        h("b", {}, last(s)),
+        h("b", {}, last(series)),
       );
-      plot(target, s, chart.from_ms, chart.to_ms, zoom);
+      plot(target, series, chart.from_ms, chart.to_ms, zoom);
     });
     show(
       $("pages"),
       pager(offset, chart),
-      h(
-        "p",
-        { class: "soft" },
-        chart.total ? "Drag across a chart to zoom in." : "No series to show. History reads JSON and text.",
-      ),
+      hint(chart.total ? "Drag across a chart to zoom in." : "No series to show. History reads JSON and text."),
     );
     if (performance.now() - listed < 10e3 && listed) return;
     listed = performance.now();
     const { items } = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
-    /** @param {StoredEvent} e */
-    const row = (e) => [
-      moment(e.time, serverNow),
-      e.type,
-      h("code", {}, JSON.stringify(e.data ?? e.data_base64 ?? null).slice(0, 300)),
+    /** @param {StoredEvent} event */
+    const row = (event) => [
+      moment(event.time, serverNow),
+      event.type,
+      h("code", {}, JSON.stringify(event.data ?? event.data_base64 ?? null).slice(0, 300)),
     ];
     if (page.isConnected)
       show(
@@ -273,7 +296,7 @@ export function device(view, [name], query) {
 }
 
 /**
- * @param {Api["Chart"]} chart
+ * @param {Chart} chart
  * @param {TimeRange} range
  */
 function drawHead(chart, range) {
@@ -303,7 +326,8 @@ function drawHead(chart, range) {
       behind(chart),
       quarantined(chart),
       offset &&
-        `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, so it is drawn at its arrival. Check the clocks of device and gateway.`,
+        `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, ` +
+          "so it is drawn at its arrival. Check the clocks of device and gateway.",
     ),
   );
   for (const id of /** @type {const} */ (["from", "to"]))
@@ -312,7 +336,7 @@ function drawHead(chart, range) {
 }
 
 /**
- * @param {Api["Chart"]} chart
+ * @param {Chart} chart
  * @param {string} filter
  */
 function download(chart, filter) {
@@ -347,7 +371,8 @@ function download(chart, filter) {
     const path = /** @type {`/v1/exports/${string}`} */ (answer.headers.get("location"));
     return (await ask(path).catch(() => /** @type {Partial<Api["Export"]>} */ ({}))).note;
   };
-  const text = `Every reading from ${[chart.from_ms, chart.to_ms].map((ms) => local(ms).replace("T", " ")).join(" to ")}, your time. The file has its times in UTC.`;
+  const [from, to] = [chart.from_ms, chart.to_ms].map((ms) => local(ms).replace("T", " "));
+  const text = `Every reading from ${from} to ${to}, your time. The file has its times in UTC.`;
   confirm({
     title: `Export ${chart.device}`,
     text,
@@ -357,9 +382,14 @@ function download(chart, filter) {
   });
 }
 
-/** @param {Api["Chart"]} chart */
+/** @param {Chart} chart */
 function alertHelp({ device, series: [first] }) {
-  const rule = `[[alert]]\nname = "my-alert"\ndevice = ${JSON.stringify(device)}\nseries = ${JSON.stringify(first?.name ?? "pressure")}\nabove = 3\nfor = "1min"`;
+  const rule = `[[alert]]
+name = "my-alert"
+device = ${JSON.stringify(device)}
+series = ${JSON.stringify(first?.name ?? "pressure")}
+above = 3
+for = "1min"`;
   const text = [
     "Add a rule like this to cloud.toml, and restart the cloud. The page ",
     h("b", {}, "Alerts"),
@@ -401,8 +431,13 @@ async function pendingCommands(gateway, device) {
     .split("\n")
     .filter(Boolean)
     .map((line) => JSON.parse(line));
-  /** @param {PendingCommand} c */
-  const row = (c) => [c.name, moment(c.created, serverNow), moment(c.expires, serverNow), h("code", {}, c.id)];
+  /** @param {PendingCommand} command */
+  const row = (command) => [
+    command.name,
+    moment(command.created, serverNow),
+    moment(command.expires, serverNow),
+    h("code", {}, command.id),
+  ];
   return table(
     count(all.length, "pending command"),
     [["Command"], ["Sent"], ["Expires"], ["ID", "wide"]],

@@ -118,7 +118,7 @@ export function events(view, _, query) {
   const connect = () => {
     source?.abort();
     const wanted = new URLSearchParams(
-      [...new FormData($("filter"))].map(([n, v]) => [n, String(v).trim()]).filter(([, v]) => v),
+      [...new FormData($("filter"))].map(([name, value]) => [name, String(value).trim()]).filter(([, value]) => value),
     );
     globalThis.history.replaceState(null, "", wanted.size ? `#/events?${wanted}` : "#/events");
     [rows, total, fresh] = [[], 0, true];
@@ -154,11 +154,10 @@ export function events(view, _, query) {
     while (recent.length && now - recent[0] > 5000) recent.shift();
     if (token.get() !== tokenUsed) connect();
     if (isOpen) {
-      say(
-        paused ? "warn" : "ok",
-        paused ? "paused" : "listening",
-        `: ${rate(recent.length / Math.min(5, Math.max(1, (now - since) / 1000)))}/s, ${count(total, "event")} received${paused ? "; new events are counted but not shown" : ""}`,
-      );
+      const seconds = Math.min(5, Math.max(1, (now - since) / 1000));
+      const received = `: ${rate(recent.length / seconds)}/s, ${count(total, "event")} received`;
+      if (paused) say("warn", "paused", `${received}; new events are counted but not shown`);
+      else say("ok", "listening", received);
     }
     if (!fresh) return;
     fresh = false;
@@ -207,8 +206,8 @@ function parse(text) {
 }
 
 /** @param {LogLine} line */
-function line({ key, event: e, skipped }) {
-  if (!e)
+function line({ key, event, skipped }) {
+  if (!event)
     return h(
       "li",
       { class: "gap", "data-key": `k${key}` },
@@ -217,22 +216,22 @@ function line({ key, event: e, skipped }) {
         : `${number(skipped)} events were skipped because this page could not keep up.`,
     );
   const data =
-    e.data === undefined
-      ? e.data_base64 === undefined
+    event.data === undefined
+      ? event.data_base64 === undefined
         ? ""
-        : `base64 ${e.data_base64}`
-      : typeof e.data === "string"
-        ? e.data
-        : JSON.stringify(e.data);
+        : `base64 ${event.data_base64}`
+      : typeof event.data === "string"
+        ? event.data
+        : JSON.stringify(event.data);
   const text = data.length > DATA_MAX ? `${data.slice(0, DATA_MAX)} …` : data;
-  const time = typeof e.time === "string" ? e.time.slice(11, 19) : "";
+  const time = typeof event.time === "string" ? event.time.slice(11, 19) : "";
   return h(
     "li",
     { "data-key": `k${key}` },
-    h("time", { title: e.time ?? "" }, time),
-    h("b", {}, e.subject ?? e.source ?? ""),
-    h("span", {}, `${e.gateway ?? "no gateway"} / ${e.lane}`),
-    h("span", {}, e.type ?? ""),
+    h("time", { title: event.time ?? "" }, time),
+    h("b", {}, event.subject ?? event.source ?? ""),
+    h("span", {}, `${event.gateway ?? "no gateway"} / ${event.lane}`),
+    h("span", {}, event.type ?? ""),
     h("span", {}, text),
   );
 }

@@ -1,83 +1,78 @@
 // The paginated list of gateways.
 
-import { $, ago, ask, h, number, serverNow, show, state, table } from "./common.js";
+import { $, ago, ask, figure, h, number, serverNow, show, state, table } from "./common.js";
 import { button, confirm, field, link, onAction } from "./actions.js";
 
 /** Gateways per page. */
 const PAGE = 100;
 
-/** @param {Api["Gateway"]} n */
-export function presence(n) {
-  if (n.standing === "pending") return state("busy", "waits for approval");
-  if (n.standing === "revoked") return state("bad", "revoked");
-  if (n.standing === "reserved" && !n.last_seen_at) return state("off", "reserved for a new machine");
-  if (n.present) return state(n.problems.some((p) => p.severity === "error") ? "bad" : "ok", "online");
-  if (!n.last_seen_at) return state("off", n.standing === "joined" ? "joined, but silent" : "never seen");
-  return n.stopped ? state("off", "stopped") : state("bad", "offline");
+/** @type {(kind: string, text: string, detail?: string) => Child} */
+const line = (kind, text, detail) => h("div", {}, state(kind, text), detail);
+
+/** @param {Gateway} gateway */
+export function presence({ standing, present, last_seen_at, problems, stopped }) {
+  if (standing === "pending") return state("busy", "waits for approval");
+  if (standing === "revoked") return state("bad", "revoked");
+  if (standing === "reserved" && !last_seen_at) return state("off", "reserved for a new machine");
+  if (present) return state(problems.some(({ severity }) => severity === "error") ? "bad" : "ok", "online");
+  if (!last_seen_at) return state("off", standing === "joined" ? "joined, but silent" : "never seen");
+  return stopped ? state("off", "stopped") : state("bad", "offline");
 }
 
 /**
- * @param {Api["Gateway"]} n
+ * @param {Gateway} gateway
  * @param {boolean} [withDetail]
  */
-export const problems = (n, withDetail) =>
-  n.problems.map((p) =>
-    h(
-      "div",
-      {},
-      state(p.severity === "error" ? "bad" : "warn", p.summary),
-      withDetail && p.detail ? `: ${p.detail}` : "",
-    ),
+export const problems = (gateway, withDetail) =>
+  gateway.problems.map(({ severity, summary, detail }) =>
+    line(severity === "error" ? "bad" : "warn", summary, withDetail && detail ? `: ${detail}` : ""),
   );
 
-/** @param {Api["DocumentVersion"]} d */
-export function named(d) {
-  if (d.layers?.length > 1) return d.layers.map((l) => `${l.layer} ${l.version ?? "unknown"}`).join(" + ");
-  return d.sha256 ? `version ${d.version ?? "unknown"}` : "local configuration";
+/** @param {Api["DocumentVersion"]} version */
+export function named(version) {
+  if (version.layers?.length > 1)
+    return version.layers.map((layer) => `${layer.layer} ${layer.version ?? "unknown"}`).join(" + ");
+  return version.sha256 ? `version ${version.version ?? "unknown"}` : "local configuration";
 }
 
 /**
  * Renders a gateway's current configuration and any pending changes or problems.
- * @param {Api["Gateway"]} n
+ * @param {Gateway} gateway
  */
-export function configuration(n) {
-  const a = n.assignment;
-  const failed = n.decided && ["reverted", "refused", "fallback"].includes(n.decided.outcome);
+export function configuration(gateway) {
+  const { assignment, committed, decided, machines, refused, trial } = gateway;
+  const failed = decided && ["reverted", "refused", "fallback"].includes(decided.outcome);
+  const isCloned = machines.length > 1;
   return [
-    n.committed ? named(n.committed) : "unknown",
-    n.trial && h("div", {}, state("busy", `trial of ${named(n.trial)}`)),
-    !n.trial && a?.outstanding && h("div", {}, state("busy", `waiting for ${named(a)}`)),
-    failed && h("div", {}, state("bad", n.decided.outcome), `: ${n.decided.reason}`),
-    n.refused && h("div", {}, state("bad", "rejected"), `: ${n.refused.reason}`),
-    n.lacks_trust_bundle && h("div", {}, state("warn", "lacks the newest trust bundle")),
-    n.ahead && h("div", {}, state("bad", "has changes that this cloud does not know")),
-    n.machines.length > 1 && h("div", {}, state("bad", "cloned"), `: ${n.machines.length} machines use this name`),
-    n.duplicate_identity &&
-      n.machines.length < 2 &&
-      h(
-        "div",
-        {},
-        state("bad", "duplicate identity"),
-        `: two machines use this name; give one of them another gateway.hardware_id`,
-      ),
-    n.key_conflict && h("div", {}, state("bad", "key conflict")),
+    committed ? named(committed) : "unknown",
+    trial && line("busy", `trial of ${named(trial)}`),
+    !trial && assignment?.outstanding && line("busy", `waiting for ${named(assignment)}`),
+    failed && line("bad", decided.outcome, `: ${decided.reason}`),
+    refused && line("bad", "rejected", `: ${refused.reason}`),
+    gateway.lacks_trust_bundle && line("warn", "lacks the newest trust bundle"),
+    gateway.ahead && line("bad", "has changes that this cloud does not know"),
+    isCloned && line("bad", "cloned", `: ${machines.length} machines use this name`),
+    gateway.duplicate_identity &&
+      !isCloned &&
+      line("bad", "duplicate identity", ": two machines use this name; give one of them another gateway.hardware_id"),
+    gateway.key_conflict && line("bad", "key conflict"),
   ];
 }
 
-/** @param {Api["Gateway"]} n */
-const waiting = (n) => n.lanes.reduce((all, lane) => all + lane.events, 0);
+/** @param {Gateway} gateway */
+const waiting = (gateway) => gateway.lanes.reduce((all, lane) => all + lane.events, 0);
 
-/** @param {Api["Gateway"]} n */
-const models = (n) =>
-  (n.models?.present ?? [])
-    .filter((m) => m.name !== "tidegate")
-    .map((m) =>
+/** @param {Gateway} gateway */
+const models = (gateway) =>
+  (gateway.models?.present ?? [])
+    .filter((model) => model.name !== "tidegate")
+    .map((model) =>
       h(
         "div",
         {},
-        `${m.name} ${m.version ?? "–"}`,
-        m.shadow ? ` (+${m.shadow})` : "",
-        m.fetching ? `, downloading ${m.fetching.version}` : "",
+        `${model.name} ${model.version ?? "–"}`,
+        model.shadow ? ` (+${model.shadow})` : "",
+        model.fetching ? `, downloading ${model.fetching.version}` : "",
       ),
     );
 
@@ -112,6 +107,9 @@ export function fleet(view, _, query) {
   let next = null;
   /** @param {string[]} choice */
   const option = ([value, text]) => h("option", { value, selected: query.get("state") === value }, text);
+  /** @type {(name: string, size?: number) => Child} */
+  const search = (name, size) =>
+    h("input", { name, type: "search", size, value: query.get(name) ?? "", autocomplete: "off", spellcheck: "false" });
   const states = [
     ["", "any"],
     ["present", "online"],
@@ -129,31 +127,8 @@ export function fleet(view, _, query) {
         "form",
         { class: "tools", id: "search", role: "search" },
         h("h2", { id: "fleet-title" }, "Gateways"),
-        h(
-          "label",
-          { class: "grow" },
-          "Name contains ",
-          h("input", {
-            name: "name",
-            type: "search",
-            value: query.get("name") ?? "",
-            autocomplete: "off",
-            spellcheck: "false",
-          }),
-        ),
-        h(
-          "label",
-          {},
-          "Group ",
-          h("input", {
-            name: "group",
-            type: "search",
-            size: "12",
-            value: query.get("group") ?? "",
-            autocomplete: "off",
-            spellcheck: "false",
-          }),
-        ),
+        h("label", { class: "grow" }, "Name contains ", search("name")),
+        h("label", {}, "Group ", search("group", 12)),
         h("label", {}, "State ", h("select", { name: "state" }, states.map(option))),
         button("add", "Add gateway…"),
       ),
@@ -193,43 +168,37 @@ export function fleet(view, _, query) {
     turn();
   });
 
-  /** @param {Status} s */
-  const look = async (s) => {
-    const c = s.control;
-    /**
-     * @param {string} name
-     * @param {Child} value
-     * @param {Child} small
-     */
-    const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
-    const ready = s.lanes.filter((lane) => lane.ready).length;
-    const away = c.gateways - c.present;
+  /** @param {Status} status */
+  const look = async (status) => {
+    const { control, lanes, alerts } = status;
+    const isStoring = lanes.every((lane) => lane.ready);
+    const away = control.gateways - control.present;
     // The counts may be out of date while the cloud cannot receive reports.
-    const deaf = c.reading ? "still loading" : c.problems.length ? "may be out of date" : "";
-    const { firing } = /** @type {Api["Alerts"]} */ (s.alerts);
-    const fine = deaf || !c.gateways ? "none" : state("ok", "none");
+    const deaf = control.reading ? "still loading" : control.problems.length ? "may be out of date" : "";
+    const { firing } = /** @type {Api["Alerts"]} */ (alerts);
+    const fine = deaf || !control.gateways ? "none" : state("ok", "none");
     show(
       $("numbers"),
-      item("Gateways", c.reading ? "–" : number(c.gateways), deaf || "have reported"),
-      item("Online", c.reading ? "–" : number(c.present), deaf || "reported recently"),
-      item(
+      figure("Gateways", control.reading ? "–" : number(control.gateways), deaf || "have reported"),
+      figure("Online", control.reading ? "–" : number(control.present), deaf || "reported recently"),
+      figure(
         "Offline",
-        c.reading ? "–" : away ? state("bad", number(away)) : fine,
-        deaf || (away ? "no recent report" : c.gateways ? "all are online" : "no gateways yet"),
+        control.reading ? "–" : away ? state("bad", number(away)) : fine,
+        deaf || (away ? "no recent report" : control.gateways ? "all are online" : "no gateways yet"),
       ),
-      item(
+      figure(
         "Storage",
-        ready === s.lanes.length ? state("ok", "working") : state("bad", "stopped"),
-        ready === s.lanes.length ? "events are being stored" : "see above",
+        isStoring ? state("ok", "working") : state("bad", "stopped"),
+        isStoring ? "events are being stored" : "see above",
       ),
-      item(
+      figure(
         "Alerts",
         firing
           ? h("a", { href: "#/alerts" }, state("bad", number(firing)))
-          : s.alerts instanceof Error
+          : alerts instanceof Error
             ? "–"
             : state("ok", "none"),
-        s.alerts instanceof Error ? "unknown" : "firing",
+        alerts instanceof Error ? "unknown" : "firing",
       ),
     );
     const filter = wanted();
@@ -241,21 +210,21 @@ export function fleet(view, _, query) {
     // Discard the response if the page or the filter has changed since the request.
     if (from !== after || filter.toString() !== wanted().toString()) return;
     next = page.next;
-    /** @param {Api["Gateway"]} n */
-    const row = (n) => ({
-      key: n.gateway,
+    /** @param {Gateway} gateway */
+    const row = (gateway) => ({
+      key: gateway.gateway,
       cells: [
-        link("gateways", n.gateway),
+        link("gateways", gateway.gateway),
         [
-          presence(n),
-          n.last_seen_at && !n.present && h("div", { class: "soft" }, ago(n.last_seen_at, serverNow)),
-          problems(n),
+          presence(gateway),
+          gateway.last_seen_at && !gateway.present && h("div", { class: "soft" }, ago(gateway.last_seen_at, serverNow)),
+          problems(gateway),
         ],
-        n.last_seen_at ? number(waiting(n)) : "–",
-        configuration(n),
-        models(n).length ? models(n) : "–",
-        n.software ?? "–",
-        n.groups.join(", ") || "–",
+        gateway.last_seen_at ? number(waiting(gateway)) : "–",
+        configuration(gateway),
+        models(gateway).length ? models(gateway) : "–",
+        gateway.software ?? "–",
+        gateway.groups.join(", ") || "–",
       ],
     });
     const columns = [
@@ -272,7 +241,7 @@ export function fleet(view, _, query) {
     $("back").disabled = !before.length;
     $("on").disabled = !next;
     const first = before.length * PAGE + 1;
-    const of = filter.size ? "" : ` of ${number(Math.max(c.gateways, first + page.items.length - 1))}`;
+    const of = filter.size ? "" : ` of ${number(Math.max(control.gateways, first + page.items.length - 1))}`;
     show($("place"), page.items.length ? `${number(first)}–${number(first + page.items.length - 1)}${of}` : "");
   };
   return { look };

@@ -8,15 +8,18 @@ import {
   count,
   duration,
   facts,
+  figure,
   h,
+  hint,
   moment,
   number,
+  section,
   serverNow,
   show,
   state,
   table,
 } from "./common.js";
-import { askGateway, button, confirm, onAction, showAnswer } from "./actions.js";
+import { askGateway, button, confirm, link, onAction, showAnswer } from "./actions.js";
 import { deviceTable } from "./devices.js";
 import { configuration, named, presence, problems } from "./fleet.js";
 import { changes } from "./records.js";
@@ -55,11 +58,11 @@ const QUESTIONS = {
   ],
 };
 
-/** @param {Finding} f */
-const finding = (f) => [
-  f.check,
-  state({ ok: "ok", warning: "warn" }[f.level] ?? "bad", f.level),
-  [f.what, f.remedy && h("div", { class: "soft" }, f.remedy)],
+/** @param {Finding} found */
+const finding = (found) => [
+  found.check,
+  state({ ok: "ok", warning: "warn" }[found.level] ?? "bad", found.level),
+  [found.what, found.remedy && h("div", { class: "soft" }, found.remedy)],
 ];
 
 /** @type {OpenPage} */
@@ -83,7 +86,7 @@ export function gateway(view, [name]) {
       h(
         "div",
         { id: "answer", "aria-live": "polite" },
-        h("p", { class: "soft" }, "Each answer crosses the gateway's link, so none is fetched by itself."),
+        hint("Each answer crosses the gateway's link, so none is fetched by itself."),
       ),
     ),
     h("div", { id: "rest" }),
@@ -121,8 +124,8 @@ export function gateway(view, [name]) {
     ),
   });
   const look = async () => {
-    /** @type {Api["Gateway"]} */
-    const n = await ask(`/v1/gateways/${path}`).catch(
+    /** @type {Gateway} */
+    const gateway = await ask(`/v1/gateways/${path}`).catch(
       /** @type {(error: Failure) => null} */ (error) => {
         if (error.status !== 404) throw error;
         return null;
@@ -134,13 +137,13 @@ export function gateway(view, [name]) {
       ask(`/v1/devices?gateway=${path}`).catch((/** @type {Error} */ error) => error),
     ]);
     if (!page.isConnected) return;
-    const streams = audit.streams.map((s) => [
-      s.lane,
-      number(s.delivered),
-      s.missing ? state("bad", number(s.missing)) : state("ok", "none"),
-      number(s.duplicates_removed),
-      moment(s.last_at, serverNow),
-      number(s.waiting),
+    const streams = audit.streams.map((stream) => [
+      stream.lane,
+      number(stream.delivered),
+      stream.missing ? state("bad", number(stream.missing)) : state("ok", "none"),
+      number(stream.duplicates_removed),
+      moment(stream.last_at, serverNow),
+      number(stream.waiting),
     ]);
     const more =
       !(devices instanceof Error) &&
@@ -148,24 +151,18 @@ export function gateway(view, [name]) {
       h("a", { href: `#/devices?name=${path}` }, `All ${number(devices.total)} devices`);
     show(
       $("one"),
-      n
-        ? about(n)
-        : h("section", {}, h("h2", {}, name), state("off", "never seen"), ": this gateway has not sent a report."),
+      gateway ? about(gateway) : section(name, state("off", "never seen"), ": this gateway has not sent a report."),
     );
     show(
       $("rest"),
-      h(
-        "section",
-        {},
-        h("h2", {}, "Devices"),
+      section(
+        "Devices",
         devices instanceof Error ? devices.message : deviceTable(devices, "No device has sent anything yet.", false),
         more,
       ),
-      n?.models && modelsOf(n),
-      h(
-        "section",
-        {},
-        h("h2", {}, "Received events"),
+      gateway?.models && modelsOf(gateway),
+      section(
+        "Received events",
         table(
           "Streams",
           [["Lane"], ["Stored", "num"], ["Missing"], ["Duplicates", "num"], ["Last event"], ["Waiting", "num"]],
@@ -174,10 +171,8 @@ export function gateway(view, [name]) {
         ),
       ),
       past.assignments.length > 0 &&
-        h(
-          "section",
-          {},
-          h("h2", {}, "Assignments"),
+        section(
+          "Assignments",
           table(
             "Assignments",
             [["Number"], ["Time"], ["Document"], ["Rollout"], ["Result", "wide"]],
@@ -185,36 +180,34 @@ export function gateway(view, [name]) {
             "",
           ),
         ),
-      past.lines.length > 0 && h("section", {}, h("h2", {}, "Changes"), changes(past.lines)),
+      past.lines.length > 0 && section("Changes", changes(past.lines)),
     );
   };
   return { look };
 }
 
-/** @param {Api["Gateway"]} gateway */
-function figures({ health: x, uptime_s, lanes, clock_offset_ms: offset }) {
-  /**
-   * @param {string} name
-   * @param {Child} value
-   * @param {Child} [small]
-   */
-  const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
+/** @param {Gateway} gateway */
+function figures({ health, uptime_s, lanes, clock_offset_ms: offset }) {
   /** @param {"events" | "bytes"} key */
   const sum = (key) => lanes.reduce((all, lane) => all + lane[key], 0);
   return h(
     "dl",
     { class: "numbers" },
-    item("Events waiting", number(sum("events")), `${bytes(sum("bytes"))} on its disk`),
-    item(
+    figure("Events waiting", number(sum("events")), `${bytes(sum("bytes"))} on its disk`),
+    figure(
       "Link usage",
-      bytes(x.link_bytes),
+      bytes(health.link_bytes),
       uptime_s >= 3600
-        ? `since its start; ${bytes((x.link_bytes / uptime_s) * 30 * 86400)} a month`
+        ? `since its start; ${bytes((health.link_bytes / uptime_s) * 30 * 86400)} a month`
         : "since its start",
     ),
-    item("Free disk", bytes(x.free_bytes), x.flash_bytes_per_day && `${bytes(x.flash_bytes_per_day)} written a day`),
-    item("Uptime", duration(uptime_s), count(x.restarts, "restart")),
-    item(
+    figure(
+      "Free disk",
+      bytes(health.free_bytes),
+      health.flash_bytes_per_day && `${bytes(health.flash_bytes_per_day)} written a day`,
+    ),
+    figure("Uptime", duration(uptime_s), count(health.restarts, "restart")),
+    figure(
       "Clock",
       offset === null
         ? "not set"
@@ -225,93 +218,99 @@ function figures({ health: x, uptime_s, lanes, clock_offset_ms: offset }) {
   );
 }
 
-/** @param {Api["Gateway"]} n */
-function actions(n) {
-  const canApprove = n.standing === "pending" || n.claimed_by;
+/** @param {Gateway} gateway */
+function actions(gateway) {
+  const canApprove = gateway.standing === "pending" || gateway.claimed_by;
   return [
     canApprove && button("approve", "Approve…"),
-    n.present && button("restart", "Restart…"),
-    n.standing !== "revoked" && button("revoke", "Revoke…", { class: "danger" }),
+    gateway.present && button("restart", "Restart…"),
+    gateway.standing !== "revoked" && button("revoke", "Revoke…", { class: "danger" }),
   ];
 }
 
-/** @param {Api["AssignmentChange"]} a */
-function assignment(a) {
-  const kind = { success: "ok", failure: "bad" }[a.outcome] ?? "off";
-  const outcome = a.outcome ? [state(kind, a.outcome), a.reason ? `: ${a.reason}` : ""] : state("busy", "pending");
+/** @param {Api["AssignmentChange"]} change */
+function assignment(change) {
+  const kind = { success: "ok", failure: "bad" }[change.outcome] ?? "off";
+  const outcome = change.outcome
+    ? [state(kind, change.outcome), change.reason ? `: ${change.reason}` : ""]
+    : state("busy", "pending");
   return [
-    String(a.number),
-    moment(a.at, serverNow),
-    named(a.document),
-    a.rollout ? h("a", { href: `#/rollouts/${encodeURIComponent(a.rollout)}` }, a.rollout) : "–",
+    String(change.number),
+    moment(change.at, serverNow),
+    named(change.document),
+    change.rollout ? link("rollouts", change.rollout) : "–",
     outcome,
   ];
 }
 
-/** @param {Api["Gateway"]} n */
-function about(n) {
+/** @param {Gateway} gateway */
+function about(gateway) {
+  const { gateway: name, machines, labels, rollout, key_conflict: conflict } = gateway;
   return h(
     "section",
     {},
-    h("div", { class: "tools" }, h("h2", {}, n.gateway), actions(n)),
-    n.health && figures(n),
+    h("div", { class: "tools" }, h("h2", {}, name), actions(gateway)),
+    gateway.health && figures(gateway),
     facts(
       [
         "State",
         [
-          presence(n),
-          n.last_seen_at ? [", last seen ", ago(n.last_seen_at, serverNow)] : "",
-          n.heartbeat_interval_s ? `; reports at least every ${duration(n.heartbeat_interval_s)}` : "",
+          presence(gateway),
+          gateway.last_seen_at ? [", last seen ", ago(gateway.last_seen_at, serverNow)] : "",
+          gateway.heartbeat_interval_s ? `; reports at least every ${duration(gateway.heartbeat_interval_s)}` : "",
         ],
       ],
-      n.problems.length > 0 && ["Problems", problems(n, true)],
-      n.health?.link_error && ["Last link error", n.health.link_error],
-      ["Software", n.software ? `version ${n.software}` : "unknown"],
-      ["Groups", n.groups.join(", ") || "none"],
-      Object.keys(n.labels).length > 0 && [
+      gateway.problems.length > 0 && ["Problems", problems(gateway, true)],
+      gateway.health?.link_error && ["Last link error", gateway.health.link_error],
+      ["Software", gateway.software ? `version ${gateway.software}` : "unknown"],
+      ["Groups", gateway.groups.join(", ") || "none"],
+      Object.keys(labels).length > 0 && [
         "Labels",
-        Object.entries(n.labels)
-          .map(([name, value]) => `${name}=${value}`)
+        Object.entries(labels)
+          .map(([key, value]) => `${key}=${value}`)
           .join(", "),
       ],
-      (n.machines.length > 1 || n.machines[0]?.new_name) && [
+      (machines.length > 1 || machines[0]?.new_name) && [
         "Machines",
-        n.machines.map((m, at) =>
+        machines.map((machine, at) =>
           h(
             "div",
             {},
-            h("span", { class: "id" }, m.hardware),
-            m.new_name
-              ? ` becomes ${m.new_name}`
+            h("span", { class: "id" }, machine.hardware),
+            machine.new_name
+              ? ` becomes ${machine.new_name}`
               : at
-                ? ` is a clone. Run: tidegate gateways approve ${n.gateway} --machine ${m.hardware} --as NEW`
+                ? ` is a clone. Run: tidegate gateways approve ${name} --machine ${machine.hardware} --as NEW`
                 : "",
           ),
         ),
       ],
-      ["Configuration", configuration(n)],
-      n.rollout && ["Rollout", h("a", { href: `#/rollouts/${encodeURIComponent(n.rollout)}` }, n.rollout)],
-      n.key && ["Key", h("span", { class: "id" }, n.key)],
-      n.key_conflict && [
+      ["Configuration", configuration(gateway)],
+      rollout && ["Rollout", link("rollouts", rollout)],
+      gateway.key && ["Key", h("span", { class: "id" }, gateway.key)],
+      conflict && [
         "Key conflict",
         [
           state("bad", "reports signed with a different key"),
-          `: ${n.key_conflict.key}, ${count(n.key_conflict.reports, "report")}. If the gateway's disk was replaced, run: tidegate gateways replace ${n.gateway}`,
+          `: ${conflict.key}, ${count(conflict.reports, "report")}. `,
+          `If the gateway's disk was replaced, run: tidegate gateways replace ${name}`,
         ],
       ],
     ),
   );
 }
 
-/** @param {Api["Gateway"]} n */
-function modelsOf(n) {
-  const { assigned, present, reported } = n.models;
-  const names = [...new Set([...assigned, ...present, ...reported].map((m) => m.name))].sort();
+/** @param {Gateway} gateway */
+function modelsOf(gateway) {
+  const { assigned, present, reported } = gateway.models;
+  const names = [...new Set([...assigned, ...present, ...reported].map((model) => model.name))].sort();
   /** @param {string} name */
   const row = (name) => {
-    const is = present.find((m) => m.name === name);
-    const wanted = assigned.filter((m) => m.name === name).map((m) => `version ${m.version} (${m.mode})`);
-    const last = reported.filter((m) => m.name === name).at(-1);
+    const is = present.find((model) => model.name === name);
+    const wanted = assigned
+      .filter((model) => model.name === name)
+      .map((model) => `version ${model.version} (${model.mode})`);
+    const last = reported.filter((model) => model.name === name).at(-1);
     const bad = ["reverted", "refused"].includes(last?.outcome);
     return [
       name,
@@ -322,10 +321,8 @@ function modelsOf(n) {
         : "–",
     ];
   };
-  return h(
-    "section",
-    {},
-    h("h2", {}, "Models"),
+  return section(
+    "Models",
     table("Models", [["Model"], ["Active"], ["Assigned"], ["Last result", "wide"]], names.map(row), "No models."),
   );
 }

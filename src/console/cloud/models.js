@@ -1,6 +1,6 @@
 // The published models, and the versions of one model.
 
-import { $, ask, bytes, h, moment, number, serverNow, show, state, table } from "./common.js";
+import { $, ask, bytes, h, hint, moment, number, section, serverNow, show, state, table } from "./common.js";
 import { link } from "./actions.js";
 
 /**
@@ -14,21 +14,21 @@ export function models(view, [name]) {
   show(
     view,
     name && h("p", {}, h("a", { href: "#/models" }, "← Models")),
-    h("section", {}, h("h2", {}, name ?? "Models"), h("div", { id: "models" })),
+    section(name ?? "Models", h("div", { id: "models" })),
   );
-  /** @param {Api["ModelVersion"]} m */
-  const facts = (m) => [
-    m.format,
-    bytes(m.size),
-    moment(m.at, serverNow),
-    m.revoked ? [m.by, " ", state("bad", "its key is revoked")] : m.by,
+  /** @param {Api["ModelVersion"]} model */
+  const facts = (model) => [
+    model.format,
+    bytes(model.size),
+    moment(model.at, serverNow),
+    model.revoked ? [model.by, " ", state("bad", "its key is revoked")] : model.by,
   ];
   const columns = [["Format"], ["Size", "num"], ["Published"], ["By", "wide"]];
   const all = async () => {
     const { items } = await ask("/v1/models?limit=1000");
     const rows = items
-      .filter((m) => !isRelease(m.name))
-      .map((m) => [link("models", m.name), number(m.version), ...facts(m)]);
+      .filter((model) => !isRelease(model.name))
+      .map((model) => [link("models", model.name), number(model.version), ...facts(model)]);
     show(
       $("models"),
       table(
@@ -46,8 +46,10 @@ export function models(view, [name]) {
     ]);
     /** @param {number} version */
     const running = (version) =>
-      gateways.items.filter((gateway) => gateway.models?.present.some((m) => m.name === name && m.version === version));
-    /** @param {Api["Gateway"][]} found */
+      gateways.items.filter((gateway) =>
+        gateway.models?.present.some((model) => model.name === name && model.version === version),
+      );
+    /** @param {Gateway[]} found */
     const links = (found) =>
       found.length
         ? [
@@ -55,11 +57,11 @@ export function models(view, [name]) {
             found.length > 5 && ` and ${number(found.length - 5)} more`,
           ]
         : "–";
-    const rows = versions.map((m) => [`version ${m.version}`, links(running(m.version)), ...facts(m)]);
+    const rows = versions.map((model) => [`version ${model.version}`, links(running(model.version)), ...facts(model)]);
     show(
       $("models"),
       table("Versions", [["Version"], ["Runs on", "wide"], ...columns], rows, "It is being published."),
-      gateways.next && h("p", { class: "soft" }, "Only the first 1,000 gateways are counted."),
+      gateways.next && hint("Only the first 1,000 gateways are counted."),
     );
   };
   return { look: name ? one : all };

@@ -5,23 +5,10 @@ import { count, h, show, svg } from "./common.js";
 
 const [LEFT, RIGHT, TOP, BOTTOM, HEIGHT] = [52, 8, 8, 22, 150];
 const [MINUTE, HOUR, DAY] = [60e3, 3600e3, 86400e3];
+// prettier-ignore
 const TICKS = [
-  1e3,
-  5e3,
-  15e3,
-  MINUTE,
-  5 * MINUTE,
-  15 * MINUTE,
-  HOUR,
-  3 * HOUR,
-  6 * HOUR,
-  12 * HOUR,
-  DAY,
-  2 * DAY,
-  7 * DAY,
-  30 * DAY,
-  91 * DAY,
-  365 * DAY,
+  1e3, 5e3, 15e3, MINUTE, 5 * MINUTE, 15 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR,
+  DAY, 2 * DAY, 7 * DAY, 30 * DAY, 91 * DAY, 365 * DAY,
 ];
 
 /** @param {Intl.DateTimeFormatOptions} options */
@@ -51,22 +38,27 @@ const meanOf = ([, , mean]) => mean;
 /** @type {(point: Point) => number} */
 const maxOf = ([, , , max]) => max;
 
-/** @param {Api["Series"]} s */
-const isBoolean = (s) => s.text === "true" || s.text === "false";
+/** @param {Series} series */
+const isBoolean = (series) => series.text === "true" || series.text === "false";
 /**
- * @param {Api["Series"]} s
+ * @param {Series} series
  * @param {string} text
  */
-const withUnit = (s, text) => (s.unit ? `${text} ${s.unit}` : text);
+const withUnit = (series, text) => (series.unit ? `${text} ${series.unit}` : text);
 
 /**
  * Formats a series' last value.
- * @param {Api["Series"]} s
+ * @param {Series} series
  */
-export const last = (s) =>
-  s.text === "null"
+export const last = (series) =>
+  series.text === "null"
     ? "–"
-    : withUnit(s, s.number === null || isBoolean(s) ? s.text : short(s.number, Math.abs(s.number) >= 1e7 ? 15 : 7));
+    : withUnit(
+        series,
+        series.number === null || isBoolean(series)
+          ? series.text
+          : short(series.number, Math.abs(series.number) >= 1e7 ? 15 : 7),
+      );
 
 /**
  * Returns three round values that span the points. They need not include zero.
@@ -100,13 +92,13 @@ function runs(points) {
   const longest = Math.max(MINUTE, 5 * [...gaps].sort((a, b) => a - b)[gaps.length >> 1]);
   /** @type {Point[][]} */
   const all = [];
-  points.forEach((p, at) => (at && gaps[at - 1] <= longest ? all.at(-1).push(p) : all.push([p])));
+  points.forEach((point, at) => (at && gaps[at - 1] <= longest ? all.at(-1).push(point) : all.push([point])));
   return all;
 }
 
 /**
  * Draws a small line without axes.
- * @param {Api["Series"]} series
+ * @param {Series} series
  */
 export function trend({ points }) {
   if (points.length < 2) return null;
@@ -114,11 +106,13 @@ export function trend({ points }) {
   const y = scale(Math.min(...means), Math.max(...means), 2, 14);
   const from = timeOf(points[0]);
   const to = timeOf(points.at(-1));
-  const d = points.map(([time, , mean]) => `${(((time - from) / (to - from)) * 56).toFixed(1)},${y(mean).toFixed(1)}`);
+  const path = points.map(
+    ([time, , mean]) => `${(((time - from) / (to - from)) * 56).toFixed(1)},${y(mean).toFixed(1)}`,
+  );
   return svg(
     "svg",
     { class: "chart trend", viewBox: "0 0 56 18", "aria-hidden": "true" },
-    svg("path", { class: "edge", d: `M${d.join("L")}` }),
+    svg("path", { class: "edge", d: `M${path.join("L")}` }),
   );
 }
 
@@ -140,19 +134,20 @@ function ticks(from, to, x, width) {
 }
 
 /**
- * @param {Api["Series"]} s
+ * @param {Series} series
  * @param {Scale} x
  * @param {number} width
  */
-function numbers(s, x, width) {
-  const values = isBoolean(s) ? [0, 1] : axis(s.points);
+function numbers(series, x, width) {
+  const isOnOff = isBoolean(series);
+  const values = isOnOff ? [0, 1] : axis(series.points);
   const y = scale(values[0], values.at(-1), TOP, HEIGHT - TOP - BOTTOM);
   const grid = values.map((value) => [
     svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value) }),
     svg(
       "text",
       { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" },
-      isBoolean(s) ? String(value === 1) : short(value, 5),
+      isOnOff ? String(value === 1) : short(value, 5),
     ),
   ]);
   /**
@@ -161,19 +156,19 @@ function numbers(s, x, width) {
    */
   const path = (run, valueOf) =>
     run
-      .map((p, at) =>
-        isBoolean(s) && at
-          ? `H${x(timeOf(p)).toFixed(1)}V${y(valueOf(p)).toFixed(1)}`
-          : `${at ? "L" : ""}${x(timeOf(p)).toFixed(1)},${y(valueOf(p)).toFixed(1)}`,
+      .map((point, at) =>
+        isOnOff && at
+          ? `H${x(timeOf(point)).toFixed(1)}V${y(valueOf(point)).toFixed(1)}`
+          : `${at ? "L" : ""}${x(timeOf(point)).toFixed(1)},${y(valueOf(point)).toFixed(1)}`,
       )
       .join("");
-  const parts = isBoolean(s) ? [s.points] : runs(s.points);
+  const parts = isOnOff ? [series.points] : runs(series.points);
   const lines = parts.filter((run) => run.length > 1);
   const dots = parts
     .filter((run) => run.length === 1 || run === parts.at(-1))
     .map((run) => svg("circle", { cx: x(timeOf(run.at(-1))), cy: y(meanOf(run.at(-1))), r: 2.5 }));
   const band =
-    !isBoolean(s) &&
+    !isOnOff &&
     svg("path", {
       class: "area",
       d: lines.map((run) => `M${path(run, maxOf)}L${path([...run].reverse(), minOf)}Z`).join(""),
@@ -181,7 +176,7 @@ function numbers(s, x, width) {
   const peaks = svg("path", {
     class: "peaks",
     d: parts
-      .filter((run) => run.length === 1 || isBoolean(s))
+      .filter((run) => run.length === 1 || isOnOff)
       .flat()
       .map(([time, min, , max]) => `M${x(time)},${y(min)}V${y(max)}`)
       .join(""),
@@ -196,14 +191,14 @@ function numbers(s, x, width) {
 }
 
 /**
- * @param {Api["Series"]} s
+ * @param {Series} series
  * @param {Scale} x
  * @param {number} to
  */
-function states(s, x, to) {
-  const names = [...new Set(s.states.map(([, name]) => name))].sort();
-  return s.states.map(([at, name], n) => {
-    const [until] = s.states[n + 1] ?? [to];
+function states(series, x, to) {
+  const names = [...new Set(series.states.map(([, name]) => name))].sort();
+  return series.states.map(([at, name], index) => {
+    const [until] = series.states[index + 1] ?? [to];
     const [left, right] = [x(at), x(until)];
     const label =
       right - left > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: HEIGHT / 2 - 2 }, name);
@@ -221,18 +216,21 @@ function states(s, x, to) {
 }
 
 /**
- * @param {Api["Series"]} s
+ * @param {Series} series
  * @param {Point | StateChange} row
  */
-function words(s, row) {
-  const time = `${days(timeOf(row))}, ${(s.step_ms < MINUTE ? seconds : minutes)(timeOf(row))}`;
+function words(series, row) {
+  const time = `${days(timeOf(row))}, ${(series.step_ms < MINUTE ? seconds : minutes)(timeOf(row))}`;
   if (row.length === 2) {
     const [, state] = row;
     return `${time}: ${state}`;
   }
   const [, min, mean, max, readings] = row;
-  if (isBoolean(s)) return `${time}: ${min === max ? min === 1 : `true in ${Math.round(100 * mean)}% of the readings`}`;
-  return `${time}: ${withUnit(s, short(mean, readings > 1 ? 5 : 15))}${readings > 1 ? ` (${short(min)} to ${short(max)}, ${count(readings, "reading")})` : ""}`;
+  if (isBoolean(series))
+    return `${time}: ${min === max ? min === 1 : `true in ${Math.round(100 * mean)}% of the readings`}`;
+  if (readings <= 1) return `${time}: ${withUnit(series, short(mean, 15))}`;
+  const spread = `${short(min)} to ${short(max)}, ${count(readings, "reading")}`;
+  return `${time}: ${withUnit(series, short(mean, 5))} (${spread})`;
 }
 
 /**
@@ -242,26 +240,26 @@ function words(s, row) {
 const shown = new WeakMap();
 
 /**
- * Draws the series `s` between `from` and `to`, in milliseconds. Calls `zoom` with another range.
+ * Draws `series` between `from` and `to`, in milliseconds. Calls `zoom` with another range.
  * @param {HTMLElement} target
- * @param {Api["Series"]} s
+ * @param {Series} series
  * @param {number} from
  * @param {number} to
  * @param {Zoom} zoom
  */
-export function plot(target, s, from, to, zoom) {
+export function plot(target, series, from, to, zoom) {
   if (!shown.has(target)) listen(target);
   const width = Math.max(240, target.clientWidth);
   /** @param {number} at */
   const x = (at) => LEFT + (Math.max(0, at - from) / (to - from)) * (width - LEFT - RIGHT);
   /** @param {number} left */
   const time = (left) => from + ((left - LEFT) / (width - LEFT - RIGHT)) * (to - from);
-  const rows = s.points.length ? s.points : s.states;
-  shown.set(target, { ...shown.get(target), s, rows, x, time, from, to, zoom });
-  const body = s.points.length
-    ? numbers(s, x, width)
+  const rows = series.points.length ? series.points : series.states;
+  shown.set(target, { ...shown.get(target), series, rows, x, time, from, to, zoom });
+  const body = series.points.length
+    ? numbers(series, x, width)
     : rows.length
-      ? states(s, x, to)
+      ? states(series, x, to)
       : svg("text", { x: width / 2, y: HEIGHT / 2, "text-anchor": "middle" }, "no values in this time");
   const marks = [
     svg("rect", { class: "picked", y: TOP, height: HEIGHT - TOP - BOTTOM, width: 0 }),
@@ -274,7 +272,7 @@ export function plot(target, s, from, to, zoom) {
     ticks(from, to, x, width),
     marks,
   );
-  const label = `${s.name}. Now: ${last(s)}. The arrow keys move through time, and + and - zoom.`;
+  const label = `${series.name}. Now: ${last(series)}. The arrow keys move through time, and + and - zoom.`;
   show(
     target,
     h("figure", { tabindex: "0", role: "img", "aria-label": label }, drawing),
@@ -311,12 +309,10 @@ function listen(target) {
     event.preventDefault();
     const middle = at ?? (from + to) / 2;
     if (factor) zoom(middle - factor * (to - from), middle + factor * (to - from));
-    else if (rows.length)
-      set({
-        at: timeOf(
-          rows[at === undefined ? rows.length - 1 : Math.max(0, Math.min(rows.length - 1, nearest(rows, at) + step))],
-        ),
-      });
+    else if (rows.length) {
+      const index = at === undefined ? Infinity : nearest(rows, at) + step;
+      set({ at: timeOf(rows[Math.max(0, Math.min(rows.length - 1, index))]) });
+    }
   });
 }
 
@@ -327,16 +323,16 @@ function listen(target) {
  */
 const nearest = (rows, at) =>
   rows.reduce(
-    (best, row, n) =>
+    (best, row, index) =>
       (row.length === 2 ? timeOf(row) <= at : Math.abs(timeOf(row) - at) < Math.abs(timeOf(rows[best]) - at))
-        ? n
+        ? index
         : best,
     0,
   );
 
 /** @param {HTMLElement} target */
 function mark(target) {
-  const { s, rows, x, at, start } = shown.get(target);
+  const { series, rows, x, at, start } = shown.get(target);
   const row = at === undefined ? undefined : rows[nearest(rows, at)];
   /**
    * @param {string} selector
@@ -353,5 +349,5 @@ function mark(target) {
       ? { width: 0 }
       : { x: x(Math.min(start, at)), width: Math.abs(x(at) - x(start)) },
   );
-  show(target.querySelector(".caption"), row ? words(s, row) : "");
+  show(target.querySelector(".caption"), row ? words(series, row) : "");
 }

@@ -1,6 +1,6 @@
 // The audit page and the rollout log.
 
-import { $, ask, count, h, moment, number, serverNow, show, state, table } from "./common.js";
+import { $, ask, count, figure, h, hint, moment, number, serverNow, show, state, table } from "./common.js";
 
 /**
  * Renders the audit: stored, missing and lost events.
@@ -31,55 +31,49 @@ export function audit(view) {
     const name = $("of-gateway").value.trim();
     const {
       sink,
-      totals: t,
+      totals,
       streams,
       streams_left_out: more,
     } = await ask(`/v1/audit?limit=200${name && `&gateway=${encodeURIComponent(name)}`}`);
-    /**
-     * @param {string} word
-     * @param {Child} value
-     * @param {Child} small
-     */
-    const item = (word, value, small) => h("div", {}, h("dt", {}, word), h("dd", {}, value, h("small", {}, small)));
     show(
       $("totals"),
-      item("Stored", number(t.delivered), `events of ${count(t.streams, "stream")}, in ${sink}`),
-      item(
+      figure("Stored", number(totals.delivered), `events of ${count(totals.streams, "stream")}, in ${sink}`),
+      figure(
         "Missing",
-        t.missing ? state("bad", number(t.missing)) : t.streams ? state("ok", "none") : "–",
-        t.missing ? "sequence numbers not received" : t.streams ? "no gaps" : "no events yet",
+        totals.missing ? state("bad", number(totals.missing)) : totals.streams ? state("ok", "none") : "–",
+        totals.missing ? "sequence numbers not received" : totals.streams ? "no gaps" : "no events yet",
       ),
-      item("Waiting", number(t.waiting), "still on gateways"),
-      item("Unchecked", t.unchecked ? state("bad", number(t.unchecked)) : "0", "beyond the audit's limits"),
-      item("Lost", number(t.reported_lost), "reported lost by gateways"),
-      item("Duplicates", number(t.duplicates_removed), "removed"),
-      item("Out of order", number(t.order_violations), "stored anyway"),
+      figure("Waiting", number(totals.waiting), "still on gateways"),
+      figure("Unchecked", totals.unchecked ? state("bad", number(totals.unchecked)) : "0", "beyond the audit's limits"),
+      figure("Lost", number(totals.reported_lost), "reported lost by gateways"),
+      figure("Duplicates", number(totals.duplicates_removed), "removed"),
+      figure("Out of order", number(totals.order_violations), "stored anyway"),
     );
-    /** @param {Api["StreamAudit"]} s */
-    const gaps = (s) => s.runs.flatMap((run) => run.missing_ranges);
-    /** @param {Api["StreamAudit"]} s */
-    const ranges = (s) =>
-      gaps(s)
+    /** @param {StreamAudit} stream */
+    const gaps = (stream) => stream.runs.flatMap((run) => run.missing_ranges);
+    /** @param {StreamAudit} stream */
+    const ranges = (stream) =>
+      gaps(stream)
         .slice(0, 4)
-        .map(([a, b]) => (a === b ? `${a}` : `${a}–${b}`))
-        .join(", ") + (gaps(s).length > 4 ? " …" : "");
-    /** @param {Api["StreamAudit"]} s */
-    const lost = (s) =>
-      Object.entries(s.lost)
+        .map(([first, last]) => (first === last ? `${first}` : `${first}–${last}`))
+        .join(", ") + (gaps(stream).length > 4 ? " …" : "");
+    /** @param {StreamAudit} stream */
+    const lost = (stream) =>
+      Object.entries(stream.lost)
         .map(([reason, events]) => `${number(events)} ${reason}`)
         .join(", ") || "none";
-    /** @param {Api["StreamAudit"]} s */
-    const row = (s) => ({
-      key: `${s.gateway}.${s.lane}`,
+    /** @param {StreamAudit} stream */
+    const row = (stream) => ({
+      key: `${stream.gateway}.${stream.lane}`,
       cells: [
-        h("a", { href: `#/gateways/${encodeURIComponent(s.gateway)}` }, s.gateway),
-        s.lane,
-        number(s.delivered),
-        s.missing ? state("bad", number(s.missing)) : state("ok", "none"),
-        s.missing ? ranges(s) : "–",
-        lost(s),
-        number(s.duplicates_removed),
-        moment(s.last_at, serverNow),
+        h("a", { href: `#/gateways/${encodeURIComponent(stream.gateway)}` }, stream.gateway),
+        stream.lane,
+        number(stream.delivered),
+        stream.missing ? state("bad", number(stream.missing)) : state("ok", "none"),
+        stream.missing ? ranges(stream) : "–",
+        lost(stream),
+        number(stream.duplicates_removed),
+        moment(stream.last_at, serverNow),
       ],
     });
     const columns = [
@@ -95,7 +89,7 @@ export function audit(view) {
     show(
       $("streams"),
       table("Streams", columns, streams.map(row), name ? "No events from a gateway with this name." : "No events yet."),
-      more ? h("p", { class: "soft" }, `${count(more, "more stream")} not shown.`) : null,
+      more ? hint(`${count(more, "more stream")} not shown.`) : null,
     );
   };
   $("of-gateway").addEventListener("input", () => dispatchEvent(new Event("again")));
@@ -118,11 +112,7 @@ export function rolloutLog(view) {
   );
   const look = async () => {
     const { lines, truncated } = await ask("/v1/rollout-log?limit=200");
-    show(
-      $("lines"),
-      changes(lines),
-      truncated ? h("p", { class: "soft" }, "Older entries are only in the log.") : null,
-    );
+    show($("lines"), changes(lines), truncated ? hint("Older entries are only in the log.") : null);
   };
   return { look };
 }
@@ -132,20 +122,20 @@ export function rolloutLog(view) {
  * @param {Api["RolloutLogEntry"][]} lines
  */
 export function changes(lines) {
-  /** @param {Api["RolloutLogEntry"]} l */
-  const row = (l) => ({
-    key: String(l.number),
+  /** @param {Api["RolloutLogEntry"]} line */
+  const row = (line) => ({
+    key: String(line.number),
     cells: [
-      moment(l.at, serverNow),
-      l.by,
+      moment(line.at, serverNow),
+      line.by,
       [
-        l.what,
-        l.wave === null ? "" : ` ${l.wave + 1}`,
-        l.rejected && h("div", { class: "soft" }, `rejected: ${l.rejected}`),
+        line.what,
+        line.wave === null ? "" : ` ${line.wave + 1}`,
+        line.rejected && h("div", { class: "soft" }, `rejected: ${line.rejected}`),
       ],
-      l.rollout ? h("a", { href: `#/rollouts/${encodeURIComponent(l.rollout)}` }, l.rollout) : "–",
-      l.gateways ? count(l.gateways, "gateway") : "–",
-      l.reason || "–",
+      line.rollout ? h("a", { href: `#/rollouts/${encodeURIComponent(line.rollout)}` }, line.rollout) : "–",
+      line.gateways ? count(line.gateways, "gateway") : "–",
+      line.reason || "–",
     ],
   });
   const columns = [["Time"], ["Changed by"], ["Change"], ["Rollout"], ["Gateways"], ["Reason", "wide"]];

@@ -1,7 +1,23 @@
 // The list of rollouts, and the detail page of a rollout with its waves and operator actions.
 
-import { $, ask, count, duration, facts, h, moment, number, serverNow, show, state, table } from "./common.js";
-import { confirm, field } from "./actions.js";
+import {
+  $,
+  ask,
+  count,
+  duration,
+  facts,
+  figure,
+  h,
+  hint,
+  moment,
+  number,
+  section,
+  serverNow,
+  show,
+  state,
+  table,
+} from "./common.js";
+import { confirm, field, link } from "./actions.js";
 
 /**
  * Operator actions, as action: [label, description, is destructive].
@@ -19,29 +35,28 @@ const ACTS = {
   ],
 };
 
-/** @param {Api["Rollout"]} rollout */
+/** @param {Rollout} rollout */
 const aborted = ({ stage }) => (typeof stage === "object" ? stage?.aborted : undefined);
 
-/** @param {Api["Rollout"]} r */
-const stage = (r) => {
-  if (r.stage === "completed") return state("ok", "completed");
-  if (r.stage === "draft") return state("off", "not started");
-  if (aborted(r)) return state("bad", "aborted");
-  if (r.paused !== null) return state("warn", "paused");
-  return r.waits_for_approval ? state("warn", "waiting for approval") : state("busy", "running");
+/** @param {Rollout} rollout */
+const stage = (rollout) => {
+  if (rollout.stage === "completed") return state("ok", "completed");
+  if (rollout.stage === "draft") return state("off", "not started");
+  if (aborted(rollout)) return state("bad", "aborted");
+  if (rollout.paused !== null) return state("warn", "paused");
+  return rollout.waits_for_approval ? state("warn", "waiting for approval") : state("busy", "running");
 };
 
-/** @param {Api["Rollout"]} r */
-const brings = (r) =>
-  r.model?.name === "tidegate"
-    ? "upgrade"
-    : r.model
-      ? `model ${r.model.name} ${r.model.version}${r.model.mode === "shadow" ? ", shadow mode" : r.model.mode === "off" ? ", off" : ""}`
-      : r.document.sha256
-        ? `configuration version ${r.document.version ?? "unknown"}`
-        : r.layer
-          ? `removal of the ${r.layer} layer`
-          : "return to local configuration";
+/** @param {Rollout} rollout */
+function brings({ model, document, layer }) {
+  if (model?.name === "tidegate") return "upgrade";
+  if (model) {
+    const mode = model.mode === "shadow" ? ", shadow mode" : model.mode === "off" ? ", off" : "";
+    return `model ${model.name} ${model.version}${mode}`;
+  }
+  if (document.sha256) return `configuration version ${document.version ?? "unknown"}`;
+  return layer ? `removal of the ${layer} layer` : "return to local configuration";
+}
 
 /** @param {number} ppm */
 const percent = (ppm) => `${ppm / 10000} %`;
@@ -59,17 +74,17 @@ export function rollouts(view) {
   );
   const look = async () => {
     const { items } = await ask("/v1/rollouts");
-    /** @param {Api["Rollout"]} r */
-    const row = (r) => ({
-      key: r.id,
+    /** @param {Rollout} rollout */
+    const row = (rollout) => ({
+      key: rollout.id,
       cells: [
-        h("a", { href: `#/rollouts/${encodeURIComponent(r.id)}` }, r.id),
-        stage(r),
-        brings(r),
-        `${Math.min(r.wave + 1, r.waves)} of ${r.waves}`,
-        `${number(r.succeeded)} of ${number(r.members)}`,
-        r.failed ? state("bad", number(r.failed)) : "0",
-        r.reason || "–",
+        link("rollouts", rollout.id),
+        stage(rollout),
+        brings(rollout),
+        `${Math.min(rollout.wave + 1, rollout.waves)} of ${rollout.waves}`,
+        `${number(rollout.succeeded)} of ${number(rollout.members)}`,
+        rollout.failed ? state("bad", number(rollout.failed)) : "0",
+        rollout.reason || "–",
       ],
     });
     const columns = [
@@ -109,33 +124,31 @@ export function rollout(view, [id]) {
     h("div", { id: "rest" }),
   );
   const path = /** @type {const} */ (`/v1/rollouts/${encodeURIComponent(id)}`);
-  /** @type {Api["Rollout"]} */
+  /** @type {Rollout} */
   let current = null;
   $("acts").addEventListener("click", (event) => {
     const action = /** @type {HTMLElement} */ (event.target).dataset?.act;
     if (action) requestAction(path, id, action, current);
   });
   const look = async () => {
-    const [r, who] = await Promise.all([ask(path), ask("/v1/operator").catch((error) => error)]);
-    current = r;
-    show($("progress"), progress(r));
-    show($("acts"), acts(r, who));
-    show($("rest"), rest(r));
+    const [rollout, who] = await Promise.all([ask(path), ask("/v1/operator").catch((error) => error)]);
+    current = rollout;
+    show($("progress"), progress(rollout));
+    show($("acts"), acts(rollout, who));
+    show($("rest"), rest(rollout));
   };
   return { look };
 }
 
-/** @param {Api["Rollout"]} r */
-function progress(r) {
+/** @param {Rollout} rollout */
+function progress(rollout) {
+  const { plan, exposed, failed, paused, held } = rollout;
   /** @param {number} at */
-  const is = (at) =>
-    r.stage === "completed" || at < r.wave
-      ? "done"
-      : r.stage === "draft" || at > r.wave
-        ? "next"
-        : aborted(r)
-          ? "stopped"
-          : "now";
+  const phaseOf = (at) => {
+    if (rollout.stage === "completed" || at < rollout.wave) return "done";
+    if (rollout.stage === "draft" || at > rollout.wave) return "next";
+    return aborted(rollout) ? "stopped" : "now";
+  };
   const words = {
     done: ["ok", "done"],
     next: ["off", "pending"],
@@ -143,82 +156,76 @@ function progress(r) {
     stopped: ["bad", "stopped here"],
   };
   /**
-   * @param {Api["Wave"]} w
+   * @param {Api["Wave"]} step
    * @param {number} at
    */
-  const wave = (w, at) => {
-    const members = Math.ceil((r.members * w.share_ppm) / 1e6);
+  const wave = (step, at) => {
+    const members = Math.ceil((rollout.members * step.share_ppm) / 1e6);
     const more = [
-      w.approval && "requires approval",
-      w.soak_ms ? `soaks for ${duration(w.soak_ms / 1000)}` : "no soak time",
+      step.approval && "requires approval",
+      step.soak_ms ? `soaks for ${duration(step.soak_ms / 1000)}` : "no soak time",
     ]
       .filter(Boolean)
       .join(", ");
     return h(
       "li",
-      { class: is(at), "aria-current": is(at) === "now" ? "step" : null },
-      h("b", {}, `${percent(w.share_ppm)}: ${count(members, "gateway")}`),
-      state(...words[is(at)]),
+      { class: phaseOf(at), "aria-current": phaseOf(at) === "now" ? "step" : null },
+      h("b", {}, `${percent(step.share_ppm)}: ${count(members, "gateway")}`),
+      state(...words[phaseOf(at)]),
       h("div", { class: "soft" }, more),
     );
   };
-  /**
-   * @param {string} name
-   * @param {Child} value
-   * @param {Child} small
-   */
-  const number_of = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
   return [
-    h("p", {}, stage(r), ` – ${brings(r)}`, r.rollback ? " (rollback)" : ""),
-    aborted(r) && h("p", {}, `Reason: ${aborted(r).reason}`),
-    r.paused !== null && r.paused !== undefined && h("p", {}, `Paused: ${r.paused || "no reason given"}`),
-    h("ol", { class: "waves", "aria-label": "Waves" }, r.plan.waves.map(wave)),
+    h("p", {}, stage(rollout), ` – ${brings(rollout)}`, rollout.rollback ? " (rollback)" : ""),
+    aborted(rollout) && h("p", {}, `Reason: ${aborted(rollout).reason}`),
+    paused !== null && paused !== undefined && h("p", {}, `Paused: ${paused || "no reason given"}`),
+    h("ol", { class: "waves", "aria-label": "Waves" }, plan.waves.map(wave)),
     h(
       "dl",
       { class: "numbers" },
-      number_of(
+      figure(
         "Gateways",
-        number(r.members),
-        r.held ? `${number(r.held)} skipped: in another rollout` : "in this rollout",
+        number(rollout.members),
+        held ? `${number(held)} skipped: in another rollout` : "in this rollout",
       ),
-      number_of(
+      figure(
         "Assigned",
-        number(r.exposed),
-        r.exposed ? `${Math.round((100 * r.exposed) / r.members)} % of the gateways` : "none so far",
+        number(exposed),
+        exposed ? `${Math.round((100 * exposed) / rollout.members)} % of the gateways` : "none so far",
       ),
-      number_of(
+      figure(
         "Succeeded",
-        number(r.succeeded),
-        r.stage === "running" ? `${number(r.needed)} needed for this wave` : "applied the change",
+        number(rollout.succeeded),
+        rollout.stage === "running" ? `${number(rollout.needed)} needed for this wave` : "applied the change",
       ),
-      number_of(
+      figure(
         "Failed",
-        r.failed ? state("bad", number(r.failed)) : "0",
-        `limit: ${number(r.plan.failures_max)} or ${percent(r.plan.failures_share_max_ppm)}, then: ${r.plan.on_failure}`,
+        failed ? state("bad", number(failed)) : "0",
+        `limit: ${number(plan.failures_max)} or ${percent(plan.failures_share_max_ppm)}, then: ${plan.on_failure}`,
       ),
-      number_of("Offline", number(r.absent), "not counted while offline"),
+      figure("Offline", number(rollout.absent), "not counted while offline"),
     ),
-    r.soaks_until_ms && r.stage === "running"
-      ? h("p", {}, "This wave ends at ", moment(r.soaks_until_ms, serverNow), " unless something changes.")
+    rollout.soaks_until_ms && rollout.stage === "running"
+      ? h("p", {}, "This wave ends at ", moment(rollout.soaks_until_ms, serverNow), " unless something changes.")
       : null,
   ];
 }
 
 /**
  * Renders the actions that are valid in the current state, or explains why the user cannot perform any.
- * @param {Api["Rollout"]} r
+ * @param {Rollout} rollout
  * @param {Partial<Api["Operator"] & Failure>} who
  */
-function acts(r, who) {
-  if (r.stage === "completed" || aborted(r))
-    return h("p", { class: "soft" }, "This rollout has ended. No actions are available.");
-  if (who.status === 401) return h("p", { class: "soft" }, "Sign in to make changes.");
-  if (who instanceof Error) return h("p", { class: "soft" }, `You cannot make changes from here: ${who.message}`);
-  const paused = r.paused !== null && r.paused !== undefined;
+function acts(rollout, who) {
+  if (rollout.stage === "completed" || aborted(rollout))
+    return hint("This rollout has ended. No actions are available.");
+  if (who.status === 401) return hint("Sign in to make changes.");
+  if (who instanceof Error) return hint(`You cannot make changes from here: ${who.message}`);
+  const paused = rollout.paused !== null && rollout.paused !== undefined;
   const fit = [
-    r.stage === "draft" && "start",
-    r.waits_for_approval && "approve",
-    r.stage === "running" && (paused ? "resume" : "pause"),
+    rollout.stage === "draft" && "start",
+    rollout.waits_for_approval && "approve",
+    rollout.stage === "running" && (paused ? "resume" : "pause"),
     "abort",
   ].filter(Boolean);
   /** @param {string} action */
@@ -237,16 +244,16 @@ function acts(r, who) {
  * @param {`/v1/rollouts/${string}`} path
  * @param {string} id
  * @param {string} action
- * @param {Api["Rollout"]} r
+ * @param {Rollout} rollout
  */
-function requestAction(path, id, action, r) {
+function requestAction(path, id, action, rollout) {
   const [label, text, danger] = ACTS[action];
   const fields = [field("Reason (saved in the log)", { id: "request-reason", name: "reason", maxlength: 200 })];
   /** @type {Confirmation["send"]} */
   const send = async (values) => void (await ask(`${path}/${action}`, values));
   confirm({
     title: `${label}: ${id}`,
-    text: action === "abort" ? `${text} This affects ${count(r.exposed, "gateway")}.` : text,
+    text: action === "abort" ? `${text} This affects ${count(rollout.exposed, "gateway")}.` : text,
     label,
     danger,
     fields,
@@ -254,61 +261,43 @@ function requestAction(path, id, action, r) {
   });
 }
 
-/** @param {Api["Rollout"]} r */
-function rest(r) {
-  /** @param {string} name */
-  const to = (name) => h("a", { href: `#/gateways/${encodeURIComponent(name)}` }, name);
-  const failures = r.failures.map(([name, why]) => [to(name), why || "no reason given"]);
-  const waits = r.waiting.map((w) => [
-    to(w.gateway),
-    w.present ? state("ok", "online") : state("bad", "offline"),
-    w.refused ?? w.model ?? "no response yet",
+/** @param {Rollout} rollout */
+function rest(rollout) {
+  const { failures, failed, waiting, waiting_for, problems } = rollout;
+  const failureRows = failures.map(([name, reason]) => [link("gateways", name), reason || "no reason given"]);
+  const waitingRows = waiting.map(({ gateway, present, refused, model }) => [
+    link("gateways", gateway),
+    present ? state("ok", "online") : state("bad", "offline"),
+    refused ?? model ?? "no response yet",
   ]);
-  const more = r.waiting_for - r.waiting.length;
-  const audience = r.audience.all
+  const problemItems = problems.map((text) => h("li", { class: "warn" }, text));
+  const more = waiting_for - waiting.length;
+  const { all, groups } = rollout.audience;
+  const audience = all
     ? "all gateways, including those added later"
-    : r.audience.groups?.length
-      ? `groups ${r.audience.groups.join(", ")}, including gateways that join later`
+    : groups?.length
+      ? `groups ${groups.join(", ")}, including gateways that join later`
       : "the listed gateways";
   return [
-    failures.length
-      ? h(
-          "section",
-          {},
-          h("h2", {}, "Failed ", h("small", {}, r.failed > failures.length ? `the first ${failures.length}` : "")),
-          table("Failed", [["Gateway"], ["Reason", "wide"]], failures, ""),
-        )
-      : null,
-    r.waiting_for
-      ? h(
-          "section",
-          {},
-          h("h2", {}, "Pending gateways"),
-          table("Pending gateways", [["Gateway"], ["State"], ["Last report", "wide"]], waits, ""),
-          more > 0 ? h("p", { class: "soft" }, `and ${number(more)} more`) : null,
-        )
-      : null,
-    r.problems.length
-      ? h(
-          "section",
-          {},
-          h("h2", {}, "Problems"),
-          h(
-            "ul",
-            { class: "troubles" },
-            r.problems.map((text) => h("li", { class: "warn" }, text)),
-          ),
-        )
-      : null,
-    h(
-      "section",
-      {},
-      h("h2", {}, "Details"),
+    failures.length > 0 &&
+      section(
+        ["Failed ", h("small", {}, failed > failures.length ? `the first ${failures.length}` : "")],
+        table("Failed", [["Gateway"], ["Reason", "wide"]], failureRows, ""),
+      ),
+    waiting_for > 0 &&
+      section(
+        "Pending gateways",
+        table("Pending gateways", [["Gateway"], ["State"], ["Last report", "wide"]], waitingRows, ""),
+        more > 0 && hint(`and ${number(more)} more`),
+      ),
+    problems.length > 0 && section("Problems", h("ul", { class: "troubles" }, problemItems)),
+    section(
+      "Details",
       facts(
-        ["Reason", r.reason || "no reason given"],
+        ["Reason", rollout.reason || "no reason given"],
         ["Targets", audience],
-        ["Log position", String(r.number)],
-        r.document.sha256 && ["Document", h("span", { class: "id" }, r.document.sha256)],
+        ["Log position", String(rollout.number)],
+        rollout.document.sha256 && ["Document", h("span", { class: "id" }, rollout.document.sha256)],
       ),
     ),
   ];

@@ -17,6 +17,12 @@ interface Elements {
   "token-text": HTMLInputElement;
 }
 
+type Chart = Api["Chart"];
+type DevicePage = Api["DevicePage"];
+type Gateway = Api["Gateway"];
+type Rollout = Api["Rollout"];
+type Series = Api["Series"];
+type StreamAudit = Api["StreamAudit"];
 type Status = Api["Status"] & { alerts?: Api["Alerts"] | Failure };
 
 interface Page {
@@ -49,7 +55,7 @@ type Zoom = (fromMs: number, toMs: number) => unknown;
 type TimeRange = { span?: number; from?: number; to?: number };
 
 interface Plot {
-  s: Api["Series"];
+  series: Series;
   rows: (Point | StateChange)[];
   x: Scale;
   time: Scale;

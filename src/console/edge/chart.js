@@ -6,11 +6,11 @@ const [LEFT, RIGHT, TOP, BOTTOM] = [58, 6, 8, 22];
 
 /**
  * Rounds up to 1, 2, 5, 10, 20 and so on.
- * @param {number} n
+ * @param {number} value
  */
-function ceiling(n) {
-  const power = 10 ** Math.floor(Math.log10(Math.max(n, 1)));
-  return [1, 2, 5, 10].map((m) => m * power).find((m) => m >= n);
+function ceiling(value) {
+  const power = 10 ** Math.floor(Math.log10(Math.max(value, 1)));
+  return [1, 2, 5, 10].map((step) => step * power).find((step) => step >= value);
 }
 
 /**
@@ -117,7 +117,9 @@ function listen(target) {
     /** @param {number[]} row */
     const far = ([ago]) => Math.abs(x(ago) - left);
     at(
-      rows.length ? rows.reduce((best, row, n) => (far(row) < far(rows[best]) ? n : best), 0) - rows.length : undefined,
+      rows.length
+        ? rows.reduce((best, row, index) => (far(row) < far(rows[best]) ? index : best), 0) - rows.length
+        : undefined,
     );
   });
   target.addEventListener("pointerleave", () => at(undefined));

@@ -10,7 +10,9 @@ import {
   count,
   duration,
   facts,
+  figure,
   h,
+  hint,
   moment,
   number,
   rate,
@@ -39,11 +41,11 @@ const LINK = {
 
 /**
  * Treats a link that is reconnecting after an error as down.
- * @param {Api["LinkStatus"]} l
+ * @param {Api["LinkStatus"]} link
  */
-const linkOf = (l) => (l.state === "connecting" && l.last_error ? "down" : l.state);
-/** @param {Api["LinkStatus"]} l */
-const link = (l) => state(...(LINK[linkOf(l)] ?? ["off", l.state]));
+const linkOf = (link) => (link.state === "connecting" && link.last_error ? "down" : link.state);
+/** @param {Api["LinkStatus"]} status */
+const link = (status) => state(...(LINK[linkOf(status)] ?? ["off", status.state]));
 
 /** Sorts press-2 before press-10. */
 const names = new Intl.Collator("en", { numeric: true });
@@ -55,7 +57,7 @@ let history = null;
 
 /**
  * Returns when a lane was last connected. Uses the history, because the link's own timestamp resets on each attempt.
- * @param {Api["LaneStatus"]} lane
+ * @param {LaneStatus} lane
  */
 function upUntil(lane) {
   const points = history?.rings.flatMap((one) => one.lanes[lane.name] ?? []).filter(([, , , , isUp]) => isUp);
@@ -64,34 +66,35 @@ function upUntil(lane) {
 
 /**
  * Lists the current problems, most severe first, as [kind, headline, ...details].
- * @param {Status} s
+ * @param {Status} status
  */
-function troubles(s) {
+function troubles(status) {
   /** @type {Trouble[]} */
   const found = [];
   /** @param {...Child} words */
   const bad = (...words) => found.push(["bad", ...words]);
   /** @param {...Child} words */
   const warn = (...words) => found.push(["warn", ...words]);
-  if (!s.ready) bad("The gateway is starting");
-  for (const { code, severity, summary, detail } of s.problems) {
-    const since = code === "uplink-down" ? downSince(s.lanes.filter((lane) => linkOf(lane.link) === "down")) : "";
+  if (!status.ready) bad("The gateway is starting");
+  const downLanes = status.lanes.filter((lane) => linkOf(lane.link) === "down");
+  for (const { code, severity, summary, detail } of status.problems) {
+    const since = code === "uplink-down" ? downSince(downLanes) : "";
     (severity === "error" ? bad : warn)(summary, since, detail ? `: ${detail}` : "");
   }
-  const d = s.downlink;
-  if (d.open && linkOf(d.link) === "down") {
-    const why = s.lanes.some((lane) => linkOf(lane.link) === "down" && lane.link.last_error === d.link.last_error)
-      ? ""
-      : d.link.last_error;
+  const { downlink } = status;
+  const { refused, last } = downlink;
+  if (downlink.open && linkOf(downlink.link) === "down") {
+    const error = downlink.link.last_error;
+    const isKnown = downLanes.some((lane) => lane.link.last_error === error);
     warn(
       "The control link is down",
       ": the gateway cannot receive configuration, models or commands",
-      why && `: ${why}`,
+      !isKnown && error && `: ${error}`,
     );
   }
-  if (d.refused) warn("The last update from the cloud was rejected", `: ${d.refused.detail || d.refused.reason}`);
-  if (["reverted", "refused", "fallback"].includes(d.last?.outcome))
-    warn(`Configuration ${d.last.number} was ${d.last.outcome}`, `: ${d.last.detail || d.last.reason}`);
+  if (refused) warn("The last update from the cloud was rejected", `: ${refused.detail || refused.reason}`);
+  if (["reverted", "refused", "fallback"].includes(last?.outcome))
+    warn(`Configuration ${last.number} was ${last.outcome}`, `: ${last.detail || last.reason}`);
   const off = (serverNow - Date.now()) / 1000;
   if (Math.abs(off) > CLOCK_OFF_S)
     warn(
@@ -101,14 +104,11 @@ function troubles(s) {
   return found.sort(([a], [b]) => (a === b ? 0 : a === "bad" ? -1 : 1));
 }
 
-/** @param {Api["LaneStatus"][]} lanes */
+/** @param {LaneStatus[]} lanes */
 function downSince(lanes) {
   const until = Math.max(0, ...lanes.map(upUntil));
-  return until
-    ? [" since ", moment(until, serverNow)]
-    : history.uptime_seconds > 86400
-      ? " for more than a day"
-      : " since the gateway started";
+  if (until) return [" since ", moment(until, serverNow)];
+  return history.uptime_seconds > 86400 ? " for more than a day" : " since the gateway started";
 }
 
 /** @param {Trouble[]} found */
@@ -119,8 +119,8 @@ function tell(found) {
 }
 
 /**
- * @param {Api["LaneStatus"][]} lanes
- * @param {(lane: Api["LaneStatus"]) => number} of
+ * @param {LaneStatus[]} lanes
+ * @param {(lane: LaneStatus) => number} of
  */
 const sum = (lanes, of) => lanes.reduce((all, lane) => all + of(lane), 0);
 
@@ -147,48 +147,41 @@ function ratesBetween([earlierAgo, acceptedBefore, confirmedBefore], [laterAgo, 
   };
 }
 
-/** @param {Status} s */
-function numbers(s) {
-  const waits = sum(s.lanes, (l) => l.backlog_events);
-  const oldest = Math.max(...s.lanes.map((l) => l.oldest_age_seconds ?? -1));
+/** @param {Status} status */
+function numbers({ lanes }) {
+  const waits = sum(lanes, (lane) => lane.backlog_events);
+  const waitingBytes = sum(lanes, (lane) => lane.backlog_bytes);
+  const oldest = Math.max(...lanes.map((lane) => lane.oldest_age_seconds ?? -1));
   const now = history && rates(together(history.rings[0].lanes));
-  const states = s.lanes.map((lane) => linkOf(lane.link));
+  const states = lanes.map((lane) => linkOf(lane.link));
   const linked = states.filter((one) => one === "up").length;
-  // Drain time of the slowest lane; null if a backlog is not shrinking or there is no estimate yet.
-  const busy = s.lanes.filter((l) => l.backlog_events);
-  const gone = busy.every((l) => l.drained_in_seconds !== undefined)
-    ? Math.max(...busy.map((l) => l.drained_in_seconds))
-    : null;
+  // Drain time of the slowest lane; empty if a backlog is not shrinking or there is no estimate yet.
+  const busy = lanes.filter((lane) => lane.backlog_events);
+  const drains = busy.every((lane) => lane.drained_in_seconds !== undefined)
+    ? `; drains in ${duration(Math.max(...busy.map((lane) => lane.drained_in_seconds)))}`
+    : "";
   /** @type {Api["LinkState"][]} */
   const worstFirst = ["down", "held", "connecting", "off", "up"];
   const worst = worstFirst.find((one) => states.includes(one));
-  const since = linked === s.lanes.length && Math.max(...s.lanes.map((l) => l.link.since_ms));
-  /**
-   * @param {string} name
-   * @param {Child} value
-   * @param {Child} small
-   */
-  const item = (name, value, small) => h("div", {}, h("dt", {}, name), h("dd", {}, value, h("small", {}, small)));
+  const since = linked === lanes.length && Math.max(...lanes.map((lane) => lane.link.since_ms));
   show(
     $("numbers"),
-    item("Uplink", state(...LINK[worst]), [
-      worst === "off" ? "events stay on disk" : `${linked} of ${count(s.lanes.length, "lane")}`,
+    figure("Uplink", state(...LINK[worst]), [
+      worst === "off" ? "events stay on disk" : `${linked} of ${count(lanes.length, "lane")}`,
       since ? [", since ", moment(since, serverNow)] : "",
     ]),
-    item(
+    figure(
       "Waiting",
       number(waits),
-      waits
-        ? `${bytes(sum(s.lanes, (l) => l.backlog_bytes))}, up to ${duration(oldest)} old${gone === null ? "" : `; drains in ${duration(gone)}`}`
-        : "all delivered",
+      waits ? `${bytes(waitingBytes)}, up to ${duration(oldest)} old${drains}` : "all delivered",
     ),
-    item(
+    figure(
       "In",
       now ? `${rate(now.accepted)}/s` : "–",
       now ? `events, average over ${now.seconds} s` : "not measured yet",
     ),
-    item("Out", now ? `${rate(now.confirmed)}/s` : "–", now ? "confirmed by the broker" : "not measured yet"),
-    item("On disk", bytes(sum(s.lanes, (l) => l.disk_bytes)), "used by the outbox"),
+    figure("Out", now ? `${rate(now.confirmed)}/s` : "–", now ? "confirmed by the broker" : "not measured yet"),
+    figure("On disk", bytes(sum(lanes, (lane) => lane.disk_bytes)), "used by the outbox"),
   );
 }
 
@@ -202,7 +195,7 @@ function together(lanes) {
   for (const points of Object.values(lanes)) {
     for (const [at, accepted, confirmed, size, up] of points) {
       const sums = all.get(at) ?? [at, 0, 0, 0, 0, 0];
-      [accepted, confirmed, size, up, 1].forEach((n, i) => (sums[i + 1] += n));
+      [accepted, confirmed, size, up, 1].forEach((value, index) => (sums[index + 1] += value));
       all.set(at, sums);
     }
   }
@@ -217,9 +210,9 @@ function charts() {
   const points = together(lanes);
   /** @type {number[][]} */
   const down = [];
-  points.forEach(([secondsAgo, , , , lanesUp, laneCount], n) => {
+  points.forEach(([secondsAgo, , , , lanesUp, laneCount], index) => {
     if (lanesUp === laneCount) return;
-    const [end] = points[n + 1] ?? [0];
+    const [end] = points[index + 1] ?? [0];
     const [lastStart, lastEnd] = down.at(-1) ?? [];
     if (lastEnd === secondsAgo) down[down.length - 1] = [lastStart, end];
     else down.push([secondsAgo, end]);
@@ -239,9 +232,9 @@ function charts() {
     legend: () => [key("area"), "events waiting", key("down"), "lane disconnected"],
     words: ([, events]) => count(events, "event") + " waiting",
   });
-  const flow = points.slice(1).map((point, n) => {
+  const flow = points.slice(1).map((point, index) => {
     const [secondsAgo] = point;
-    const { accepted, confirmed } = ratesBetween(points[n], point);
+    const { accepted, confirmed } = ratesBetween(points[index], point);
     return [secondsAgo, accepted, confirmed];
   });
   chart($("flow"), {
@@ -257,29 +250,30 @@ function charts() {
   });
 }
 
-/** @param {Status} s */
-function lanes(s) {
-  /** @param {Api["LaneStatus"]} l */
-  const row = (l) => {
-    const now = history && rates(history.rings[0].lanes[l.name] ?? []);
-    const error = l.link.last_error && [
-      l.link.last_error,
-      h("span", { class: "soft" }, " (", ago(l.link.last_error_ms, serverNow), ")"),
+/** @param {Status} status */
+function lanes(status) {
+  /** @param {LaneStatus} lane */
+  const row = (lane) => {
+    const { oldest_age_seconds: ageS, drained_in_seconds: drainS } = lane;
+    const now = history && rates(history.rings[0].lanes[lane.name] ?? []);
+    const error = lane.link.last_error && [
+      lane.link.last_error,
+      h("span", { class: "soft" }, " (", ago(lane.link.last_error_ms, serverNow), ")"),
     ];
     return {
-      key: l.name,
+      key: lane.name,
       cells: [
-        l.name,
+        lane.name,
         [
-          link(l.link),
-          l.link.state === "up" && h("div", { class: "soft" }, "since ", moment(l.link.since_ms, serverNow)),
+          link(lane.link),
+          lane.link.state === "up" && h("div", { class: "soft" }, "since ", moment(lane.link.since_ms, serverNow)),
         ],
-        number(l.backlog_events),
-        l.oldest_age_seconds === undefined ? "–" : `up to ${duration(l.oldest_age_seconds)}`,
-        l.drained_in_seconds === undefined || !l.backlog_events ? "–" : `in ${duration(l.drained_in_seconds)}`,
+        number(lane.backlog_events),
+        ageS === undefined ? "–" : `up to ${duration(ageS)}`,
+        drainS === undefined || !lane.backlog_events ? "–" : `in ${duration(drainS)}`,
         now ? `${rate(now.accepted)}/s` : "–",
         now ? `${rate(now.confirmed)}/s` : "–",
-        number(l.last_seq),
+        number(lane.last_seq),
         error ?? "none since startup",
       ],
     };
@@ -295,22 +289,18 @@ function lanes(s) {
     ["Total accepted", "num"],
     ["Last error", "wide"],
   ];
-  show($("lanes"), table("Lanes", columns, s.lanes.map(row), "No lanes."));
+  show($("lanes"), table("Lanes", columns, status.lanes.map(row), "No lanes."));
 }
 
 /**
- * @param {Api["DeviceList"]} d
+ * @param {Api["DeviceList"]} list
  * @param {string} part
  */
-function devices(d, part) {
+function devices(list, part) {
   /** @param {Api["Device"]} device */
   const row = (device) => {
-    const heard =
-      device.seconds_ago === null
-        ? "none since startup"
-        : device.seconds_ago < 2
-          ? "just now"
-          : `${duration(device.seconds_ago)} ago`;
+    const { seconds_ago: seconds } = device;
+    const heard = seconds === null ? "none since startup" : seconds < 2 ? "just now" : `${duration(seconds)} ago`;
     const mqtt = device.mqtt && [
       device.mqtt.connected ? "connected" : "offline",
       device.mqtt.queued ? `, ${count(device.mqtt.queued, "message")} waiting` : "",
@@ -319,92 +309,93 @@ function devices(d, part) {
     return { key: device.name, cells: [device.name, heard, number(device.events), mqtt ?? "–", listed] };
   };
   // Sort by name. Sorting by last event would constantly reorder the rows.
-  const sorted = [...d.devices].sort((a, b) => names.compare(a.name, b.name));
+  const sorted = [...list.devices].sort((a, b) => names.compare(a.name, b.name));
   const columns = [["Device"], ["Last event"], ["Events since startup", "num"], ["MQTT session"], ["Devices file"]];
   const none = part ? "No devices match the filter." : "No devices seen since startup.";
-  const more = d.left_out
-    ? `${count(d.left_out, "more device")} not shown: search by name.`
-    : d.forgotten
+  const more = list.left_out
+    ? `${count(list.left_out, "more device")} not shown: search by name.`
+    : list.forgotten
       ? "The device list is full. The least recently seen devices are not shown."
       : "";
-  show($("devices"), table("Devices", columns, sorted.map(row), none), more && h("p", { class: "soft" }, more));
+  show($("devices"), table("Devices", columns, sorted.map(row), none), more && hint(more));
 }
 
-/** @param {Configuration} c */
-const configuration = (c) =>
-  c.sha256
-    ? [`version ${c.version ?? "unknown"}, assignment ${c.number} `, h("span", { class: "id" }, c.sha256.slice(0, 12))]
+/** @param {Configuration} config */
+const configuration = (config) =>
+  config.sha256
+    ? [
+        `version ${config.version ?? "unknown"}, assignment ${config.number} `,
+        h("span", { class: "id" }, config.sha256.slice(0, 12)),
+      ]
     : "local configuration";
 
-/** @param {ModelStatus} m */
-function model(m) {
-  const f = m.fetching;
-  const run = m.scores?.active;
+/** @param {ModelStatus} status */
+function model(status) {
+  const download = status.fetching;
+  const progress = download?.of_bytes
+    ? `${Math.floor((100 * download.bytes) / download.of_bytes)} % of ${bytes(download.of_bytes)}`
+    : "starting";
+  const run = status.scores?.active;
   return {
-    key: m.name,
+    key: status.name,
     cells: [
-      m.name,
-      m.version ? `version ${m.version}` : "none",
-      m.shadow ? `version ${m.shadow}` : "–",
-      f
-        ? `version ${f.version}: ${f.of_bytes ? `${Math.floor((100 * f.bytes) / f.of_bytes)} % of ${bytes(f.of_bytes)}` : "starting"}`
-        : "–",
+      status.name,
+      status.version ? `version ${status.version}` : "none",
+      status.shadow ? `version ${status.shadow}` : "–",
+      download ? `version ${download.version}: ${progress}` : "–",
       run ? `${count(run.scored, "event")}, ${count(run.alarms, "alarm")}, ${number(run.failed)} failed` : "–",
     ],
   };
 }
 
-/** @param {Downlink} d */
-function pushed(d) {
-  const trial = d.trial && [
-    state("busy", d.trial.stage === "waiting" ? "waiting for the next trial" : "on trial"),
+/** @param {Downlink} downlink */
+function pushed(downlink) {
+  const { trial, last, models } = downlink;
+  const onTrial = trial && [
+    state("busy", trial.stage === "waiting" ? "waiting for the next trial" : "on trial"),
     " ",
-    configuration(d.trial),
-    d.trial.seconds_left === undefined ? "" : `, ${duration(d.trial.seconds_left)} left in the trial`,
-    d.trial.last_failure ? `. Last failure: ${d.trial.last_failure}` : "",
+    configuration(trial),
+    trial.seconds_left === undefined ? "" : `, ${duration(trial.seconds_left)} left in the trial`,
+    trial.last_failure ? `. Last failure: ${trial.last_failure}` : "",
   ];
-  const last = d.last && [
-    `assignment ${d.last.number} was ${d.last.outcome}`,
-    d.last.detail ? `: ${d.last.detail}` : "",
-  ];
+  const result = last && [`assignment ${last.number} was ${last.outcome}`, last.detail ? `: ${last.detail}` : ""];
   show(
     $("pushed"),
     facts(
-      ["Active", configuration(d.committed)],
-      ["On trial", trial ?? "none"],
-      ["Last result", last ?? "none yet"],
+      ["Active", configuration(downlink.committed)],
+      ["On trial", onTrial ?? "none"],
+      ["Last result", result ?? "none yet"],
       [
         "Control link",
-        d.local_only
+        downlink.local_only
           ? "disabled: started with --ignore-pushed"
-          : d.open
-            ? [link(d.link), " for configuration, models and commands"]
+          : downlink.open
+            ? [link(downlink.link), " for configuration, models and commands"]
             : "disabled: this gateway has not joined a fleet",
       ],
-      d.models_wait_for && ["Models are waiting for", d.models_wait_for],
+      downlink.models_wait_for && ["Models are waiting for", downlink.models_wait_for],
     ),
-    d.models?.length
+    models?.length
       ? [
           h("h3", {}, "Models"),
-          table("Models", [["Model"], ["Active"], ["Shadow"], ["Downloading"], ["Scored"]], d.models.map(model), ""),
+          table("Models", [["Model"], ["Active"], ["Shadow"], ["Downloading"], ["Scored"]], models.map(model), ""),
         ]
       : null,
   );
 }
 
-/** @param {Status} s */
-function more(s) {
-  const m = s.mqtt;
-  const c = s.commands;
+/** @param {Status} status */
+function more(status) {
+  const { mqtt, commands } = status;
   /** @param {[string, Api["BridgeStatus"]]} entry */
-  const bridge = ([name, b]) => [
+  const bridge = ([name, status]) => [
     `Bridge ${name}`,
     [
-      b.connected ? state("ok", "connected") : state("bad", "not connected"),
-      ` ${count(b.messages, "message")} received`,
+      status.connected ? state("ok", "connected") : state("bad", "not connected"),
+      ` ${count(status.messages, "message")} received`,
     ],
   ];
-  const polled = Object.values(s.modbus ?? {});
+  const polled = Object.values(status.modbus ?? {});
   const answering = polled.filter((device) => device.answering).length;
   /** @param {Api["CertificateStatus"]} one */
   const certificate = (one) => [
@@ -414,21 +405,23 @@ function more(s) {
   show(
     $("more"),
     facts(
-      m && [
+      mqtt && [
         "MQTT",
-        `${count(m.connections, "connection")}, ${count(m.sessions, "session")}, ${count(m.queued, "message")} waiting, ${number(m.retained)} retained`,
+        `${count(mqtt.connections, "connection")}, ${count(mqtt.sessions, "session")}, ` +
+          `${count(mqtt.queued, "message")} waiting, ${number(mqtt.retained)} retained`,
       ],
       [
         "Commands",
-        `${number(c.waiting)} waiting for ${count(c.devices, "device")}, ${count(c.configs, "configuration")}`,
+        `${number(commands.waiting)} waiting for ${count(commands.devices, "device")}, ` +
+          count(commands.configs, "configuration"),
       ],
       [
         "Authentication",
-        s.identity.mode === "open"
+        status.identity.mode === "open"
           ? 'not required (identity.mode = "open")'
-          : `required; ${count(s.identity.devices, "device")} in the devices file`,
+          : `required; ${count(status.identity.devices, "device")} in the devices file`,
       ],
-      ...Object.entries(s.bridges ?? {}).map(bridge),
+      ...Object.entries(status.bridges ?? {}).map(bridge),
       polled.length
         ? [
             "Modbus",
@@ -438,12 +431,12 @@ function more(s) {
             ),
           ]
         : null,
-      ...(s.tls?.certificates ?? []).map(certificate),
+      ...(status.tls?.certificates ?? []).map(certificate),
       [
         "Process",
         [
-          `version ${s.version}, up for ${duration(s.uptime_seconds)}; outbox `,
-          h("span", { class: "id" }, s.incarnation),
+          `version ${status.version}, up for ${duration(status.uptime_seconds)}; outbox `,
+          h("span", { class: "id" }, status.incarnation),
         ],
       ],
     ),
@@ -453,33 +446,28 @@ function more(s) {
 async function look() {
   const part = $("device").value.trim();
   try {
-    const [s, past, d] = await Promise.all([
+    const [status, past, list] = await Promise.all([
       /** @type {Promise<Status>} */ (ask("/v1/status")),
       ask("/v1/status/history"),
       ask(`/v1/devices?name=${encodeURIComponent(part)}`),
     ]);
     history = past;
-    document.title = `${s.gateway} – Tidegate`;
-    show($("name"), s.gateway, h("small", {}, "Tidegate gateway"));
-    const found = troubles(s);
+    document.title = `${status.gateway} – Tidegate`;
+    show($("name"), status.gateway, h("small", {}, "Tidegate gateway"));
+    const found = troubles(status);
     tell(found.length ? found : [["ok", "No known problems"]]);
-    numbers(s);
+    numbers(status);
     charts();
-    lanes(s);
-    if (part === $("device").value.trim()) devices(d, part);
-    pushed(s.downlink);
-    more(s);
+    lanes(status);
+    if (part === $("device").value.trim()) devices(list, part);
+    pushed(status.downlink);
+    more(status);
     fresh.good();
   } catch (error) {
     fresh.bad(error);
     if (error.status === 401 || error.status === 403) {
-      tell([
-        [
-          "bad",
-          token.get() ? "The token was rejected" : "An operator token is required to view this gateway",
-          `: ${error.message}. Enter a token with the “Token…” button.`,
-        ],
-      ]);
+      const headline = token.get() ? "The token was rejected" : "An operator token is required to view this gateway";
+      tell([["bad", headline, `: ${error.message}. Enter a token with the “Token…” button.`]]);
     } else if (error.status || !history) {
       tell([["bad", "No data", `: ${error.message}`]]);
     } else {

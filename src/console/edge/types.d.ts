@@ -10,6 +10,7 @@ interface Elements {
   "token-text": HTMLInputElement;
 }
 
+type LaneStatus = Api["LaneStatus"];
 type Trouble = [kind: string, headline?: Child, ...details: Child[]];
 
 interface ChartOptions {
