@@ -103,7 +103,7 @@ pub fn of_runs(stream: &StreamAudit) -> Vec<RunBalance> {
             }
             Fate::Missing if left == 0 => {}
             Fate::Missing => {
-                of.totals.missing = of.totals.missing + left;
+                of.totals.missing += left;
                 of.last_missing = Some(span.last);
                 let gaps = stream.runs[span.run].seen.gaps(span.first, span.last);
                 let gaps = gaps.flat_map(|gap| losses::without(gap, &span.explained));
@@ -159,8 +159,8 @@ fn count_losses(stream: &StreamAudit, reporter: usize, balances: &[RunBalance], 
             let last = region.last.min(span.last).min(ends[span.run]);
             let absent = stream.runs[span.run].seen.absent(balances[span.run].origin.first, first, last);
             let counts = absent.min(region.events).min(span.absent - lost);
-            region.events = region.events - counts;
-            lost = lost + counts;
+            region.events -= counts;
+            lost += counts;
             explained.extend((absent > 0 && counts == absent).then_some((first, last)));
         }
         if lost > span.lost {

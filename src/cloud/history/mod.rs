@@ -18,7 +18,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::QuarantineError;
 use tidegate_config::history::History as Settings;
 
-pub use self::database::catalog::{DeviceRow, LastSeenFilter};
+pub use self::database::catalog::LastSeenFilter;
 
 pub mod batch;
 mod bucket;

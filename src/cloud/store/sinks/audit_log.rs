@@ -55,7 +55,7 @@ impl AuditLog {
         file.write_all(&bytes).and_then(|()| file.sync_data()).inspect_err(discard)?;
         let mut crc = crc32fast::Hasher::new_with_initial(extent.crc);
         crc.update(&bytes);
-        extent.length = extent.length + bytes.len() as u64;
+        extent.length += bytes.len() as u64;
         extent.crc = crc.finalize();
         self.open = Some((file, extent.clone()));
         Ok(Some(extent))
