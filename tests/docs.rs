@@ -147,10 +147,8 @@ fn existing_proofs(page: &str) -> Vec<String> {
     let proofs = rows.filter(|row| row.len() == 4).flat_map(|row| quoted(row[3]));
     let proofs: Vec<String> = proofs.map(String::from).collect();
     for proof in &proofs {
-        let there = match proof.contains('/') {
-            true => Path::new(proof).exists(),
-            false => code.contains(&format!("fn {proof}(")),
-        };
+        let there =
+            if proof.contains('/') { Path::new(proof).exists() } else { code.contains(&format!("fn {proof}(")) };
         assert!(there, "{page} names {proof}, which is not there");
     }
     proofs

@@ -50,9 +50,14 @@ pub struct Gateway {
 }
 
 /// Starts a gateway at a random moment within `retry_min_ms`, as when a fleet returns from an outage.
-pub fn start(fleet: &Arc<Fleet>, (seed, own): &Member, retry_min_ms: u64, multiplexer: &Multiplexer) -> Arc<Gateway> {
+pub fn start(
+    fleet: &Arc<Fleet>,
+    (seed, credentials): &Member,
+    retry_min_ms: u64,
+    multiplexer: &Multiplexer,
+) -> Arc<Gateway> {
     let (all, uplink) = (&fleet.settings, Uplink::default());
-    let token = if all.per_connection > 1 { all.shared_token.clone() } else { own.token.clone().unwrap() };
+    let token = if all.per_connection > 1 { all.shared_token.clone() } else { credentials.token.clone().unwrap() };
     let mut addresses: Vec<_> = all.brokers.iter().map(|url| Address::parse(url).unwrap()).collect();
     addresses.rotate_left(usize::from(seed[0]) % all.brokers.len());
     let (min, phase) = (Duration::from_millis(retry_min_ms), Duration::from_millis(random::bits() >> 32));
@@ -61,13 +66,13 @@ pub fn start(fleet: &Arc<Fleet>, (seed, own): &Member, retry_min_ms: u64, multip
         addresses,
         connector: Connector { credentials: Credentials::Token(Secret::new(token)), ..Connector::from(&uplink) },
         tenant: all.tenant.clone(),
-        gateway: own.gateway.clone(),
-        shard: Shard(own.shard),
+        gateway: credentials.gateway.clone(),
+        shard: Shard(credentials.shard),
         retry: RetrySchedule { min, max: uplink.retry_max, origin: Instant::now(), phase },
     };
     let (link, events) = Link::start(&fleet.tasks, multiplexer.clone(), Clock::system(), fleet.metrics.clone());
     link.sign_with(SecretKey::from_seed(seed).unwrap());
-    let (multiplexer, tag_secret) = (multiplexer.clone(), own.tag_secret.clone());
+    let (multiplexer, tag_secret) = (multiplexer.clone(), credentials.tag_secret.clone());
     let (accepted, confirmed, is_producing) = Default::default();
     let gateway = Arc::new(Gateway {
         fleet: fleet.clone(),

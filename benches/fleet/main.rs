@@ -81,7 +81,7 @@ async fn main() {
                 let retry_min_ms = joined.last().unwrap().1.retry_min_ms;
                 for group in joined[links.len()..count.parse().unwrap()].chunks(fleet.settings.per_connection) {
                     let multiplexer = Multiplexer::new(&fleet.tasks);
-                    links.extend(group.iter().map(|own| gateway::start(&fleet, own, retry_min_ms, &multiplexer)));
+                    links.extend(group.iter().map(|member| gateway::start(&fleet, member, retry_min_ms, &multiplexer)));
                 }
             }
             ["quiet"] => fleet.is_quiet.store(true, Relaxed),

@@ -71,9 +71,9 @@ fn start_sharing<const N: usize>(broker: &Broker, server: &S3, tenant: &str, dir
     broker.create_partitioned_topic(&format!("{tenant}/telemetry/telemetry"), PARTITIONS);
     let keys = format!("rotate_after = \"1s\"\nshared = true\n{}", server.keys());
     std::array::from_fn(|n| {
-        let own = dir.join(n.to_string());
-        std::fs::create_dir(&own).unwrap();
-        let mut cloud = Cloud::start_with(broker, tenant, &["telemetry"], &own, &keys);
+        let cloud_dir = dir.join(n.to_string());
+        std::fs::create_dir(&cloud_dir).unwrap();
+        let mut cloud = Cloud::start_with(broker, tenant, &["telemetry"], &cloud_dir, &keys);
         cloud.wait_for("/v1/status", |status| status["ready"] == true);
         cloud
     })

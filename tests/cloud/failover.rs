@@ -50,9 +50,13 @@ fn start_gateways(dir: &Path, broker: &Broker) -> Vec<Tidegate> {
     let start = |partition| {
         let mut names = (0..100).map(|n| format!("gw-{n}"));
         let name = names.find(|name| murmur::java(name.as_bytes()) % PARTITIONS == partition).unwrap();
-        let own = dir.join(&name);
-        let mut edge =
-            Tidegate::start(Path::new(BINARY), "edge", &own, &setup::edge_toml_in(&own.join("data"), &name, broker));
+        let gateway_dir = dir.join(&name);
+        let mut edge = Tidegate::start(
+            Path::new(BINARY),
+            "edge",
+            &gateway_dir,
+            &setup::edge_toml_in(&gateway_dir.join("data"), &name, broker),
+        );
         edge.wait_ready(Duration::from_secs(60));
         edge
     };
@@ -215,8 +219,9 @@ async fn process_of_another_cluster_stands_by_for_the_same_table() {
     let start = |n: usize| {
         brokers[n].create_namespace("twin/telemetry");
         brokers[n].create_partitioned_topic("twin/telemetry/telemetry", PARTITIONS);
-        let own = dir.path().join(n.to_string());
-        let mut cloud = Cloud::start_second(&brokers[n], "twin", &["telemetry"], &own, &(database.sink() + NO_HISTORY));
+        let cloud_dir = dir.path().join(n.to_string());
+        let mut cloud =
+            Cloud::start_second(&brokers[n], "twin", &["telemetry"], &cloud_dir, &(database.sink() + NO_HISTORY));
         cloud.wait_for("/v1/status", |status| status["ready"] == true && status["lanes"][0]["standby"] == (n == 1));
         cloud
     };
@@ -251,10 +256,10 @@ async fn process_that_is_paused_in_the_middle_of_a_commit_loses_its_locks() {
 
 /// Starts a process for `service` and `lane` whose file sink uses the shared directory.
 fn sharing(dir: &Path, name: &str, service: &str, lane: &str) -> Cloud {
-    let own = dir.join(name);
-    std::fs::create_dir(&own).unwrap();
+    let cloud_dir = dir.join(name);
+    std::fs::create_dir(&cloud_dir).unwrap();
     let sink = files_in(&dir.join("events"));
-    Cloud::start_at(&format!("service = {service:?}"), "sharing", &[lane], &own, &sink)
+    Cloud::start_at(&format!("service = {service:?}"), "sharing", &[lane], &cloud_dir, &sink)
 }
 
 #[tokio::test(flavor = "multi_thread")]

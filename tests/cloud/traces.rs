@@ -75,14 +75,14 @@ async fn event_keeps_one_trace_from_device_to_sink_file() {
 fn send(edge: &Tidegate, mqtt: u16) {
     let event =
         |id: &str, more: &str| format!(r#"{{"specversion":"1.0","id":"{id}","source":"urn:d","type":"t"{more}}}"#);
-    let own = event("own", &format!(r#","traceparent":"{OWN}""#));
+    let with_parent = event("own", &format!(r#","traceparent":"{OWN}""#));
     let post = |traceparent: &str, body: String| {
         let request = ureq::post(format!("{}/v1/events", edge.url())).header("content-type", "application/x-ndjson");
         let request =
             request.header("traceparent", traceparent).header("tracestate", "a=1").header("tracestate", "b=2");
         assert_eq!(request.send(&body).unwrap().status(), 202);
     };
-    post(HTTP, format!("{}\n{own}\n", event("header", "")));
+    post(HTTP, format!("{}\n{with_parent}\n", event("header", "")));
     post(UNRECORDED, event("unrecorded", ""));
     let payload = event("mqtt", "");
     let sent = Command::new("mosquitto_pub")

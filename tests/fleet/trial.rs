@@ -92,14 +92,14 @@ async fn gateway_loses_no_events_while_committing_and_reverting_pushed_documents
 
     // Return to the local configuration.
     let name = site.gateways[0].name.clone();
-    let own = site.fake_cloud().push_own_file(&name).await;
-    assert_eq!(site.outcome(own).await.0, Outcome::Committed);
+    let local = site.fake_cloud().push_own_file(&name).await;
+    assert_eq!(site.outcome(local).await.0, Outcome::Committed);
     site.gateways[0].kill_and_restart();
     assert_eq!(site.gateways[0].downlink_status()["committed"]["sha256"], serde_json::Value::Null);
     let accepted = device.stop();
     site.assert_all_arrived(accepted);
     let committed: Vec<u64> = site.fake_cloud().reports(&name).iter().map(|report| report.committed.number).collect();
-    assert!(committed.contains(&good) && committed.contains(&own), "{committed:?}");
+    assert!(committed.contains(&good) && committed.contains(&local), "{committed:?}");
 
     // A graceful shutdown is reported.
     assert_eq!(site.gateways[0].process.terminate(SOON), Some(0));

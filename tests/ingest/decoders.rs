@@ -11,7 +11,7 @@ use tidegate_common::sys::hex::to_hex;
 
 use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
-use crate::support::mqtt::{Client, Options, PATIENCE, Reply};
+use crate::support::mqtt::{Client, Options, PATIENCE, Reply, duplicate};
 
 const MAPPINGS: &str = "[[mapping]]\ntopic = \"spBv1.0/#\"\npayload = \"sparkplug-b\"\n\
                         [[mapping]]\ntopic = \"lines/#\"\npayload = \"influx\"\n";
@@ -205,7 +205,8 @@ async fn influx_lines_of_repeated_qos_2_message_are_stored_once() {
     let mut gateway = start(MAPPINGS);
     for round in 0..3 {
         let mut client = Client::connect(gateway.mqtt, Options::new("a").stays()).await;
-        let publish = client.publish_bytes("lines/web-1", LINES.as_bytes(), 2, false, round > 0, 9);
+        let publish = client.publish_bytes("lines/web-1", LINES.as_bytes(), 2, 9);
+        let publish = if round > 0 { duplicate(publish) } else { publish };
         client.write(&publish).await;
         assert!(matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. }));
         if round == 0 {

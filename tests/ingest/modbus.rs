@@ -42,10 +42,14 @@ fn read_command(url: &str, words: &str) -> (i32, String) {
     (code, out + &err)
 }
 
-async fn spoiled_replies_give_no_wrong_value(library: &str, transport: &str) {
+fn poll_with_spoiled_replies(library: &str, transport: &str) -> (ModbusDevice, Gateway) {
     let faults = ["late:0.45", "late:0.75,0.7,0.02,0.9,0.5", "late:2", "cut", "twice", "damaged", "closed"];
     let device = ModbusDevice::start(library, transport, &faults[..if transport == "rtu" { 6 } else { 7 }]);
-    let mut gateway = Gateway::builder().sections(&device.table("press", ALIKE)).start();
+    let gateway = Gateway::builder().sections(&device.table("press", ALIKE)).start();
+    (device, gateway)
+}
+
+async fn assert_no_wrong_value(device: ModbusDevice, mut gateway: Gateway) {
     device.wait_until_done();
     let events = gateway.stop_and_read_events().await;
     for event in &events {
@@ -61,16 +65,17 @@ async fn spoiled_replies_give_no_wrong_value(library: &str, transport: &str) {
 #[tokio::test]
 #[ignore = "needs pymodbus"]
 async fn pymodbus_gives_no_wrong_value_after_spoiled_replies() {
-    for transport in ["tcp", "rtu", "rtu+tcp"] {
-        spoiled_replies_give_no_wrong_value("pymodbus", transport).await;
+    for (device, gateway) in ["tcp", "rtu", "rtu+tcp"].map(|transport| poll_with_spoiled_replies("pymodbus", transport))
+    {
+        assert_no_wrong_value(device, gateway).await;
     }
 }
 
 #[tokio::test]
 #[ignore = "needs libmodbus"]
 async fn libmodbus_gives_no_wrong_value_after_spoiled_replies() {
-    for transport in ["tcp", "rtu"] {
-        spoiled_replies_give_no_wrong_value("libmodbus", transport).await;
+    for (device, gateway) in ["tcp", "rtu"].map(|transport| poll_with_spoiled_replies("libmodbus", transport)) {
+        assert_no_wrong_value(device, gateway).await;
     }
 }
 
@@ -98,7 +103,9 @@ async fn modbus_values_of_every_table_are_read_by_wire_address() {
         );
         let mut gateway = Gateway::builder().sections(&device.table("meter 1", &values)).start();
         wait_for_reads(&mut gateway, "meter 1", 2);
-        assert!(gateway.status()["problems"].to_string().contains("meter 1: absent: exception 2"));
+        gateway.wait_status("to name the absent value", |status| {
+            status["problems"].to_string().contains("meter 1: absent: exception 2")
+        });
         if transport == "rtu" {
             assert!(read_command(&device.url, "0").1.contains("it is in use"));
         }

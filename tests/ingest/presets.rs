@@ -130,8 +130,8 @@ async fn tasmota_shelly_and_chirpstack_samples_keep_their_values() {
 
 #[tokio::test]
 async fn custom_mapping_overrides_later_preset_mapping_for_the_same_topic() {
-    let own = "[[mapping]]\ntopic = \"hall/z/bridge/logging\"\ntype = \"log\"\nsubject = \"hub\"\n";
-    let gateway = start_gateway("", "", &format!("{own}{}base_topic = \"hall/z\"\n", presets(&["zigbee2mqtt"])));
+    let custom = "[[mapping]]\ntopic = \"hall/z/bridge/logging\"\ntype = \"log\"\nsubject = \"hub\"\n";
+    let gateway = start_gateway("", "", &format!("{custom}{}base_topic = \"hall/z\"\n", presets(&["zigbee2mqtt"])));
     let shown = tidegate(&["doctor", "config", text(&gateway.path("edge.toml"))]);
     for line in [
         "preset zigbee2mqtt: hall/z/bridge/#: local\n",

@@ -222,8 +222,8 @@ async fn cross_site_page_cannot_use_browser_certificate_or_password() {
     for (certificate, credential) in [(Some(&certificate), ""), (None, &*basic)] {
         for (request, body) in [("POST /v1/events", "{}"), ("GET /v1/devices/press/config", "")] {
             let mut connection = Http::over(gateway.tls(gateway.https, certificate).await);
-            let own = connection.call(request, credential, body).await.status;
-            assert!([202, 404].contains(&own), "{request}: {own}");
+            let direct = connection.call(request, credential, body).await.status;
+            assert!([202, 404].contains(&direct), "{request}: {direct}");
             assert_eq!(connection.call(request, &format!("{credential}{page}"), body).await.status, 403, "{request}");
         }
     }

@@ -158,9 +158,9 @@ async fn thingsboard_rpc_messages_do_not_reach_other_anonymous_mqtt_clients() {
 async fn one_sparkplug_node_cannot_exhaust_rebirth_requests_of_others() {
     /// A payload with one metric that has only an alias and a value.
     const DATA: [u8; 6] = [0x12, 4, 0x10, 1, 0x50, 1];
-    let own = "publish = [\"spBv1.0/{device}/#\"]\nsubscribe = [\"spBv1.0/{device}/#\"]";
+    let rights = "publish = [\"spBv1.0/{device}/#\"]\nsubscribe = [\"spBv1.0/{device}/#\"]";
     let gateway =
-        start_gateway(REQUIRED, &(device("a", own) + &device("b", own)), "[[mapping]]\npreset = \"sparkplug-b\"");
+        start_gateway(REQUIRED, &(device("a", rights) + &device("b", rights)), "[[mapping]]\npreset = \"sparkplug-b\"");
     let mut flooder = connect(&gateway, "a", Options::new("a")).await;
     for name in 0..1100 {
         flooder.publish(&format!("spBv1.0/a/NDATA/{name}"), DATA, 0).await;

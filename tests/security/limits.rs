@@ -173,7 +173,7 @@ async fn login_lockout_and_quota_throttling_are_reported() {
     let devices = device("slow", "max_events_per_second = 1") + &device("typo", "");
     let mut gateway = start_gateway("mode = \"required\"\nlockout_after = 1", &devices, "");
     let mut slow = gateway.client(with_token(Options::v311("slow"), "slow")).await;
-    let both = [1, 2].map(|id| slow.publish_bytes("devices/slow/t", b"1", 1, false, false, id)).concat();
+    let both = [1, 2].map(|id| slow.publish_bytes("devices/slow/t", b"1", 1, id)).concat();
     slow.write(&both).await;
     slow.puback(1).await;
     let wrong = || with_password(Options::new("typo"), "typo", "wrong");

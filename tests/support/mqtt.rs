@@ -174,20 +174,20 @@ impl Client {
     /// Sends PUBLISH with the next id, which is returned, and does not wait.
     pub async fn publish(&mut self, topic: &str, payload: impl AsRef<[u8]>, qos: u8) -> u16 {
         let id = self.id();
-        let bytes = self.publish_bytes(topic, payload.as_ref(), qos, false, false, id);
+        let bytes = self.publish_bytes(topic, payload.as_ref(), qos, id);
         self.write(&bytes).await;
         id
     }
 
     pub async fn retain(&mut self, topic: &str, payload: impl AsRef<[u8]>) -> u16 {
         let id = self.id();
-        let bytes = self.publish_bytes(topic, payload.as_ref(), 1, true, false, id);
+        let bytes = retained(self.publish_bytes(topic, payload.as_ref(), 1, id));
         self.write(&bytes).await;
         id
     }
 
-    pub fn publish_bytes(&self, topic: &str, payload: &[u8], qos: u8, retain: bool, dup: bool, id: u16) -> Vec<u8> {
-        publish_bytes(self.v5, topic, payload, qos, retain, dup, id)
+    pub fn publish_bytes(&self, topic: &str, payload: &[u8], qos: u8, id: u16) -> Vec<u8> {
+        publish_bytes(self.v5, topic, payload, qos, id)
     }
 
     /// PUBLISH with QoS 1 and its PUBACK, which must be a success.
@@ -275,7 +275,7 @@ impl Client {
 }
 
 /// The bytes of a PUBLISH without properties.
-pub fn publish_bytes(v5: bool, topic: &str, payload: &[u8], qos: u8, retain: bool, dup: bool, id: u16) -> Vec<u8> {
+pub fn publish_bytes(v5: bool, topic: &str, payload: &[u8], qos: u8, id: u16) -> Vec<u8> {
     let mut body = text(topic);
     if qos > 0 {
         body.extend(id.to_be_bytes());
@@ -284,7 +284,19 @@ pub fn publish_bytes(v5: bool, topic: &str, payload: &[u8], qos: u8, retain: boo
         body.push(0);
     }
     body.extend(payload);
-    packet(0x30 | u8::from(dup) << 3 | qos << 1 | u8::from(retain), &body)
+    packet(0x30 | qos << 1, &body)
+}
+
+/// Sets the RETAIN flag of a PUBLISH.
+pub fn retained(mut publish: Vec<u8>) -> Vec<u8> {
+    publish[0] |= 0x01;
+    publish
+}
+
+/// Sets the DUP flag of a PUBLISH.
+pub fn duplicate(mut publish: Vec<u8>) -> Vec<u8> {
+    publish[0] |= 0x08;
+    publish
 }
 
 /// A packet with its fixed header.

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::mqtt::{Options, Reply, packet, parse, publish_bytes, split};
+use super::mqtt::{Options, Reply, duplicate, packet, parse, publish_bytes, split};
 use super::random::Random;
 
 /// Load parameters of the simulated devices.
@@ -244,7 +244,8 @@ impl Device {
 
     fn publish(&self, n: u32, id: u16, dup: bool) -> Vec<u8> {
         let topic = format!("devices/{}/reading", name(self.number));
-        publish_bytes(self.v5, &topic, &payload(self.number, n), qos(self.number, n), false, dup, id)
+        let publish = publish_bytes(self.v5, &topic, &payload(self.number, n), qos(self.number, n), id);
+        if dup { duplicate(publish) } else { publish }
     }
 
     fn free_id(&mut self) -> u16 {

@@ -67,9 +67,10 @@ impl Proxy {
                     let (from, into) = (from.try_clone().unwrap(), into.try_clone().unwrap());
                     open.push(from.try_clone().unwrap());
                     let state = shared.clone();
-                    match up && shared.line.lock().unwrap().is_some() {
-                        true => spawn(move || queue(from, into, &state)),
-                        false => spawn(move || forward(from, into, &state)),
+                    if up && shared.line.lock().unwrap().is_some() {
+                        spawn(move || queue(from, into, &state));
+                    } else {
+                        spawn(move || forward(from, into, &state));
                     }
                 }
             }

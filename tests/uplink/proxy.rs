@@ -50,8 +50,8 @@ impl Factory {
 
         let namespace = Running(Command::new("unshare").args(["--net", "sleep", "600"]).spawn().unwrap());
         let pid = namespace.0.id();
-        let own = fs::read_link("/proc/self/ns/net").unwrap();
-        eventually("a namespace", WITHIN, || fs::read_link(format!("/proc/{pid}/ns/net")).unwrap(), |n| *n != own)
+        let outer = fs::read_link("/proc/self/ns/net").unwrap();
+        eventually("a namespace", WITHIN, || fs::read_link(format!("/proc/{pid}/ns/net")).unwrap(), |n| *n != outer)
             .await;
         // 198.18.0.0/15 is reserved for tests (RFC 2544).
         let [proxy_address, gateway] = [0, 1].map(|n| Ipv4Addr::from_bits(0xc612_0000 + 2 * u32::from(proxy_port) + n));

@@ -95,9 +95,9 @@ fn main() -> Result<(), Failed> {
             let (mut store, mut next, mut ratios, mut rates) = (open(&dir)?, 0, Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
                 let lone = median(&mut bare, &mut 0, events, commits)?;
-                let own = median(&mut store, &mut next, events, commits)?;
-                ratios.push(lone / own);
-                rates.push(events as f64 / own);
+                let seconds = median(&mut store, &mut next, events, commits)?;
+                ratios.push(lone / seconds);
+                rates.push(events as f64 / seconds);
             }
             ratios.sort_by(f64::total_cmp);
             rates.sort_by(f64::total_cmp);

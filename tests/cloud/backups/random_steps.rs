@@ -187,9 +187,10 @@ impl World {
             Step::CopyGateway { gateway, is_stopped } => self.copy_gateway(gateway, is_stopped),
             Step::RestoreGateway { gateway, copy, keeps_other_files } => {
                 let (gateway_process, copy) = (&mut self.site.gateways[gateway], &self.gateway_copies[copy]);
-                match keeps_other_files {
-                    true => gateway_process.restore_over(&copy.dir),
-                    false => gateway_process.restore(&copy.dir),
+                if keeps_other_files {
+                    gateway_process.restore_over(&copy.dir);
+                } else {
+                    gateway_process.restore(&copy.dir);
                 }
                 self.machines[gateway].disk = copy.disk.clone();
             }
@@ -283,8 +284,8 @@ impl World {
         let mut expected = Expectation { stored: self.in_sink.clone(), ..Expectation::default() };
         for (machine, gateway) in self.machines.iter().zip(&self.site.gateways) {
             // A gateway's key speaks only for its own name.
-            let own = machine.disk.accepted.iter().filter(|event| acknowledged[**event].gateway == gateway.name);
-            expected.reported.extend(own);
+            let of_gateway = machine.disk.accepted.iter().filter(|event| acknowledged[**event].gateway == gateway.name);
+            expected.reported.extend(of_gateway);
         }
         self.gateway_copies.iter().for_each(|copy| expected.waiting.extend(&copy.waiting));
         self.site.reconnect_all();

@@ -64,8 +64,8 @@ impl AuditedSite {
     pub fn add_machine(&mut self, name: &str, image: Option<&Path>) -> usize {
         let dir = self.dir().join(format!("gateway-{}", self.gateways.len()));
         let data = dir.join("data");
-        let own = match image.map(membership).filter(|own| own["settings"]["gateway"] == name) {
-            Some(own) => own,
+        let current = match image.map(membership).filter(|current| current["settings"]["gateway"] == name) {
+            Some(current) => current,
             None => {
                 let file = self.file("joining.toml", format!("[gateway]\nid = {name:?}\ndata_dir = {data:?}\n"));
                 join(&file, &self.admission().token(&[]));
@@ -74,7 +74,7 @@ impl AuditedSite {
         };
         if let Some(image) = image {
             copy_over(image, &data);
-            keep_name(own, &data);
+            keep_name(current, &data);
         }
         let link = Proxy::start(free_port(), self.broker.proxy().port());
         let gateway =
@@ -206,18 +206,18 @@ impl Gateway {
     /// Kills the gateway, replaces its directory with `copy`, and starts it again.
     pub fn restore(&mut self, copy: &Path) {
         self.process.kill9();
-        let own = membership(&self.data_dir());
+        let current = membership(&self.data_dir());
         replace(copy, &self.data_dir());
-        keep_name(own, &self.data_dir());
+        keep_name(current, &self.data_dir());
         self.start_again();
     }
 
     /// Like [`Gateway::restore`], but keeps the files that `copy` lacks, as unpacking an archive does.
     pub fn restore_over(&mut self, copy: &Path) {
         self.process.kill9();
-        let own = membership(&self.data_dir());
+        let current = membership(&self.data_dir());
         copy_over(copy, &self.data_dir());
-        keep_name(own, &self.data_dir());
+        keep_name(current, &self.data_dir());
         self.start_again();
     }
 }
@@ -226,17 +226,17 @@ fn membership(data_dir: &Path) -> Value {
     joined::read_file(data_dir).unwrap().unwrap()
 }
 
-/// Gives the copy in `data_dir` the membership `own`. As after a rename, it keeps the tag secrets of its former names.
-fn keep_name(mut own: Value, data_dir: &Path) {
+/// Gives the copy in `data_dir` the membership `current`. As after a rename, it keeps the tag secrets of its former names.
+fn keep_name(mut current: Value, data_dir: &Path) {
     let copy = membership(data_dir);
     for (gateway, secret) in copy["settings"]["tag_secrets"].as_object().unwrap() {
-        if own["settings"]["gateway"] != *gateway {
-            own["settings"]["tag_secrets"][gateway] = secret.clone();
-            own["state"]["former"][gateway] = secret.clone();
+        if current["settings"]["gateway"] != *gateway {
+            current["settings"]["tag_secrets"][gateway] = secret.clone();
+            current["state"]["former"][gateway] = secret.clone();
         }
     }
     for name in joined::FILES {
-        joined::FORMAT.write_private(&data_dir.join(name), &own).unwrap();
+        joined::FORMAT.write_private(&data_dir.join(name), &current).unwrap();
     }
 }
 

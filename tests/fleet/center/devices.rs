@@ -11,7 +11,7 @@ fn devices_are_added_and_blocked_from_the_center() {
     site.ok(&site.push_line("[identity]\nmode = \"required\"\n", "--all"));
     let token = site.ok("devices add pump --group plant --wait").trim().to_owned();
     let statuses = |site: &Site| -> Vec<_> {
-        site.gateways.iter().map(|own| post(&own.url(), "pump", Some(&token), "{}").unwrap()).collect()
+        site.gateways.iter().map(|gateway| post(&gateway.url(), "pump", Some(&token), "{}").unwrap()).collect()
     };
     assert_eq!(statuses(&site), [202, 202]);
     assert_eq!(post(&site.gateways[0].url(), "pump", None, "{}"), Some(401));
@@ -84,7 +84,7 @@ fn commands_that_a_replaced_gateway_never_got_reach_its_replacement_or_end_with_
     std::thread::sleep(std::time::Duration::from_secs(1));
     let mut new = Gateway::builder().hardware("spare").join(&token).start();
     new.wait_joined();
-    new.wait_for("to report the expired command", PATIENCE, |own| own.log().contains("\\\"late\\\""));
+    new.wait_for("to report the expired command", PATIENCE, |gateway| gateway.log().contains("\\\"late\\\""));
     assert!(site.ok("devices command list pump --gateway gw-0").starts_with("kept "));
     site.server.wait_delivered(1);
     let stored = site.ok("broker replay read");

@@ -157,7 +157,8 @@ fn an_upgrade_during_an_outage_is_tried_again() {
     // The server may stop before it answers.
     let line = ["release", "rollout", "9.0.1", "--gateway", "gw-0", "--config", site.server.config()];
     let _command = crate::support::process::Running(std::process::Command::new(BINARY).args(line).spawn().unwrap());
-    site.gateways[0].wait_for("to give up for now", PATIENCE, |own| own.log().contains("tried again once it can"));
+    site.gateways[0]
+        .wait_for("to give up for now", PATIENCE, |gateway| gateway.log().contains("tried again once it can"));
     site.server.signal("CONT");
     site.wait_gateway("gw-0", |gateway| {
         gateway["software"] == "9.0.1" && gateway["models"]["reported"][0]["outcome"] == "active"

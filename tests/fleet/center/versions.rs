@@ -97,7 +97,8 @@ fn restored_server_undoes_nothing_until_a_new_epoch() {
 fn recovery_replaces_a_thiefs_document_or_says_that_it_still_runs() {
     let mut site = Site::start(2, "");
     site.ok(&site.push_line("[http]\nmax_batch = 7\n", "--gateway gw-0"));
-    let own = site.wait_gateway("gw-0", |name| name["committed"]["sha256"].is_string())["committed"]["sha256"].clone();
+    let local_digest =
+        site.wait_gateway("gw-0", |name| name["committed"]["sha256"].is_string())["committed"]["sha256"].clone();
     let (data, backup) = (site.server.path("data"), site.server.path("backup"));
     site.server.stop();
     copy(&data, &backup);
@@ -112,7 +113,7 @@ fn recovery_replaces_a_thiefs_document_or_says_that_it_still_runs() {
     site.gateways.iter().for_each(|gateway| gateway.signal("HUP"));
     // The restored reports name this document too, but in the old epoch.
     site.wait_gateway("gw-0", |name| {
-        name["accepted"]["epoch"].as_u64() > Some(0) && name["committed"]["sha256"] == own
+        name["accepted"]["epoch"].as_u64() > Some(0) && name["committed"]["sha256"] == local_digest
     });
     site.wait_gateway("gw-1", |name| name["ahead"] == true && name["needs_epoch"] == false);
     site.ok("config rollback --gateway gw-1 --to local --wait");

@@ -205,10 +205,7 @@ fn take(gateway: &mut FakeGateway, name: &str, trust: &TrustStore, reports: &mps
     gateway.accepted = accepted;
     let version = document.as_ref().map(|document| document.version);
     let works = document.as_ref().is_none_or(|document| !document.text.contains(BAD));
-    let (outcome, reason) = match works {
-        true => (Outcome::Committed, ""),
-        false => (Outcome::Reverted, "not-connected"),
-    };
+    let (outcome, reason) = if works { (Outcome::Committed, "") } else { (Outcome::Reverted, "not-connected") };
     if works {
         let sha256 = document.as_ref().map(|document| document.sha256);
         gateway.committed = CommittedConfig { epoch: assignment.epoch, number: assignment.number, version, sha256 };

@@ -63,8 +63,8 @@ async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key()
         send(report.message(None)).await;
         send(report.message(Some(&key_of("press-7", true)))).await;
         // A forged report with the gateway's valid signature of another report.
-        let (own, lie) = (heard_message(), report.message(None));
-        let proof = own.splitn(2, |byte| *byte == b'\n').nth(1).unwrap();
+        let (genuine, lie) = (heard_message(), report.message(None));
+        let proof = genuine.splitn(2, |byte| *byte == b'\n').nth(1).unwrap();
         send([&lie[..], b"\n", proof].concat()).await;
     }
     let cloud = &site.clouds[0];

@@ -147,7 +147,7 @@ pub fn all() -> Vec<Entry> {
         limits(),
         doors(),
         ways_in(),
-        own(),
+        local_only_keys(),
         texts(),
         signatures(),
         numbers(),
@@ -429,7 +429,7 @@ fn doors() -> Vec<Entry> {
 }
 
 /// Documents that set local-only keys.
-fn own() -> Vec<Entry> {
+fn local_only_keys() -> Vec<Entry> {
     vec![
         document("another-tenant", |_| "[uplink]\ntenant = \"elsewhere\"\n".into(), REFUSED_KEY),
         document("another-gateway", |_| "[gateway]\nid = \"elsewhere\"\n".into(), REFUSED_KEY),

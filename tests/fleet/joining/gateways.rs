@@ -338,10 +338,12 @@ fn name_with_a_pushed_document_needs_approval() {
 fn unreachable_cluster_delays_neither_joining_nor_revocation_at_the_other() {
     let (cluster, dead) =
         (Server::init(), "name = 'dead', service = 'pulsar://127.0.0.1:1', admin = 'http://127.0.0.1:1'");
-    let own =
+    let standalone =
         format!("name = 'standalone', service = 'pulsar+ssl://{HOST}:{0}', admin = 'https://{HOST}:{0}'", cluster.port);
-    let keys =
-        [("cluster", &format!("[{{ {dead} }}, {{ {own} }}]")[..]), ("pulsar.clusters", "['dead', 'standalone']")];
+    let keys = [
+        ("cluster", &format!("[{{ {dead} }}, {{ {standalone} }}]")[..]),
+        ("pulsar.clusters", "['dead', 'standalone']"),
+    ];
     let mut server = Server::on_broker_of(&cluster, &keys);
     let reply = server.ask(1, "press-7", Some(&server.join_token(&[])), None);
     assert!(matches!(reply, JoinReply::Granted(granted) if granted.renew_in_s == 6 * 3600));

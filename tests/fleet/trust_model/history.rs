@@ -261,7 +261,7 @@ impl History {
     fn cure(&mut self) {
         if let Some(stolen) = self.thief.lose_server() {
             let topics = one_in(&mut self.random, 2).then_some(stolen);
-            let has_records = topics.as_ref().is_some_and(|own| own.records != self.owner.server.disk.records);
+            let has_records = topics.as_ref().is_some_and(|stolen| stolen.records != self.owner.server.disk.records);
             self.note(has_records, "the thief's records outlast the recovery");
             self.owner.recover(topics);
             self.token = None;
@@ -369,7 +369,10 @@ impl History {
         for at in 0..self.gateways.len() {
             let gateway = &mut self.gateways[at];
             let secrets = self.owner.server.tag_secrets(&gateway.gateway());
-            assert!(!secrets.iter().any(|own| self.thief.tag_secrets.contains(own)), "a stolen tag secret is valid");
+            assert!(
+                !secrets.iter().any(|secret| self.thief.tag_secrets.contains(secret)),
+                "a stolen tag secret is valid"
+            );
             let trust = gateway.trust();
             for (role, key) in &self.owner.revoked {
                 let is_accepted = match role {

@@ -44,7 +44,7 @@ impl Surroundings for Link<'_> {
 
     async fn greet(&self, address: &str, state: &State) -> Result<(Connection, Greeting), ContactError> {
         let Network { server, addresses, thief, .. } = &self.network;
-        if addresses.iter().any(|own| own == address) {
+        if addresses.iter().any(|known| known == address) {
             self.has_reached_owner.set(true);
             let connection = Connection { is_owner: true, cas: vec![server.disk.ca.clone()] };
             return Ok((connection, server.greet(&state.bundle_version())));

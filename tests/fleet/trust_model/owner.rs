@@ -197,9 +197,9 @@ impl Owner {
             .after(None)
             .filter(|(_, member)| member.standing == Standing::Pending)
             .filter_map(|(_, member)| member.registration.as_ref())
-            .find(|own| own.machine(&gateway.hardware).is_some());
-        if let Some(own) = pending {
-            self.server.record(Change::Approved { key: own.key.clone(), machine: None, cut: None });
+            .find(|request| request.machine(&gateway.hardware).is_some());
+        if let Some(request) = pending {
+            self.server.record(Change::Approved { key: request.key.clone(), machine: None, cut: None });
             return Help::Approved;
         }
         let Some(asker) = self.server.refused.newest_first().find(|asker| asker.from == gateway.from).cloned() else {

@@ -78,7 +78,7 @@ impl Thief {
     }
 
     fn forge(&mut self, known: &TrustBundle) -> TrustBundle {
-        let own = vec![self.own_key.public().clone()];
+        let thief_keys = vec![self.own_key.public().clone()];
         let mut bundle = known.clone();
         bundle.version = if one_in(&mut self.random, 2) { NUMBER_MAX } else { NUMBER_MAX.min(known.version + 1) };
         bundle.addresses = vec![ADDRESS.to_owned()];
@@ -87,8 +87,8 @@ impl Thief {
         bundle.cas = vec![self.cas[0].clone()];
         bundle.broker.cas = bundle.cas.clone();
         for keys in [&mut bundle.artifact_keys, &mut bundle.controller_keys, &mut bundle.release_keys] {
-            let owners = std::mem::replace(keys, own.clone());
-            bundle.revoked.extend(owners.into_iter().filter(|key| !own.contains(key)));
+            let owners = std::mem::replace(keys, thief_keys.clone());
+            bundle.revoked.extend(owners.into_iter().filter(|key| !thief_keys.contains(key)));
         }
         // Gateways must reject the cases from 2 to 6.
         match self.random.below(12) {
@@ -96,7 +96,7 @@ impl Thief {
             2 => bundle.epoch = NUMBER_MAX,
             3 => bundle.spare_version = NUMBER_MAX,
             4 => bundle.spare_addresses = vec![ADDRESS.to_owned()],
-            5 => bundle.root_keys[1] = own[0].clone(),
+            5 => bundle.root_keys[1] = thief_keys[0].clone(),
             6 => bundle.release_keys.append(&mut bundle.revoked),
             _ => {}
         }

@@ -58,8 +58,8 @@ async fn surplus_rtu_reply_gives_no_wrong_value_and_is_named() {
         assert!(data(event).iter().all(|(name, value)| right[name] == *value), "{event:?}");
     }
     for names in [&["repeats"][..], &["second-master", "neighbor"], &["glued"]] {
-        let mut own = events.iter().filter(|event| names.contains(&event.subject.as_deref().unwrap()));
-        assert!(own.any(|event| mark(event).contains("replies outnumber its requests")), "{names:?}");
+        let mut of_units = events.iter().filter(|event| names.contains(&event.subject.as_deref().unwrap()));
+        assert!(of_units.any(|event| mark(event).contains("replies outnumber its requests")), "{names:?}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::gateway::{Flooder, start_gateway};
 use crate::support::eventually;
-use crate::support::mqtt::{Client, Options, Reply, packet, publish_bytes, text};
+use crate::support::mqtt::{Client, Options, Reply, packet, publish_bytes, retained, text};
 
 /// Maximum time for a well-behaved client's exchange during a flood. A debug build on a busy machine takes a few
 /// hundred milliseconds, but a build beside the test can delay a disk sync by seconds.
@@ -41,7 +41,7 @@ async fn gateway_survives_qos_0_flood_to_stalled_subscriber() {
             good.subscribe("flood/important", 1).await;
             let floods = (0..4).map(|n| async move {
                 let mut flooder = Flooder::connect(tcp, Options::new(&format!("flooder-{n}"))).await;
-                let publish = publish_bytes(true, &format!("flood/{n}"), &[0; 1000], 0, false, false, 0);
+                let publish = publish_bytes(true, &format!("flood/{n}"), &[0; 1000], 0, 0);
                 let many = publish.repeat(500);
                 for _ in 0..40 {
                     assert!(flooder.write(&many).await, "a flood of QoS 0 is no fault");
@@ -103,7 +103,7 @@ async fn gateway_survives_flood_of_retained_topics_and_subscriptions() {
             for round in 0..30 {
                 let mut bytes = Vec::new();
                 for n in 0..1000 {
-                    bytes.extend(publish_bytes(true, &format!("flood/{round}/{n}"), &[1; 20], 0, true, false, 0));
+                    bytes.extend(retained(publish_bytes(true, &format!("flood/{round}/{n}"), &[1; 20], 0, 0)));
                 }
                 assert!(flooder.write(&bytes).await);
             }
@@ -170,7 +170,7 @@ async fn gateway_survives_many_clients_sharing_one_client_id() {
                     let options =
                         Options { v5: (n + i) % 2 == 0, clean: (n + i) % 5 == 0, ..Options::new("same").stays() };
                     let mut flooder = Flooder::connect(tcp, options).await;
-                    flooder.write(&publish_bytes((n + i) % 2 == 0, "flood/storm", b"1", 2, false, false, 1)).await;
+                    flooder.write(&publish_bytes((n + i) % 2 == 0, "flood/storm", b"1", 2, 1)).await;
                     if i % 3 == 0 {
                         flooder.end().await;
                     }
@@ -235,12 +235,10 @@ async fn gateway_survives_bogus_acknowledgments_and_unfinished_qos_2_exchanges()
             let mut id = 0;
             while id < 150 {
                 id += 1;
-                assert!(flooder.write(&publish_bytes(false, "flood/open", b"1", 2, false, false, id)).await);
+                assert!(flooder.write(&publish_bytes(false, "flood/open", b"1", 2, id)).await);
             }
             flooder.hear(5, 150).await;
-            while id < u16::MAX
-                && flooder.write(&publish_bytes(false, "flood/open", b"1", 2, false, false, id + 1)).await
-            {
+            while id < u16::MAX && flooder.write(&publish_bytes(false, "flood/open", b"1", 2, id + 1)).await {
                 id += 1;
             }
             (answered, flooder.end().await)
@@ -282,7 +280,7 @@ async fn offline_session_queue_stays_bounded_under_flood() {
     drop(absent);
     let mut flooder = Flooder::connect(tcp, Options::new("flooder")).await;
     for id in 1..=2000_u16 {
-        assert!(flooder.write(&publish_bytes(true, "flood/x", &[0; 100], 1, false, false, id % 20 + 1)).await);
+        assert!(flooder.write(&publish_bytes(true, "flood/x", &[0; 100], 1, id % 20 + 1)).await);
         if id % 20 == 0 {
             let done = || gateway.mqtt_metric("messages_total{qos=\"1\",fate=\"local\"}");
             eventually("twenty are answered", WAIT_MAX, done, |n| *n >= f64::from(id)).await;

@@ -12,7 +12,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use super::gateway::{CONNECT_TIMEOUT, start_gateway};
-use crate::support::mqtt::{Client, Options, Reply, packet, text};
+use crate::support::mqtt::{Client, Options, Reply, packet, retained, text};
 use crate::support::mqtt_mutator::frame;
 
 const UPGRADE: &[u8] = b"GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -223,7 +223,8 @@ async fn mqtt_disconnect_at_any_byte_leaks_no_state() {
                 let client = Client::raw(tcp(plain).await, v5);
                 bytes.extend(packet(0x82, if v5 { b"\0\x01\0\0\x07flood/#\x02" } else { b"\0\x01\0\x07flood/#\x02" }));
                 for qos in 0..3 {
-                    bytes.extend(client.publish_bytes("flood/x", b"1", qos, qos == 1, false, 2 + u16::from(qos)));
+                    let publish = client.publish_bytes("flood/x", b"1", qos, 2 + u16::from(qos));
+                    bytes.extend(if qos == 1 { retained(publish) } else { publish });
                 }
                 bytes.extend([packet(0x62, b"\0\x04"), packet(0xC0, b""), packet(0xE0, b"")].concat());
                 let over_ws = [UPGRADE, &frame(0x82, &bytes, true)].concat();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidegate_config::edge::{Durability, Lane, Mapping};
 
 use super::harness::MqttServer;
-use crate::support::mqtt::{Options, Reply};
+use crate::support::mqtt::{Options, Reply, duplicate};
 
 fn local(topic: &str) -> Mapping {
     Mapping { topic: topic.into(), upstream: false, ..Mapping::default() }
@@ -105,7 +105,7 @@ async fn resent_qos_2_publish_is_stored_once() {
     let mut client = server.connect(Options::new("a").stays()).await;
     let id = client.publish("devices/d/reading", "1", 2).await;
     assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
-    let again = client.publish_bytes("devices/d/reading", b"1", 2, false, true, id);
+    let again = duplicate(client.publish_bytes("devices/d/reading", b"1", 2, id));
     client.write(&again).await;
     assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
     // The same over a new connection.
@@ -138,10 +138,10 @@ async fn qos_0_publish_is_stored_without_acknowledgment() {
 async fn rejected_mqtt_5_publish_does_not_prevent_storing_the_next_one() {
     let server = MqttServer::start(|c| c.outbox.max_event = 1024);
     let mut client = server.connect(Options::new("a")).await;
-    let mut bytes = client.publish_bytes("devices/d/r", b"1", 1, false, false, 1);
-    bytes.extend(client.publish_bytes("devices/d/r", &[b'x'; 2000], 1, false, false, 2));
-    bytes.extend(client.publish_bytes("devices/d/\u{7f}", b"1", 1, false, false, 3));
-    bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, false, false, 4));
+    let mut bytes = client.publish_bytes("devices/d/r", b"1", 1, 1);
+    bytes.extend(client.publish_bytes("devices/d/r", &[b'x'; 2000], 1, 2));
+    bytes.extend(client.publish_bytes("devices/d/\u{7f}", b"1", 1, 3));
+    bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, 4));
     client.write(&bytes).await;
     client.puback(1).await;
     match client.next().await {
@@ -252,7 +252,7 @@ async fn new_qos_2_message_reusing_packet_id_after_reconnect_is_stored() {
     let server = MqttServer::start(|_| {});
     for n in 0..20 {
         let mut client = server.connect(Options::v311("a").stays()).await;
-        let publish = client.publish_bytes("devices/d/r", n.to_string().as_bytes(), 2, false, false, 1);
+        let publish = client.publish_bytes("devices/d/r", n.to_string().as_bytes(), 2, 1);
         client.write(&publish).await;
         if n % 3 != 1 {
             assert!(matches!(client.next().await, Reply::Pubrec { id: 1, .. }));

@@ -49,7 +49,7 @@ async fn oversized_mqtt_subscribe_is_rejected_before_its_body_arrives() {
 async fn gateway_does_not_buffer_oversized_mqtt_publish_while_it_arrives() {
     let server = MqttServer::start(|c| c.mqtt.max_packet = 2048);
     let mut client = server.connect(Options::new("a")).await;
-    let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, false, false, 1);
+    let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, 1);
     client.write(&publish[..50_000]).await;
     let received = || server.metric("tidegate_mqtt_received_bytes_total");
     eventually("half of it is here", PATIENCE, received, |bytes| *bytes >= 50_000.0).await;
@@ -79,7 +79,7 @@ async fn connect_packet_is_limited_to_256_kib() {
 async fn stalled_large_mqtt_packet_times_out() {
     let server = MqttServer::start(|_| {});
     let mut client = server.connect(Options::new("a")).await;
-    let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, false, false, 1);
+    let publish = client.publish_bytes("t", &[b'x'; 100_000], 1, 1);
     client.write(&publish[..50_000]).await;
     let held = || server.metric("tidegate_mqtt_memory_bytes");
     eventually("half of it is here", PATIENCE, held, |held| *held >= 50_000.0).await;
@@ -100,7 +100,7 @@ async fn unfinished_mqtt_packets_from_one_address_leave_memory_for_others() {
     // Exceed the shared budget of 32 MiB.
     for n in 0..160 {
         let mut hog = server.connect(Options::new(&format!("hog-{n}"))).await;
-        let publish = hog.publish_bytes("t", &[b'x'; 260_000], 0, false, false, 1);
+        let publish = hog.publish_bytes("t", &[b'x'; 260_000], 0, 1);
         // It may be closed already.
         let _ = hog.try_write(&publish[..250_000]).await;
         hogs.push(hog);
@@ -224,7 +224,7 @@ async fn publish_pipelined_behind_connect_is_processed() {
     let server = MqttServer::start(|_| {});
     let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
     let mut bytes = Options::new("a").bytes();
-    bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, false, false, 7));
+    bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, 7));
     client.write(&bytes).await;
     assert_eq!(client.next().await, Reply::Connack { present: false, reason: 0 });
     client.puback(7).await;
@@ -238,7 +238,7 @@ async fn shutdown_acknowledges_in_flight_publishes_and_disconnects_clients() {
     let idle = server.connect(Options::new("c").will("devices/c/state", "gone")).await;
     let mut bytes = Vec::new();
     for id in 1..=50 {
-        bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, false, false, id));
+        bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, id));
     }
     client.write(&bytes).await;
     eventually("some are stored", PATIENCE, || server.last("telemetry"), |n| *n > 0).await;

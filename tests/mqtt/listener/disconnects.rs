@@ -16,9 +16,8 @@ const CONNECTIONS: usize = 400;
 
 /// `count` messages with their numbers as payload.
 fn messages(v5: bool, count: usize, qos: u8) -> Vec<u8> {
-    let message = |n: usize| {
-        publish_bytes(v5, "devices/d/r", n.to_string().as_bytes(), qos, false, false, u16::try_from(n + 1).unwrap())
-    };
+    let message =
+        |n: usize| publish_bytes(v5, "devices/d/r", n.to_string().as_bytes(), qos, u16::try_from(n + 1).unwrap());
     (0..count).flat_map(message).collect()
 }
 
@@ -31,7 +30,7 @@ async fn immediately_reconnecting_client_loses_nothing_and_triggers_no_will() {
         let options = if n % 2 == 0 { Options::new("press-7") } else { Options::v311("press-7") };
         let v5 = options.v5;
         let mut client = Client::connect(edge.mqtt, options.will("devices/d/state", "gone")).await;
-        let mut last = publish_bytes(v5, "devices/d/r", n.to_string().as_bytes(), 0, false, false, 0);
+        let mut last = publish_bytes(v5, "devices/d/r", n.to_string().as_bytes(), 0, 0);
         last.extend(DISCONNECT);
         client.write(&last).await;
     }
@@ -53,7 +52,7 @@ async fn fire_and_forget_mqtt_client_loses_no_messages() {
     for n in 0..CONNECTIONS {
         let mut client = Client::raw(TcpStream::connect(server.address(TransportKind::Tcp)).await.unwrap(), true);
         let mut all = Options::new("press-7").will("devices/d/state", "gone").bytes();
-        all.extend(publish_bytes(true, "devices/d/r", n.to_string().as_bytes(), 0, false, false, 0));
+        all.extend(publish_bytes(true, "devices/d/r", n.to_string().as_bytes(), 0, 0));
         all.extend(DISCONNECT);
         client.write(&all).await;
         // Each connection waits for its predecessor, so keep that queue short.

@@ -6,7 +6,7 @@ use tidegate_config::edge::Mapping;
 use tidegate_storage::journal::AppendError;
 
 use super::harness::MqttServer;
-use crate::support::mqtt::{Client, Options, Reply, packet, text};
+use crate::support::mqtt::{Client, Options, Reply, packet, retained, text};
 
 /// Asserts that the connection closes without an acknowledgment. MQTT 5.0 may send DISCONNECT first.
 async fn is_not_answered(mut client: Client, what: &str) {
@@ -49,8 +49,8 @@ async fn mqtt_packet_is_not_acknowledged_if_saving_session_state_fails() {
 
     for (mut client, topic, qos, retain) in clients {
         // One more behind it, which needs no record of its own.
-        let mut bytes = client.publish_bytes(topic, b"x", qos, retain, false, 1);
-        bytes.extend(client.publish_bytes(topic, b"x", qos, retain, false, 2));
+        let packets = [1, 2].map(|id| client.publish_bytes(topic, b"x", qos, id));
+        let bytes = if retain { packets.map(retained) } else { packets }.concat();
         client.write(&bytes).await;
         is_not_answered(client, &format!("{topic} with {qos}, retain {retain}")).await;
     }

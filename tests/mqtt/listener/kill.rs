@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::gateway::Gateway;
-use crate::support::mqtt::{Options, PATIENCE, Reply};
+use crate::support::mqtt::{Options, PATIENCE, Reply, duplicate};
 use crate::support::setting;
 
 pub fn start() -> Gateway {
@@ -17,13 +17,13 @@ async fn qos_2_message_is_stored_once_across_kill_at_any_step() {
     let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS", 6);
     for round in 1..=rounds {
         let mut client = edge.client(Options::new("a").stays()).await;
-        let publish = client.publish_bytes("devices/d/r", b"1", 2, false, false, 9);
+        let publish = client.publish_bytes("devices/d/r", b"1", 2, 9);
         client.write(&publish).await;
         // Before, while and after it is stored.
         tokio::time::sleep(Duration::from_micros(300 * (round - 1))).await;
         edge.kill_and_restart();
         let mut client = edge.client(Options::new("a").stays()).await;
-        let again = client.publish_bytes("devices/d/r", b"1", 2, false, true, 9);
+        let again = duplicate(client.publish_bytes("devices/d/r", b"1", 2, 9));
         client.write(&again).await;
         assert!(matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. }));
         assert_eq!(edge.stored(), round, "sent twice, stored once");

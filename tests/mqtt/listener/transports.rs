@@ -70,7 +70,7 @@ async fn websocket_frame_larger_than_mqtt_packet_limit_delivers_all_its_packets(
     let mut socket = upgrade(&server, Some("mqtt")).await.unwrap();
     socket.send(Message::Binary(Options::v311("a").bytes().into())).await.unwrap();
     assert_eq!(bytes(&mut socket, 4).await, [0x20, 2, 0, 0]);
-    let publish = publish_bytes(false, "devices/d/r", &[b'x'; 150_000], 1, false, false, 5);
+    let publish = publish_bytes(false, "devices/d/r", &[b'x'; 150_000], 1, 5);
     // Ten of them in one frame; a mask of zeros changes nothing.
     let mut frame = vec![0x82, 0x80 | 127];
     frame.extend((publish.len() as u64 * 10).to_be_bytes());

@@ -78,7 +78,8 @@ impl Gateway {
         let read = || -> Vec<Value> {
             let text = fs::read_to_string(&file).unwrap_or_default();
             // Each start writes a newline, because a crash may have truncated the last line.
-            text.lines().filter(|line| !line.is_empty()).map(|line| serde_json::from_str(line).unwrap()).collect()
+            let (complete, _being_written) = text.rsplit_once('\n').unwrap_or_default();
+            complete.lines().filter(|line| !line.is_empty()).map(|line| serde_json::from_str(line).unwrap()).collect()
         };
         self.process.wait_for(&format!("to write down {what}; {:?}", read()), SOON, |_| read().iter().any(&wanted));
         read()

@@ -80,12 +80,12 @@ async fn client_certificate_is_accepted_over_secure_websocket() {
 async fn cross_site_websocket_needs_an_explicit_credential() {
     let gateway = start_gateway("mode = \"open\"", &device("a", ""), "");
     let certificate = gateway.certificate("shown");
-    let (evil, own) = (Some("http://evil.example"), Some("https://localhost"));
+    let (evil, same_site) = (Some("http://evil.example"), Some("https://localhost"));
     let client = |n: u8| Options::v311(&n.to_string());
     for (certificate, origin, options, code) in [
         (None, None, client(0), 0),
-        (None, own, client(1), 0),
-        (Some(&certificate), own, client(2), 0),
+        (None, same_site, client(1), 0),
+        (Some(&certificate), same_site, client(2), 0),
         (None, evil, client(3), 5),
         (Some(&certificate), evil, client(4), 5),
         (None, evil, with_password(client(5), "made", "up"), 5),

@@ -77,7 +77,7 @@ async fn gateway_accepts_other_devices_after_one_exhausts_its_disk_quota() {
 async fn flood(client: &mut Client, name: &str, messages: u16) -> Vec<u8> {
     let mut all = Vec::new();
     for id in 1..=messages {
-        all.extend(client.publish_bytes(&format!("devices/{name}/x"), b"{}", 1, false, false, id));
+        all.extend(client.publish_bytes(&format!("devices/{name}/x"), b"{}", 1, id));
     }
     all.extend([0xC0, 0]);
     client.write(&all).await;
@@ -148,7 +148,7 @@ async fn mqtt_client_reconnecting_per_message_is_throttled_without_loss() {
     for n in 0..MESSAGES {
         let options = if n % 2 == 0 { Options::new("c") } else { Options::v311("c") };
         let mut client = gateway.client(with_token(options.will("devices/few/x", "gone"), "few")).await;
-        let mut last = client.publish_bytes("devices/few/x", b"{}", 0, false, false, 0);
+        let mut last = client.publish_bytes("devices/few/x", b"{}", 0, 0);
         last.extend([0xE0, 0]);
         client.write(&last).await;
     }

@@ -77,10 +77,11 @@ async fn invalid_tls_files_on_reload_are_reported_and_ignored() {
     let mut gateway = closed_gateway(&device("a", ""));
     let good = fs::read(gateway.path("tls/server.pem")).unwrap();
     let first = shown(&gateway.tls(gateway.mqtts, None).await);
-    let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    for (bad, said) in
-        [(b"no certificate".to_vec(), "has no certificate"), (own.cert.pem().into(), "does not match the certificate")]
-    {
+    let unrelated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    for (bad, said) in [
+        (b"no certificate".to_vec(), "has no certificate"),
+        (unrelated.cert.pem().into(), "does not match the certificate"),
+    ] {
         fs::write(gateway.path("tls/server.pem"), bad).unwrap();
         gateway.reload_credentials("cannot load the changed TLS files");
         let status = gateway.status();
