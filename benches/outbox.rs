@@ -210,7 +210,8 @@ async fn backlog(dir: &Path) {
     }
     println!("{n} events into memory in {:.1} s; resident {} KB", start.elapsed().as_secs_f64(), resident_kb());
     outbox.close().await;
-    drop((outbox, writer));
+    drop(outbox);
+    drop(writer);
 
     let start = Instant::now();
     let outbox = open(&place, Durability::Disk);

@@ -226,7 +226,7 @@ fn membership(data_dir: &Path) -> Value {
     joined::read_file(data_dir).unwrap().unwrap()
 }
 
-/// Gives the copy in `data_dir` the membership `current`. As after a rename, it keeps the tag secrets of its former names.
+/// Gives the copy in `data_dir` the `current` membership. As after a rename, it keeps its former names' tag secrets.
 fn keep_name(mut current: Value, data_dir: &Path) {
     let copy = membership(data_dir);
     for (gateway, secret) in copy["settings"]["tag_secrets"].as_object().unwrap() {

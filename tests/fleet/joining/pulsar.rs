@@ -67,7 +67,8 @@ async fn joined_gateways_deliver_renew_and_cannot_forge_on_pulsar() {
     let topics = pulsar.broker.admin("GET", "persistent/plant/control", "");
     assert!(topics.contains("inbox-a") && !topics.contains("inbox-c"), "{topics}");
 
-    drop((gateways, server));
+    drop(gateways);
+    drop(server);
     check_forged_events(&mut Server::on_pulsar(&pulsar, "forged", &[]), "forged").await;
     check_large_fleet(&pulsar);
 }

@@ -59,7 +59,8 @@ async fn gateway_survives_qos_0_flood_to_stalled_subscriber() {
                 100
             };
             let (_, important) = tokio::join!(futures_util::future::join_all(floods), important);
-            drop((deaf, deaf0));
+            drop(deaf);
+            drop(deaf0);
             important
         })
         .await;
