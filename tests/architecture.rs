@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // a test
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -337,4 +338,85 @@ fn architecture_tours_are_short_and_name_existing_files() {
         assert!(missing.is_empty(), "the tour names {missing:?}");
         assert!((1..=files_max).contains(&files.len()), "{} files; at most {files_max}", files.len());
     }
+}
+
+/// Returns the files of `dir` that are not tests or their helpers.
+fn product_sources(dir: &str) -> Vec<PathBuf> {
+    let is_test = |part: &std::ffi::OsStr| {
+        let part = part.to_str().unwrap().trim_end_matches(".rs");
+        part == "testing" || part.ends_with("tests")
+    };
+    sources(Path::new(dir)).into_iter().filter(|path| !path.iter().any(is_test)).collect()
+}
+
+/// Returns the name of the type that a line starts an `impl` block for.
+fn implemented_type(line: &str) -> Option<&str> {
+    let mut depth = 0;
+    let mut outside_generics = Vec::new();
+    for token in tokens(line.strip_prefix("impl").filter(|rest| rest.starts_with([' ', '<']))?) {
+        match token {
+            "<" => depth += 1,
+            ">" => depth -= 1,
+            "{" | "where" => break,
+            _ if depth == 0 => outside_generics.push(token),
+            _ => {}
+        }
+    }
+    outside_generics.pop()
+}
+
+/// Returns the folder of the crate that has the file.
+fn crate_of(path: &Path) -> &Path {
+    path.ancestors().find(|dir| dir.join("Cargo.toml").is_file()).unwrap()
+}
+
+#[test]
+fn no_type_has_impl_blocks_in_more_than_three_files() {
+    // Several types of a crate can have one name. Each file that defines one may extend it in two more files.
+    let mut extending: BTreeMap<(PathBuf, String), BTreeSet<PathBuf>> = BTreeMap::new();
+    for path in product_sources("src") {
+        let code = code(&path);
+        let words: Vec<&str> = code.lines().flat_map(tokens).collect();
+        let defines = |name: &str| words.windows(2).any(|pair| pair == ["struct", name] || pair == ["enum", name]);
+        for name in code.lines().filter_map(implemented_type).filter(|name| *name != "String" && !defines(name)) {
+            extending.entry((crate_of(&path).to_owned(), name.to_owned())).or_default().insert(path.clone());
+        }
+    }
+    assert!(extending.len() > 10, "{extending:?}");
+    extending.retain(|_, files| files.len() > 2);
+    assert!(extending.is_empty(), "give these parts an owner of their own: {extending:#?}");
+}
+
+/// Returns whether `code` has a `Result` whose error is a `String`.
+fn has_string_error(code: &str) -> bool {
+    let words: Vec<&str> = code.lines().flat_map(tokens).collect();
+    // For each open `<`, whether it belongs to a `Result`.
+    let mut open = Vec::new();
+    for (at, word) in words.iter().enumerate().skip(1) {
+        match *word {
+            "<" => open.push(words[at - 1] == "Result"),
+            ">" if words[at - 1] != "-" => {
+                let is_result = open.pop() == Some(true);
+                if is_result && words[..at].ends_with(&[",", "String"]) {
+                    return true;
+                }
+            }
+            _ => {}
+        }
+    }
+    false
+}
+
+#[test]
+fn errors_are_never_strings() {
+    let wrong: Vec<PathBuf> = product_sources("src").into_iter().filter(|path| has_string_error(&code(path))).collect();
+    assert!(wrong.is_empty(), "give the errors a type in {wrong:#?}");
+}
+
+#[test]
+fn source_checks_find_impl_blocks_and_string_errors() {
+    assert_eq!(implemented_type("impl<T: Into<u8>> fmt::Display for state::Slot<'_, T> {"), Some("Slot"));
+    assert_eq!(implemented_type("implicit = 1;"), None);
+    assert!(has_string_error("fn read() -> Result<Vec<(u8, u8)>, String> {"));
+    assert!(!has_string_error("fn read() -> Result<BTreeMap<u8, String>, ReadError> {"));
 }
