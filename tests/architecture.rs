@@ -13,6 +13,7 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/common/event", &["crate::observe", "crate::security", "crate::websocket"]),
     ("src/common/observe", &["crate::security", "crate::websocket"]),
     ("src/common/security", &["crate::websocket"]),
+    ("src/config/cloud", &["crate::edge"]),
     ("src/storage/outbox", &["crate::journal", "crate::state"]),
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),
@@ -51,7 +52,15 @@ const CLOUD: House = House {
     has_top_code: false,
 };
 
-const HOUSES: &[House] = &[CLOUD];
+const CONFIG: House = House {
+    folder: "src/config",
+    depth: 0,
+    rooms: &["syntax", "shared", "edge", "cloud", "load", "documents", "mode", "generate", "tests"],
+    single_files: &["load", "mode", "generate"],
+    has_top_code: true,
+};
+
+const HOUSES: &[House] = &[CONFIG, CLOUD];
 
 /// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[

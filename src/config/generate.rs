@@ -4,10 +4,10 @@
 
 use std::fmt::Write as _;
 
-use super::history::{AlertRule, History, Receiver};
-use super::table::{Key, Section};
-use super::{cloud, edge};
-use crate::log::Log;
+use crate::cloud::history::{AlertRule, History, Receiver};
+use crate::shared::log::Log;
+use crate::syntax::table::{Key, Section};
+use crate::{cloud, edge};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Header {
@@ -57,9 +57,9 @@ pub fn cloud() -> String {
     section::<cloud::Http>(&mut out, Header::Table);
     section::<edge::Tls>(&mut out, Header::Table);
     section::<cloud::Lane>(&mut out, Header::Array);
-    keys::<cloud::FilesSink>(&mut out, Header::Array, &cloud::files_keys());
-    keys::<cloud::PostgresSink>(&mut out, Header::ArrayInComment, &cloud::postgres_keys());
-    keys::<cloud::ClickHouseSink>(&mut out, Header::ArrayInComment, &cloud::clickhouse_keys());
+    keys::<cloud::FilesSink>(&mut out, Header::Array, &cloud::sinks::files_keys());
+    keys::<cloud::PostgresSink>(&mut out, Header::ArrayInComment, &cloud::sinks::postgres_keys());
+    keys::<cloud::ClickHouseSink>(&mut out, Header::ArrayInComment, &cloud::sinks::clickhouse_keys());
     section::<History>(&mut out, Header::Table);
     section::<AlertRule>(&mut out, Header::ArrayInComment);
     section::<Receiver>(&mut out, Header::ArrayInComment);
@@ -71,10 +71,10 @@ pub fn cloud() -> String {
     out
 }
 
-fn head(what: &str, mode: &str) -> String {
+fn head(side: &str, mode: &str) -> String {
     format!(
         "\
-# Tidegate on {what}: tidegate {mode} --config {mode}.toml
+# Tidegate on {side}: tidegate {mode} --config {mode}.toml
 #
 # This file lists every key. A line \"#key = value\" shows the default, or an example if marked as one.
 # Remove the # to change a value. Unknown keys are errors; \"tidegate doctor config {mode}.toml\" lists all problems.
@@ -85,7 +85,7 @@ fn head(what: &str, mode: &str) -> String {
 # Variables:  TIDEGATE_HTTP_LISTEN sets http.listen, and likewise for every key outside of [[ ]] tables.
 #             Separate list items with commas. A variable overrides the file; an empty one is ignored.
 #
-# Generated from src/config/{mode}.rs by: TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config
+# Generated from src/config/{mode}/ by: TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config
 "
     )
 }
@@ -96,10 +96,13 @@ fn section<S: Section>(out: &mut String, header: Header) {
 
 fn keys<S: Section>(out: &mut String, header: Header, keys: &[Key]) {
     out.push('\n');
-    for (i, line) in S::DOC.iter().enumerate() {
-        // Drop the section name at the start of the first line, because the header follows below.
-        let line = if i == 0 { line.split_once(": ").map_or(*line, |(_, rest)| rest) } else { line };
-        comment(out, &if i == 0 { capitalized(line) } else { line.to_owned() });
+    if let Some((first, rest)) = S::DOC.split_first() {
+        // Drop the section's name from the first line, because the header follows below.
+        let first = first.split_once(": ").map_or(*first, |(_, text)| text);
+        comment(out, &capitalized(first));
+        for line in rest {
+            comment(out, line);
+        }
     }
     let name = S::NAME;
     out.push_str(&match header {
@@ -109,27 +112,27 @@ fn keys<S: Section>(out: &mut String, header: Header, keys: &[Key]) {
     });
     for key in keys {
         out.push('\n');
-        write_key(out, key, header != Header::ArrayInComment);
+        write_key(out, key, header);
     }
 }
 
-fn write_key(out: &mut String, key: &Key, live: bool) {
+fn write_key(out: &mut String, key: &Key, header: Header) {
     for line in &key.doc {
         comment(out, line);
     }
     let mut facts: Vec<String> = key.bounds.iter().cloned().collect();
-    let nothing = key.default.as_deref().is_none_or(|default| default == "[]");
-    match (key.default_note, key.required) {
-        (Some(note), _) => facts.push(format!("Default: {note}.")),
-        (None, true) => facts.push("Must be set.".to_owned()),
-        (None, false) if nothing => facts.push("Not set by default; an example:".to_owned()),
-        (None, false) => {}
+    if let Some(note) = key.default_note {
+        facts.push(format!("Default: {note}."));
+    } else if key.required {
+        facts.push("Must be set.".to_owned());
+    } else if key.default.as_deref().is_none_or(|default| default == "[]") {
+        facts.push("Not set by default; an example:".to_owned());
     }
     if !facts.is_empty() {
         comment(out, &facts.join(" "));
     }
     let value = key.example.or(key.default.as_deref()).unwrap_or("\"\"");
-    let mark = if live && key.required { "" } else { "#" };
+    let mark = if key.required && header != Header::ArrayInComment { "" } else { "#" };
     // Writing to a string cannot fail.
     let _ = writeln!(out, "{mark}{} = {value}", key.name);
 }
@@ -147,9 +150,12 @@ fn capitalized(line: &str) -> String {
 mod tests {
     use std::path::PathBuf;
 
-    use super::super::document::Document;
-    use super::super::{CloudConfig, EdgeConfig, Env};
     use super::*;
+    use crate::cloud::CloudConfig;
+    use crate::edge::EdgeConfig;
+    use crate::syntax::document::Document;
+    use crate::syntax::env::Env;
+    use crate::syntax::problem::ConfigErrors;
 
     fn compare(name: &str, generated: &str) {
         let path = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../config")).join(name);
@@ -160,7 +166,8 @@ mod tests {
         let file = std::fs::read_to_string(&path).unwrap_or_default();
         assert!(
             file == generated,
-            "config/{name} is not what src/config generates; rewrite it: TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config"
+            "config/{name} is not what src/config generates; rewrite it: TIDEGATE_REWRITE_CONFIG=1 cargo test --lib \
+             config"
         );
     }
 
@@ -180,7 +187,7 @@ mod tests {
     }
 
     /// Uncomments each setting in turn and checks that the file loads and that a default value changes nothing.
-    fn each_setting_loads(text: &str, load: impl Fn(&str) -> Result<Vec<String>, String>, default: &[String]) {
+    fn each_setting_loads(text: &str, load: impl Fn(&str) -> Result<Vec<String>, ConfigErrors>, default: &[String]) {
         let lines: Vec<&str> = text.lines().collect();
         let mut tried = 0;
         for (i, line) in lines.iter().enumerate() {
@@ -262,7 +269,7 @@ mod tests {
             .replace("#lane = \"telemetry\"", "#lane = \"rest\"");
         let load = |text: &str| {
             let read = EdgeConfig::read(&Document::new("edge.toml", text.to_owned()), &env);
-            read.map(|(config, _)| config.effective()).map_err(|e| e.to_string())
+            read.map(|(config, _)| config.effective())
         };
         each_setting_loads(&text, load, &load(&text).unwrap());
 
@@ -279,7 +286,7 @@ mod tests {
             .fold(format!("{text}\n[control]{after}"), |text, line| text.replacen(&format!("#{line}"), line, 1));
         let load = |text: &str| {
             let read = CloudConfig::read(&Document::new("cloud.toml", text.to_owned()), &env);
-            read.map(|(config, _)| config.effective()).map_err(|e| e.to_string())
+            read.map(|(config, _)| config.effective())
         };
         each_setting_loads(&text, load, &load(&text).unwrap());
     }

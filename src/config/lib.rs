@@ -1,63 +1,40 @@
 //! Tidegate's configuration: sections, defaults, units, and validation with file and line numbers.
 //!
-//! [`edge`] and [`cloud`] each define their keys in tables. The structs, the parser (`reader` and `value_types`), the
-//! environment variables and the files `config/*.toml` (`generate`) are all derived from these tables. Checks that
-//! involve several keys are in `edge_rules`, `device_rules`, `cloud_rules` and `rules`. `load` runs these steps.
+//! Each key is declared once, in a `section!`. The structs, the parser, the environment variables and the files
+//! `config/*.toml` are all derived from these declarations. A room imports only from the rooms before it:
+//!
+//! 1. `syntax` reads TOML and variables into typed values, and knows no key.
+//! 2. `shared` has the sections and rules that both files have.
+//! 3. [`edge`] and [`cloud`] have the keys and rules of one file each. They do not use each other.
+//! 4. `load` turns a file into a configuration. It knows both files, to report a key that is in the wrong one.
+//! 5. `documents` lays pushed documents over a gateway's local configuration, and compares the results.
+//! 6. [`mode`] tells the two files apart, and [`generate`] writes the reference files.
 
-mod changes;
 pub mod cloud;
-mod cloud_rules;
-mod confinement;
-mod device_rules;
-mod devices;
-pub mod diff;
-mod document;
+mod documents;
 pub mod edge;
-mod edge_rules;
-pub mod env;
-pub mod filter;
 pub mod generate;
-pub mod history;
-pub mod inference;
-pub mod joined;
-pub mod key_text;
-pub mod layers;
-mod link;
 mod load;
-mod local_config;
-pub mod log;
-pub mod modbus;
 pub mod mode;
-pub mod models;
-mod names;
-pub mod overlay;
-mod presets;
-pub mod problem;
-mod profile;
-mod proxy;
-mod reader;
-mod rules;
-pub mod secret;
-pub mod series;
-mod standby;
-mod state;
-mod suggest;
-mod table;
-pub mod trace;
-pub mod units;
-mod urls;
-mod value_types;
+mod shared;
+mod syntax;
 
-pub use changes::Changes;
-pub use cloud::CloudConfig;
-pub use document::CONFIG_DIR;
-pub use edge::EdgeConfig;
-pub use env::{Env, PASSPHRASE_VARIABLE};
-pub use local_config::LocalConfig;
+pub use cloud::{CloudConfig, history};
+pub use documents::changes::Changes;
+pub use documents::local_config::LocalConfig;
+pub use documents::{diff, layers, overlay};
+pub use edge::mapping::{filter, series};
+pub use edge::{EdgeConfig, inference, joined, modbus};
+pub use load::JoinedError;
 pub use mode::Mode;
-pub use names::{gateway_name, to_gateway_name};
-pub use problem::{ConfigErrors, Warning};
-pub use urls::local_url;
+pub use shared::log;
+pub use syntax::document::CONFIG_DIR;
+pub use syntax::env::{Env, EnvFileError, PASSPHRASE_VARIABLE};
+pub use syntax::names::{gateway_name, to_gateway_name};
+pub use syntax::problem::{ConfigErrors, Warning};
+pub use syntax::urls::local_url;
+pub use syntax::value_error::ValueError;
+pub use syntax::{key_text, problem, secret, units};
 
 #[cfg(test)]
 mod tests;

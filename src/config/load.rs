@@ -2,114 +2,141 @@
 
 use std::path::{Path, PathBuf};
 
-use super::cloud::{self, CloudConfig};
-use super::document::Document;
-use super::edge::{self, Bridge, EdgeConfig, Gateway, Inference, Lane, Mapping, Modbus};
-use super::env::{Env, with_cloud_prefix};
-use super::joined::{FILES, Joined, LocalNames};
-use super::overlay::{self, OverlaidConfig, PushedDocument};
-use super::problem::{ConfigErrors, SourceLocation, Warning};
-use super::reader::{ConfigReader, FileChecks, KeyPath, OtherMode};
-use super::table::Section;
-use super::{cloud_rules, edge_rules, presets, profile, proxy};
+use toml::de::DeTable;
+
+use crate::cloud::CloudConfig;
+use crate::edge::joined::FILES;
+use crate::edge::joined::{Joined, LocalNames};
+use crate::edge::{EdgeConfig, Gateway};
+use crate::syntax::document::Document;
+use crate::syntax::env::{Env, with_cloud_prefix};
+use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
+use crate::syntax::reader::{ConfigReader, Fallbacks, KeyPath, OtherMode};
+use crate::{cloud, edge};
+
+/// All that a gateway's local configuration is read from, except for the variables.
+#[derive(Clone)]
+pub(crate) struct EdgeSource {
+    pub(crate) document: Document,
+    membership: Option<Membership>,
+}
+
+/// The settings from joining a fleet, and the directory that has the files they refer to.
+#[derive(Clone)]
+struct Membership {
+    settings: Joined,
+    data_dir: PathBuf,
+}
+
+/// Why a gateway cannot use the settings that it got by joining.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinedError {
+    #[error("{}: {}", .0.key, .0.text)]
+    InvalidValue(Problem),
+    #[error(transparent)]
+    BrokenRule(#[from] ConfigErrors),
+}
+
+impl EdgeSource {
+    /// Creates a source without settings from joining.
+    pub(crate) fn new(document: Document) -> Self {
+        Self { document, membership: None }
+    }
+
+    /// Adds the settings in the data directory that the document and `env` name. Keeps the previous ones if none can
+    /// be read.
+    pub(crate) fn with_membership(mut self, env: &Env) -> Self {
+        if let Some(data_dir) = self.data_dir(env)
+            && let Some(settings) = Joined::read(&data_dir)
+        {
+            self.membership = Some(Membership { settings, data_dir });
+        }
+        self
+    }
+
+    pub(crate) fn joined(&self) -> Option<&Joined> {
+        self.membership.as_ref().map(|membership| &membership.settings)
+    }
+
+    /// Returns the values of the keys that joining fills.
+    pub(crate) fn fallbacks(&self) -> Fallbacks {
+        match &self.membership {
+            Some(Membership { settings, data_dir }) => settings.fallbacks(data_dir),
+            None => Fallbacks::default(),
+        }
+    }
+
+    /// Returns a reader for `root`, whose positions refer to this source's document.
+    pub(crate) fn reader<'d>(&'d self, root: &'d DeTable<'d>, env: &'d Env) -> ConfigReader<'d> {
+        ConfigReader::new(&self.document, root, env).with_fallbacks(self.fallbacks())
+    }
+
+    pub(crate) fn read(&self, env: &Env) -> Result<(EdgeConfig, Vec<Warning>), ConfigErrors> {
+        let root = self.document.parse().map_err(ConfigErrors::new)?;
+        let mut reader = self.reader(&root, env);
+        EdgeConfig::read_keys(&mut reader, self.joined()).validate(reader, env)
+    }
+
+    /// Returns `gateway.data_dir`, even if other keys are invalid.
+    pub(crate) fn data_dir(&self, env: &Env) -> Option<PathBuf> {
+        let root = self.document.parse().ok()?;
+        let gateway: Gateway = ConfigReader::new(&self.document, &root, env).section();
+        Some(gateway.data_dir)
+    }
+
+    /// Returns `gateway.id` if the file or a variable sets it, even if other keys are invalid.
+    fn configured_name(&self, env: &Env) -> Option<String> {
+        let root = self.document.parse().ok()?;
+        let mut reader = ConfigReader::new(&self.document, &root, env);
+        let gateway: Gateway = reader.section();
+        if reader.is_set(KeyPath::of::<Gateway>("id")) { Some(gateway.id) } else { None }
+    }
+
+    pub(crate) fn local_names(&self, env: &Env) -> LocalNames {
+        let host = env.gateway_name();
+        let is_host_common = host.as_deref().is_some_and(crate::syntax::names::is_common_host_name);
+        LocalNames { configured: self.configured_name(env), host, is_host_common }
+    }
+}
 
 impl EdgeConfig {
     /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
     pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        Self::read(&Document::load(path)?.read_joined(env), env)
+        EdgeSource::new(Document::load(path)?).with_membership(env).read(env)
     }
 
-    /// Loads `path` and overlays the pushed `document`. The result is validated like a local file, and the document may
-    /// not set local-only keys.
-    pub fn load_with(
-        path: Option<&Path>,
-        document: PushedDocument<'_>,
-        env: &Env,
-    ) -> Result<OverlaidConfig, ConfigErrors> {
-        overlay::read(Document::load(path)?.read_joined(env), document, env, FileChecks::Local)
+    /// Reads a configuration from memory, for a gateway that has not joined.
+    #[cfg(test)]
+    pub(crate) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
+        EdgeSource::new(document.clone()).read(env)
     }
 
-    pub(super) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        let root = document.parse().map_err(ConfigErrors::new)?;
-        let mut reader = ConfigReader::new(document, &root, env);
-        Self::read_keys(&mut reader).validate(reader, env)
-    }
-
-    /// Completes the result of [`Self::read_keys`], and checks the files and the rules that involve several keys.
-    pub(super) fn validate(
-        self,
+    /// Completes and checks the result of [`Self::read_keys`], and returns all problems that `reader` has collected.
+    pub(crate) fn validate(
+        mut self,
         mut reader: ConfigReader<'_>,
         env: &Env,
     ) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        let config = Self::apply_rules(self, &mut reader, env);
-        let variables = cloud::variables().into_iter().flat_map(|name| [with_cloud_prefix(&name), name]);
-        let other = OtherMode { file: "cloud.toml", sections: &cloud::SECTIONS, variables: variables.collect() };
-        reader.finish(config, &other)
-    }
-
-    fn apply_rules(mut config: Self, reader: &mut ConfigReader<'_>, env: &Env) -> Self {
-        edge_rules::default_gateway_name(&mut config.gateway, reader, env);
-        proxy::apply_variables(&mut config.uplink, reader, env);
-        profile::apply(&mut config.uplink, reader);
-        if let Some(joined) = &config.joined {
-            joined.add_keys_to(&mut config.downlink);
-        }
-        let first = reader.problem_count();
-        edge_rules::check(&config, reader);
-        if config.joined.as_ref().is_some_and(|joined| !joined.is_admitted) {
-            (config.uplink.pulsar, config.uplink.standby) = Default::default();
-        }
-        let tables = config.mappings.iter().enumerate();
-        let expanded = tables.flat_map(|(index, table)| presets::expand(table, index, reader)).collect();
-        config.mappings = presets::in_matching_order(expanded);
-        if !reader.checks_files() {
-            // A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
-            reader.downgrade_to_warnings(first, |reader, problem| match problem.key.split_once('.') {
-                Some((Lane::NAME | Bridge::NAME | Modbus::NAME | Inference::NAME, _)) => false,
-                Some((Mapping::NAME, "lane")) => !reader.has_section::<Lane>(),
-                Some((Mapping::NAME, _)) => false,
-                _ => true,
-            });
-        }
-        config
+        self.complete(&mut reader, env);
+        // In `tidegate standalone`, the cloud's variables have both forms.
+        let variables = cloud::variables().into_iter().flat_map(|name| [with_cloud_prefix(&name), name]).collect();
+        reader.finish(self, &OtherMode { file: "cloud.toml", sections: &cloud::SECTIONS, variables })
     }
 }
 
 impl Joined {
     /// Checks that a gateway can start with these settings.
-    pub fn check(&self) -> Result<(), String> {
-        let document = Document::new(FILES[0], String::new()).with_joined((self.clone(), PathBuf::from(".")));
-        let (_, warnings) = EdgeConfig::read(&document, &Env::empty()).map_err(|errors| errors.to_string())?;
-        let invalid = warnings.iter().find(|warning| warning.0.location == SourceLocation::Default);
-        invalid.map_or(Ok(()), |warning| Err(format!("{}: {}", warning.0.key, warning.0.text)))
-    }
-}
-
-impl Document {
-    /// Adds the settings in the data directory that this document and `env` name. Keeps the previous ones if none can
-    /// be read.
-    pub(super) fn read_joined(self, env: &Env) -> Self {
-        let Some((Gateway { data_dir, .. }, _)) = self.gateway(env) else { return self };
-        match Joined::read(&data_dir) {
-            Some(joined) => self.with_joined((joined, data_dir)),
-            None => self,
+    pub fn check(&self) -> Result<(), JoinedError> {
+        let source = EdgeSource {
+            document: Document::new(FILES[0], String::new()),
+            membership: Some(Membership { settings: self.clone(), data_dir: PathBuf::from(".") }),
+        };
+        let (_, warnings) = source.read(&Env::empty())?;
+        // The reader gives this location only to warnings about values from joining.
+        match warnings.into_iter().find(|Warning(problem)| problem.location == SourceLocation::Default) {
+            Some(Warning(problem)) => Err(JoinedError::InvalidValue(problem)),
+            None => Ok(()),
         }
-    }
-
-    pub(super) fn local_names(&self, env: &Env) -> LocalNames {
-        let host = env.gateway_name();
-        LocalNames {
-            configured: self.gateway(env).and_then(|(gateway, has_id)| has_id.then_some(gateway.id)),
-            is_host_common: host.as_deref().is_some_and(super::names::is_common_host_name),
-            host,
-        }
-    }
-
-    /// Returns `[gateway]`, and whether it sets `id`. Errors are left to the reading of the whole document.
-    pub(super) fn gateway(&self, env: &Env) -> Option<(Gateway, bool)> {
-        let root = self.parse().ok()?;
-        let mut reader = ConfigReader::new(self, &root, env);
-        Some((reader.section(), reader.is_set(KeyPath::of::<Gateway>("id"))))
     }
 }
 
@@ -119,13 +146,11 @@ impl CloudConfig {
         Self::read(&Document::load(path)?, env)
     }
 
-    pub(super) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
+    pub(crate) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let root = document.parse().map_err(ConfigErrors::new)?;
         let mut reader = ConfigReader::new(document, &root, env);
         let mut config = Self::read_keys(&mut reader);
-        cloud_rules::resolve_embedded(&mut config, &mut reader, env);
-        cloud_rules::check(&config, &mut reader);
-        super::history::add_copy(&mut config, &mut reader);
+        config.complete(&mut reader, env);
         let other = OtherMode { file: "edge.toml", sections: &edge::SECTIONS, variables: edge::variables() };
         reader.finish(config, &other)
     }

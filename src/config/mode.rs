@@ -1,14 +1,17 @@
 //! Detects from its sections whether a file configures `tidegate edge` or `tidegate cloud`.
 
+use std::cmp::Ordering;
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
-use super::document::Document;
-use super::env::Env;
-use super::problem::{ConfigErrors, Warning};
-use super::suggest::closest;
-use super::{CloudConfig, LocalConfig, cloud, edge};
+use crate::cloud::CloudConfig;
+use crate::documents::local_config::LocalConfig;
+use crate::syntax::document::Document;
+use crate::syntax::env::Env;
+use crate::syntax::problem::{ConfigErrors, Warning};
+use crate::syntax::suggest::closest;
+use crate::{cloud, edge};
 
 /// Whether a process runs as a gateway or in the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,12 +46,15 @@ pub fn load_as(path: Option<&Path>, mode: Mode, env: &Env) -> Result<(LoadedConf
 
 fn read(document: Document, mode: Mode, env: &Env) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
     match mode {
-        Mode::Edge => LocalConfig::of(document, env.clone()).map(|local| {
+        Mode::Edge => {
+            let local = LocalConfig::of(document, env.clone())?;
             let warnings = local.warnings().to_vec();
-            (LoadedConfig::Edge(Box::new(local)), warnings)
-        }),
-        Mode::Cloud => CloudConfig::read(&document, env)
-            .map(|(config, warnings)| (LoadedConfig::Cloud(Box::new(config)), warnings)),
+            Ok((LoadedConfig::Edge(Box::new(local)), warnings))
+        }
+        Mode::Cloud => {
+            let (config, warnings) = CloudConfig::read(&document, env)?;
+            Ok((LoadedConfig::Cloud(Box::new(config)), warnings))
+        }
     }
 }
 
@@ -61,40 +67,50 @@ fn detect(path: &Path, document: &Document) -> Result<Option<Mode>, ConfigErrors
 /// Detects whether a file configures a gateway or the cloud, from the sections and keys that only one of them has.
 /// Misspelled sections count too, so that their errors can be reported.
 fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
-    let only = |sections: &[&'static str], others: &[&str]| -> Vec<&'static str> {
-        sections.iter().copied().filter(|section| !others.contains(section)).collect()
-    };
-    let of_edge = only(&edge::SECTIONS, &cloud::SECTIONS);
-    let of_cloud = only(&cloud::SECTIONS, &edge::SECTIONS);
-    let (mut edge, mut cloud) = (0, 0);
-    for (key, value) in root {
-        let near = closest(key.get_ref(), edge::SECTIONS.into_iter().chain(cloud::SECTIONS));
-        edge += usize::from(near.is_some_and(|section| of_edge.contains(&section)));
-        cloud += usize::from(near.is_some_and(|section| of_cloud.contains(&section)));
-        if let (Some("lane"), DeValue::Array(lanes)) = (near, value.get_ref()) {
-            let has = |key: &str| {
-                let has =
-                    |lane: &DeValue<'_>| lane.as_table().is_some_and(|lane| lane.keys().any(|k| k.get_ref() == key));
-                lanes.iter().any(|lane| has(lane.get_ref()))
-            };
-            edge += usize::from(["types", "mqtt", "priority", "on_full", "max_bytes"].into_iter().any(has));
-            cloud += usize::from(has("partitions"));
+    let mut edge_signs = 0;
+    let mut cloud_signs = 0;
+    for (name, value) in root {
+        let Some(section) = closest(name.get_ref(), edge::SECTIONS.into_iter().chain(cloud::SECTIONS)) else {
+            continue;
+        };
+        if !cloud::SECTIONS.contains(&section) {
+            edge_signs += 1;
+        } else if !edge::SECTIONS.contains(&section) {
+            cloud_signs += 1;
+        } else if section == "lane" {
+            if any_table_has(value.get_ref(), &["types", "mqtt", "priority", "on_full", "max_bytes"]) {
+                edge_signs += 1;
+            }
+            if any_table_has(value.get_ref(), &["partitions"]) {
+                cloud_signs += 1;
+            }
         }
     }
-    match edge.cmp(&cloud) {
-        std::cmp::Ordering::Greater => Some(Mode::Edge),
-        std::cmp::Ordering::Less => Some(Mode::Cloud),
-        std::cmp::Ordering::Equal => None,
+    match edge_signs.cmp(&cloud_signs) {
+        Ordering::Greater => Some(Mode::Edge),
+        Ordering::Less => Some(Mode::Cloud),
+        Ordering::Equal => None,
     }
+}
+
+/// Returns whether `array` is an array in which a table has one of the `keys`.
+fn any_table_has(array: &DeValue<'_>, keys: &[&str]) -> bool {
+    let DeValue::Array(items) = array else { return false };
+    let mut tables = items.iter().filter_map(|item| item.get_ref().as_table());
+    tables.any(|table| keys.iter().any(|key| table.contains_key(*key)))
 }
 
 /// Guesses from a file's name whether it configures a gateway or the cloud. This is the fallback when the contents are
 /// ambiguous.
 fn by_name(name: &str) -> Option<Mode> {
-    match (name.contains("edge"), name.contains("cloud")) {
-        (true, false) => Some(Mode::Edge),
-        (false, true) => Some(Mode::Cloud),
-        _ => None,
+    let says_edge = name.contains("edge");
+    let says_cloud = name.contains("cloud");
+    if says_edge == says_cloud {
+        None
+    } else if says_edge {
+        Some(Mode::Edge)
+    } else {
+        Some(Mode::Cloud)
     }
 }
 

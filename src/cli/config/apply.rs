@@ -169,6 +169,7 @@ fn check_result(files: &BTreeMap<Place, LayerFile>, gateway: &Value) -> Result<(
         files.iter().filter(|(place, _)| is_in(gateway, place)).map(|(_, file)| &file.document).collect();
     let name = text(gateway, "gateway");
     let checked = merge(&documents, &name, &labels_of(gateway))
+        .map_err(|e| e.to_string())
         .and_then(|text| check_alone(PushedDocument { name: "merged layers", text: &text }).map_err(|e| e.to_string()));
     checked
         .map(drop)

@@ -73,7 +73,7 @@ pub(super) fn validate(
 ) -> Result<OverlaidConfig, CliError> {
     let document = PushedDocument { name, text };
     let overlaid = match local_file {
-        Some(path) => EdgeConfig::load_with(Some(path), document, env),
+        Some(path) => OverlaidConfig::load(path, document, env),
         None => check_alone(document),
     };
     overlaid.map_err(|errors| invalid_document(name, &errors))

@@ -43,7 +43,7 @@ impl Target {
         {
             read_failure = Some(ReadFailure::Config(path.to_owned()));
         } else if let Some(Err(what)) = file.as_deref().map(|file| env.add_service_of(file)) {
-            read_failure = Some(ReadFailure::ServiceEnv(what));
+            read_failure = Some(ReadFailure::ServiceEnv(what.to_string()));
         }
         if let Some(file) = &file {
             env = standalone_files::env_for(file, env);

@@ -60,7 +60,7 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
 
 fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silence, Problem> {
     let invalid = |why: &str| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why);
-    let time_ms = parse_duration(&request.duration).map_err(|why| invalid(&why))?.as_millis();
+    let time_ms = parse_duration(&request.duration).map_err(|error| invalid(&error.to_string()))?.as_millis();
     let [gateway, device] =
         [&request.gateway, &request.device].map(|pattern| pattern.clone().unwrap_or_else(|| "*".into()));
     if !(1..=SILENCE_MS_MAX).contains(&time_ms) {

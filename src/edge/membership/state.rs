@@ -285,7 +285,7 @@ impl State {
             let fleet = Fleet { bundle, fallbacks };
             Joined { gateway: self.identity.gateway.clone(), ..fleet.settings() }
                 .check()
-                .map_err(BundleError::Unusable)?;
+                .map_err(|error| BundleError::Unusable(error.to_string()))?;
             self.fleet = Some(fleet);
         }
         rejection.map_or(Ok(()), |why| Err(why.into()))

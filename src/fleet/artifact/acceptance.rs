@@ -81,6 +81,7 @@ impl DesiredState {
         let parse = |document: &Document| LayerDocument::parse("document", &document.text).map_err(|e| e.to_string());
         let parsed = self.documents.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         layers::merge(&parsed.iter().collect::<Vec<_>>(), &self.assignment.gateway, &self.assignment.labels)
+            .map_err(|e| e.to_string())
     }
 }
 
@@ -158,7 +159,7 @@ fn check_newer(number: AssignmentNumber, digest: Sha256Digest, accepted: LastAcc
 }
 
 /// Verifies a document's signature, version and expiry. Its settings are validated later by
-/// [`tidegate_config::EdgeConfig::load_with`].
+/// [`tidegate_config::LocalConfig::with`].
 pub fn verify_document(envelope: Envelope, trust: &TrustStore, now: Option<Timestamp>) -> Result<Document, Rejection> {
     let verified = trust.verify(envelope, PayloadKind::Config)?;
     let unreadable = |why: String| Rejection::Document { why };

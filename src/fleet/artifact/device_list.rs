@@ -31,8 +31,10 @@ impl TryFrom<String> for ListOwner {
 
     fn try_from(text: String) -> Result<Self, String> {
         match text.split_once(':') {
-            Some(("group", name)) => tidegate_config::gateway_name(name).map(Self::Group),
-            Some(("gateway", name)) => tidegate_config::gateway_name(name).map(Self::Gateway),
+            Some(("group", name)) => tidegate_config::gateway_name(name).map(Self::Group).map_err(|e| e.to_string()),
+            Some(("gateway", name)) => {
+                tidegate_config::gateway_name(name).map(Self::Gateway).map_err(|e| e.to_string())
+            }
             _ => Err("a device list belongs to group:NAME or gateway:NAME".to_owned()),
         }
     }

@@ -31,9 +31,9 @@ const PKCS8_HEAD: [u8; 16] =
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error("{0}")]
-    Public(String),
+    Public(tidegate_config::ValueError),
     #[error("{0}")]
-    Id(String),
+    Id(tidegate_config::ValueError),
     #[error(
         "the file does not contain an Ed25519 secret key (PKCS#8, \"-----BEGIN PRIVATE KEY-----\"); create one with \
          \"tidegate keys signing\""

@@ -179,7 +179,7 @@ impl Control {
             self.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
             return Ok(gateway_change(name, Vec::new()));
         };
-        let new_name = GatewayName::from(gateway_name(new_name).map_err(RequestError::Invalid)?);
+        let new_name = GatewayName::from(gateway_name(new_name).map_err(|e| RequestError::Invalid(e.to_string()))?);
         let is_only = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
         let hardware = request.machine.clone().filter(|hardware| !is_only(hardware));
         let keeps_key = hardware.as_ref().map(|_| {
@@ -217,7 +217,7 @@ impl Control {
     ) -> Result<GatewayChange, RequestError> {
         self.catch_up_with_keys().await?;
         if let Some(other) = &request.with {
-            let other = GatewayName::from(gateway_name(other).map_err(RequestError::Invalid)?);
+            let other = GatewayName::from(gateway_name(other).map_err(|e| RequestError::Invalid(e.to_string()))?);
             return match self.move_token(&other, &self.registered(&other)?.1, None, gateway)? {
                 Some(spec) => {
                     self.renumber_above(gateway, &other, by).await?;

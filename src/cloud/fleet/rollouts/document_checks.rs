@@ -139,7 +139,7 @@ fn check_stack(
         return Err(format!("its layers have {bytes} bytes together, the limit is {DOCUMENT_BYTES_MAX}"));
     }
     let documents: Vec<_> = layers.iter().map(|(_, document)| document).collect();
-    check_result(&merge(&documents, gateway.as_str(), &stack.labels)?, policy)
+    check_result(&merge(&documents, gateway.as_str(), &stack.labels).map_err(|error| error.to_string())?, policy)
 }
 
 /// Checks a complete document against the gateway's validation rules and the policy.

@@ -30,7 +30,7 @@ impl ControlState {
             // Right after a start, the document may not have been read yet.
             let Some(known) = self.documents.get(artifact(*document)) else { return Ok(stack) };
             let about = |why| format!("the {layer} layer, version {}, {why}", known.version);
-            known.scope.check(gateway_name.as_str(), &layers, labels).map_err(about)?;
+            known.scope.check(gateway_name.as_str(), &layers, labels).map_err(|error| about(error.to_string()))?;
             let is_used = |(name, _): &(&String, &String)| known.scope.variables.contains_key(*name);
             used.extend(labels.iter().filter(is_used).map(|(name, value)| (name.clone(), value.clone())));
         }

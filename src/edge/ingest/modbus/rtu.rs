@@ -22,7 +22,7 @@ use super::error::{ReadError, ReadResult, is_reply};
 use super::frame::{Request, rtu_senders};
 use super::surplus::SurplusWatch;
 use super::tcp::{Network as _, Sockets};
-use tidegate_config::modbus::{Endpoint, Modbus, Parity};
+use tidegate_config::modbus::{Endpoint, Modbus, Parity, SerialSettings};
 
 /// Maximum number of pauses in which a line may still carry bytes before a request fails.
 const NOISY_PAUSES_MAX: usize = 4;
@@ -54,7 +54,7 @@ pub struct RtuLine {
 /// A serial port or a socket.
 struct Port {
     file: File,
-    settings: (u32, Parity, u8),
+    settings: SerialSettings,
     opened_at: Instant,
 }
 

@@ -1,0 +1,158 @@
+//! The keys of `cloud.toml` and the rules between them.
+
+mod broker;
+pub mod history;
+mod rules;
+mod sections;
+pub(crate) mod sinks;
+
+pub use self::broker::{Broker, Cluster, Pulsar};
+use self::history::{AlertRule, History, Receiver};
+pub use self::sections::{Control, Http, Join, Lane, Models, Trace};
+pub use self::sinks::{ClickHouseSink, FilesSink, PostgresSink, Sink};
+use crate::shared::log::Log;
+use crate::shared::tls::Tls;
+use crate::syntax::env::Env;
+use crate::syntax::reader::ConfigReader;
+use crate::syntax::table::{Section, changes, variables_of};
+use crate::syntax::urls::EMBEDDED;
+
+pub(crate) const SECTIONS: [&str; 15] = [
+    "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "alert", "notify", "control", "join",
+    "models", "trace", "log",
+];
+
+/// The complete configuration of a cloud process (`cloud.toml`).
+#[derive(Clone, Debug)]
+pub struct CloudConfig {
+    pub pulsar: Pulsar,
+    /// Whether `pulsar.service` was `"embedded"`. The URLs in `pulsar` are then those of `broker.listen`.
+    pub is_embedded: bool,
+    pub broker: Broker,
+    /// The addresses of all clusters that replicate the topics. Empty if there is only one cluster.
+    pub clusters: Vec<Cluster>,
+    pub http: Http,
+    /// TLS settings of the operator API. If a certificate is set, the API serves only HTTPS.
+    pub tls: Tls,
+    pub lanes: Vec<Lane>,
+    pub sinks: Vec<Sink>,
+    pub history: History,
+    /// The `[[alert]]` tables. See [`CloudConfig::alert_rules`].
+    pub alerts: Vec<AlertRule>,
+    pub receivers: Vec<Receiver>,
+    pub control: Control,
+    pub join: Join,
+    pub models: Models,
+    pub trace: Trace,
+    pub log: Log,
+}
+
+impl Default for CloudConfig {
+    fn default() -> Self {
+        Self {
+            pulsar: Pulsar::default(),
+            is_embedded: false,
+            broker: Broker::default(),
+            clusters: Vec::new(),
+            http: Http::default(),
+            tls: Tls::default(),
+            lanes: vec![Lane::default()],
+            sinks: vec![Sink::Files(FilesSink::default())],
+            history: History::default(),
+            alerts: Vec::new(),
+            receivers: Vec::new(),
+            control: Control::default(),
+            join: Join::default(),
+            models: Models::default(),
+            trace: Trace::default(),
+            log: Log::default(),
+        }
+    }
+}
+
+impl CloudConfig {
+    /// Parses each key on its own. Opens no file.
+    pub(crate) fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
+        let default = Self::default();
+        Self {
+            pulsar: reader.section(),
+            is_embedded: false,
+            broker: reader.section(),
+            clusters: reader.tables(),
+            http: reader.section(),
+            tls: reader.section(),
+            lanes: or_default(reader.tables(), default.lanes),
+            sinks: or_default(reader.tables_with(FilesSink::NAME, sinks::read), default.sinks),
+            history: reader.section(),
+            alerts: reader.tables(),
+            receivers: reader.tables(),
+            control: reader.section(),
+            join: reader.section(),
+            models: reader.section(),
+            trace: reader.section(),
+            log: reader.section(),
+        }
+    }
+
+    /// Fills in what the result of [`Self::read_keys`] implies, and checks the files and the rules between keys.
+    pub(crate) fn complete(&mut self, reader: &mut ConfigReader<'_>, env: &Env) {
+        broker::resolve_embedded(self, reader, env);
+        rules::check(self, reader);
+        history::add_copy(self, reader);
+    }
+
+    /// Returns the name of the Pulsar subscription for `sink`. Each sink has its own, with an independent position and
+    /// backlog.
+    pub fn subscription(&self, sink: &Sink) -> String {
+        match sink.name() {
+            sinks::FILES => self.pulsar.subscription.clone(),
+            name => format!("{}-{name}", self.pulsar.subscription),
+        }
+    }
+
+    /// Returns one line for each setting that differs from its default. Secrets are hidden.
+    pub fn effective(&self) -> Vec<String> {
+        let default = Self::default();
+        let embedded = Pulsar { service: EMBEDDED.into(), admin: default.pulsar.admin.clone(), ..self.pulsar.clone() };
+        let mut lines = changes(if self.is_embedded { &embedded } else { &self.pulsar }, &default.pulsar);
+        lines.extend(changes(&self.broker, &default.broker));
+        lines.extend(self.clusters.iter().map(Cluster::describe));
+        lines.extend(changes(&self.http, &default.http));
+        lines.extend(changes(&self.tls, &default.tls));
+        lines.extend(self.lanes.iter().map(|lane| format!("lane {}: {} partitions", lane.name, lane.partitions)));
+        lines.extend(self.sinks.iter().flat_map(Sink::describe));
+        lines.extend(changes(&self.history, &default.history));
+        for rule in &self.alerts {
+            let condition = if rule.enabled { rule.describe() } else { "off".to_owned() };
+            lines.push(format!("alert {}: {condition}", rule.name));
+        }
+        lines.extend(self.receivers.iter().map(|receiver| format!("notify {}", receiver.name)));
+        lines.extend(changes(&self.control, &default.control));
+        lines.extend(changes(&self.join, &default.join));
+        lines.extend(changes(&self.models, &default.models));
+        lines.extend(changes(&self.trace, &default.trace));
+        lines.extend(changes(&self.log, &default.log));
+        lines
+    }
+}
+
+fn or_default<T>(tables: Vec<T>, default: Vec<T>) -> Vec<T> {
+    if tables.is_empty() { default } else { tables }
+}
+
+/// Returns the names of all environment variables that override keys of `cloud.toml`.
+pub(crate) fn variables() -> Vec<String> {
+    [
+        variables_of::<Pulsar>(),
+        variables_of::<Broker>(),
+        variables_of::<Http>(),
+        variables_of::<Tls>(),
+        variables_of::<History>(),
+        variables_of::<Control>(),
+        variables_of::<Join>(),
+        variables_of::<Models>(),
+        variables_of::<Trace>(),
+        variables_of::<Log>(),
+    ]
+    .concat()
+}

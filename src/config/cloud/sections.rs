@@ -1,0 +1,134 @@
+//! The smaller sections of `cloud.toml`. `rules` has the rules between their keys.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::syntax::names::{HOST_NAME, LANE_NAME};
+use crate::syntax::table::{key, section};
+use crate::syntax::units::{DAY, GIB, SECOND};
+use crate::syntax::urls::{COLLECTOR_URL, SourceUrl};
+use crate::syntax::value_types::{Address, Count, FilePath, Flag, List, Optional, Size, Text, Time, TokenFile};
+
+section! {
+    /// `[http]`: the operator API and web console. If `[tls]` has a certificate, only HTTPS is served.
+    "http" => Http {
+        /// Address and port on which the operator API listens.
+        listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 8900)), key(Address);
+        /// Maximum number of concurrent subscribers to the live event stream. A low open file limit reduces it.
+        max_listeners: usize = 100_000, key(Count(1, 1_000_000));
+        /// Whether events, gateways, metrics and the audit can be read without a token. `true` allows it to anyone who
+        /// can reach the port, so use it only on a closed network. `false` allows it to nobody. If not set, only
+        /// programs on this machine need no token. See docs/reference/operators.md.
+        anonymous_view: Option<bool> = None, key(Optional(Flag)).example("false");
+        /// DNS names under which browsers may use this server over plain HTTP without a credential. IP addresses, names
+        /// without a dot and names in .local or .internal need no entry. Once a name is listed, programs without a
+        /// credential must also use a listed name to read anything but health and metrics. See
+        /// docs/reference/security.md.
+        allowed_hosts: Vec<String> = Vec::new(), key(List(HOST_NAME, 64)).example("[\"cloud.plant.example\"]");
+        /// Maximum number of API requests per second from one client address. 0 means no limit.
+        max_requests: u32 = 1000, key(Count(0, 1_000_000));
+    }
+}
+
+section! {
+    /// `[[lane]]`: a lane whose events this process consumes. List the same lanes as on the gateways.
+    "lane" => Lane {
+        /// Name of the lane, as configured on the gateways.
+        name: String = "telemetry".into(), key(LANE_NAME).required();
+        /// Number of partitions of the lane's Pulsar topic. It can be increased later, but never decreased.
+        partitions: u32 = 4, key(Count(1, 1024));
+    }
+}
+
+section! {
+    /// `[control]`: settings for pushing configuration to gateways. Only a process that has `controller_key` sends
+    /// configuration. The others still show the state of the fleet and accept operator requests.
+    "control" => Control {
+        /// File with the private key used to sign configuration and model updates for gateways. Create it with
+        /// `tidegate keys signing FILE`. The trust bundle lists its public key, and all other signing keys.
+        controller_key: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/controller.key\"");
+        /// File with a Rego policy that can reject a configuration document even if its signature is valid. See
+        /// config/policy.rego for an example.
+        policy: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/policy.rego\"");
+        /// File that lists the operators who may make changes. It is reread for every request. Each line is either
+        /// `name = "SHA-256 of the token"` or `name = { role = "operator", token = "…" }`; see
+        /// docs/reference/operators.md.
+        /// If not set, changes require the token in the file `local.token` in `models.dir`, which root and the service
+        /// user can read. The `tidegate` CLI on this machine uses it automatically, and the operator's name is recorded
+        /// as unverified.
+        operators_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/operators.toml\"");
+        /// How long a gateway counts as online after its last status report. This is extended to twice the gateway's
+        /// announced report interval if that is longer.
+        present_for: Duration = Duration::from_secs(180), key(Time(Duration::from_secs(1), DAY));
+        /// How long a rollout waits for an offline gateway before continuing without it, measured from the gateway's
+        /// last report. This applies to a gateway that was already offline when its wave started, and it rejoins the
+        /// rollout when it is back. A gateway that goes offline after receiving the change is always waited for,
+        /// because the change may be the cause.
+        absent_after: Duration = Duration::from_secs(900), key(Time(Duration::from_secs(1), 30 * DAY));
+    }
+}
+
+section! {
+    /// `[join]`: lets gateways join with a token, and renews their credentials. `tidegate init` writes this section.
+    /// See docs/reference/joining.md.
+    "join" => Join {
+        /// File with the trust bundle, which tells gateways the fleet's addresses, CAs and signing keys. It is signed
+        /// by a root key, and reread when it changes. If not set, no gateway can join.
+        bundle_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/bundle.json\"");
+        /// File with at least 32 random bytes, the same for all cloud processes. With it, a cloud that was restored
+        /// from a backup recognizes the gateways that joined later. A new one replaces all tag secrets. Required with
+        /// `bundle_file`.
+        secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/join.secret\"");
+        /// Whether only joined gateways may deliver events. Everything else is then dead-lettered,
+        /// including the events of gateways on their own and of your own producers.
+        required: bool = false, key(Flag);
+        /// File with the key that signs the gateways' tokens for a Pulsar cluster: the broker's `tokenSecretKey`, or
+        /// the PEM private key for its `tokenPublicKey`. Whoever can read it can also create superuser tokens; use
+        /// `token_command` to keep it elsewhere. The embedded broker uses `broker.secret_file`.
+        token_key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/pulsar.key\"");
+        /// Program and arguments that print a token for Pulsar, instead of `token_key_file`. The role and the lifetime
+        /// in seconds are appended as arguments. The program needs an absolute path and runs without a shell.
+        token_command: Vec<String> = Vec::new(), key(List(Text(4096), 64)).example("[\"/usr/local/bin/pulsar-token\"]");
+        /// How long a gateway's token for the broker is valid. A gateway renews it after a third of this time, so
+        /// delivery to Pulsar continues for at least two thirds of it without a cloud process.
+        token_lifetime: Duration = 30 * DAY, key(Time(3 * SECOND, 365 * DAY));
+    }
+}
+
+section! {
+    /// `[models]`: publishing machine learning models to gateways.
+    "models" => Models {
+        /// Directory that holds models while they are uploaded and verified. These temporary files are unnamed and
+        /// disappear when the process exits. Allow space for `uploads_max` plus four models of `max_bytes` each. If
+        /// `control.operators_file` is not set, the file `local.token` is stored here too. So is a snapshot of the
+        /// gateways' reports, which speeds up a start and may be deleted.
+        dir: PathBuf = "./tidegate-models".into(), key(FilePath);
+        /// Maximum size of a model file. Larger models are rejected.
+        max_bytes: u64 = GIB, key(Size(1, GIB));
+        /// Allowed URL prefixes for downloading model files, each ending with a slash. If the list is empty, downloads
+        /// are disabled and every update must contain the model file.
+        sources: Vec<String> = Vec::new(),
+            key(List(SourceUrl, 64)).example("[\"https://models.example/anomaly/\", \"file:///srv/models/\"]");
+        /// PEM file with the CA certificates used to verify the servers in `sources`. If not set, the system's CAs are
+        /// trusted.
+        ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
+        /// Maximum number of concurrent model uploads over HTTP. Further uploads are told to retry later.
+        uploads_max: u32 = 4, key(Count(1, 64));
+    }
+}
+
+section! {
+    /// `[trace]`: export of OpenTelemetry spans, available in builds with the "otlp" feature. This process adds a span
+    /// when it stores a traced event. Events keep their W3C Trace Context even without this section. See
+    /// docs/reference/observability.md.
+    "trace" => Trace {
+        /// URL of an OpenTelemetry collector that accepts OTLP over HTTP. If not set, no spans are exported.
+        otlp: Option<String> = None, key(Optional(COLLECTOR_URL)).example("\"http://127.0.0.1:4318\"");
+        /// File that contains a bearer token for the collector, or a complete `Authorization` value such as `Basic …`.
+        /// It is reread for every request.
+        token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/collector-token\"");
+        /// PEM file with the CA certificates used to verify the collector. If not set, the system's CAs are trusted.
+        ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
+    }
+}

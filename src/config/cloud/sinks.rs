@@ -1,0 +1,263 @@
+//! The `[[sink]]` tables: files, PostgreSQL and ClickHouse, and their rules.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::shared::rules::{check_readable, check_unique_names};
+use crate::syntax::names::{ACCESS_KEY, LANE_NAME, REGION, TABLE_NAME};
+use crate::syntax::reader::{ConfigReader, KeyPath, TableReader};
+use crate::syntax::table::{Key, Section, changes, key, section};
+use crate::syntax::units::{DAY, MIB, SECOND, TIB};
+use crate::syntax::urls::{BucketUrl, CLICKHOUSE_URL, PostgresUrl};
+use crate::syntax::value_types::{Count, FilePath, Flag, OneOf, Optional, Size, Time};
+
+/// Maximum size of an object that S3 accepts in a single PutObject request.
+const OBJECT_BYTES_MAX: u64 = 5 << 30;
+
+/// A `[[sink]]` table: a destination where events are stored permanently.
+#[derive(Clone, Debug)]
+pub enum Sink {
+    /// `kind = "files"`: compressed NDJSON files.
+    Files(FilesSink),
+    /// `kind = "postgres"`: a PostgreSQL table.
+    Postgres(PostgresSink),
+    /// `kind = "clickhouse"`: a ClickHouse table.
+    ClickHouse(ClickHouseSink),
+}
+
+impl Sink {
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Files(sink) => &sink.name,
+            Self::Postgres(sink) => &sink.name,
+            Self::ClickHouse(sink) => &sink.name,
+        }
+    }
+
+    /// Returns the sink's lines for `tidegate doctor config`: where it stores events, and then its other settings that
+    /// differ from their defaults.
+    pub(super) fn describe(&self) -> Vec<String> {
+        let name = self.name().to_owned();
+        let (place, settings) = match self {
+            Self::Files(sink) => {
+                let defaults = FilesSink { name, dir: sink.dir.clone(), ..FilesSink::default() };
+                (sink.dir.display().to_string(), changes(sink, &defaults))
+            }
+            Self::Postgres(sink @ PostgresSink { url, table, .. }) => {
+                let defaults = PostgresSink { name, url: url.clone(), table: table.clone(), ..PostgresSink::default() };
+                (format!("table {table} at {url}"), changes(sink, &defaults))
+            }
+            Self::ClickHouse(sink @ ClickHouseSink { url, table, .. }) => {
+                let defaults =
+                    ClickHouseSink { name, url: url.clone(), table: table.clone(), ..ClickHouseSink::default() };
+                (format!("table {table} at {url}"), changes(sink, &defaults))
+            }
+        };
+        let mut lines = vec![format!("sink {}: {place}", self.name())];
+        lines.extend(settings);
+        lines
+    }
+
+    /// Returns whether both sinks write to the same directory or table.
+    fn shares_place_with(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Files(a), Self::Files(b)) => a.dir == b.dir,
+            (Self::Postgres(a), Self::Postgres(b)) => a.url == b.url && a.table == b.table,
+            (Self::ClickHouse(a), Self::ClickHouse(b)) => {
+                a.url == b.url && a.database == b.database && a.table == b.table
+            }
+            _ => false,
+        }
+    }
+}
+
+section! {
+    /// `[[sink]]`: a destination where events are stored permanently. You can configure several sinks. Each one
+    /// receives every event, and a slow sink does not delay the others.
+    "sink" => FilesSink {
+        /// Unique name of the sink. A renamed sink gets a new subscription and starts over with the events that Pulsar
+        /// still retains.
+        name: String = FILES.into(), key(LANE_NAME);
+        /// Directory for the event files. Each lane gets its own subdirectory.
+        dir: PathBuf = "./tidegate-events".into(), key(FilePath);
+        /// Age at which completed files are deleted. If neither this nor `max_bytes` is set, nothing is ever deleted.
+        keep_for: Option<Duration> = None, key(Optional(Time(SECOND, 7300 * DAY))).example("\"365d\"");
+        /// Maximum size of the files of all lanes. Beyond it, the oldest are deleted.
+        max_bytes: Option<u64> = None, key(Optional(Size(MIB, 1024 * TIB))).example("\"20GiB\"");
+        /// Compressed size at which a file is closed and a new one is started.
+        rotate_bytes: u64 = 128 * MIB, key(Size(64 << 10, TIB));
+        /// Age at which a file is closed and a new one is started, even if it is smaller than `rotate_bytes`.
+        rotate_after: Duration = Duration::from_secs(3600), key(Time(SECOND, 30 * DAY));
+        /// Maximum time from receiving an event until it is synced to disk and acknowledged to Pulsar.
+        commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));
+        /// Zstandard compression level. Higher levels produce smaller files and use more CPU.
+        level: i32 = 3, key(Count(1, 19));
+        /// URL of an S3 or S3-compatible bucket, made of the server, the bucket name and an optional key prefix.
+        /// Completed files are uploaded there and then deleted locally. See docs/reference/sinks.md.
+        bucket: Option<String> = None,
+            key(Optional(BucketUrl)).example("\"https://s3.eu-central-1.amazonaws.com/plant-events/tidegate\"");
+        /// Whether several cloud processes share this sink through its `bucket`, which then also holds the checkpoint.
+        /// Each commit becomes one object, after `rotate_after` or at most 30 s. The server must support conditional
+        /// writes. See docs/reference/sinks.md.
+        shared: bool = false, key(Flag);
+        /// AWS region of the bucket. Most S3-compatible servers accept any value.
+        region: String = "us-east-1".into(), key(REGION);
+        /// Access key ID for the bucket. If not set, the environment variable AWS_ACCESS_KEY_ID is used.
+        access_key: Option<String> = None, key(Optional(ACCESS_KEY)).example("\"AKIAIOSFODNN7EXAMPLE\"");
+        /// File that contains the secret access key. If not set, the environment variable AWS_SECRET_ACCESS_KEY is
+        /// used.
+        secret_key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/s3\"");
+        /// PEM file with the CA certificates used to verify the S3 server. If not set, the system's CAs are trusted.
+        ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
+    }
+}
+
+section! {
+    /// `[[sink]]`: stores events in a PostgreSQL table, which is created on the first start. See
+    /// docs/reference/sinks.md.
+    "sink" => PostgresSink {
+        /// Unique name of the sink. A renamed sink starts over with the events that Pulsar still retains.
+        name: String = "postgres".into(), key(LANE_NAME);
+        /// Connection URL of the database, without a password. For a remote host, TLS with certificate verification is
+        /// the default. Append `?sslmode=disable` to turn TLS off, or `?sslmode=require` to turn it on, also with
+        /// verification.
+        url: String = String::new(), key(PostgresUrl).required().example("\"postgres://tidegate@127.0.0.1/tidegate\"");
+        /// File that contains the database password, reread for every connection. If not set, the environment variable
+        /// PGPASSWORD is used.
+        password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/postgres\"");
+        /// PEM file with the CA certificates used to verify the database server. If not set, the system's CAs are
+        /// trusted.
+        ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
+        /// Name of the events table. Events that the database rejects go to `<table>_rejected`, and `<table>_streams`
+        /// records what has arrived from each gateway.
+        table: String = "events".into(), key(TABLE_NAME);
+        /// Age at which rows are deleted, counted from the later of their `time` and `received_at`. If not set, nothing
+        /// is ever deleted.
+        keep_for: Option<Duration> = None, key(Optional(Time(SECOND, 7300 * DAY))).example("\"365d\"");
+        /// Number of buffered rows that triggers a write. Batches grow larger while the previous write is still
+        /// running.
+        batch: u32 = 5000, key(Count(1, 50_000));
+        /// Maximum time from receiving an event until it is written and acknowledged to Pulsar. It can take longer
+        /// while the previous write is still running.
+        commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));
+    }
+}
+
+section! {
+    /// `[[sink]]`: stores events in a ClickHouse table, using ClickHouse's HTTP interface.
+    "sink" => ClickHouseSink {
+        /// Unique name of the sink. A renamed sink starts over with the events that Pulsar still retains.
+        name: String = "clickhouse".into(), key(LANE_NAME);
+        /// URL of the ClickHouse server's HTTP interface, `http://` or `https://`.
+        url: String = String::new(), key(CLICKHOUSE_URL).required().example("\"http://127.0.0.1:8123\"");
+        /// Name of the ClickHouse database, which must already exist.
+        database: String = "default".into(), key(TABLE_NAME);
+        /// User name for logging in to ClickHouse.
+        user: String = "default".into(), key(TABLE_NAME);
+        /// File that contains the ClickHouse password, reread for every connection.
+        password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/clickhouse\"");
+        /// PEM file with the CA certificates used to verify the ClickHouse server. If not set, the system's CAs are
+        /// trusted.
+        ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
+        /// Name of the events table. Events that ClickHouse rejects go to `<table>_rejected`, and `<table>_streams`
+        /// records what has arrived from each gateway.
+        table: String = "events".into(), key(TABLE_NAME);
+        /// Number of buffered rows that triggers an insert. ClickHouse performs best with few, large inserts.
+        batch: u32 = 100_000, key(Count(1, 1_000_000));
+        /// Maximum time from receiving an event until it is inserted and acknowledged to Pulsar.
+        commit_after: Duration = Duration::from_secs(2), key(Time(Duration::from_millis(1), 60 * SECOND));
+    }
+}
+
+/// Default name of the file sink.
+///
+/// This sink's name is not appended to the Pulsar subscription name.
+pub(super) const FILES: &str = "files";
+
+const SINK_KINDS: OneOf<SinkKind> =
+    OneOf(&[(FILES, SinkKind::Files), ("postgres", SinkKind::Postgres), ("clickhouse", SinkKind::ClickHouse)]);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SinkKind {
+    Files,
+    Postgres,
+    ClickHouse,
+}
+
+/// Reads one `[[sink]]` table. Returns `None`, without checking the other keys, if `kind` is missing or invalid.
+pub(super) fn read(fields: &mut TableReader<'_, '_>) -> Option<Sink> {
+    Some(match fields.take("kind", &key(SINK_KINDS).required())? {
+        SinkKind::Files => Sink::Files(FilesSink::read(fields)),
+        SinkKind::Postgres => Sink::Postgres(PostgresSink::read(fields)),
+        SinkKind::ClickHouse => Sink::ClickHouse(ClickHouseSink::read(fields)),
+    })
+}
+
+/// Returns the documentation of the file sink's keys, used to generate the sample `cloud.toml`.
+pub(crate) fn files_keys() -> Vec<Key> {
+    sink_keys::<FilesSink>(
+        SinkKind::Files,
+        vec![" Type of the sink. \"files\" writes events to compressed NDJSON files."],
+    )
+}
+
+pub(crate) fn postgres_keys() -> Vec<Key> {
+    sink_keys::<PostgresSink>(SinkKind::Postgres, vec![" Type of the sink."])
+}
+
+pub(crate) fn clickhouse_keys() -> Vec<Key> {
+    sink_keys::<ClickHouseSink>(SinkKind::ClickHouse, vec![" Type of the sink."])
+}
+
+fn sink_keys<S: Section>(kind: SinkKind, doc: Vec<&'static str>) -> Vec<Key> {
+    let kind = Key::new("kind", doc, &key(SINK_KINDS).required(), Some(&kind));
+    std::iter::once(kind).chain(S::keys()).collect()
+}
+
+/// Checks each sink, and that no two sinks share a directory or table, where they would overwrite each other's data.
+pub(super) fn check(sinks: &[Sink], reader: &mut ConfigReader<'_>) {
+    if reader.has_error_in::<FilesSink>() {
+        return;
+    }
+    for (index, sink) in sinks.iter().enumerate() {
+        let key = |name| KeyPath::in_table::<FilesSink>(index, name);
+        let is_place_taken = sinks[..index].iter().any(|earlier| earlier.shares_place_with(sink));
+        match sink {
+            Sink::Files(files) => {
+                if is_place_taken {
+                    let text =
+                        format!("{} is the directory of an earlier [[sink]]; choose another", files.dir.display());
+                    reader.error(key("dir"), text);
+                }
+                check_bucket(files, index, reader);
+            }
+            Sink::Postgres(PostgresSink { table, password_file, ca_file, .. })
+            | Sink::ClickHouse(ClickHouseSink { table, password_file, ca_file, .. }) => {
+                if is_place_taken {
+                    reader.error(key("table"), format!("{table} is the table of an earlier [[sink]]; choose another"));
+                }
+                check_readable(key("password_file"), password_file.as_deref(), reader);
+                check_readable(key("ca_file"), ca_file.as_deref(), reader);
+            }
+        }
+    }
+    check_unique_names::<FilesSink>(sinks.iter().map(Sink::name), reader);
+}
+
+fn check_bucket(files: &FilesSink, index: usize, reader: &mut ConfigReader<'_>) {
+    let key = |name| KeyPath::in_table::<FilesSink>(index, name);
+    check_readable(key("secret_key_file"), files.secret_key_file.as_deref(), reader);
+    check_readable(key("ca_file"), files.ca_file.as_deref(), reader);
+    if files.bucket.is_some() && (files.keep_for.is_some() || files.max_bytes.is_some()) {
+        let text = "would lose the files that keep_for or max_bytes deletes; use the bucket's lifecycle rules instead";
+        reader.error(key("bucket"), text);
+    }
+    if files.shared && files.bucket.is_none() {
+        let text = "needs a bucket for its checkpoint; set bucket, or use a database";
+        reader.error(key("shared"), text);
+    }
+    if files.bucket.is_some() && files.rotate_bytes > OBJECT_BYTES_MAX {
+        let text = "is more than the 5 GiB that S3 accepts in one upload; write at most 5GiB, or leave out bucket";
+        reader.error(key("rotate_bytes"), text);
+    }
+}

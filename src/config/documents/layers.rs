@@ -1,0 +1,504 @@
+//! Merges the documents that a gateway is assigned into one, and fills in their variables. [pure]
+//!
+//! Each document is one [`Layer`]. A later layer replaces single keys of an earlier one, and arrays of tables such as
+//! `[[lane]]` as a whole, just as the result does with the local configuration. The cloud chooses the documents and the
+//! labels, so the signed `[document]` section limits both: see [`Scope`].
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+
+use super::overlay;
+use regex_lite::Regex;
+use serde::{Deserialize, Serialize};
+use toml::{Table, Value};
+
+use super::overlay::{Header, PushedDocument, check_alone};
+use crate::syntax::names::gateway_name;
+use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
+use crate::syntax::table::Section;
+use crate::syntax::value_error::ValueError;
+
+/// Maximum number of layers of one gateway.
+pub const LAYERS_MAX: usize = 16;
+
+/// The table within `[document]` that declares the variables.
+pub(crate) const VARIABLES: &str = "variables";
+
+/// Starts each line of a merged document that names the origin of a key.
+const SOURCE_MARK: &str = "# source: ";
+
+/// A gateway's labels, by name.
+pub type Labels = BTreeMap<String, String>;
+
+/// The place of a document among those of a gateway. Layers apply in this order, and groups by name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum Layer {
+    Fleet,
+    Group(Box<str>),
+    Gateway,
+}
+
+impl Layer {
+    /// Parses `fleet`, `group:NAME` or `gateway`.
+    pub fn parse(text: &str) -> Result<Self, ValueError> {
+        if let Some(group) = text.strip_prefix("group:") {
+            return Self::group(group);
+        }
+        match text {
+            "fleet" => Ok(Self::Fleet),
+            "gateway" => Ok(Self::Gateway),
+            _ => Err(ValueError::new(
+                format!("{text:?} is not a layer"),
+                "write \"fleet\", \"group:NAME\" or \"gateway\"",
+            )),
+        }
+    }
+
+    /// Returns the layer of the group `name`. Groups are named like gateways.
+    pub fn group(name: &str) -> Result<Self, ValueError> {
+        Ok(Self::Group(gateway_name(name)?.into()))
+    }
+}
+
+impl fmt::Display for Layer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fleet => f.write_str("fleet"),
+            Self::Group(group) => write!(f, "group:{group}"),
+            Self::Gateway => f.write_str("gateway"),
+        }
+    }
+}
+
+impl TryFrom<String> for Layer {
+    type Error = ValueError;
+
+    fn try_from(text: String) -> Result<Self, ValueError> {
+        Self::parse(&text)
+    }
+}
+
+impl From<Layer> for String {
+    fn from(layer: Layer) -> Self {
+        layer.to_string()
+    }
+}
+
+/// The values that the signer of a document allows for a variable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Allowed {
+    Values(Vec<String>),
+    /// A regular expression that must match the whole value.
+    Pattern(String),
+}
+
+impl Allowed {
+    fn parse(value: &Value) -> Result<Self, ValueError> {
+        if let Some(pattern) = value.as_str() {
+            // `allows` puts the pattern into a group. One that is valid by itself cannot close that group.
+            return match Regex::new(pattern) {
+                Ok(_) => Ok(Self::Pattern(pattern.to_owned())),
+                Err(e) => Err(ValueError::without_remedy(format!("is not a regular expression: {e}"))),
+            };
+        }
+        let invalid =
+            || ValueError::without_remedy("must list the allowed values, or be a regular expression for them");
+        let mut values = Vec::new();
+        for item in value.as_array().ok_or_else(invalid)? {
+            values.push(item.as_str().ok_or_else(invalid)?.to_owned());
+        }
+        Ok(Self::Values(values))
+    }
+
+    fn allows(&self, value: &str) -> bool {
+        match self {
+            Self::Values(values) => values.iter().any(|allowed| allowed == value),
+            Self::Pattern(pattern) => {
+                Regex::new(&format!(r"\A(?:{pattern})\z")).is_ok_and(|whole| whole.is_match(value))
+            }
+        }
+    }
+}
+
+/// Where a document may be used, according to its signer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scope {
+    pub layer: Layer,
+    /// The gateways that a document of the gateway layer is for.
+    pub gateways: Vec<String>,
+    /// The layers without which a gateway rejects the document.
+    pub needs: Vec<Layer>,
+    pub variables: BTreeMap<String, Allowed>,
+}
+
+/// Why a gateway may not run a document. The message continues a sentence about the document.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScopeError {
+    #[error("is for {}, not for {gateway}; push a document of its own", named.join(", "))]
+    OtherGateway { named: Vec<String>, gateway: String },
+    #[error("needs the layer {missing}; push that layer, or push the {layer} layer again")]
+    MissingLayer { missing: Layer, layer: Layer },
+    #[error("needs the label {label}; run: tidegate gateways set {gateway} --label {label}=VALUE")]
+    MissingLabel { label: String, gateway: String },
+    #[error(
+        "does not allow the label {label} = {value:?}; allow it in [document.variables], or run: tidegate gateways \
+         set {gateway} --label {label}=VALUE"
+    )]
+    ForbiddenValue { label: String, value: String, gateway: String },
+    /// The message does not quote the variable, because the text may be a password.
+    #[error(
+        "uses a variable that it does not declare; list the allowed values in [document.variables], or write $${{ for \
+         the characters ${{"
+    )]
+    UndeclaredVariable,
+}
+
+/// Why the documents of a gateway cannot be merged.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MergeError {
+    #[error("a gateway runs at most {LAYERS_MAX} layers, each once and in order; use fewer groups")]
+    Layers,
+    /// `document` is the [`LayerDocument::label`].
+    #[error("the {document}, {cause}")]
+    Scope { document: String, cause: ScopeError },
+}
+
+impl Scope {
+    /// Checks that `gateway` may run the document among `layers` with `labels`.
+    pub fn check(&self, gateway: &str, layers: &[Layer], labels: &Labels) -> Result<(), ScopeError> {
+        if self.layer == Layer::Gateway && !self.gateways.iter().any(|named| named == gateway) {
+            return Err(ScopeError::OtherGateway { named: self.gateways.clone(), gateway: gateway.to_owned() });
+        }
+        if let Some(missing) = self.needs.iter().find(|needed| !layers.contains(needed)) {
+            return Err(ScopeError::MissingLayer { missing: missing.clone(), layer: self.layer.clone() });
+        }
+        for (label, allowed) in &self.variables {
+            let Some(value) = labels.get(label) else {
+                return Err(ScopeError::MissingLabel { label: label.clone(), gateway: gateway.to_owned() });
+            };
+            if !allowed.allows(value) {
+                return Err(ScopeError::ForbiddenValue {
+                    label: label.clone(),
+                    value: value.clone(),
+                    gateway: gateway.to_owned(),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A parsed document.
+#[derive(Clone)]
+pub struct LayerDocument {
+    pub header: Header,
+    pub scope: Scope,
+    text: String,
+    /// Everything but `[document]`.
+    settings: Table,
+}
+
+impl LayerDocument {
+    /// Parses a document, and checks its `[document]` section and that it declares the variables that it uses.
+    pub fn parse(name: &str, text: &str) -> Result<Self, ConfigErrors> {
+        let error = |key: &str, text: String| ConfigErrors::in_file(name, key, text);
+        let header = Header::of(name, text)?;
+        let mut settings: Table = text.parse().map_err(|e: toml::de::Error| {
+            // Our own parser names the line and the key.
+            check_alone(PushedDocument { name, text }).err().unwrap_or_else(|| error("", e.message().to_owned()))
+        })?;
+        let variables = match settings.remove(Header::NAME) {
+            Some(section) => declared_variables(name, &section)?,
+            None => BTreeMap::new(),
+        };
+        // Fill in a copy with empty labels, which finds the variables that are not declared.
+        let empty_labels = variables.keys().map(|name| (name.clone(), String::new())).collect();
+        substitute(&mut Value::Table(settings.clone()), &empty_labels).map_err(|e| error("", e.to_string()))?;
+        let layer = layer_of(&header).map_err(|e| error("document.group", e.to_string()))?;
+        let mut needs = Vec::new();
+        for needed in &header.needs {
+            needs.push(Layer::parse(needed).map_err(|e| error("document.needs", e.to_string()))?);
+        }
+        let scope = Scope { layer, gateways: header.gateways.clone(), needs, variables };
+        Ok(Self { header, scope, text: text.to_owned(), settings })
+    }
+
+    /// Validates the settings as far as that is possible without a gateway, and returns the warnings.
+    ///
+    /// A key with a variable, or with a lane from a needed layer, is left to [`merge`] and the check of its result.
+    pub fn check(&self, name: &str) -> Result<Vec<Warning>, ConfigErrors> {
+        let errors = match check_alone(PushedDocument { name, text: &self.text }) {
+            Ok(checked) => return Ok(checked.warnings),
+            Err(errors) => errors,
+        };
+        let certain: Vec<Problem> =
+            errors.problems().iter().filter(|problem| !self.may_resolve(problem)).cloned().collect();
+        if certain.is_empty() { Ok(Vec::new()) } else { Err(ConfigErrors::new(certain)) }
+    }
+
+    /// Returns whether `problem` may go away once the needed layers and the labels are known.
+    fn may_resolve(&self, problem: &Problem) -> bool {
+        let names_a_lane = problem.key.ends_with("lane") && problem.key != "lane";
+        if names_a_lane && !self.scope.needs.is_empty() {
+            return true;
+        }
+        let SourceLocation::At { line, .. } = problem.location else { return false };
+        self.text.lines().nth(line.saturating_sub(1)).is_some_and(|line| line.contains("${"))
+    }
+
+    /// Returns whether `other` differs at most in its version, its comments and its layout.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        self.scope == other.scope && self.settings == other.settings && self.header.expires == other.header.expires
+    }
+
+    /// Returns each setting as a key, such as `log.level` or `bridge[1].url`, and its value in TOML.
+    pub fn values(&self) -> BTreeMap<String, SettingValue> {
+        let mut values = BTreeMap::new();
+        let mut add = |prefix: String, table: &Value| {
+            for (key, value) in table.as_table().into_iter().flatten() {
+                let is_secret = ["token", "password"].contains(&key.as_str());
+                values.insert(format!("{prefix}.{key}"), SettingValue { text: value.to_string(), is_secret });
+            }
+        };
+        for (section, value) in &self.settings {
+            let Some(tables) = value.as_array() else {
+                add(section.clone(), value);
+                continue;
+            };
+            for (index, table) in tables.iter().enumerate() {
+                add(format!("{section}[{}]", index + 1), table);
+            }
+        }
+        values
+    }
+
+    /// Returns a human-readable name, such as "group:plant-7 layer, version 12".
+    pub fn label(&self) -> String {
+        format!("{} layer, version {}", self.scope.layer, self.header.version.unwrap_or_default())
+    }
+
+    /// Returns the label of the layer that has set `key`, if this document, or a result of [`merge`], sets it.
+    pub fn source_of(&self, key: &str) -> Option<String> {
+        let section = key.split(['.', ' ', '[']).next().unwrap_or_default();
+        // An array of tables has one source as a whole.
+        let mut marked_key = section;
+        if let Value::Table(table) = self.settings.get(section)? {
+            let (_, name) = key.split_once('.')?;
+            if !table.contains_key(name) {
+                return None;
+            }
+            marked_key = key;
+        }
+        let mut marks = self.text.lines().map_while(|line| line.strip_prefix(SOURCE_MARK)?.split_once(": "));
+        match marks.find(|(marked, _)| *marked == marked_key) {
+            Some((_, label)) => Some(label.to_owned()),
+            None => Some(self.label()),
+        }
+    }
+}
+
+/// Reads the table `variables` in the `[document]` section of `file`.
+fn declared_variables(file: &str, section: &Value) -> Result<BTreeMap<String, Allowed>, ConfigErrors> {
+    let mut variables = BTreeMap::new();
+    let Some(declared) = section.get(VARIABLES) else { return Ok(variables) };
+    let Some(table) = declared.as_table() else {
+        return Err(ConfigErrors::in_file(file, "document.variables", "must be a table".to_owned()));
+    };
+    for (name, value) in table {
+        let allowed = Allowed::parse(value)
+            .map_err(|e| ConfigErrors::in_file(file, &format!("document.variables.{name}"), e.to_string()))?;
+        variables.insert(name.clone(), allowed);
+    }
+    Ok(variables)
+}
+
+fn layer_of(header: &Header) -> Result<Layer, ValueError> {
+    match &header.group {
+        None if header.gateways.is_empty() => Ok(Layer::Fleet),
+        None => Ok(Layer::Gateway),
+        Some(group) if header.gateways.is_empty() => Layer::group(group),
+        Some(_) => Err(ValueError::new("excludes gateways", "keep one of them")),
+    }
+}
+
+/// A value in TOML syntax. `Display` hides a secret.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SettingValue {
+    text: String,
+    is_secret: bool,
+}
+
+impl fmt::Display for SettingValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.is_secret { "(hidden)" } else { &self.text })
+    }
+}
+
+/// Returns the one document that `gateway` runs for `documents`, which must be in the order of their layers.
+///
+/// It has the highest version among them, and starts with comments that name the source of each key.
+pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Result<String, MergeError> {
+    let layers: Vec<Layer> = documents.iter().map(|document| document.scope.layer.clone()).collect();
+    if layers.len() > LAYERS_MAX || !layers.is_sorted_by(|a, b| a < b) {
+        return Err(MergeError::Layers);
+    }
+    let mut merged = Table::new();
+    let mut sources = BTreeMap::new();
+    for document in documents {
+        let out_of_scope = |cause| MergeError::Scope { document: document.label(), cause };
+        document.scope.check(gateway, &layers, labels).map_err(out_of_scope)?;
+        if documents.len() == 1 && !document.text.contains("${") {
+            // Errors can then name the lines of the operator's file.
+            return Ok(document.text.clone());
+        }
+        for (section, value) in &document.settings {
+            let mut value = value.clone();
+            substitute(&mut value, labels).map_err(out_of_scope)?;
+            match (merged.entry(section).or_insert_with(|| Table::new().into()), value) {
+                (Value::Table(below), Value::Table(table)) => {
+                    for key in table.keys() {
+                        if let Some(alternative) = overlay::alternative_to(section, key) {
+                            below.remove(alternative);
+                        }
+                        sources.insert(format!("{section}.{key}"), document.label());
+                    }
+                    below.extend(table);
+                }
+                (below, value) => {
+                    *below = value;
+                    sources.insert(section.clone(), document.label());
+                }
+            }
+        }
+    }
+    let mut text = String::new();
+    for (key, label) in sources {
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "{SOURCE_MARK}{}: {label}", key.escape_default());
+    }
+    let version = documents.iter().filter_map(|document| document.header.version).max().unwrap_or(1);
+    Ok(format!("{text}{merged}\n[{}]\nversion = {version}\n", Header::NAME))
+}
+
+/// Reads a result of [`merge`], in which `${` no longer starts a variable.
+pub fn parse_merged(text: &str) -> Option<LayerDocument> {
+    let document = LayerDocument::parse("document", &text.replace("${", "$${")).ok()?;
+    let mut settings: Table = text.parse().ok()?;
+    settings.remove(Header::NAME);
+    Some(LayerDocument { settings, ..document })
+}
+
+/// Replaces each `${NAME}` in the strings of `value` with that label, and `$${` with `${`.
+///
+/// This happens after parsing, so a label cannot add a key.
+fn substitute(value: &mut Value, labels: &Labels) -> Result<(), ScopeError> {
+    match value {
+        Value::Table(table) => table.iter_mut().try_for_each(|(_, value)| substitute(value, labels)),
+        Value::Array(items) => items.iter_mut().try_for_each(|item| substitute(item, labels)),
+        Value::String(text) => {
+            *text = substitute_text(text, labels)?;
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn substitute_text(text: &str, labels: &Labels) -> Result<String, ScopeError> {
+    let mut filled = String::new();
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once("${") {
+        filled.push_str(before);
+        if before.ends_with('$') {
+            // The text was `$${`, and its first `$` has been copied.
+            filled.push('{');
+            rest = after;
+        } else {
+            let (name, tail) = after.split_once('}').ok_or(ScopeError::UndeclaredVariable)?;
+            filled.push_str(labels.get(name).ok_or(ScopeError::UndeclaredVariable)?);
+            rest = tail;
+        }
+    }
+    Ok(filled + rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FLEET: &str = "[log]\nlevel = \"warn\"\n[http]\nmax_batch = 5\nmax_body = \"1MiB\"\n\
+                         [[lane]]\nname = \"a\"\n[[lane]]\nname = \"b\"\n[document]\nversion = 3\n";
+    const GROUP: &str = "[http]\nmax_batch = 6\n[[lane]]\nname = \"c\"\n\
+                         [document]\nversion = 1\ngroup = \"north\"\nneeds = [\"fleet\"]\n";
+    const GATEWAY: &str = "[http]\nmax_batch = 7\n[document]\nversion = 2\ngateways = [\"press-7\"]\n";
+    const BRIDGE: &str = "[[bridge]]\nname = \"plc\"\nurl = \"mqtt://${host}:1883\"\ntopics = [\"${line}/#\"]\n\
+                          [document]\nversion = 4\n[document.variables]\nhost = '10\\.0\\.\\d+\\.1|plc'\nline = \
+                          [\"a\"]\n";
+
+    fn merged(texts: &[&str], gateway: &str, labels: &[(&str, &str)]) -> Result<LayerDocument, MergeError> {
+        let documents: Vec<_> = texts.iter().map(|text| LayerDocument::parse("test", text).unwrap()).collect();
+        let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        merge(&documents.iter().collect::<Vec<_>>(), gateway, &labels).map(|text| parse_merged(&text).unwrap())
+    }
+
+    fn error(texts: &[&str], gateway: &str, labels: &[(&str, &str)]) -> String {
+        merged(texts, gateway, labels).err().unwrap().to_string()
+    }
+
+    #[test]
+    fn later_layers_replace_keys_and_whole_arrays() {
+        let all = merged(&[FLEET, GROUP, GATEWAY], "press-7", &[]).unwrap();
+        let line = |(key, value): (String, SettingValue)| format!("{key} = {value} ({})", all.source_of(&key).unwrap());
+        assert_eq!(
+            all.values().into_iter().map(line).collect::<Vec<_>>(),
+            [
+                "http.max_batch = 7 (gateway layer, version 2)",
+                "http.max_body = \"1MiB\" (fleet layer, version 3)",
+                "lane[1].name = \"c\" (group:north layer, version 1)",
+                "log.level = \"warn\" (fleet layer, version 3)",
+            ]
+        );
+        assert_eq!((all.header.version, all.source_of("http.max_memory")), (Some(3), None));
+    }
+
+    #[test]
+    fn missing_foreign_repeated_and_reordered_layers_are_rejected() {
+        assert!(error(&[GROUP], "press-7", &[]).contains("needs the layer fleet"));
+        assert!(error(&[FLEET, GATEWAY], "press-8", &[]).contains("is for press-7, not for press-8"));
+        assert!(error(&[GATEWAY, FLEET], "press-7", &[]).contains("in order"));
+        assert!(error(&[FLEET, FLEET], "press-7", &[]).contains("each once"));
+    }
+
+    #[test]
+    fn variables_take_only_allowed_values() {
+        let filled = merged(&[BRIDGE], "n", &[("host", "10.0.3.1"), ("line", "a")]).unwrap();
+        assert_eq!(filled.values()["bridge[1].url"].to_string(), "\"mqtt://10.0.3.1:1883\"");
+        for host in ["10.0.3.1.example", "other-plc", "plc\n"] {
+            assert!(error(&[BRIDGE], "n", &[("host", host), ("line", "a")]).contains("does not allow"), "{host}");
+        }
+        assert!(error(&[BRIDGE], "n", &[("host", "plc"), ("line", "b")]).contains("line = \"b\""));
+        assert!(error(&[BRIDGE], "n", &[("line", "a")]).contains("tidegate gateways set n --label host="));
+    }
+
+    #[test]
+    fn label_stays_inside_its_string() {
+        let open = "[log]\nlevel = \"${x}$${x}\"\n[document]\nversion = 1\n[document.variables]\nx = '(?s).*'\n";
+        let filled = merged(&[open], "n", &[("x", "a\"\nb = \"${x}")]).unwrap();
+        assert_eq!(filled.settings["log"].as_table().unwrap().len(), 1);
+        assert_eq!(filled.settings["log"]["level"].as_str(), Some("a\"\nb = \"${x}${x}"));
+    }
+
+    #[test]
+    fn undeclared_variable_is_an_error() {
+        let errors = LayerDocument::parse("test", "[log]\nlevel = \"${level}\"\n").err().unwrap();
+        assert!(errors.to_string().contains("[document.variables]"), "{errors}");
+    }
+
+    #[test]
+    fn check_reports_other_errors_beside_variables() {
+        assert!(LayerDocument::parse("test", BRIDGE).unwrap().check("test").is_ok());
+        let misspelled = LayerDocument::parse("test", &format!("[log]\nlevle = \"warn\"\n{BRIDGE}")).unwrap();
+        let errors = misspelled.check("test").unwrap_err().to_string();
+        assert!(errors.contains("levle") && errors.contains("level") && !errors.contains("local setting"), "{errors}");
+    }
+}

@@ -1,0 +1,11 @@
+//! Documents that the cloud pushes to a gateway.
+//!
+//! `layers` merges a gateway's documents into one. `overlay` lays that one over the `local_config`, within the limits
+//! of `confinement`. `diff` shows how two results differ, and `changes` decides whether the difference needs a restart.
+
+pub(crate) mod changes;
+mod confinement;
+pub mod diff;
+pub mod layers;
+pub(crate) mod local_config;
+pub mod overlay;

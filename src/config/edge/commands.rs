@@ -1,0 +1,48 @@
+//! The `[commands]` section: commands and configuration for devices.
+
+use std::time::Duration;
+
+use crate::syntax::names::TopicFilter;
+use crate::syntax::reader::{ConfigReader, KeyPath};
+use crate::syntax::table::{key, section};
+use crate::syntax::units::{DAY, GIB, KIB, MIB, SECOND};
+use crate::syntax::value_types::{Count, Size, Time};
+
+section! {
+    /// `[commands]`: commands and configuration for devices. The gateway stores them until the device receives them.
+    "commands" => Commands {
+        /// MQTT topic under which a device receives commands, with one subtopic per command. Must contain the level
+        /// {device}.
+        topic: String = "devices/{device}/commands".into(), key(TopicFilter);
+        /// MQTT topic on which a device's configuration is published as a retained message. Must contain the level
+        /// {device}.
+        config_topic: String = "devices/{device}/config".into(), key(TopicFilter);
+        /// Maximum number of pending commands per device.
+        max_waiting: usize = 100, key(Count(1, 10_000));
+        /// Maximum size of the pending commands of all devices together. They take up to six times as much disk space
+        /// in gateway.data_dir/commands.
+        max_bytes: u64 = 16 * MIB, key(Size(64 * KIB, GIB));
+        /// Maximum size of one command.
+        max_command: u64 = 64 * KIB, key(Size(KIB, 4 * MIB));
+        /// Time after which a pending command expires, unless the command sets its own expiry.
+        expiry: Duration = Duration::from_secs(7 * 86_400), key(Time(SECOND, DAY * 3650));
+        /// Maximum time that an HTTP long poll is held open.
+        max_wait: Duration = Duration::from_secs(60), key(Time(SECOND, Duration::from_secs(3600)));
+    }
+}
+
+/// Checks that each device has its own topics, and that the two topics do not overlap.
+pub(super) fn check(commands: &Commands, reader: &mut ConfigReader<'_>) {
+    for (key, topic) in [("topic", &commands.topic), ("config_topic", &commands.config_topic)] {
+        if !topic.split('/').any(|level| level == "{device}") || topic.contains(['+', '#']) || topic.starts_with('$') {
+            let text = format!("{topic:?} must have {{device}} as a level, no + or #, and not begin with $");
+            reader.error(KeyPath::of::<Commands>(key), text);
+        }
+    }
+    let inside = commands.config_topic.strip_prefix(commands.topic.as_str());
+    if inside.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+        let text =
+            format!("is below commands.topic, {:?}, where each level is a command; choose another", commands.topic);
+        reader.error(KeyPath::of::<Commands>("config_topic"), text);
+    }
+}

@@ -1,0 +1,73 @@
+//! The `[downlink]` section: what the cloud may change on a gateway.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::shared::rules::check_program;
+use crate::syntax::reader::{ConfigReader, KeyPath};
+use crate::syntax::table::{key, section};
+use crate::syntax::urls::ServerPattern;
+use crate::syntax::value_types::{FilePath, Flag, List, Text, Time};
+
+section! {
+    /// `[downlink]`: what the cloud may change on this gateway, and how a new configuration is tested before it is
+    /// kept. Only a gateway that has joined takes instructions, and its trust bundle names the signing keys.
+    "downlink" => Downlink {
+        /// Whether `tidegate release rollout` may replace the running program with a signed release.
+        upgrades: bool = false, key(Flag).default_note("true after `tidegate join`, otherwise false").example("true");
+        /// How long a new release must run, deliver an event and serve devices before the upgrade is committed.
+        upgrade_trial: Duration = Duration::from_secs(600),
+            key(Time(Duration::from_secs(1), Duration::from_secs(86_400)));
+        /// Further files that a pushed document may name. Without an entry here, a key in a document can name only the
+        /// file that the same key names in this configuration. Whoever signs documents can make the gateway read them.
+        allowed_files: Vec<PathBuf> = Vec::new(), key(List(FilePath, 256)).example("[\"/etc/tidegate/next-ca.pem\"]");
+        /// Further servers to which a pushed document may send this gateway's tokens and passwords. Without an entry
+        /// here, each goes only to the addresses that this configuration uses it for. Scheme and port must match, and
+        /// `*.` stands for all subdomains.
+        allowed_servers: Vec<String> = Vec::new(),
+            key(List(ServerPattern, 256)).example("[\"pulsar+ssl://*.example.com\"]");
+        /// Time limit for testing a configuration pushed from the cloud. It is reverted unless the gateway connects to
+        /// Pulsar and gets an event confirmed within this time.
+        trial_timeout: Duration = Duration::from_secs(85),
+            key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
+        /// How long the cloud may be unreachable before the gateway tries older Pulsar settings. Applies only while a
+        /// pushed configuration is running. The gateway tries the previous configuration's settings, then this file's,
+        /// each for `trial_timeout`. If that fails, the wait doubles, up to one day. The connection for control
+        /// messages keeps the settings with which it finds the gateway's assignment.
+        lost_after: Duration = Duration::from_secs(3600),
+            key(Time(Duration::from_secs(5), Duration::from_secs(86_400)));
+        /// Program and arguments of a health check that must exit with code 0 before a pushed configuration is kept.
+        /// The program needs an absolute path and runs without a shell. It is retried every 5 s while it fails.
+        health_command: Vec<String> = Vec::new(),
+            key(List(Text(4096), 64)).example("[\"/usr/local/bin/plant-check\", \"--quick\"]");
+        /// Timeout for one run of `health_command`. The program and its child processes are then killed, and the run
+        /// counts as failed.
+        health_timeout: Duration = Duration::from_secs(20),
+            key(Time(Duration::from_millis(100), Duration::from_secs(600)));
+    }
+    joined {
+        /// The public keys of the trust bundle, by role.
+        root_keys: Vec<String>;
+        artifact_keys: Vec<String>;
+        controller_keys: Vec<String>;
+        release_keys: Vec<String>;
+        /// The IDs of the keys that it revokes.
+        revoked: Vec<String>;
+        /// The digests of the manifests that it keeps valid.
+        kept_manifests: Vec<String>;
+        epoch: u64;
+        bundle_version: Option<String>;
+    }
+}
+
+/// Validates the health check command in `[downlink]`.
+pub(super) fn check(downlink: &Downlink, reader: &mut ConfigReader<'_>) {
+    if downlink.health_command.is_empty() {
+        return;
+    }
+    check_program(KeyPath::of::<Downlink>("health_command"), &downlink.health_command, reader);
+    if downlink.health_timeout >= downlink.trial_timeout {
+        let text = "is not shorter than trial_timeout, within which the health command must succeed; make it shorter";
+        reader.error(KeyPath::of::<Downlink>("health_timeout"), text);
+    }
+}

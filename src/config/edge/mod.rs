@@ -1,0 +1,266 @@
+//! The keys of `edge.toml` and the rules between them. Each section has a file or a folder.
+
+mod bridge;
+mod commands;
+mod downlink;
+mod gateway;
+mod http;
+mod identity;
+pub mod inference;
+pub mod joined;
+mod lane;
+mod listeners;
+pub(crate) mod mapping;
+pub mod modbus;
+mod models;
+mod mqtt;
+mod outbox;
+mod size_limits;
+mod state;
+mod trace;
+mod uplink;
+
+pub use self::bridge::{Bridge, BridgeVersion};
+pub use self::commands::Commands;
+pub use self::downlink::Downlink;
+pub use self::gateway::Gateway;
+pub use self::http::Http;
+pub use self::identity::{CertificateName, Identity, IdentityMode};
+pub use self::inference::Inference;
+use self::joined::Joined;
+pub(crate) use self::lane::MATCHES_NOTHING;
+pub use self::lane::{Lane, OnFull};
+pub use self::mapping::{Mapping, Payload, Precision, RetainedPolicy};
+pub use self::modbus::Modbus;
+pub use self::models::{Model, Models};
+pub use self::mqtt::{CONNECTION_BYTES, Mqtt, SESSION_BYTES, UnmappedPolicy};
+pub use self::outbox::{Durability, Outbox};
+pub use self::state::State;
+pub use self::trace::Trace;
+pub use self::uplink::{Cluster, Compression, Hours, Profile, RETRY_MIN_MAX, Standby, Uplink};
+pub use crate::shared::log::{Log, LogFormat};
+pub use crate::shared::tls::{ClientCertificates, Tls, TlsVersion};
+use crate::syntax::env::Env;
+use crate::syntax::problem::Problem;
+use crate::syntax::reader::ConfigReader;
+pub use crate::syntax::secret::Secret;
+use crate::syntax::table::{Section, changes, variables_of};
+
+pub(crate) const SECTIONS: [&str; 19] = [
+    "gateway",
+    "http",
+    "mqtt",
+    "tls",
+    "identity",
+    "mapping",
+    "bridge",
+    "modbus",
+    "inference",
+    "commands",
+    "state",
+    "outbox",
+    "lane",
+    "uplink",
+    "downlink",
+    "models",
+    "model",
+    "trace",
+    "log",
+];
+
+/// The complete configuration of a gateway (`edge.toml`).
+#[derive(Clone, Debug, PartialEq)]
+pub struct EdgeConfig {
+    pub gateway: Gateway,
+    pub http: Http,
+    pub mqtt: Mqtt,
+    pub tls: Tls,
+    pub identity: Identity,
+    /// The `[[mapping]]` tables in file order, which is the order in which they are matched. Presets are expanded.
+    pub mappings: Vec<Mapping>,
+    pub bridges: Vec<Bridge>,
+    pub modbus: Vec<Modbus>,
+    /// The `[[inference]]` tables in file order, which is the order in which they are matched.
+    pub inferences: Vec<Inference>,
+    pub commands: Commands,
+    pub state: State,
+    pub outbox: Outbox,
+    /// The `[[lane]]` tables in file order. The last lane receives the events that no other lane matches.
+    pub lanes: Vec<Lane>,
+    pub uplink: Uplink,
+    pub downlink: Downlink,
+    pub models: Models,
+    pub model: Vec<Model>,
+    pub trace: Trace,
+    pub log: Log,
+    /// `None` unless the gateway has joined a fleet, or is about to.
+    pub joined: Option<Joined>,
+}
+
+impl Default for EdgeConfig {
+    fn default() -> Self {
+        Self {
+            gateway: Gateway::default(),
+            http: Http::default(),
+            mqtt: Mqtt::default(),
+            tls: Tls::default(),
+            identity: Identity::default(),
+            mappings: Vec::new(),
+            bridges: Vec::new(),
+            modbus: Vec::new(),
+            inferences: Vec::new(),
+            commands: Commands::default(),
+            state: State::default(),
+            outbox: Outbox::default(),
+            lanes: vec![Lane::default()],
+            uplink: Uplink::default(),
+            downlink: Downlink::default(),
+            models: Models::default(),
+            model: Vec::new(),
+            trace: Trace::default(),
+            log: Log::default(),
+            joined: None,
+        }
+    }
+}
+
+impl EdgeConfig {
+    /// Parses each key on its own. Opens no file.
+    pub(crate) fn read_keys(reader: &mut ConfigReader<'_>, joined: Option<&Joined>) -> Self {
+        Self {
+            gateway: reader.section(),
+            http: reader.section(),
+            mqtt: reader.section(),
+            tls: reader.section(),
+            identity: reader.section(),
+            mappings: reader.tables(),
+            bridges: reader.tables(),
+            modbus: reader.tables(),
+            inferences: reader.tables(),
+            commands: reader.section(),
+            state: reader.section(),
+            outbox: reader.section(),
+            lanes: lane::read_all(reader),
+            uplink: reader.section(),
+            downlink: reader.section(),
+            models: reader.section(),
+            model: reader.tables(),
+            trace: reader.section(),
+            log: reader.section(),
+            joined: joined.cloned(),
+        }
+    }
+
+    /// Fills in what the result of [`Self::read_keys`] implies, and checks the files and the rules between keys.
+    pub(crate) fn complete(&mut self, reader: &mut ConfigReader<'_>, env: &Env) {
+        match &self.joined {
+            Some(joined) => {
+                self.gateway.id.clone_from(&joined.gateway);
+                joined.add_keys_to(&mut self.downlink);
+            }
+            None => gateway::default_to_host_name(&mut self.gateway, reader, env),
+        }
+        uplink::proxy::apply_variables(&mut self.uplink, reader, env);
+        uplink::profile::apply(&mut self.uplink, reader);
+        let first_rule_problem = reader.problem_count();
+        self.check(reader);
+        if self.joined.as_ref().is_some_and(|joined| !joined.is_admitted) {
+            self.uplink.pulsar.clear();
+            self.uplink.standby.clear();
+        }
+        self.mappings = mapping::presets::expand_all(&self.mappings, reader);
+        if !reader.checks_files() {
+            reader.downgrade_to_warnings(first_rule_problem, depends_on_local_configuration);
+        }
+    }
+
+    fn check(&self, reader: &mut ConfigReader<'_>) {
+        listeners::check(self, reader);
+        mapping::rules::check(self, reader);
+        bridge::check(&self.bridges, &self.mqtt, reader);
+        modbus::check(&self.modbus, reader);
+        commands::check(&self.commands, reader);
+        lane::check(&self.lanes, reader);
+        size_limits::check(self, reader);
+        mqtt::check(&self.mqtt, &self.outbox, reader);
+        uplink::rules::check(&self.uplink, reader);
+        uplink::proxy::check(self, reader);
+        downlink::check(&self.downlink, reader);
+        models::check(&self.model, reader);
+        inference::check(&self.inferences, reader);
+        trace::check(&self.trace, reader);
+    }
+
+    /// Returns whether any listener is reachable from other machines.
+    pub fn is_exposed(&self) -> bool {
+        listeners::first_exposed(self).is_some()
+    }
+
+    /// Returns the topic filters whose messages no subscriber receives: `identity.deny_subscribe`, and the topics of a
+    /// preset on which a device would take another device's message for one from its server.
+    pub fn hidden_topics(&self) -> Vec<String> {
+        let mut filters = self.identity.deny_subscribe.clone();
+        filters.extend(mapping::presets::two_way_topics(&self.mappings));
+        filters
+    }
+
+    /// Returns one line for each setting that differs from its default. Secrets are hidden.
+    pub fn effective(&self) -> Vec<String> {
+        let default = Self::default();
+        let mut lines = changes(&self.gateway, &default.gateway);
+        lines.extend(changes(&self.http, &default.http));
+        lines.extend(changes(&self.mqtt, &default.mqtt));
+        lines.extend(changes(&self.tls, &default.tls));
+        lines.extend(changes(&self.identity, &default.identity));
+        let only_lane = match self.lanes.as_slice() {
+            [lane] => Some(lane.name.as_str()),
+            _ => None,
+        };
+        lines.extend(self.mappings.iter().map(|mapping| mapping::presets::describe(mapping, only_lane)));
+        lines.extend(self.bridges.iter().map(Bridge::describe));
+        lines.extend(self.modbus.iter().map(Modbus::describe));
+        lines.extend(self.inferences.iter().map(Inference::describe));
+        lines.extend(changes(&self.commands, &default.commands));
+        lines.extend(changes(&self.state, &default.state));
+        lines.extend(changes(&self.outbox, &default.outbox));
+        lines.extend(self.lanes.iter().map(|lane| lane.describe(self.uplink.linger_of(lane))));
+        lines.extend(changes(&self.uplink, &default.uplink));
+        lines.extend(changes(&self.downlink, &default.downlink));
+        lines.extend(changes(&self.models, &default.models));
+        lines.extend(self.model.iter().map(|model| format!("model {}", model.name)));
+        lines.extend(changes(&self.trace, &default.trace));
+        lines.extend(changes(&self.log, &default.log));
+        lines
+    }
+}
+
+/// Returns whether a gateway's local configuration might resolve a `problem` of a document.
+///
+/// A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
+fn depends_on_local_configuration(reader: &ConfigReader<'_>, problem: &Problem) -> bool {
+    match problem.key.split_once('.') {
+        Some((Mapping::NAME, "lane")) => !reader.has_section::<Lane>(),
+        Some((Mapping::NAME | Lane::NAME | Bridge::NAME | Modbus::NAME | Inference::NAME, _)) => false,
+        _ => true,
+    }
+}
+
+/// Returns the names of all environment variables that override keys of `edge.toml`.
+pub(crate) fn variables() -> Vec<String> {
+    [
+        variables_of::<Gateway>(),
+        variables_of::<Http>(),
+        variables_of::<Mqtt>(),
+        variables_of::<Tls>(),
+        variables_of::<Identity>(),
+        variables_of::<Commands>(),
+        variables_of::<State>(),
+        variables_of::<Outbox>(),
+        variables_of::<Uplink>(),
+        variables_of::<Downlink>(),
+        variables_of::<Models>(),
+        variables_of::<Trace>(),
+        variables_of::<Log>(),
+    ]
+    .concat()
+}

@@ -1,0 +1,55 @@
+//! The `[outbox]` section: the disk queue of the gateway.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::syntax::table::{key, section};
+use crate::syntax::units::{GIB, KIB, MIB, TIB};
+use crate::syntax::value_types::{FilePath, Flag, OneOf, Optional, Size, Time};
+
+section! {
+    /// `[outbox]`: the disk queue that holds events until Pulsar has confirmed them.
+    "outbox" => Outbox {
+        /// Maximum disk space for all lanes together. Each lane's `on_full` decides what happens when it is used up.
+        max_bytes: u64 = 2 * GIB, key(Size(16 * MIB, 64 * TIB));
+        /// When an event is acknowledged to its sender.
+        /// "disk": after fdatasync has returned. Acknowledged events survive a power cut.
+        /// "os": once the operating system has the data. Events survive kill -9 but not a power cut. Because the real
+        /// loss is then unknown, up to 200,000 events are reported as lost for each lane that received events since
+        /// startup.
+        durability: Durability = Durability::Disk,
+            key(OneOf(&[("disk", Durability::Disk), ("os", Durability::Os)]));
+        /// Maximum size of one event as stored on disk. Pulsar accepts messages of up to 5 MiB by default. If its
+        /// `maxMessageSize` is lower, events that exceed it become dead letters.
+        max_event: u64 = 4 * MIB, key(Size(KIB, 4 * MIB));
+        /// Compress events on disk with zstd. Similar readings shrink to a fifth or less, which also reduces flash
+        /// wear. Once this key or `key_file` has been used, Tidegate versions without that feature can no longer open
+        /// the outbox.
+        compress: bool = false, key(Flag);
+        /// File with the keys for encrypting events on disk (ChaCha20-Poly1305). `tidegate keys outbox FILE` creates
+        /// the file or adds a key. Keep a backup: the events cannot be read without it. See docs/how-to/operations.md
+        /// for what is encrypted.
+        key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/outbox.key\"");
+        /// How long a commit waits for more events before it writes to disk. Every commit writes several disk blocks,
+        /// so if events arrive one at a time, a wait of one second avoids most of the wear on an SD card.
+        /// Acknowledgments to devices are delayed by the same time. It also applies to MQTT sessions and retained
+        /// messages. See docs/explanation/sizing.md.
+        commit_wait: Duration = Duration::ZERO, key(Time(Duration::ZERO, Duration::from_secs(10)));
+        /// How long duplicates are detected. An event with the same subject, source, ID and content as an earlier one
+        /// is not stored again, and gets the same response. "0s" disables deduplication.
+        dedup_window: Duration = Duration::from_secs(600), key(Time(Duration::ZERO, Duration::from_secs(86_400)));
+        /// Maximum disk space for dead letters, in addition to `max_bytes`. Dead letters are events that Pulsar will
+        /// never accept, for example because they are too large. The oldest is deleted when the space is used up. Use
+        /// `tidegate outbox dead-letters` to list and retry them.
+        max_dead_letter_bytes: u64 = 16 * MIB, key(Size(MIB, 64 * GIB));
+    }
+}
+
+/// The point at which an event is acknowledged to its sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Durability {
+    /// After fdatasync has returned. The event survives a power cut.
+    Disk,
+    /// Once the operating system has the data. The event survives kill -9 but not a power cut.
+    Os,
+}

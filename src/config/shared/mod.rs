@@ -1,0 +1,6 @@
+//! The sections and rules that `edge.toml` and `cloud.toml` have in common.
+
+pub(crate) mod collector;
+pub mod log;
+pub(crate) mod rules;
+pub(crate) mod tls;

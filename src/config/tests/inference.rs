@@ -1,0 +1,53 @@
+//! Loads `[[inference]]` tables.
+
+use crate::edge::EdgeConfig;
+use crate::edge::inference::Missing;
+use crate::syntax::document::Document;
+use crate::syntax::env::Env;
+use crate::syntax::value_types::{Float, ValueType};
+
+#[test]
+fn inference_config_is_validated_and_rejected_without_the_feature() {
+    let good = "[[inference]]\nmodel = \"a\"\ntypes = [\"*\"]\nfields = [\"/x\"]\n";
+    let read = |text: &str| {
+        let document = Document::new("edge.toml", text.to_owned());
+        EdgeConfig::read(&document, &Env::empty().on_host("edge")).map(|(config, _)| config.inferences)
+    };
+    if cfg!(not(feature = "inference")) {
+        let refused = read(good).unwrap_err().to_string();
+        assert!(
+            refused.contains("edge.toml:2:9: inference.model: this build of tidegate has no inference"),
+            "{refused}"
+        );
+        return;
+    }
+    assert_eq!(read(good).unwrap().len(), 1);
+    for (text, missing) in [("\"nan\"", Missing::Nan), ("-1", Missing::Number(-1.0))] {
+        assert_eq!(read(&format!("{good}missing = {text}\n")).unwrap()[0].missing, Some(missing));
+    }
+    for (text, told) in [
+        (good.repeat(2), "inference.model: \"a\" is the model of an earlier [[inference]]"),
+        (good.replace("[\"/x\"]", "[]"), "inference.fields: is empty"),
+        (good.replace("[\"*\"]", "[]"), "inference.types: is empty"),
+        (good.replace("fields = [\"/x\"]\n", ""), "inference.fields"),
+        (good.replace("/x", "x"), "is not a valid JSON pointer"),
+        (format!("{good}missing = nan\n"), "inference.missing"),
+        (format!("{good}alarm_above = \"0.8\"\n"), "inference.alarm_above: is a string"),
+        ((0..9).map(|i| good.replace("\"a\"", &format!("\"a{i}\""))).collect(), "write at most 8"),
+    ] {
+        let refused = read(&text).unwrap_err().to_string();
+        assert!(refused.contains(told), "{refused}");
+    }
+}
+
+#[test]
+fn float_settings_must_be_finite_and_render_as_toml() {
+    assert_eq!(
+        (Float.parse_text("0.8"), Float.parse_text("-3"), Float.parse_text("1e3")),
+        (Ok(0.8), Ok(-3.0), Ok(1000.0))
+    );
+    for bad in ["nan", "inf", "-inf", "1e39", "", "x"] {
+        assert!(Float.parse_text(bad).is_err(), "{bad}");
+    }
+    assert_eq!(Float.render(&3.0).as_deref(), Some("3.0"));
+}
