@@ -69,6 +69,17 @@ pub enum State {
     Resolved,
 }
 
+impl State {
+    /// Returns its name in the API.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Firing => "firing",
+            Self::Resolved => "resolved",
+        }
+    }
+}
+
 /// Keeps the alerts that match all three patterns from being sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + waiting + accepted +
 /// missing.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Audit"))]
 pub struct AuditResponse {
     pub sink: String,
@@ -54,7 +54,7 @@ pub struct Counters {
 }
 
 /// The audit of one lane of one gateway.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "StreamAudit"))]
 pub struct StreamView {
     pub gateway: String,
@@ -74,7 +74,7 @@ pub struct StreamView {
     pub last_at: Option<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct RunSummary {
     pub run: Box<str>,

@@ -72,6 +72,18 @@ pub enum TokenState {
     Expired,
 }
 
+impl TokenState {
+    /// Returns its name in the API.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Valid => "valid",
+            Self::UsedUp => "used-up",
+            Self::Revoked => "revoked",
+            Self::Expired => "expired",
+        }
+    }
+}
+
 /// Response to the revocation of a join token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]

@@ -87,7 +87,7 @@ pub struct RolloutActionResult {
 }
 
 /// Response body of `/v1/rollouts/{id}`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Rollout"))]
 pub struct RolloutView {
     pub id: String,
@@ -137,7 +137,7 @@ impl Audience {
 }
 
 /// Progress counters of a rollout. They stop changing once the rollout has ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Progress {
     pub stage: Stage,
@@ -181,11 +181,12 @@ pub struct Progress {
     pub failures: Vec<(String, String)>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "RolloutStage"))]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
     /// The rollout has not started. Gateways can be added to it, but none has received the update.
+    #[default]
     Draft,
     /// The rollout advances through its waves, unless it is paused.
     Running,
@@ -276,4 +277,14 @@ pub enum Verdict {
     /// The gateway rejected the update or rolled it back. This overrides a success reported for the same update,
     /// regardless of which report arrives first.
     Failure,
+}
+
+impl Verdict {
+    /// Returns its name in the API.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Success => "success",
+            Self::Failure => "failure",
+        }
+    }
 }

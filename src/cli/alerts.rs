@@ -1,13 +1,15 @@
 //! `tidegate alerts`: lists, silences and tests the cloud's alerts.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::shared::cloud_client::{CloudArgs, encode};
-use crate::shared::error::{CliError, EXIT_FAILED};
+use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::print;
-use crate::shared::text::{ago, text};
+use crate::shared::text::{ago, json_line};
+use tidegate_api::List;
+use tidegate_api::alerts::{AlertsView, OpenAlert, ReceiverView, RuleView, Silence, SilenceRequest};
 use tidegate_common::event::Timestamp;
 
 pub const AFTER: &str = "\
@@ -74,81 +76,83 @@ enum AlertsCommand {
 }
 
 pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
-    let said = match &args.command {
-        None if args.json => format!("{}\n", args.at.client()?.get("/v1/alerts")?),
+    let out = match &args.command {
+        None if args.json => json_line(&args.at.client()?.get::<Value>("/v1/alerts")?),
         None => list(&args.at.client()?.get("/v1/alerts")?),
         Some(AlertsCommand::Silence { rule, gateway, device, duration, reason, at }) => {
-            let request =
-                json!({"rule": rule, "gateway": gateway, "device": device, "for": duration, "reason": reason});
-            let silence = at.client()?.post_once("/v1/alerts/silences", &request.to_string())?;
-            format!(
-                "silenced until {}; to end that: tidegate alerts unsilence {}\n",
-                time(&silence["until_ms"]),
-                text(&silence, "id")
-            )
+            let request = SilenceRequest {
+                rule: rule.clone(),
+                gateway: gateway.clone(),
+                device: device.clone(),
+                duration: duration.clone(),
+                reason: reason.clone(),
+            };
+            let Silence { id, until_ms, .. } = at.client()?.post_once("/v1/alerts/silences", &request)?;
+            format!("silenced until {}; to end that: tidegate alerts unsilence {id}\n", time(until_ms))
         }
         Some(AlertsCommand::Unsilence { id, at }) => {
-            at.client()?.delete(&format!("/v1/alerts/silences/{}", encode(id)))?;
+            at.client()?.delete::<Silence>(&format!("/v1/alerts/silences/{}", encode(id)))?;
             "the silence has ended\n".to_owned()
         }
-        Some(AlertsCommand::Test(at)) => return test(&at.client()?.post_once("/v1/alerts/test", "")?),
+        Some(AlertsCommand::Test(at)) => return test(at),
     };
-    print(&said);
+    print(&out);
     Ok(())
 }
 
-fn items<'a>(answer: &'a Value, key: &str) -> &'a [Value] {
-    answer[key].as_array().map(Vec::as_slice).unwrap_or_default()
+/// Formats a time in whole seconds.
+fn time(unix_ms: i64) -> String {
+    Timestamp::from_unix_ms(unix_ms / 1000 * 1000).to_string()
 }
 
-fn time(ms: &Value) -> String {
-    Timestamp::from_unix_ms(ms.as_i64().unwrap_or(0) / 1000 * 1000).to_string()
-}
-
-fn list(answer: &Value) -> String {
-    let section = |key, head: &[&str], row: &dyn Fn(&Value) -> Vec<String>, none: &str| match items(answer, key) {
-        [] => none.to_owned(),
-        all => table(head, &all.iter().map(row).collect::<Vec<_>>()),
-    };
-    let alert = |alert: &Value| {
-        let state = if alert["is_silenced"] == true { "silenced".to_owned() } else { text(alert, "state") };
-        vec![text(alert, "rule"), state, ago(&time(&alert["since_ms"]).into()), text(alert, "summary")]
-    };
-    let silence = |own: &Value| {
-        [
-            ["id", "rule", "gateway", "device"].map(|key| text(own, key)).to_vec(),
-            vec![time(&own["until_ms"]), text(own, "reason")],
-        ]
-        .concat()
-    };
-    let rule = |rule: &Value| ["name", "severity", "condition"].map(|key| text(rule, key)).to_vec();
-    let receiver = |own: &Value| {
-        vec![text(own, "name"), own["waiting"].to_string(), own["error"].as_str().unwrap_or("ok").to_owned()]
-    };
+fn list(alerts: &AlertsView) -> String {
     let sections = [
-        section("items", &["ALERT", "STATE", "SINCE", "SUMMARY"], &alert, "no alert is firing\n"),
-        section("silences", &["SILENCE", "RULE", "GATEWAY", "DEVICE", "UNTIL", "REASON"], &silence, ""),
-        section("rules", &["RULE", "SEVERITY", "CONDITION"], &rule, ""),
-        section(
-            "receivers",
-            &["RECEIVER", "WAITING", "STATE"],
-            &receiver,
-            "nobody is notified; see \"tidegate alerts --help\"\n",
-        ),
+        section(&["ALERT", "STATE", "SINCE", "SUMMARY"], &alerts.items, alert_row)
+            .or_else(|| Some("no alert is firing\n".to_owned())),
+        section(&["SILENCE", "RULE", "GATEWAY", "DEVICE", "UNTIL", "REASON"], &alerts.silences, silence_row),
+        section(&["RULE", "SEVERITY", "CONDITION"], &alerts.rules, rule_row),
+        section(&["RECEIVER", "WAITING", "STATE"], &alerts.receivers, receiver_row)
+            .or_else(|| Some("nobody is notified; see \"tidegate alerts --help\"\n".to_owned())),
     ];
-    sections.into_iter().filter(|section| !section.is_empty()).collect::<Vec<_>>().join("\n")
+    sections.into_iter().flatten().collect::<Vec<_>>().join("\n")
 }
 
-fn test(answer: &Value) -> Result<(), CliError> {
-    let results = items(answer, "items");
-    if results.is_empty() {
+/// Returns a table of `items`, unless there are none.
+fn section<T>(head: &[&str], items: &[T], row: fn(&T) -> Vec<String>) -> Option<String> {
+    if items.is_empty() {
+        return None;
+    }
+    Some(table(head, &items.iter().map(row).collect::<Vec<_>>()))
+}
+
+fn alert_row(OpenAlert { alert, is_silenced }: &OpenAlert) -> Vec<String> {
+    let state = if *is_silenced { "silenced" } else { alert.state.text() };
+    vec![alert.key.rule.clone(), state.to_owned(), ago(Some(&time(alert.since_ms))), alert.summary.clone()]
+}
+
+fn silence_row(silence: &Silence) -> Vec<String> {
+    let Silence { id, rule, gateway, device, until_ms, reason, .. } = silence.clone();
+    vec![id, rule, gateway, device, time(until_ms), reason]
+}
+
+fn rule_row(rule: &RuleView) -> Vec<String> {
+    vec![rule.name.clone(), rule.severity.clone(), rule.condition.clone()]
+}
+
+fn receiver_row(receiver: &ReceiverView) -> Vec<String> {
+    vec![receiver.name.clone(), receiver.waiting.to_string(), receiver.error.as_deref().unwrap_or("ok").to_owned()]
+}
+
+fn test(at: &CloudArgs) -> Result<(), CliError> {
+    let receivers = at.client()?.post_empty_once::<List<ReceiverView>>("/v1/alerts/test")?.items;
+    if receivers.is_empty() {
         return Err(CliError::usage("the cloud has no receiver; add [[notify]] to cloud.toml, and restart it"));
     }
-    for result in results {
-        print(&format!("{}: {}\n", text(result, "name"), result["error"].as_str().unwrap_or("sent")));
+    for receiver in &receivers {
+        print(&format!("{}: {}\n", receiver.name, receiver.error.as_deref().unwrap_or("sent")));
     }
-    match results.iter().all(|result| result["error"].is_null()) {
-        true => Ok(()),
-        false => Err(CliError { code: EXIT_FAILED, message: "not every receiver took the sample".to_owned() }),
+    if receivers.iter().any(|receiver| receiver.error.is_some()) {
+        return Err(CliError::failed("not every receiver took the sample"));
     }
+    Ok(())
 }

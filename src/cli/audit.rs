@@ -1,12 +1,13 @@
 //! `tidegate audit`: checks that every event that gateways acknowledged was delivered or reported lost.
 
 use clap::{ArgGroup, Args};
-use serde_json::{Value, json};
 
 use crate::shared::cloud_client::{CloudArgs, encode};
-use crate::shared::error::{CliError, EXIT_FAILED};
+use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::print;
+use crate::shared::text::json_line;
+use tidegate_api::audit::{ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, RunSummary, StreamView};
 
 pub const AFTER: &str = "\
   tidegate audit
@@ -71,106 +72,122 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     let query: String =
         filters.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
     // With a limit, the cloud returns the streams with the most missing events first.
-    let audit = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
-    print(&if args.json { format!("{audit}\n") } else { render(&audit) + &render_forged(&audit) });
-    let is_unknown = audit["totals"]["streams"] == 0 && audit["totals"]["closed_streams"] == 0;
-    match args.gateway.as_ref().filter(|_| is_unknown) {
-        Some(gateway) => Err(CliError::usage(format!("the audit knows no events of {gateway}"))),
-        None => verdict(&audit["totals"]),
+    let audit: AuditResponse = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
+    if args.json {
+        print(&json_line(&audit));
+    } else {
+        print(&render(&audit));
+        print(&audit.forged.iter().map(forgery_warning).collect::<String>());
     }
+    if let Some(gateway) = &args.gateway
+        && audit.totals.streams == 0
+        && audit.totals.closed_streams == 0
+    {
+        return Err(CliError::usage(format!("the audit knows no events of {gateway}")));
+    }
+    verdict(&audit.totals.counters)
 }
 
 fn request_action(args: &AuditArgs) -> Result<(), CliError> {
-    let mut body = json!({"gateway": args.gateway, "lane": args.lane, "sink": args.sink, "reason": args.reason});
-    body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
-    let (action, done) = if args.close { ("close", "closed") } else { ("accept", "accepted the gaps of") };
-    let result = args.at.client()?.post_once(&format!("/v1/audit/{action}"), &body.to_string())?;
-    let text =
-        format!("{done} {} stream(s), with {} missing or unchecked events\n", result["streams"], result["events"]);
-    print(&if args.json { format!("{result}\n") } else { text });
+    // Both actions require a gateway and a reason on the command line.
+    let request = ActionRequest {
+        gateway: args.gateway.clone().unwrap_or_default(),
+        lane: args.lane.clone(),
+        sink: args.sink.clone(),
+        reason: args.reason.clone().unwrap_or_default(),
+    };
+    let path = if args.close { "/v1/audit/close" } else { "/v1/audit/accept" };
+    let result: ActionResult = args.at.client()?.post_once(path, &request)?;
+    if args.json {
+        print(&json_line(&result));
+    } else {
+        let done = if args.close { "closed" } else { "accepted the gaps of" };
+        print(&format!("{done} {} stream(s), with {} missing or unchecked events\n", result.streams, result.events));
+    }
     Ok(())
 }
 
-fn verdict(totals: &Value) -> Result<(), CliError> {
+fn verdict(totals: &Counters) -> Result<(), CliError> {
     const ACCEPT: &str = "`tidegate audit GATEWAY --accept --reason TEXT`";
-    let [Some(missing), Some(unchecked), Some(waiting)] =
-        ["missing", "unchecked", "waiting"].map(|key| totals[key].as_u64())
-    else {
-        return Err(CliError::internal(
-            "unexpected response: the server is not a Tidegate cloud, or runs another version",
-        ));
-    };
-    let (code, message) = if missing > 0 {
-        let what = format!("{missing} events did not arrive, and no gateway has reported them lost");
-        (EXIT_FAILED, format!("{what}; if they are gone for good, run {ACCEPT}"))
-    } else if unchecked > 0 {
-        let what = format!(
-            "at least {unchecked} events were not checked, because the audit has too many streams, runs or gaps"
-        );
-        (EXIT_FAILED, format!("{what}; remove unused streams with --close, then run {ACCEPT}"))
-    } else if waiting > 0 {
-        (
-            EXIT_WAITING,
-            format!("{waiting} events still wait on gateways; `tidegate gateways list` shows whether they are online"),
-        )
-    } else {
-        return Ok(());
-    };
-    Err(CliError { code, message })
+    let Counters { missing, unchecked, waiting, .. } = *totals;
+    if missing > 0 {
+        return Err(CliError::failed(format!(
+            "{missing} events did not arrive, and no gateway has reported them lost; if they are gone for good, run \
+             {ACCEPT}"
+        )));
+    }
+    if unchecked > 0 {
+        return Err(CliError::failed(format!(
+            "at least {unchecked} events were not checked, because the audit has too many streams, runs or gaps; \
+             remove unused streams with --close, then run {ACCEPT}"
+        )));
+    }
+    if waiting > 0 {
+        let message =
+            format!("{waiting} events still wait on gateways; `tidegate gateways list` shows whether they are online");
+        return Err(CliError { code: EXIT_WAITING, message });
+    }
+    Ok(())
 }
 
-fn render(audit: &Value) -> String {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let streams = list(&audit["streams"]);
-    let count = |value: &Value| value.as_u64().filter(|count| *count > 0);
-    let closed =
-        count(&audit["totals"]["closed_streams"]).map(|closed| format!("{closed} closed stream(s) not shown\n"));
-    if streams.is_empty() {
-        let hint =
-            "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways list`\n";
-        return closed.unwrap_or_else(|| hint.to_owned());
+fn render(audit: &AuditResponse) -> String {
+    let closed = audit.totals.closed_streams;
+    if audit.streams.is_empty() && closed == 0 {
+        return "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways list`\n"
+            .to_owned();
     }
-    let gaps = |run: &Value| {
-        let gaps = list(&run["missing_ranges"]);
-        let gap = |gap: &Value| if gap[0] == gap[1] { gap[0].to_string() } else { format!("{}-{}", gap[0], gap[1]) };
-        let ranges = gaps.iter().take(GAPS_MAX).map(gap).collect::<Vec<_>>().join(",");
-        let more = if gaps.len() > GAPS_MAX { ",…" } else { "" };
-        (!gaps.is_empty()).then(|| format!("missing {ranges}{more} of run {}", run["run"].as_str().unwrap_or("-")))
-    };
-    let row = |stream: &Value| {
-        let word = |key: &str| stream[key].as_str().unwrap_or("-").to_owned();
-        let lost =
-            stream["lost"].as_object().into_iter().flatten().map(|(reason, events)| format!("{events} {reason}"));
-        let lost = Some(lost.collect::<Vec<_>>().join(", ")).filter(|lost| !lost.is_empty());
-        let mut notes: Vec<String> = list(&stream["runs"]).iter().filter_map(gaps).collect();
-        notes.extend(count(&stream["unchecked"]).map(|events| format!("{events} unchecked")));
-        // One run without an end is normal: the current one.
-        notes.extend(
-            count(&stream["unknown_ends"])
-                .filter(|runs| *runs > 1)
-                .map(|runs| format!("end of {} earlier run(s) unknown", runs - 1)),
-        );
-        let [acknowledged, delivered, waiting, accepted, missing] =
-            ["acknowledged", "delivered", "waiting", "accepted", "missing"].map(|key| stream[key].to_string());
-        let lost = lost.unwrap_or_else(|| "0".to_owned());
-        vec![word("gateway"), word("lane"), acknowledged, delivered, lost, waiting, accepted, missing, notes.join("; ")]
-    };
-    let head = ["GATEWAY", "LANE", "ACKNOWLEDGED", "DELIVERED", "LOST", "WAITING", "ACCEPTED", "MISSING", "NOTES"];
-    let mut out = table(&head, &streams.iter().map(row).collect::<Vec<_>>());
-    if let Some(more) = count(&audit["streams_left_out"]) {
+    let mut out = String::new();
+    if !audit.streams.is_empty() {
+        let head = ["GATEWAY", "LANE", "ACKNOWLEDGED", "DELIVERED", "LOST", "WAITING", "ACCEPTED", "MISSING", "NOTES"];
+        out += &table(&head, &audit.streams.iter().map(row).collect::<Vec<_>>());
+    }
+    if let more @ 1.. = audit.streams_left_out {
         out += &format!("{more} more streams are not shown; none of them has more missing events than those above\n");
     }
-    out + &closed.unwrap_or_default()
+    if closed > 0 {
+        out += &format!("{closed} closed stream(s) not shown\n");
+    }
+    out
 }
 
-fn render_forged(audit: &Value) -> String {
-    let line = |forged: &Value| {
-        let [gateway, lane, reason, advice] =
-            ["gateway", "lane", "reason", "advice"].map(|key| forged[key].as_str().unwrap_or("-"));
-        let name = if gateway.is_empty() { String::new() } else { format!(" in the name of {gateway}") };
-        format!("warning: {} event(s) of lane {lane}{name} were dead-lettered ({reason}): {advice}\n", forged["events"])
-    };
-    audit["forged"].as_array().into_iter().flatten().map(line).collect()
+fn row(stream: &StreamView) -> Vec<String> {
+    let counters = &stream.counters;
+    let lost: Vec<String> = stream.lost.iter().map(|(reason, events)| format!("{events} {reason}")).collect();
+    let mut notes: Vec<String> = stream.runs.iter().filter_map(gaps).collect();
+    if counters.unchecked > 0 {
+        notes.push(format!("{} unchecked", counters.unchecked));
+    }
+    // One run without an end is normal: the current one.
+    if counters.unknown_ends > 1 {
+        notes.push(format!("end of {} earlier run(s) unknown", counters.unknown_ends - 1));
+    }
+    vec![
+        stream.gateway.clone(),
+        stream.lane.clone(),
+        counters.acknowledged.to_string(),
+        counters.delivered.to_string(),
+        if lost.is_empty() { "0".to_owned() } else { lost.join(", ") },
+        counters.waiting.to_string(),
+        counters.accepted.to_string(),
+        counters.missing.to_string(),
+        notes.join("; "),
+    ]
+}
+
+/// Lists the first gaps in the sequence numbers of `run`, if it has any.
+fn gaps(run: &RunSummary) -> Option<String> {
+    if run.missing_ranges.is_empty() {
+        return None;
+    }
+    let range = |(first, last): &(u64, u64)| if first == last { first.to_string() } else { format!("{first}-{last}") };
+    let ranges = run.missing_ranges.iter().take(GAPS_MAX).map(range).collect::<Vec<_>>().join(",");
+    let more = if run.missing_ranges.len() > GAPS_MAX { ",…" } else { "" };
+    Some(format!("missing {ranges}{more} of run {}", run.run))
+}
+
+fn forgery_warning(ForgedEvents { gateway, lane, reason, advice, events }: &ForgedEvents) -> String {
+    let name = if gateway.is_empty() { String::new() } else { format!(" in the name of {gateway}") };
+    format!("warning: {events} event(s) of lane {lane}{name} were dead-lettered ({}): {advice}\n", reason.code())
 }
 
 #[cfg(test)]
@@ -179,19 +196,31 @@ mod tests {
 
     #[test]
     fn audit_table_shows_losses_gaps_and_unchecked_events() {
-        let ranges = json!([[1, 1], [3, 4], [6, 6], [8, 8], [10, 10]]);
-        let stream = json!({
-            "gateway": "press-7", "lane": "telemetry", "acknowledged": 100, "delivered": 80, "waiting": 4, "accepted": 3,
-            "lost": { "full": 5, "thinned": 2 }, "missing": 6, "unchecked": 9, "unknown_ends": 2,
-            "runs": [{"run": "00ff", "missing_ranges": ranges}, {"run": "0100", "missing_ranges": []}],
-        });
-        let text = render(&json!({"streams": [stream], "streams_left_out": 3}));
+        let run = |id: &str, missing_ranges| RunSummary { run: id.into(), missing_ranges, ..RunSummary::default() };
+        let stream = StreamView {
+            gateway: "press-7".to_owned(),
+            lane: "telemetry".to_owned(),
+            counters: Counters {
+                acknowledged: 100,
+                delivered: 80,
+                waiting: 4,
+                accepted: 3,
+                missing: 6,
+                unchecked: 9,
+                unknown_ends: 2,
+                ..Counters::default()
+            },
+            lost: [("full".into(), 5), ("thinned".into(), 2)].into(),
+            runs: vec![run("00ff", vec![(1, 1), (3, 4), (6, 6), (8, 8), (10, 10)]), run("0100", Vec::new())],
+            ..StreamView::default()
+        };
+        let text = render(&AuditResponse { streams: vec![stream], streams_left_out: 3, ..AuditResponse::default() });
         let row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         let notes = "missing 1,3-4,6,8,… of run 00ff; 9 unchecked; end of 1 earlier run(s) unknown";
         assert_eq!(row.join(" "), format!("press-7 telemetry 100 80 5 full, 2 thinned 4 3 6 {notes}"));
         assert!(text.contains("3 more streams"), "{text}");
         assert_eq!(
-            render(&json!({"streams": []})),
+            render(&AuditResponse::default()),
             "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways list`\n"
         );
     }
@@ -199,7 +228,7 @@ mod tests {
     #[test]
     fn audit_passes_only_if_everything_is_checked_and_stored() {
         let code = |missing, unchecked, waiting| {
-            verdict(&json!({"missing": missing, "unchecked": unchecked, "waiting": waiting})).err().map(|e| e.code)
+            verdict(&Counters { missing, unchecked, waiting, ..Counters::default() }).err().map(|e| e.code)
         };
         assert_eq!([code(0, 0, 0), code(1, 0, 5), code(0, 1, 5), code(0, 0, 5)], [None, Some(1), Some(1), Some(2)]);
     }

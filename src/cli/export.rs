@@ -5,13 +5,12 @@ use std::io::{self, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
 use crate::shared::args::{condition, range_end, range_start};
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::terminal::{data_output, print_error};
 use crate::shared::text::pluralize;
+use tidegate_api::exports::Progress;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -90,7 +89,7 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
         while !copy.is_finished() {
             std::thread::sleep(POLL_INTERVAL);
             if shown.elapsed() > PROGRESS_INTERVAL {
-                print_progress(&progress(&cloud, &location));
+                progress(&cloud, &location).iter().for_each(print_progress);
                 shown = Instant::now();
             }
         }
@@ -102,21 +101,22 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
         Err(e) if is_local(&e) => return Err(CliError::usage(e)),
         Err(e) => {
-            let why = end["error"].as_str().map_or_else(|| e.to_string(), str::to_owned);
-            return Err(CliError::temporary(format!("the export is incomplete: {why}")));
+            let reason = end.and_then(|end| end.error).unwrap_or_else(|| e.to_string());
+            return Err(CliError::temporary(format!("the export is incomplete: {reason}")));
         }
         Ok(()) => {}
     }
-    end["note"].as_str().inspect(|note| print_error(&format!("tidegate: warning: {note}\n")));
-    match (end["rows"].as_u64(), &args.out) {
-        (Some(0), _) => print_error(
+    let Some(end) = end else { return Ok(()) };
+    if let Some(note) = &end.note {
+        print_error(&format!("tidegate: warning: {note}\n"));
+    }
+    if end.rows == 0 {
+        print_error(
             "tidegate: nothing matches; check the time range, the names in the console, the paths in its events, and \
              whether a limit of the sink has deleted them\n",
-        ),
-        (Some(rows), Some(out)) => {
-            print_error(&format!("wrote {} to {}\n", pluralize(rows as usize, "row"), out.display()))
-        }
-        _ => {}
+        );
+    } else if let Some(out) = &args.out {
+        print_error(&format!("wrote {} to {}\n", pluralize(end.rows as usize, "row"), out.display()));
     }
     Ok(())
 }
@@ -154,16 +154,13 @@ fn save(bytes: &mut impl Read, out: Option<&Path>) -> io::Result<()> {
     saved.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
-/// Returns null if a load balancer has chosen another process.
-fn progress(cloud: &CloudClient, location: &str) -> Value {
-    cloud.find(location).ok().flatten().unwrap_or_default()
+/// Returns `None` if a load balancer has chosen another process.
+fn progress(cloud: &CloudClient, location: &str) -> Option<Progress> {
+    cloud.find(location).ok().flatten()
 }
 
-fn print_progress(progress: &Value) {
-    let figure = |name: &str| progress[name].as_u64().unwrap_or(0);
-    let share =
-        (100 * figure("read_bytes")).checked_div(figure("total_bytes")).map(|percent| format!("{percent}% read, "));
-    if progress.is_object() {
-        print_error(&format!("{}{}\n", share.unwrap_or_default(), pluralize(figure("rows") as usize, "row")));
-    }
+fn print_progress(progress: &Progress) {
+    let percent = (100 * progress.read_bytes).checked_div(progress.total_bytes);
+    let share = percent.map(|percent| format!("{percent}% read, ")).unwrap_or_default();
+    print_error(&format!("{share}{}\n", pluralize(progress.rows as usize, "row")));
 }

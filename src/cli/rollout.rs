@@ -1,14 +1,16 @@
 //! `tidegate rollout`: shows and controls rollouts.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
-use crate::shared::rollout::status::{describe, stage, target_label};
+use crate::shared::rollout::status::{Phase, describe, target_label};
 use crate::shared::rollout::wait::{WaitArgs, wait};
 use crate::shared::table::table;
-use crate::shared::text::text;
+use crate::shared::text::json_line;
+use tidegate_api::List;
+use tidegate_api::rollouts::{RolloutActionRequest, RolloutActionResult, RolloutView};
 
 const AFTER: &str = "\
 A rollout delivers a document or a model version to gateways in waves. The next wave starts once enough gateways of the
@@ -101,27 +103,27 @@ pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
 }
 
 fn list(args: &ListArgs) -> Result<String, CliError> {
-    let answer = args.at.client()?.get("/v1/rollouts")?;
+    let cloud = args.at.client()?;
     if args.json {
-        return Ok(format!("{answer}\n"));
+        return Ok(json_line(&cloud.get::<Value>("/v1/rollouts")?));
     }
-    let items = answer["items"].as_array().cloned().unwrap_or_default();
+    let items = cloud.get::<List<RolloutView>>("/v1/rollouts")?.items;
     if items.is_empty() {
         return Ok("no rollouts yet; start one with `tidegate config push` or `tidegate model rollout`\n".to_owned());
     }
-    let number = |rollout: &Value, key: &str| rollout[key].as_u64().unwrap_or(0).to_string();
-    let row = |r: &Value| {
+    let row = |rollout: &RolloutView| {
+        let progress = &rollout.progress;
         vec![
-            text(r, "id"),
-            stage(r),
-            target_label(r),
-            format!("{} of {}", r["wave"].as_u64().unwrap_or(0) + 1, number(r, "waves")),
-            number(r, "members"),
-            number(r, "exposed"),
-            number(r, "succeeded"),
-            number(r, "failed"),
-            number(r, "waiting_for"),
-            text(r, "reason"),
+            rollout.id.clone(),
+            Phase::of(progress).text().to_owned(),
+            target_label(rollout),
+            format!("{} of {}", progress.wave + 1, progress.waves),
+            progress.members.to_string(),
+            progress.exposed.to_string(),
+            progress.succeeded.to_string(),
+            progress.failed.to_string(),
+            rollout.waiting_for.to_string(),
+            rollout.reason.clone(),
         ]
     };
     let head = ["ID", "STAGE", "TARGET", "WAVE", "GATEWAYS", "SENT", "OK", "FAILED", "WAITING", "REASON"];
@@ -133,16 +135,14 @@ fn show(args: &ShowArgs) -> Result<String, CliError> {
     if args.wait.wait {
         return wait(&cloud, std::slice::from_ref(&args.id), &[], args.wait.timeout);
     }
-    let rollout = cloud.get(&format!("/v1/rollouts/{}", encode(&args.id)))?;
-    Ok(if args.json { format!("{rollout}\n") } else { describe(&rollout) })
+    let path = format!("/v1/rollouts/{}", encode(&args.id));
+    Ok(if args.json { json_line(&cloud.get::<Value>(&path)?) } else { describe(&cloud.get(&path)?) })
 }
 
 fn act(args: &ActionArgs, action: &str) -> Result<String, CliError> {
-    let mut request = json!({ "reason": args.reason });
-    if let Some(wave) = args.wave {
-        request["wave"] = json!(wave - 1);
-    }
+    let wave = args.wave.map(|wave| wave as usize - 1);
+    let request = RolloutActionRequest { reason: args.reason.clone(), wave, groups: Vec::new() };
     let path = format!("/v1/rollouts/{}/{action}", encode(&args.id));
-    let answer = args.at.client()?.post(&path, &request.to_string())?;
-    Ok(describe(&answer["rollout"]))
+    let result: RolloutActionResult = args.at.client()?.post(&path, &request)?;
+    Ok(result.rollout.as_ref().map(describe).unwrap_or_default())
 }

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use ureq::Agent;
 
 use crate::shared::args::condition;
-use crate::shared::cloud_client::{CloudArgs, error_text, unreachable_error};
+use crate::shared::cloud_client::{CloudArgs, error_text, problem_detail, unreachable_error};
 use crate::shared::error::CliError;
 use crate::shared::interrupt::{self, Outcome};
 use crate::shared::text::escape_control;
@@ -163,9 +163,7 @@ impl StreamFollower {
         }
         let mut text = String::new();
         let _ = response.body_mut().as_reader().take(PROBLEM_BYTES_MAX).read_to_string(&mut text);
-        let problem: Problem = serde_json::from_str(&text).unwrap_or_default();
-        let reason = problem
-            .detail
+        let reason = problem_detail(text.as_bytes())
             .unwrap_or_else(|| format!("the server responded with {status}; check that this is the cloud's address"));
         match status.is_client_error() {
             true => Err(self.rejected(&reason)),
@@ -256,11 +254,6 @@ fn skipped(data: &str) -> String {
         }
         _ => "events that arrived while disconnected are stored, but not shown here".to_owned(),
     }
-}
-
-#[derive(Default, Deserialize)]
-struct Problem {
-    detail: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -405,7 +398,7 @@ mod tests {
 
     #[test]
     fn tail_prints_the_rejection_reason_from_the_cloud() {
-        let problem = r#"{"title":"Not Found","detail":"there is no lane \"a&b\""}"#;
+        let problem = r#"{"title":"Not Found","status":404,"detail":"there is no lane \"a&b\""}"#;
         let answer = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {}\r\n\r\n{problem}", problem.len());
         let (url, cloud) = cloud(vec![answer]);
         let error = StreamFollower::new(args(&url)).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();

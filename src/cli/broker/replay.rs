@@ -4,14 +4,16 @@ use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use crate::shared::args::{condition, range_end, range_start};
-use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
-use crate::shared::error::{CliError, EXIT_FAILED};
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode, to_json};
+use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::{data_output, print};
-use crate::shared::text::ago;
+use crate::shared::text::{ago, json_line, or_dash};
+use tidegate_api::List;
+use tidegate_api::replays::{ReplayRequest, ReplayState, ReplayView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -100,7 +102,7 @@ pub struct CopyArgs {
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
-    what: SelectionArgs,
+    selection: SelectionArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -122,67 +124,67 @@ pub struct ReplayIdArgs {
 
 pub fn run(command: &ReplayCommand) -> Result<(), CliError> {
     match command {
-        ReplayCommand::Read(what) => read(what),
-        ReplayCommand::Count(what) => {
-            let cloud = what.at.client()?;
-            let ended = wait(&cloud, start(&cloud, what, "count")?)?;
-            print(&format!("{} of {} events, {} bytes of data\n", ended["events"], ended["read"], ended["bytes"]));
+        ReplayCommand::Read(selection) => read(selection),
+        ReplayCommand::Count(selection) => {
+            let cloud = selection.at.client()?;
+            let ended = wait(&cloud, start(&cloud, selection, "count")?)?;
+            print(&format!("{} of {} events, {} bytes of data\n", ended.events, ended.read, ended.bytes));
             Ok(())
         }
-        ReplayCommand::Copy(CopyArgs { into, detach, what }) => {
-            let cloud = what.at.client()?;
-            let replay = start(&cloud, what, into)?;
+        ReplayCommand::Copy(CopyArgs { into, detach, selection }) => {
+            let cloud = selection.at.client()?;
+            let replay = start(&cloud, selection, into)?;
             if *detach {
-                print(&format!("{}\n", replay["id"].as_str().unwrap_or_default()));
+                print(&format!("{}\n", replay.id));
                 return Ok(());
             }
             let ended = wait(&cloud, replay)?;
-            print(&format!("copied {} of {} events to {into}\n", ended["events"], ended["read"]));
+            print(&format!("copied {} of {} events to {into}\n", ended.events, ended.read));
             Ok(())
         }
         ReplayCommand::List(args) => list(args),
-        ReplayCommand::Pause(one) => act(one, "/pause"),
-        ReplayCommand::Resume(one) => act(one, "/resume"),
+        ReplayCommand::Pause(replay) => act(replay, "pause"),
+        ReplayCommand::Resume(replay) => act(replay, "resume"),
         ReplayCommand::Stop(ReplayIdArgs { id, at }) => {
-            at.client()?.delete(&format!("/v1/replays/{}", encode(id)))?;
+            at.client()?.delete::<ReplayView>(&format!("/v1/replays/{}", encode(id)))?;
             Ok(())
         }
     }
 }
 
 impl SelectionArgs {
-    /// Builds the JSON request body, omitting options that are not set.
-    fn request_body(&self, target: &str) -> String {
-        let conditions: Map<String, Value> =
-            self.conditions.iter().map(|(path, value)| (path.clone(), value.as_str().into())).collect();
-        // The cloud checks whatever is not a time, because it may be an entry ID.
-        let from = self.from.as_ref().map(|text| range_start(text).unwrap_or_else(|_| text.clone()));
-        let to = self.to.as_ref().map(|text| range_end(text).unwrap_or_else(|_| text.clone()));
-        let mut body = json!({
-            "lane": self.lane, "topic": self.topic, "partition": self.partition, "from": from, "to": to,
-            "gateway": self.gateway, "device": self.device, "type": self.ty, "rate": self.rate,
-            "where": conditions, "target": target,
-        });
-        if let Value::Object(parts) = &mut body {
-            parts.retain(|_, value| !value.is_null());
+    fn request(&self, target: &str) -> ReplayRequest {
+        ReplayRequest {
+            lane: self.lane.clone(),
+            topic: self.topic.clone(),
+            partition: self.partition,
+            // The cloud checks whatever is not a time, because it may be an entry ID.
+            from: self.from.as_ref().map(|text| range_start(text).unwrap_or_else(|_| text.clone())),
+            to: self.to.as_ref().map(|text| range_end(text).unwrap_or_else(|_| text.clone())),
+            gateway: self.gateway.clone(),
+            device: self.device.clone(),
+            ty: self.ty.clone(),
+            conditions: self.conditions.iter().cloned().collect(),
+            target: Some(target.to_owned()),
+            rate: self.rate,
         }
-        body.to_string()
     }
 }
 
 /// Starts a replay. Never retries, because a repeated request would start a second replay.
-fn start(cloud: &CloudClient, what: &SelectionArgs, target: &str) -> Result<Value, CliError> {
-    cloud.post_once("/v1/replays", &what.request_body(target))
+fn start(cloud: &CloudClient, selection: &SelectionArgs, target: &str) -> Result<ReplayView, CliError> {
+    cloud.post_once("/v1/replays", &selection.request(target))
 }
 
-fn read(what: &SelectionArgs) -> Result<(), CliError> {
-    let cloud = what.at.client()?;
-    let (location, events) = cloud.download("POST", "/v1/replays", &what.request_body("download"))?;
-    let (mut events, mut out) = (BufReader::with_capacity(64 << 10, events), data_output());
-    let broken = |e: io::Error| {
-        let replay = cloud.get(&location).unwrap_or_default();
-        let why = replay["problem"].as_str().map_or_else(|| e.to_string(), str::to_owned);
-        CliError::temporary(format!("the replay was interrupted, so the output is incomplete: {why}"))
+fn read(selection: &SelectionArgs) -> Result<(), CliError> {
+    let cloud = selection.at.client()?;
+    let (location, events) = cloud.download("POST", "/v1/replays", &to_json(&selection.request("download"))?)?;
+    let mut events = BufReader::with_capacity(64 << 10, events);
+    let mut out = data_output();
+    let broken = |error: io::Error| {
+        let problem = cloud.get::<ReplayView>(&location).ok().and_then(|replay| replay.problem);
+        let reason = problem.unwrap_or_else(|| error.to_string());
+        CliError::temporary(format!("the replay was interrupted, so the output is incomplete: {reason}"))
     };
     loop {
         let piece = events.fill_buf().map_err(broken)?;
@@ -201,47 +203,37 @@ fn read(what: &SelectionArgs) -> Result<(), CliError> {
 }
 
 /// Polls a replay until it finishes. Fails unless it completed successfully.
-fn wait(cloud: &CloudClient, replay: Value) -> Result<Value, CliError> {
-    let id = replay["id"].as_str().unwrap_or_default().to_owned();
-    let mut now = replay;
-    loop {
-        match now["state"].as_str() {
-            Some("running" | "paused") => {}
-            Some("done") => return Ok(now),
-            state => {
-                let (state, why) =
-                    (state.unwrap_or("gone"), now["problem"].as_str().unwrap_or("requested by an operator"));
-                let at =
-                    now["at"].as_str().map(|at| format!("; it completed all entries up to {at}")).unwrap_or_default();
-                return Err(CliError { code: EXIT_FAILED, message: format!("replay {id} is {state}: {why}{at}") });
-            }
-        }
+fn wait(cloud: &CloudClient, mut replay: ReplayView) -> Result<ReplayView, CliError> {
+    while matches!(replay.state, ReplayState::Running | ReplayState::Paused) {
         std::thread::sleep(POLL_INTERVAL);
-        now = cloud.get(&format!("/v1/replays/{id}"))?;
+        replay = cloud.get(&format!("/v1/replays/{}", replay.id))?;
     }
+    if replay.state == ReplayState::Done {
+        return Ok(replay);
+    }
+    let reason = replay.problem.as_deref().unwrap_or("requested by an operator");
+    let position = replay.at.map(|at| format!("; it completed all entries up to {at}")).unwrap_or_default();
+    Err(CliError::failed(format!("replay {} is {}: {reason}{position}", replay.id, replay.state.text())))
 }
 
 fn list(args: &ListArgs) -> Result<(), CliError> {
-    let answer = args.at.client()?.get("/v1/replays")?;
-    let replays = answer["items"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let cloud = args.at.client()?;
     if args.json {
-        print(&replays.iter().map(|replay| format!("{replay}\n")).collect::<String>());
+        print(&cloud.get::<List<Value>>("/v1/replays")?.items.iter().map(json_line).collect::<String>());
         return Ok(());
     }
-    let row = |replay: &Value| {
-        let word = |key: &str| replay[key].as_str().unwrap_or("-").to_owned();
-        let part = replay["partition"].as_u64().map(|n| format!("partition {n} ")).unwrap_or_default();
-        let at = format!("{part}{}", word("at"));
-        let events = replay["events"].to_string();
+    let replays = cloud.get::<List<ReplayView>>("/v1/replays")?.items;
+    let row = |replay: &ReplayView| {
+        let partition = replay.partition.map(|index| format!("partition {index} ")).unwrap_or_default();
         vec![
-            word("id"),
-            word("state"),
-            word("topic"),
-            at,
-            events,
-            word("target"),
-            ago(&replay["began"]),
-            word("problem"),
+            replay.id.clone(),
+            replay.state.text().to_owned(),
+            replay.topic.clone(),
+            format!("{partition}{}", or_dash(replay.at.as_ref())),
+            replay.events.to_string(),
+            replay.target.clone(),
+            ago(Some(&replay.began)),
+            or_dash(replay.problem.as_ref()),
         ]
     };
     let head = ["ID", "STATE", "TOPIC", "POSITION", "EVENTS", "TARGET", "STARTED", "PROBLEM"];
@@ -249,7 +241,7 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn act(one: &ReplayIdArgs, action: &str) -> Result<(), CliError> {
-    one.at.client()?.post(&format!("/v1/replays/{}{action}", encode(&one.id)), "{}")?;
+fn act(ReplayIdArgs { id, at }: &ReplayIdArgs, action: &str) -> Result<(), CliError> {
+    at.client()?.post_empty::<ReplayView>(&format!("/v1/replays/{}/{action}", encode(id)))?;
     Ok(())
 }

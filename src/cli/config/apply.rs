@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
-
-use super::{DocumentFile, fetch, is_within, labels_of, layers_of, push, sign};
+use super::{DocumentFile, document_in, fetch, is_within, layers_of, push, sign};
 use crate::shared::cloud_client::{CloudArgs, CloudClient};
 use crate::shared::error::CliError;
-use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs};
+use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs};
 use crate::shared::rollout::wait::{EXIT_PARTIAL, wait};
 use crate::shared::server_files::ARTIFACT_KEY;
 use crate::shared::terminal::print;
-use crate::shared::text::{pluralize, text};
+use crate::shared::text::pluralize;
+use tidegate_api::gateways::GatewayView;
+use tidegate_api::members::Standing;
 use tidegate_config::layers::{Layer, LayerDocument, merge};
 use tidegate_config::overlay::{Header, PushedDocument, check_alone};
-use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::artifact::{SecretKey, Sha256Digest};
 
 pub(super) const AFTER: &str = "\
 The directory holds one file per layer, and each is optional:
@@ -52,8 +52,41 @@ pub struct Args {
     at: CloudArgs,
 }
 
-/// A layer, with the gateway's name if it is a gateway's own. The order is that of the pushes.
-type Place = (Layer, String);
+/// The place of one file. The order is that of the pushes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    layer: Layer,
+    /// The gateway's name if the layer is a gateway's own, and otherwise empty.
+    gateway: String,
+}
+
+impl Place {
+    fn new(layer: Layer, gateway: &str) -> Self {
+        let gateway = if layer == Layer::Gateway { gateway.to_owned() } else { String::new() };
+        Self { layer, gateway }
+    }
+
+    fn includes(&self, gateway: &GatewayView) -> bool {
+        is_within(gateway, &self.layer) && (self.layer != Layer::Gateway || gateway.gateway == self.gateway)
+    }
+
+    /// Returns whether a file in this place may rely on the layer `lower`. `gateway` is one of the place's gateways.
+    fn needs(&self, lower: &Layer, gateway: &GatewayView) -> bool {
+        match lower {
+            Layer::Fleet => self.layer != Layer::Fleet,
+            Layer::Group(_) => self.layer == Layer::Gateway && is_within(gateway, lower),
+            Layer::Gateway => false,
+        }
+    }
+
+    fn targets(&self) -> TargetArgs {
+        match &self.layer {
+            Layer::Fleet => TargetArgs { all: true, ..TargetArgs::default() },
+            Layer::Group(group) => TargetArgs { group: vec![group.to_string()], ..TargetArgs::default() },
+            Layer::Gateway => TargetArgs { gateway: vec![self.gateway.clone()], ..TargetArgs::default() },
+        }
+    }
+}
 
 struct LayerFile {
     name: String,
@@ -66,68 +99,72 @@ struct LayerFile {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     args.how.plan(true)?;
     let cloud = args.at.client()?;
-    let mut gateways = cloud.gateways(&[], &[], true)?;
-    gateways.retain(|gateway| !gateway["last_seen_at"].is_null() && gateway["standing"] != "revoked");
+    let mut gateways = cloud.all_gateways()?;
+    gateways.retain(|gateway| gateway.last_seen_at.is_some() && gateway.standing != Standing::Revoked);
     let files = read_files(&args.dir, &gateways)?;
-    gateways.iter().try_for_each(|gateway| check_result(&files, gateway))?;
-    let assigned = gateways
-        .iter()
-        .flat_map(|gateway| layers_of(gateway).into_iter().map(move |(layer, _)| place_of(gateway, layer)));
-    let removed: BTreeSet<Place> = assigned.filter(|place| !files.contains_key(place)).collect();
+    let mut removed = BTreeSet::new();
+    for gateway in &gateways {
+        check_result(&files, gateway)?;
+        let assigned = layers_of(gateway).into_iter().map(|(layer, _)| Place::new(layer, &gateway.gateway));
+        removed.extend(assigned.filter(|place| !files.contains_key(place)));
+    }
     // A layer comes after those that it needs, and goes before them.
-    let all =
-        files.iter().map(|(place, file)| (place, Some(file))).chain(removed.iter().rev().map(|place| (place, None)));
-    let mut changes = Vec::new();
-    for (place, file) in all {
-        if let Some(diff) = difference(&cloud, &gateways, place, file)? {
-            print(&diff);
-            changes.push((place, file));
+    let mut changed = Vec::new();
+    for place in files.keys().chain(removed.iter().rev()) {
+        let difference = difference(&cloud, &gateways, place, files.get(place))?;
+        if !difference.is_empty() {
+            print(&difference);
+            changed.push(place);
         }
     }
-    match (changes.len(), args.dry_run) {
-        (0, _) => return Ok("the fleet matches the directory\n".to_owned()),
-        (count, true) => return Ok(format!("{} would change\n", pluralize(count, "layer"))),
-        (_, false) => {}
+    if changed.is_empty() {
+        return Ok("the fleet matches the directory\n".to_owned());
     }
-    let (key, mut gaps) = (args.at.signing_key(args.sign.as_deref(), ARTIFACT_KEY)?, Vec::new());
-    for (place, file) in &changes {
-        let is_online = gateways.iter().any(|gateway| is_in(gateway, place) && gateway["present"] == true);
-        match roll_out(&cloud, args, (place, *file), &key, is_online) {
+    if args.dry_run {
+        return Ok(format!("{} would change\n", pluralize(changed.len(), "layer")));
+    }
+    let key = args.at.signing_key(args.sign.as_deref(), ARTIFACT_KEY)?;
+    let mut gaps = Vec::new();
+    for place in &changed {
+        let id = start_rollout(&cloud, args, place, files.get(*place), &key)?;
+        if !gateways.iter().any(|gateway| place.includes(gateway) && gateway.present) {
+            gaps.push(format!("rollout {id} waits for gateways that are offline"));
+            continue;
+        }
+        match wait(&cloud, &[id], &place.targets().gateway, args.how.wait.timeout) {
             Err(error) if error.code == EXIT_PARTIAL => gaps.push(error.message),
             done => print(&done?),
         }
     }
-    match gaps.is_empty() {
-        true => Ok(format!("{} changed\n", pluralize(changes.len(), "layer"))),
-        false => Err(CliError { code: EXIT_PARTIAL, message: gaps.join("\n") }),
+    if !gaps.is_empty() {
+        return Err(CliError { code: EXIT_PARTIAL, message: gaps.join("\n") });
     }
+    Ok(format!("{} changed\n", pluralize(changed.len(), "layer")))
 }
 
-fn read_files(dir: &Path, gateways: &[Value]) -> Result<BTreeMap<Place, LayerFile>, CliError> {
+fn find_files(dir: &Path) -> Result<BTreeMap<Place, PathBuf>, CliError> {
     let mut paths = BTreeMap::new();
     for folder in ["", "groups", "gateways"] {
         let entries = match std::fs::read_dir(dir.join(folder)) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound && !folder.is_empty() => continue,
-            entries => {
-                entries.and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(|e| CliError::cannot_read(dir, &e))?
-            }
+            entries => entries.map_err(|e| CliError::cannot_read(dir, &e))?,
         };
-        for path in
-            entries.iter().map(std::fs::DirEntry::path).filter(|path| path.extension().is_some_and(|own| own == "toml"))
-        {
+        for entry in entries {
+            let path = entry.map_err(|e| CliError::cannot_read(dir, &e))?.path();
+            if path.extension().is_none_or(|extension| extension != "toml") {
+                continue;
+            }
             let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-            let place = match folder {
-                "" if stem == "fleet" => (Layer::Fleet, String::new()),
+            let layer = match folder {
+                "" if stem == "fleet" => Layer::Fleet,
                 "" => {
-                    return Err(CliError::usage(format!(
-                        "{} is no layer; move it to groups/ or gateways/",
-                        path.display()
-                    )));
+                    let path = path.display();
+                    return Err(CliError::usage(format!("{path} is no layer; move it to groups/ or gateways/")));
                 }
-                "groups" => (Layer::parse(&format!("group:{stem}")).map_err(CliError::usage)?, String::new()),
-                _ => (Layer::Gateway, stem),
+                "groups" => Layer::parse(&format!("group:{stem}")).map_err(CliError::usage)?,
+                _ => Layer::Gateway,
             };
-            paths.insert(place, path);
+            paths.insert(Place::new(layer, &stem), path);
         }
     }
     if paths.is_empty() {
@@ -136,23 +173,27 @@ fn read_files(dir: &Path, gateways: &[Value]) -> Result<BTreeMap<Place, LayerFil
             "{dir} has no fleet.toml, groups/*.toml or gateways/*.toml; check the path"
         )));
     }
+    Ok(paths)
+}
+
+fn read_files(dir: &Path, gateways: &[GatewayView]) -> Result<BTreeMap<Place, LayerFile>, CliError> {
+    let paths = find_files(dir)?;
     let mut files = BTreeMap::new();
     for (place, path) in &paths {
-        let (name, text) = (path.display().to_string(), DocumentFile::document(path)?);
-        let Some(gateway) = gateways.iter().find(|gateway| is_in(gateway, place)) else {
+        let name = path.display().to_string();
+        let text = DocumentFile::document(path)?;
+        let Some(gateway) = gateways.iter().find(|gateway| place.includes(gateway)) else {
             eprintln!("warning: {name} is skipped, because it is for no gateway that has reported");
             continue;
         };
-        let is_needed = |(own, _): &&Place| {
-            *own < place.0 && (*own == Layer::Fleet || place.0 == Layer::Gateway && is_within(gateway, own))
-        };
-        let TargetArgs { gateway: gateways, group, .. } = targets(place);
-        let needs = paths.keys().filter(is_needed).map(|(layer, _)| layer.to_string()).collect();
-        let header = Header { group: group.first().cloned(), gateways, needs, ..Header::default() };
-        let version = Header::of(&name, &text).ok().and_then(|own| own.version).or(Some(1));
-        let (document, _) =
-            sign::validated(&name, &sign::with_header(&Header { version, ..header.clone() }, &name, &text)?)?;
-        if document.scope.layer != place.0 {
+        let to = place.targets();
+        let needed = paths.keys().filter(|lower| place.needs(&lower.layer, gateway));
+        let needs = needed.map(|lower| lower.layer.to_string()).collect();
+        let header = Header { group: to.group.first().cloned(), gateways: to.gateway, needs, ..Header::default() };
+        let version = Header::of(&name, &text).ok().and_then(|in_text| in_text.version).or(Some(1));
+        let draft = sign::with_header(&Header { version, ..header.clone() }, &name, &text)?;
+        let (document, _) = sign::validated(&name, &draft)?;
+        if document.scope.layer != place.layer {
             return Err(CliError::usage(format!(
                 "{name} calls itself the {} layer; remove group and gateways from it",
                 document.scope.layer
@@ -164,103 +205,83 @@ fn read_files(dir: &Path, gateways: &[Value]) -> Result<BTreeMap<Place, LayerFil
 }
 
 /// Checks what `gateway` would run in the end. The cloud checks each step again, with its policy.
-fn check_result(files: &BTreeMap<Place, LayerFile>, gateway: &Value) -> Result<(), CliError> {
+fn check_result(files: &BTreeMap<Place, LayerFile>, gateway: &GatewayView) -> Result<(), CliError> {
     let documents: Vec<_> =
-        files.iter().filter(|(place, _)| is_in(gateway, place)).map(|(_, file)| &file.document).collect();
-    let name = text(gateway, "gateway");
-    let checked = merge(&documents, &name, &labels_of(gateway))
-        .map_err(|e| e.to_string())
-        .and_then(|text| check_alone(PushedDocument { name: "merged layers", text: &text }).map_err(|e| e.to_string()));
-    checked
-        .map(drop)
-        .map_err(|why| CliError::usage(format!("nothing was pushed, because {name} could not run the result: {why}")))
+        files.iter().filter(|(place, _)| place.includes(gateway)).map(|(_, file)| &file.document).collect();
+    let name = &gateway.gateway;
+    let invalid = |error: &dyn std::fmt::Display| {
+        CliError::usage(format!("nothing was pushed, because {name} could not run the result: {error}"))
+    };
+    let text = merge(&documents, name, &gateway.labels).map_err(|error| invalid(&error))?;
+    check_alone(PushedDocument { name: "merged layers", text: &text }).map_err(|error| invalid(&error))?;
+    Ok(())
 }
 
-/// Describes how `file` differs from what the gateways in `place` have. Returns `None` if it does not.
+/// Describes how `file` differs from what the gateways in `place` have. The text is empty if it does not.
 fn difference(
     cloud: &CloudClient,
-    gateways: &[Value],
+    gateways: &[GatewayView],
     place: &Place,
     file: Option<&LayerFile>,
-) -> Result<Option<String>, CliError> {
-    let mut current = BTreeMap::<Option<String>, usize>::new();
-    for gateway in gateways.iter().filter(|gateway| is_in(gateway, place)) {
-        *current
-            .entry(layers_of(gateway).into_iter().find(|(own, _)| *own == place.0).map(|(_, sha256)| sha256))
-            .or_default() += 1;
+) -> Result<String, CliError> {
+    let mut gateways_by_document = BTreeMap::<Option<Sha256Digest>, usize>::new();
+    for gateway in gateways.iter().filter(|gateway| place.includes(gateway)) {
+        *gateways_by_document.entry(document_in(gateway, &place.layer)).or_default() += 1;
     }
-    let (new, mut out) = (file.map(|file| &file.document), String::new());
-    for (sha256, count) in current {
-        let old = sha256.map(|sha256| fetch(cloud, &sha256)).transpose()?;
-        let what = match (&old, new) {
+    let new = file.map(|file| &file.document);
+    let mut out = String::new();
+    for (sha256, count) in gateways_by_document {
+        let old = sha256.map(|sha256| fetch(cloud, sha256)).transpose()?;
+        let change = match (&old, new) {
             (None, None) => continue,
             (Some(old), Some(new)) if old.is_equivalent(new) => continue,
             (None, Some(_)) => "new",
             (Some(_), None) => "removed",
             (Some(_), Some(_)) => "changed",
         };
-        let whom = if place.0 == Layer::Gateway { place.1.clone() } else { pluralize(count, "gateway") };
-        out += &format!("{} layer: {what} for {whom}\n", place.0);
-        let [old, new] = [old.as_ref(), new].map(|document| document.map(LayerDocument::values).unwrap_or_default());
-        for key in old
-            .keys()
-            .chain(new.keys())
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .filter(|key| old.get(*key) != new.get(*key))
-        {
-            out.extend(
-                [('-', &old), ('+', &new)]
-                    .map(|(sign, all)| Some(format!("  {sign} {key} = {}\n", all.get(key)?)))
-                    .into_iter()
-                    .flatten(),
-            );
+        let targets = if place.layer == Layer::Gateway { place.gateway.clone() } else { pluralize(count, "gateway") };
+        out += &format!("{} layer: {change} for {targets}\n", place.layer);
+        out += &changed_keys(old.as_ref(), new);
+    }
+    Ok(out)
+}
+
+/// Lists the old and the new value of each key that differs.
+fn changed_keys(old: Option<&LayerDocument>, new: Option<&LayerDocument>) -> String {
+    let old = old.map(LayerDocument::values).unwrap_or_default();
+    let new = new.map(LayerDocument::values).unwrap_or_default();
+    let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+    let mut out = String::new();
+    for key in keys.into_iter().filter(|key| old.get(*key) != new.get(*key)) {
+        if let Some(value) = old.get(key) {
+            out += &format!("  - {key} = {value}\n");
+        }
+        if let Some(value) = new.get(key) {
+            out += &format!("  + {key} = {value}\n");
         }
     }
-    Ok(Some(out).filter(|out| !out.is_empty()))
+    out
 }
 
-/// Pushes or removes one layer, and waits for the result unless all of its gateways are offline.
-fn roll_out(
+/// Pushes `file`, or without one removes the layer. Returns the ID of the rollout.
+fn start_rollout(
     cloud: &CloudClient,
     args: &Args,
-    (place, file): (&Place, Option<&LayerFile>),
+    place: &Place,
+    file: Option<&LayerFile>,
     key: &SecretKey,
-    is_online: bool,
 ) -> Result<String, CliError> {
-    let signed = file.map(|file| push::complete(cloud, file.header.clone(), &file.name, &file.text)).transpose()?;
-    let stored = signed.map(|envelope| push::store(cloud, &envelope.signed_by(key))).transpose()?;
-    let (to, id) = (targets(place), format!("apply-{}", &tidegate_common::sys::random::hex16()[..8]));
-    let request = RolloutRequest {
-        id: &id,
-        to: &to,
-        plan: &args.how.plan(to.gateway.is_empty())?,
-        how: &args.how,
-        rollback: false,
+    let change = match file {
+        Some(file) => {
+            let envelope = push::complete(cloud, file.header.clone(), &file.name, &file.text)?;
+            Change::Document(push::store(cloud, &envelope.signed_by(key))?.sha256)
+        }
+        None => Change::Removal(Some(place.layer.clone())),
     };
-    request.send(cloud, "/v1/rollouts", &[("document", stored.unwrap_or_default().1), ("layer", json!(place.0))])?;
-    eprintln!("rollout {id}: {} layer {}", place.0, place.1);
-    if !is_online {
-        let message = format!("rollout {id} waits for gateways that are offline");
-        return Err(CliError { code: EXIT_PARTIAL, message });
-    }
-    wait(cloud, &[id], &to.gateway, args.how.wait.timeout)
-}
-
-fn place_of(gateway: &Value, layer: Layer) -> Place {
-    let name = if layer == Layer::Gateway { text(gateway, "gateway") } else { String::new() };
-    (layer, name)
-}
-
-fn is_in(gateway: &Value, (layer, name): &Place) -> bool {
-    is_within(gateway, layer) && (*layer != Layer::Gateway || gateway["gateway"] == **name)
-}
-
-fn targets((layer, name): &Place) -> TargetArgs {
-    let nobody = TargetArgs { gateway: Vec::new(), group: Vec::new(), all: false };
-    match layer {
-        Layer::Fleet => TargetArgs { all: true, ..nobody },
-        Layer::Group(group) => TargetArgs { group: vec![group.to_string()], ..nobody },
-        Layer::Gateway => TargetArgs { gateway: vec![name.clone()], ..nobody },
-    }
+    let to = place.targets();
+    let id = format!("apply-{}", &tidegate_common::sys::random::hex16()[..8]);
+    let plan = args.how.plan(to.is_many())?;
+    NewRollout { id: &id, to: &to, plan: &plan, how: &args.how, rollback: false }.start(cloud, change)?;
+    eprintln!("rollout {id}: {} layer {}", place.layer, place.gateway);
+    Ok(id)
 }

@@ -5,7 +5,8 @@ use serde_json::Value;
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
 use crate::shared::table::table;
-use crate::shared::text::{document_label, text};
+use crate::shared::text::{document_label, json_line, pluralize};
+use tidegate_api::rollouts::{ChangeView, RolloutLogEntryView, RolloutLogView, Verdict};
 
 pub(super) const AFTER: &str = "\
   tidegate config log
@@ -31,51 +32,50 @@ pub struct Args {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let gateway = args.gateway.as_ref().map(|gateway| format!("&gateway={}", encode(gateway))).unwrap_or_default();
-    let answer = args.at.client()?.get(&format!("/v1/rollout-log?limit={}{gateway}", args.limit))?;
+    let path = format!("/v1/rollout-log?limit={}{gateway}", args.limit);
+    let cloud = args.at.client()?;
     if args.json {
-        return Ok(format!("{answer}\n"));
+        return Ok(json_line(&cloud.get::<Value>(&path)?));
     }
-    let lines = answer["lines"].as_array().cloned().unwrap_or_default();
-    if lines.is_empty() {
+    let log: RolloutLogView = cloud.get(&path)?;
+    if log.lines.is_empty() {
         return Ok("the rollout log is empty\n".to_owned());
     }
-    let row = |line: &Value| {
-        let mut what = text(line, "what");
-        if let Some(wave) = line["wave"].as_u64() {
-            what += &format!(" wave {}", wave + 1);
-        }
-        match line["gateways"].as_u64() {
-            Some(1) => what += " 1 gateway",
-            Some(n) if n > 1 => what += &format!(" {n} gateways"),
-            _ => {}
-        }
-        if line["document"].is_object() {
-            what += &format!(" {}", document_label(&line["document"]));
-        }
-        let why = match line["rejected"].as_str() {
-            Some(void) => format!("(no effect: {void})"),
-            None => text(line, "reason"),
-        };
-        vec![text(line, "at"), text(line, "by"), text(line, "rollout"), what, why]
-    };
-    let mut out = table(&["WHEN", "WHO", "ROLLOUT", "WHAT", "WHY"], &lines.iter().map(row).collect::<Vec<_>>());
-    let assignments = answer["assignments"].as_array().cloned().unwrap_or_default();
-    if !assignments.is_empty() {
-        let row = |change: &Value| {
-            let outcome = change["outcome"].as_str().unwrap_or("pending").to_owned();
-            let number = change["number"].to_string();
-            vec![
-                text(change, "at"),
-                number,
-                document_label(&change["document"]),
-                text(change, "rollout"),
-                outcome,
-                text(change, "reason"),
-            ]
-        };
-        out.push('\n');
+    let head = ["WHEN", "WHO", "ROLLOUT", "WHAT", "WHY"];
+    let mut out = table(&head, &log.lines.into_iter().map(entry_row).collect::<Vec<_>>());
+    if !log.assignments.is_empty() {
         let head = ["ASSIGNED", "NUMBER", "DOCUMENT", "ROLLOUT", "OUTCOME", "REASON"];
-        out += &table(&head, &assignments.iter().map(row).collect::<Vec<_>>());
+        out.push('\n');
+        out += &table(&head, &log.assignments.into_iter().map(assignment_row).collect::<Vec<_>>());
     }
     Ok(out)
+}
+
+fn entry_row(entry: RolloutLogEntryView) -> Vec<String> {
+    let mut event = entry.what;
+    if let Some(wave) = entry.wave {
+        event += &format!(" wave {}", wave + 1);
+    }
+    if entry.gateways > 0 {
+        event += &format!(" {}", pluralize(entry.gateways, "gateway"));
+    }
+    if let Some(document) = &entry.document {
+        event += &format!(" {}", document_label(document));
+    }
+    let reason = match entry.rejected {
+        Some(rejection) => format!("(no effect: {rejection})"),
+        None => entry.reason,
+    };
+    vec![entry.at, entry.by, entry.rollout.unwrap_or_default(), event, reason]
+}
+
+fn assignment_row(change: ChangeView) -> Vec<String> {
+    vec![
+        change.at,
+        change.number.to_string(),
+        document_label(&change.document),
+        change.rollout.unwrap_or_default(),
+        change.outcome.map_or("pending", Verdict::text).to_owned(),
+        change.reason.unwrap_or_default(),
+    ]
 }

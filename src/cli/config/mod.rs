@@ -13,15 +13,15 @@ mod verify;
 use std::path::Path;
 
 use clap::Subcommand;
-use serde_json::Value;
 
 use crate::shared::cloud_client::CloudClient;
 use crate::shared::error::CliError;
 use crate::shared::files::read;
 use crate::shared::terminal::print;
-use tidegate_config::layers::{Labels, Layer, LayerDocument};
+use tidegate_api::gateways::GatewayView;
+use tidegate_config::layers::{Layer, LayerDocument};
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
-use tidegate_fleet::artifact::{Envelope, PayloadKind};
+use tidegate_fleet::artifact::{Envelope, PayloadKind, Sha256Digest};
 
 const AFTER: &str = "\
 To push a configuration document to gateways:
@@ -83,27 +83,27 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
 }
 
 /// Fetches a stored document from the cloud, without verifying its signature.
-fn fetch(cloud: &CloudClient, sha256: &str) -> Result<LayerDocument, CliError> {
-    let json = cloud.get(&format!("/v1/documents/{sha256}"))?.to_string();
-    let envelope = Envelope::decode(json.as_bytes()).map_err(CliError::usage)?;
-    LayerDocument::parse(sha256, &String::from_utf8_lossy(envelope.unverified_payload())).map_err(CliError::usage)
+fn fetch(cloud: &CloudClient, sha256: Sha256Digest) -> Result<LayerDocument, CliError> {
+    let envelope = cloud.envelope(&format!("/v1/documents/{sha256}"))?;
+    let text = String::from_utf8_lossy(envelope.unverified_payload());
+    LayerDocument::parse(&sha256.to_string(), &text).map_err(CliError::usage)
 }
 
 /// Returns the layers that are assigned to a gateway, with the digests of their documents.
-fn layers_of(gateway: &Value) -> Vec<(Layer, String)> {
-    let layer =
-        |entry: &Value| Some((Layer::parse(entry["layer"].as_str()?).ok()?, entry["sha256"].as_str()?.to_owned()));
-    gateway["assignment"]["layers"].as_array().into_iter().flatten().filter_map(layer).collect()
+fn layers_of(gateway: &GatewayView) -> Vec<(Layer, Sha256Digest)> {
+    let Some(assignment) = &gateway.assignment else { return Vec::new() };
+    assignment.document.layers.iter().filter_map(|entry| Some((entry.layer.clone(), entry.sha256?))).collect()
+}
+
+/// Returns the digest of the document that is assigned to a gateway in `layer`.
+fn document_in(gateway: &GatewayView, layer: &Layer) -> Option<Sha256Digest> {
+    gateway.assignment.as_ref()?.document.layers.iter().find(|entry| entry.layer == *layer)?.sha256
 }
 
 /// Returns whether a gateway is among those that `layer` is for.
-fn is_within(gateway: &Value, layer: &Layer) -> bool {
+fn is_within(gateway: &GatewayView, layer: &Layer) -> bool {
     let Layer::Group(group) = layer else { return true };
-    gateway["groups"].as_array().is_some_and(|groups| groups.iter().any(|own| *own == **group))
-}
-
-fn labels_of(gateway: &Value) -> Labels {
-    serde_json::from_value(gateway["labels"].clone()).unwrap_or_default()
+    gateway.groups.iter().any(|name| *name == **group)
 }
 
 /// Contents of a document file: plain TOML or a signed envelope.

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use serde_json::Value;
-
 use super::check::invalid_document;
 use super::{DocumentFile, is_within, layers_of, sign};
-use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
+use crate::shared::cloud_client::{CloudArgs, CloudClient};
 use crate::shared::error::CliError;
 use crate::shared::files::secret_key;
-use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs, print_cloud_warnings};
+use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, print_cloud_warnings};
 use crate::shared::server_files::ARTIFACT_KEY;
+use tidegate_api::documents::{DocumentPage, StoredDocument};
+use tidegate_api::gateways::GatewayView;
 use tidegate_config::layers::Layer;
 use tidegate_config::overlay::{Header, VERSION_MAX};
 use tidegate_fleet::artifact::{Envelope, PayloadKind, Sha256Digest};
@@ -70,13 +70,16 @@ pub struct Args {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     // Validate the options before contacting the cloud.
-    let plan = args.how.plan(!args.to.group.is_empty() || args.to.all)?;
+    let plan = args.how.plan(args.to.is_many())?;
     let cloud = args.at.client()?;
     let name = args.file.display().to_string();
     let envelope = match DocumentFile::read(&args.file)? {
         DocumentFile::Signed(_) => {
             let envelope = sign::envelope(&args.file, args.version, args.expires.as_deref())?;
-            args.sign.as_deref().map(secret_key).transpose()?.iter().fold(envelope, Envelope::signed_by)
+            match &args.sign {
+                Some(file) => envelope.signed_by(&secret_key(file)?),
+                None => envelope,
+            }
         }
         DocumentFile::Text(text) => {
             let key = args.at.signing_key(args.sign.as_deref(), ARTIFACT_KEY);
@@ -86,19 +89,18 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             complete(&cloud, header, &name, &text)?.signed_by(&key)
         }
     };
-    let (version, sha256) = store(&cloud, &envelope)?;
+    let StoredDocument { version, sha256, .. } = store(&cloud, &envelope)?;
     let id = args.how.id(&format!("push-{version}"));
-    let request = RolloutRequest { id: &id, to: &args.to, plan: &plan, how: &args.how, rollback: false };
-    request.run(&cloud, "/v1/rollouts", &[("document", sha256)])
+    let rollout = NewRollout { id: &id, to: &args.to, plan: &plan, how: &args.how, rollback: false };
+    rollout.run(&cloud, Change::Document(sha256))
 }
 
-/// Uploads a signed document, and returns its version and its digest.
-pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<(u64, Value), CliError> {
-    let mut stored = cloud.post("/v1/documents", &envelope.encode())?;
-    print_cloud_warnings(&stored);
-    let version = stored["version"].as_u64().unwrap_or(0);
-    eprintln!("stored as version {version}, sha256 {}", stored["sha256"].as_str().unwrap_or_default());
-    Ok((version, stored["sha256"].take()))
+/// Uploads a signed document.
+pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<StoredDocument, CliError> {
+    let stored: StoredDocument = cloud.post_envelope("/v1/documents", envelope)?;
+    print_cloud_warnings(&stored.warnings);
+    eprintln!("stored as version {}, sha256 {}", stored.version, stored.sha256);
+    Ok(stored)
 }
 
 /// Returns the target of a push to `to`. It needs the layers below it that all of its gateways have now.
@@ -106,41 +108,46 @@ fn scope(cloud: &CloudClient, to: &TargetArgs) -> Result<Header, CliError> {
     let layer = to.layer()?;
     let mut gateways = Vec::new();
     for group in &to.group {
-        gateways.extend(cloud.get_all("/v1/gateways", &format!("&group={}", encode(group)))?);
+        gateways.extend(cloud.gateways_in_group(group)?);
     }
     for gateway in &to.gateway {
-        gateways.push(cloud.find(&format!("/v1/gateways/{}", encode(gateway)))?.unwrap_or_default());
+        gateways.push(cloud.find_gateway(gateway)?.unwrap_or_default());
     }
-    // A group's future gateways need not be in the other groups of today's.
-    let is_needed = |gateway: &Value, own: &Layer| {
-        *own == Layer::Fleet || layer == Layer::Gateway && *own < layer && is_within(gateway, own)
-    };
-    let below = |gateway: &Value| {
-        layers_of(gateway).into_iter().map(|(own, _)| own).filter(|own| is_needed(gateway, own)).collect()
-    };
-    let common = gateways.iter().map(below).reduce(|all: BTreeSet<Layer>, own| &all & &own);
+    let needed_by_each = gateways.iter().map(|gateway| needed_layers(gateway, &layer));
+    let common = needed_by_each.reduce(|common, needed| &common & &needed);
     let needs = common.iter().flatten().map(Layer::to_string).collect();
     Ok(Header { group: to.group.first().cloned(), gateways: to.gateway.clone(), needs, ..Header::default() })
+}
+
+/// Returns the layers of `gateway` on which a document in the layer `pushed` may rely.
+fn needed_layers(gateway: &GatewayView, pushed: &Layer) -> BTreeSet<Layer> {
+    let is_needed = |layer: &Layer| match layer {
+        Layer::Fleet => true,
+        // A group's future gateways need not be in the other groups of today's.
+        Layer::Group(_) => *pushed == Layer::Gateway && is_within(gateway, layer),
+        Layer::Gateway => false,
+    };
+    layers_of(gateway).into_iter().map(|(layer, _)| layer).filter(is_needed).collect()
 }
 
 /// Adds `header` to `text`, and validates the result. Without a version, it gets the cloud's next one.
 ///
 /// If the text is that of the latest version, that version is used again, so that an interrupted push can resume.
 pub(super) fn complete(cloud: &CloudClient, header: Header, name: &str, text: &str) -> Result<Envelope, CliError> {
-    let own = Header::of(name, text).map_err(|errors| invalid_document(name, &errors))?;
+    let in_text = Header::of(name, text).map_err(|errors| invalid_document(name, &errors))?;
     let with_version = |version| sign::with_header(&Header { version: Some(version), ..header.clone() }, name, text);
     // Errors must name the lines of the operator's file, if the additions would move them.
-    let draft = with_version(header.version.or(own.version).unwrap_or(1))?;
+    let draft = with_version(header.version.or(in_text.version).unwrap_or(1))?;
     let (_, warnings) =
         sign::validated(name, &draft).map_err(|error| sign::validated(name, text).err().unwrap_or(error))?;
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    let text = match header.version.or(own.version) {
+    let text = match header.version.or(in_text.version) {
         Some(_) => draft,
         None => {
-            let known = cloud.get("/v1/documents?limit=1")?;
-            let highest = known["version_max"].as_u64().unwrap_or(0);
+            let known: DocumentPage = cloud.get("/v1/documents?limit=1")?;
+            let highest = known.version_max;
             let again = with_version(highest.max(1))?;
-            let is_same = known["items"][0]["sha256"] == Sha256Digest::of(again.as_bytes()).to_string();
+            let is_same = known.items.first().is_some_and(|newest| newest.sha256 == Sha256Digest::of(again.as_bytes()));
             if is_same { again } else { with_version(highest + 1)? }
         }
     };
@@ -164,10 +171,10 @@ mod tests {
         args: Args,
     }
 
-    fn plan(more: &[&str]) -> Result<RolloutPlan, String> {
+    fn plan(more: &[&str]) -> Result<RolloutPlan, CliError> {
         let all = [&["push", "press.toml"], more].concat();
-        let cli = Cli::try_parse_from(all).map_err(|e| e.to_string())?;
-        cli.args.how.plan(!cli.args.to.group.is_empty() || cli.args.to.all).map_err(|e| e.message)
+        let cli = Cli::try_parse_from(all).map_err(CliError::usage)?;
+        cli.args.how.plan(cli.args.to.is_many())
     }
 
     #[test]
@@ -237,7 +244,7 @@ mod tests {
             (&[], "--gateway"),
             (&["--all", "--gateway", "a"], "cannot be used with"),
         ] {
-            let error = plan(args).unwrap_err();
+            let error = plan(args).unwrap_err().message;
             assert!(error.contains(words), "{args:?}: {error}");
         }
     }

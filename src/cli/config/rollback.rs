@@ -2,14 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
-
+use super::document_in;
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
-use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs};
+use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs};
 use crate::shared::rollout::status::describe;
 use crate::shared::rollout::wait::wait;
 use crate::shared::text::document_label;
+use tidegate_api::List;
+use tidegate_api::documents::{DocumentView, LayerView, NamedDocument};
+use tidegate_api::gateways::GatewayView;
+use tidegate_api::rollouts::{RolloutActionRequest, RolloutActionResult, RolloutView, Stage};
+use tidegate_config::layers::Layer;
+use tidegate_fleet::artifact::Sha256Digest;
 
 pub(super) const AFTER: &str = "\
 A rollback changes one layer: the fleet's (--all), the group's (--group) or the gateway's own (--gateway). A gateway that
@@ -45,37 +50,41 @@ pub struct Args {
     at: CloudArgs,
 }
 
+/// The steps of a rollback.
+struct Rollback {
+    /// One rollout for each document to restore.
+    rollouts: Vec<(Change<'static>, TargetArgs)>,
+    /// The IDs of the rollouts that delivered the current documents to a group or to all gateways.
+    to_close: BTreeSet<String>,
+}
+
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let plan = args.how.plan(false)?;
     let cloud = args.at.client()?;
-    let (targets, ends) = match &args.to {
-        // This rollout has the same audience, so no earlier rollout needs to be closed.
-        Some(to) if to == "none" => {
-            (vec![([Value::Null, json!(args.to_whom.layer()?)], args.to_whom.clone())], BTreeSet::new())
-        }
-        Some(to) => (vec![([document(&cloud, to)?, Value::Null], args.to_whom.clone())], BTreeSet::new()),
-        None => previous_documents(&cloud, &args.to_whom)?,
-    };
+    let Rollback { rollouts, to_close } = plan_rollback(&cloud, args)?;
     let id = args.how.id("rollback");
+    let mut started = Vec::new();
+    let mut out = String::new();
+    let mut failed = None;
     // Start all rollouts before waiting for any. A rejected one does not prevent the others.
-    let (mut started, mut out, mut failed) = (Vec::new(), String::new(), None);
-    for (i, ([document, layer], to)) in targets.iter().enumerate() {
-        let id = if targets.len() == 1 { id.clone() } else { format!("{id}-{}", i + 1) };
-        let request = RolloutRequest { id: &id, to, plan: &plan, how: &args.how, rollback: true };
-        match request.send(&cloud, "/v1/rollouts", &[("document", document.clone()), ("layer", layer.clone())]) {
+    for (index, (change, to)) in rollouts.iter().enumerate() {
+        let id = if rollouts.len() == 1 { id.clone() } else { format!("{id}-{}", index + 1) };
+        let rollout = NewRollout { id: &id, to, plan: &plan, how: &args.how, rollback: true };
+        match rollout.start(&cloud, change.clone()) {
             Ok(rollout) => {
-                out += &describe(&rollout);
+                out.extend(rollout.as_ref().map(describe));
                 started.push(id);
             }
             Err(e) => failed = Some(merge_errors(failed, e)),
         }
     }
-    for id in ends.iter().filter(|_| !started.is_empty()) {
-        let groups = if args.to_whom.all { &[][..] } else { &args.to_whom.group };
-        let request = json!({ "groups": groups }).to_string();
-        match cloud.post(&format!("/v1/rollouts/{}/retire", encode(id)), &request) {
-            Ok(_) => eprintln!("closed rollout {id}: gateways that join later receive the earlier document"),
-            Err(e) => failed = Some(merge_errors(failed, e)),
+    if !started.is_empty() {
+        let request = RolloutActionRequest { groups: args.to_whom.group.clone(), ..RolloutActionRequest::default() };
+        for id in &to_close {
+            match cloud.post::<RolloutActionResult>(&format!("/v1/rollouts/{}/retire", encode(id)), &request) {
+                Ok(_) => eprintln!("closed rollout {id}: gateways that join later receive the earlier document"),
+                Err(e) => failed = Some(merge_errors(failed, e)),
+            }
         }
     }
     if args.how.wait.wait && !started.is_empty() {
@@ -104,21 +113,28 @@ fn merge_errors(before: Option<CliError>, e: CliError) -> CliError {
     }
 }
 
-/// Resolves `--to` to a document's SHA-256, or to JSON null for the local configuration.
-fn document(cloud: &CloudClient, to: &str) -> Result<Value, CliError> {
-    if to == "local" {
-        return Ok(Value::Null);
-    }
-    let all = cloud.get_all("/v1/documents", "")?;
-    let is_it = |known: &&Value| known["sha256"] == to || to.parse().is_ok_and(|v: u64| known["version"] == v);
-    let found: Vec<&Value> = all.iter().filter(is_it).collect();
+fn plan_rollback(cloud: &CloudClient, args: &Args) -> Result<Rollback, CliError> {
+    let change = match args.to.as_deref() {
+        None => return previous_documents(cloud, &args.to_whom),
+        Some("none") => Change::Removal(Some(args.to_whom.layer()?)),
+        Some("local") => Change::Removal(None),
+        Some(document) => Change::Document(find_document(cloud, document)?),
+    };
+    // This rollout has the same audience, so no earlier rollout needs to be closed.
+    Ok(Rollback { rollouts: vec![(change, args.to_whom.clone())], to_close: BTreeSet::new() })
+}
+
+/// Resolves `--to`, which is a version or a SHA-256.
+fn find_document(cloud: &CloudClient, to: &str) -> Result<Sha256Digest, CliError> {
+    let mut found: Vec<DocumentView> = cloud.get_all("/v1/documents", "")?;
+    found.retain(|document| document.sha256.to_string() == to || to.parse() == Ok(document.version));
     match found.as_slice() {
-        [one] => Ok(one["sha256"].clone()),
+        [only] => Ok(only.sha256),
         [] => Err(CliError::usage(format!(
             "--to {to}: no such document; `tidegate config log` lists the pushed versions"
         ))),
         several => {
-            let digests: Vec<&str> = several.iter().filter_map(|known| known["sha256"].as_str()).collect();
+            let digests: Vec<String> = several.iter().map(|document| document.sha256.to_string()).collect();
             Err(CliError::usage(format!(
                 "--to {to}: several documents have this version; select one by its SHA-256: {}",
                 digests.join(", ")
@@ -127,88 +143,75 @@ fn document(cloud: &CloudClient, to: &str) -> Result<Value, CliError> {
     }
 }
 
-/// A rollback plan: the SHA-256 and the layer of each document to restore, with the gateways to restore it on.
-type Targets = Vec<([Value; 2], TargetArgs)>;
-
 /// Plans a rollback by grouping the selected gateways by their previous configuration.
-///
-/// Also returns the IDs of the rollouts to close. These delivered the current configurations to a group or to all
-/// gateways.
-fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, BTreeSet<String>), CliError> {
-    let is_meant = |gateway: &Value| {
-        let groups = gateway["groups"].as_array().map(Vec::as_slice).unwrap_or_default();
-        to.all
-            || to.gateway.iter().any(|name| gateway["gateway"] == **name)
-            || to.group.iter().any(|group| groups.iter().any(|of| of == group.as_str()))
-    };
-    let gateways: Vec<Value> =
-        cloud.get_all("/v1/gateways", "")?.into_iter().filter(|gateway| is_meant(gateway)).collect();
-    let name = |gateway: &Value| gateway["gateway"].as_str().unwrap_or_default().to_owned();
-    if let Some(missing) = to.gateway.iter().find(|wanted| !gateways.iter().any(|gateway| name(gateway) == **wanted)) {
+fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<Rollback, CliError> {
+    let gateways = idle_gateways(cloud, to)?;
+    let mut completed = cloud.get::<List<RolloutView>>("/v1/rollouts")?.items;
+    completed.retain(|rollout| rollout.progress.stage == Stage::Completed);
+    let selected_layer = to.layer().ok();
+    let mut by_document = BTreeMap::<(Layer, Option<Sha256Digest>), Vec<String>>::new();
+    let mut to_close = BTreeSet::new();
+    for gateway in &gateways {
+        let name = &gateway.gateway;
+        let in_layer = gateway.previous.iter().find(|entry| Some(&entry.layer) == selected_layer.as_ref());
+        let Some(LayerView { layer, sha256, version }) = in_layer.or(gateway.previous.first()) else {
+            eprintln!("{name}: skipped, because no previous document is known");
+            continue;
+        };
+        by_document.entry((layer.clone(), *sha256)).or_default().push(name.clone());
+        if to.is_many() {
+            to_close.extend(source_rollout(&completed, gateway, layer).map(|rollout| rollout.id.clone()));
+        }
+        if sha256.is_none() {
+            eprintln!("{name}: removing the {layer} layer");
+        } else {
+            let document = NamedDocument { sha256: *sha256, version: *version, layers: Vec::new() };
+            eprintln!("{name}: rolling back to {} of the {layer} layer", document_label(&document));
+        }
+    }
+    if by_document.is_empty() {
+        return Err(CliError::usage("there is nothing to roll back to; select a version with --to"));
+    }
+    let mut rollouts = Vec::new();
+    for ((layer, sha256), names) in by_document {
+        let change = sha256.map_or(Change::Removal(Some(layer)), Change::Document);
+        rollouts.push((change, TargetArgs { gateway: names, ..TargetArgs::default() }));
+    }
+    Ok(Rollback { rollouts, to_close })
+}
+
+/// Returns the selected gateways. Fails if one is unknown, or is in an unfinished rollout.
+fn idle_gateways(cloud: &CloudClient, to: &TargetArgs) -> Result<Vec<GatewayView>, CliError> {
+    let mut gateways = cloud.all_gateways()?;
+    gateways.retain(|gateway| {
+        to.all || to.gateway.contains(&gateway.gateway) || to.group.iter().any(|group| gateway.groups.contains(group))
+    });
+    if let Some(missing) = to.gateway.iter().find(|name| !gateways.iter().any(|gateway| gateway.gateway == **name)) {
         return Err(CliError::usage(format!(
             "the gateway {missing:?} has never reported to the cloud; `tidegate gateways list` lists the known gateways"
         )));
     }
-    if let Some(gateway) = gateways.iter().find(|gateway| gateway["rollout"].is_string()) {
-        let rollout = gateway["rollout"].as_str().unwrap_or_default();
-        return Err(CliError::usage(format!(
-            "{} is in the unfinished rollout {rollout}; `tidegate rollout abort {rollout}` reverts all of its \
-             gateways",
-            name(gateway)
-        )));
-    }
-    // A rollout that lists its gateways by name never applies to others, so it need not be closed.
-    let rollouts = cloud.get("/v1/rollouts")?;
-    let stands = |rollout: &&Value| {
-        let groups = rollout["audience"]["groups"].as_array().is_some_and(|groups| !groups.is_empty());
-        rollout["stage"] == "completed" && (groups || rollout["audience"]["all"] == true)
-    };
-    let completed: Vec<&Value> = rollouts["items"].as_array().into_iter().flatten().filter(stands).collect();
-    let own_layer = json!(to.layer().ok());
-    let (mut targets, mut ends) = (BTreeMap::<String, ([Value; 2], TargetArgs)>::new(), BTreeSet::new());
     for gateway in &gateways {
-        let all = gateway["previous"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let Some(previous) = all.iter().find(|entry| entry["layer"] == own_layer).or(all.first()) else {
-            eprintln!("{}: skipped, because no previous document is known", name(gateway));
-            continue;
-        };
-        let key = previous.to_string();
-        let none = || {
-            (
-                [previous["sha256"].clone(), previous["layer"].clone()],
-                TargetArgs { gateway: Vec::new(), group: Vec::new(), all: false },
-            )
-        };
-        targets.entry(key).or_insert_with(none).1.gateway.push(name(gateway));
-        ends.extend(
-            source_rollout(&completed, gateway, &previous["layer"])
-                .and_then(|rollout| rollout["id"].as_str())
-                .map(str::to_owned),
-        );
-        let layer = previous["layer"].as_str().unwrap_or_default();
-        match previous["sha256"].is_null() {
-            true => eprintln!("{}: removing the {layer} layer", name(gateway)),
-            false => eprintln!("{}: rolling back to {} of the {layer} layer", name(gateway), document_label(previous)),
+        if let Some(rollout) = &gateway.rollout {
+            return Err(CliError::usage(format!(
+                "{} is in the unfinished rollout {rollout}; `tidegate rollout abort {rollout}` reverts all of its \
+                 gateways",
+                gateway.gateway
+            )));
         }
     }
-    if targets.is_empty() {
-        return Err(CliError::usage("there is nothing to roll back to; select a version with --to"));
-    }
-    if to.group.is_empty() && !to.all {
-        ends.clear();
-    }
-    Ok((targets.into_values().collect(), ends))
+    Ok(gateways)
 }
 
-fn source_rollout<'r>(completed: &[&'r Value], gateway: &Value, layer: &Value) -> Option<&'r Value> {
-    let mut layers = gateway["assignment"]["layers"].as_array().into_iter().flatten();
-    let assigned = layers.find(|own| own["layer"] == *layer).unwrap_or(&Value::Null);
-    let is_of = |audience: &Value| {
-        let has = |group: &Value| gateway["groups"].as_array().is_some_and(|groups| groups.contains(group));
-        audience["all"] == true || audience["groups"].as_array().into_iter().flatten().any(has)
-    };
+/// Returns the rollout to a group or to all gateways from which `gateway` has its document in `layer`.
+///
+/// A rollout that lists its gateways by name never applies to others, so it need not be closed.
+fn source_rollout<'r>(completed: &'r [RolloutView], gateway: &GatewayView, layer: &Layer) -> Option<&'r RolloutView> {
     // The document comes from the newest rollout of its layer that still applies to the gateway.
-    let newest =
-        completed.iter().copied().find(|r| r["layer"] == *layer && is_of(&r["audience"]) && !is_of(&r["retired"]));
-    newest.filter(|rollout| rollout["document"]["sha256"] == assigned["sha256"])
+    let newest = completed.iter().find(|rollout| {
+        rollout.progress.layer.as_ref() == Some(layer)
+            && rollout.audience.includes(&gateway.groups)
+            && !rollout.retired.includes(&gateway.groups)
+    });
+    newest.filter(|rollout| rollout.document.sha256 == document_in(gateway, layer))
 }

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
-use super::{fetch, labels_of, layers_of};
+use super::{fetch, layers_of};
 use crate::shared::cloud_client::{CloudArgs, CloudClient};
 use crate::shared::error::CliError;
 use crate::shared::remote;
 use crate::shared::table::table;
-use crate::shared::text::text;
+use crate::shared::text::json_line;
+use tidegate_api::gateways::GatewayView;
 use tidegate_config::layers;
 use tidegate_fleet::artifact::Action;
 
@@ -37,14 +38,24 @@ pub struct Args {
     at: CloudArgs,
 }
 
+/// One key of a gateway's configuration. The gateway sends the three fields as an array, in this order.
+#[derive(Serialize, Deserialize)]
+struct Setting {
+    key: String,
+    value: String,
+    source: String,
+}
+
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let (cloud, name) = (args.at.client()?, &args.gateway);
-    let gateway = cloud.gateways(std::slice::from_ref(name), &[], false)?.pop().unwrap_or_default();
-    let mut request = (gateway["present"] == true)
-        .then(|| remote::Request::send(&cloud, name, &Action::Configuration))
-        .transpose()?;
-    let answer = request.as_mut().map(|request| request.wait(&cloud, ANSWER_WAIT_MAX)).transpose()?.flatten();
-    let mut rows: Vec<[String; 3]> = match answer {
+    let cloud = args.at.client()?;
+    let name = &args.gateway;
+    let gateway = cloud.gateway(name)?;
+    let answer = if gateway.present {
+        remote::Request::send(&cloud, name, &Action::Configuration)?.wait(&cloud, ANSWER_WAIT_MAX)?
+    } else {
+        None
+    };
+    let mut settings: Vec<Setting> = match answer {
         Some(json) => {
             serde_json::from_slice(&json).map_err(|e| CliError::usage(format!("{name}: unreadable answer: {e}")))?
         }
@@ -53,26 +64,31 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             assigned(&cloud, &gateway)?
         }
     };
-    let count = rows.len();
-    rows.retain(|[.., source]| args.defaults || source != "default");
+    let count = settings.len();
+    settings.retain(|setting| args.defaults || setting.source != "default");
     if args.json {
-        let line = |[key, value, source]: &[String; 3]| {
-            format!("{}\n", serde_json::json!({"key": key, "value": value, "source": source}))
-        };
-        return Ok(rows.iter().map(line).collect());
+        return Ok(settings.iter().map(json_line).collect());
     }
-    let rest = (count > rows.len())
-        .then(|| format!("{} more keys have their default; --defaults lists them\n", count - rows.len()));
-    let rows: Vec<_> = rows.into_iter().map(|[key, value, source]| vec![key, source, value]).collect();
-    Ok(table(&["KEY", "SOURCE", "VALUE"], &rows) + &rest.unwrap_or_default())
+    let hidden = count - settings.len();
+    let rows: Vec<_> = settings.into_iter().map(|Setting { key, value, source }| vec![key, source, value]).collect();
+    let mut out = table(&["KEY", "SOURCE", "VALUE"], &rows);
+    if hidden > 0 {
+        out += &format!("{hidden} more keys have their default; --defaults lists them\n");
+    }
+    Ok(out)
 }
 
-fn assigned(cloud: &CloudClient, gateway: &Value) -> Result<Vec<[String; 3]>, CliError> {
-    let documents = layers_of(gateway).iter().map(|(_, sha256)| fetch(cloud, sha256)).collect::<Result<Vec<_>, _>>()?;
-    let merged = layers::merge(&documents.iter().collect::<Vec<_>>(), &text(gateway, "gateway"), &labels_of(gateway));
+/// Returns the keys that the gateway's assigned layers set.
+fn assigned(cloud: &CloudClient, gateway: &GatewayView) -> Result<Vec<Setting>, CliError> {
+    let mut documents = Vec::new();
+    for (_, sha256) in layers_of(gateway) {
+        documents.push(fetch(cloud, sha256)?);
+    }
+    let merged = layers::merge(&documents.iter().collect::<Vec<_>>(), &gateway.gateway, &gateway.labels);
     let Some(merged) = layers::parse_merged(&merged.map_err(CliError::usage)?) else { return Ok(Vec::new()) };
-    let row = |(key, value): (String, layers::SettingValue)| {
-        [key.clone(), value.to_string(), merged.source_of(&key).unwrap_or_default()]
+    let setting = |(key, value): (String, layers::SettingValue)| {
+        let source = merged.source_of(&key).unwrap_or_default();
+        Setting { key, value: value.to_string(), source }
     };
-    Ok(merged.values().into_iter().map(row).collect())
+    Ok(merged.values().into_iter().map(setting).collect())
 }

@@ -83,14 +83,14 @@ pub(super) fn validated(name: &str, text: &str) -> Result<(LayerDocument, Vec<Wa
 /// Adds to the `[document]` section what `wanted` has and the section lacks. Another version or expiry is an error.
 pub(super) fn with_header(wanted: &Header, name: &str, text: &str) -> Result<String, CliError> {
     let header = Header::of(name, text).map_err(|errors| invalid_document(name, &errors))?;
-    let clash = |what: &str, given: String| {
+    let clash = |key: &str, given: String| {
         CliError::usage(format!(
-            "{name}: the {what} in [document] differs from {given}; change the file, or omit the option"
+            "{name}: the {key} in [document] differs from {given}; change the file, or omit the option"
         ))
     };
     let mut lines = String::new();
     match (header.version, wanted.version) {
-        (Some(own), Some(given)) if own != given => return Err(clash("version", format!("--version {given}"))),
+        (Some(in_text), Some(given)) if in_text != given => return Err(clash("version", format!("--version {given}"))),
         (None, Some(given)) => lines += &format!("version = {given}\n"),
         (None, None) => {
             let text = format!("{name} has no version; pass --version, or add [document] version = 1 to the file");
@@ -99,23 +99,28 @@ pub(super) fn with_header(wanted: &Header, name: &str, text: &str) -> Result<Str
         _ => {}
     }
     match (header.expires, wanted.expires) {
-        (Some(own), Some(given)) if own != given => return Err(clash("expiry", format!("--expires {given}"))),
+        (Some(in_text), Some(given)) if in_text != given => return Err(clash("expiry", format!("--expires {given}"))),
         (None, Some(given)) => lines += &format!("expires = {given}\n"),
         _ => {}
     }
     let has_target = header.group.is_some() || !header.gateways.is_empty();
-    let additions = [
-        ("group", wanted.group.clone().filter(|_| !has_target).map(toml::Value::from)),
-        ("gateways", (!has_target && !wanted.gateways.is_empty()).then(|| wanted.gateways.clone().into())),
-        ("needs", (header.needs.is_empty() && !wanted.needs.is_empty()).then(|| wanted.needs.clone().into())),
-    ];
-    lines.extend(additions.into_iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))));
+    if !has_target && let Some(group) = &wanted.group {
+        lines += &format!("group = {}\n", toml::Value::from(group.as_str()));
+    }
+    if !has_target && !wanted.gateways.is_empty() {
+        lines += &format!("gateways = {}\n", toml::Value::from(wanted.gateways.clone()));
+    }
+    if header.needs.is_empty() && !wanted.needs.is_empty() {
+        lines += &format!("needs = {}\n", toml::Value::from(wanted.needs.clone()));
+    }
+    if lines.is_empty() {
+        return Ok(text.to_owned());
+    }
     let section = toml_edit::Document::parse(text)
         .ok()
-        .and_then(|all| all.get("document")?.as_table().filter(|own| !own.is_implicit())?.span());
+        .and_then(|all| all.get("document")?.as_table().filter(|table| !table.is_implicit())?.span());
     // At the end, line numbers stay the same, and no existing key ends up in the new section.
     let (at, title) = match section {
-        _ if lines.is_empty() => return Ok(text.to_owned()),
         Some(span) => (text[span.start..].find('\n').map_or(text.len(), |end| span.start + end + 1), ""),
         None => (text.len(), "\n[document]\n"),
     };

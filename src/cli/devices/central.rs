@@ -5,13 +5,13 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
 use super::print_note;
 use crate::shared::cloud_client::{CloudAddressArgs, CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::server_files::ARTIFACT_KEY;
-use crate::shared::text::text;
+use tidegate_api::documents::StoredDeviceList;
+use tidegate_api::gateways::GatewayView;
+use tidegate_api::status::Status;
 use tidegate_config::gateway_name;
 use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::artifact::{DeviceList, Envelope, PayloadKind, PublicKey, TrustStore};
@@ -54,7 +54,8 @@ impl CentralArgs {
     /// Returns the list that the options name, if they name one.
     pub fn list(&self, config: Option<&Path>) -> Result<Option<CentralList>, CliError> {
         let owner = self.gateway.clone().map(ListOwner::Gateway).or(self.group.clone().map(ListOwner::Group));
-        let (Some(owner), at) = (owner, self.at.with(config)) else { return Ok(None) };
+        let Some(owner) = owner else { return Ok(None) };
+        let at = self.at.with(config);
         Ok(Some(CentralList { owner, args: self.clone(), cloud: at.client()?, at }))
     }
 }
@@ -69,27 +70,16 @@ impl CentralList {
     /// Returns this list, and before it those of a gateway's groups.
     pub fn with_groups(self) -> Result<Vec<Self>, CliError> {
         let gateways = if matches!(self.owner, ListOwner::Gateway(_)) { self.gateways()? } else { Vec::new() };
-        let groups = gateways
-            .iter()
-            .flat_map(|gateway| gateway["groups"].as_array().into_iter().flatten())
-            .filter_map(Value::as_str);
-        let owners = groups.map(|group| ListOwner::Group(group.to_owned())).chain([self.owner.clone()]);
+        let groups = gateways.into_iter().flat_map(|gateway| gateway.groups);
+        let owners = groups.map(ListOwner::Group).chain([self.owner.clone()]);
         Ok(owners.map(|owner| Self { owner, ..self.clone() }).collect())
     }
 
     /// Returns all lists that this list's gateways have.
     pub fn related(&self) -> Result<Vec<Self>, CliError> {
-        let gateways = self.gateways()?;
-        let of_gateway = |gateway: &Value| {
-            gateway["health"]["device_lists"]
-                .as_object()
-                .into_iter()
-                .flatten()
-                .map(|(owner, _)| owner.clone())
-                .collect::<Vec<_>>()
-        };
-        let owners: BTreeSet<String> = gateways.iter().flat_map(of_gateway).collect();
-        Ok(owners.into_iter().flat_map(ListOwner::try_from).map(|owner| Self { owner, ..self.clone() }).collect())
+        let heartbeats = self.gateways()?.into_iter().filter_map(|gateway| gateway.health);
+        let owners: BTreeSet<ListOwner> = heartbeats.flat_map(|health| health.device_lists.into_keys()).collect();
+        Ok(owners.into_iter().map(|owner| Self { owner, ..self.clone() }).collect())
     }
 
     /// Returns the devices without verifying who has signed them.
@@ -111,13 +101,13 @@ impl CentralList {
             })
         };
         let old = self.fetch()?.map(verify).transpose()?.unwrap_or_else(|| DeviceList::empty(self.owner.clone()));
-        let epoch = self.cloud.get("/v1/status")?["control"]["bundle_epoch"].as_u64().unwrap_or(0);
-        let is_replaced = |gateway: &Value| {
+        let epoch = self.cloud.get::<Status>("/v1/status")?.control.bundle_epoch;
+        let is_replaced = |gateway: &GatewayView| {
             self.is_unknown_on(gateway) && self.version_on(gateway).is_some_and(|has| has.epoch < epoch)
         };
         let replaced = names(&self.gateways()?, is_replaced);
         let list = DeviceList { devices: change(&old.devices)?, ..old.next(epoch) };
-        self.cloud.post("/v1/device-lists", &list.to_envelope().signed_by(&key).encode())?;
+        self.cloud.post_envelope::<StoredDeviceList>("/v1/device-lists", &list.to_envelope().signed_by(&key))?;
         if !replaced.is_empty() {
             print_note(&format!(
                 "this replaces a list on {replaced} that the cloud does not know; check `tidegate devices list`, and \
@@ -133,8 +123,8 @@ impl CentralList {
         let version = list.list_version();
         // A later change that the cloud knows includes this one.
         let has_it = |has: ListVersion| has.number() >= version.number();
-        let is_late = |gateway: &Value| {
-            gateway["present"] == true && !self.is_unknown_on(gateway) && !self.version_on(gateway).is_some_and(has_it)
+        let is_late = |gateway: &GatewayView| {
+            gateway.present && !self.is_unknown_on(gateway) && !self.version_on(gateway).is_some_and(has_it)
         };
         let started = Instant::now();
         let (gateways, late) = loop {
@@ -145,15 +135,15 @@ impl CentralList {
             }
             std::thread::sleep(POLL_INTERVAL);
         };
-        let notes = [
-            (names(&gateways, |gateway| gateway["present"] != true), "offline, and get the list when they return"),
-            (
-                names(&gateways, |gateway| gateway["health"]["is_open"] == true),
-                "open to clients without a credential; push identity.mode = \"required\"",
-            ),
-        ];
-        for (names, what) in notes.iter().filter(|(names, _)| !names.is_empty()) {
-            print_note(&format!("these gateways are {what}: {names}"));
+        let offline = names(&gateways, |gateway| !gateway.present);
+        if !offline.is_empty() {
+            print_note(&format!("these gateways are offline, and get the list when they return: {offline}"));
+        }
+        let open = names(&gateways, |gateway| gateway.health.as_ref().is_some_and(|health| health.is_open));
+        if !open.is_empty() {
+            print_note(&format!(
+                "these gateways are open to clients without a credential; push identity.mode = \"required\": {open}"
+            ));
         }
         let ahead = names(&gateways, |gateway| self.is_unknown_on(gateway));
         if !ahead.is_empty() {
@@ -175,23 +165,22 @@ impl CentralList {
     }
 
     fn fetch(&self) -> Result<Option<Envelope>, CliError> {
-        let found = self.cloud.find(&format!("/v1/device-lists/{}", encode(&self.owner.to_string())))?;
-        found.map(|json| Envelope::decode(json.to_string().as_bytes()).map_err(CliError::usage)).transpose()
+        self.cloud.find_envelope(&format!("/v1/device-lists/{}", encode(&self.owner.to_string())))
     }
 
-    fn gateways(&self) -> Result<Vec<Value>, CliError> {
+    fn gateways(&self) -> Result<Vec<GatewayView>, CliError> {
         match &self.owner {
-            ListOwner::Gateway(gateway) => self.cloud.gateways(std::slice::from_ref(gateway), &[], false),
-            ListOwner::Group(group) => self.cloud.gateways(&[], std::slice::from_ref(group), false),
+            ListOwner::Gateway(gateway) => self.cloud.gateways(std::slice::from_ref(gateway), &[]),
+            ListOwner::Group(group) => self.cloud.gateways(&[], std::slice::from_ref(group)),
         }
     }
 
-    fn version_on(&self, gateway: &Value) -> Option<ListVersion> {
-        serde_json::from_value(gateway["health"]["device_lists"][self.owner.to_string()].clone()).ok()
+    fn version_on(&self, gateway: &GatewayView) -> Option<ListVersion> {
+        gateway.health.as_ref()?.device_lists.get(&self.owner).copied()
     }
 
-    fn is_unknown_on(&self, gateway: &Value) -> bool {
-        gateway["unknown_device_lists"].as_array().is_some_and(|owners| owners.contains(&self.owner.to_string().into()))
+    fn is_unknown_on(&self, gateway: &GatewayView) -> bool {
+        gateway.unknown_device_lists.contains(&self.owner.to_string())
     }
 }
 
@@ -199,11 +188,8 @@ fn unverified(envelope: &Envelope) -> Option<DeviceList> {
     serde_json::from_slice(envelope.unverified_payload()).ok()
 }
 
-fn names(gateways: &[Value], which: impl Fn(&Value) -> bool) -> String {
-    gateways
-        .iter()
-        .filter(|gateway| which(gateway))
-        .map(|gateway| text(gateway, "gateway"))
-        .collect::<Vec<_>>()
-        .join(", ")
+/// Lists the names of the gateways that satisfy `is_listed`.
+fn names(gateways: &[GatewayView], is_listed: impl Fn(&GatewayView) -> bool) -> String {
+    let listed = gateways.iter().filter(|gateway| is_listed(gateway));
+    listed.map(|gateway| gateway.gateway.as_str()).collect::<Vec<_>>().join(", ")
 }

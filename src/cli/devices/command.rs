@@ -13,12 +13,13 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::shared::args::http_url;
-use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode, to_json};
 use crate::shared::error::{CliError, EXIT_TEMPORARY};
 use crate::shared::gateway_client::{GatewayArgs, GatewayClient};
 use crate::shared::remote::{self, Request};
 use crate::shared::terminal::print;
 use crate::shared::text::escape_control;
+use tidegate_api::requests::{CommandRequest, SentCommand};
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::Action as Remote;
@@ -150,7 +151,8 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
     if let Some((cloud, name)) = args.at.clone().through_cloud()? {
         // A fixed ID makes the request idempotent if the response is lost.
         let id = args.id.get_or_insert_with(random::uuid_v7).clone();
-        cloud.post(&format!("/v1/gateways/{}{}", encode(name), cloud_path(device)), &body_of(&args)?)?;
+        let path = format!("/v1/gateways/{}/devices/{}/commands", encode(name), encode(device));
+        cloud.post::<SentCommand>(&path, &request_of(&args)?)?;
         return await_result(&args, &id, wait, |left| {
             let wait_s = left.as_secs().min(WAIT_S_MAX.into()) as u32;
             let action = Remote::CommandState { device: device.clone(), id: id.clone(), wait_s: wait_s.max(1) };
@@ -159,7 +161,7 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
         });
     }
     let gateway = GatewayClient::new(&args.at.direct)?;
-    let id = text(&gateway.call("POST", &path(device, None), Some(body_of(&args)?))?["id"]);
+    let id = text(&gateway.call("POST", &path(device, None), Some(to_json(&request_of(&args)?)?))?["id"]);
     await_result(&args, &id, wait, |left| {
         gateway.call("GET", &format!("{}?wait={}ms", path(device, Some(&id)), left.min(POLL_MAX).as_millis()), None)
     })
@@ -201,27 +203,27 @@ fn await_result(
     }
 }
 
-fn cloud_path(device: &str) -> String {
-    format!("/devices/{}/commands", encode(device))
-}
-
-fn body_of(args: &SendArgs) -> Result<String, CliError> {
-    let mut body = json!({ "name": args.name });
-    let set = [("id", &args.id), ("expires_in", &args.expires)];
-    for (key, value) in set.into_iter().filter_map(|(key, value)| Some((key, value.as_ref()?))) {
-        body[key] = json!(value);
-    }
+fn request_of(args: &SendArgs) -> Result<CommandRequest, CliError> {
+    let mut request = CommandRequest {
+        name: args.name.clone(),
+        id: args.id.clone(),
+        expires_in: args.expires.clone(),
+        data: None,
+        data_base64: None,
+        datacontenttype: None,
+    };
     if let Some(file) = &args.file {
         let bytes = fs::read(file).map_err(|e| CliError::cannot_read(file, &e))?;
-        body["data_base64"] = json!(STANDARD.encode(bytes));
-        body["datacontenttype"] = json!(args.content_type);
+        request.data_base64 = Some(STANDARD.encode(bytes));
+        request.datacontenttype = Some(args.content_type.clone());
     }
-    let body = body.to_string();
-    let Some(data) = &args.data else { return Ok(body) };
-    // Pass the JSON through verbatim, because parsing and reformatting could change numbers.
-    let data: &RawValue = serde_json::from_str(data)
-        .map_err(|e| CliError::usage(format!("--data is not valid JSON: {e}; quote a string '\"like this\"'")))?;
-    Ok(format!("{},\"data\":{}}}", body.strip_suffix('}').unwrap_or(&body), data.get()))
+    if let Some(data) = &args.data {
+        // Pass the JSON through verbatim, because parsing and reformatting could change numbers.
+        let data: Box<RawValue> = serde_json::from_str(data)
+            .map_err(|e| CliError::usage(format!("--data is not valid JSON: {e}; quote a string '\"like this\"'")))?;
+        request.data = Some(data);
+    }
+    Ok(request)
 }
 
 fn list(args: &ListArgs) -> Result<(), CliError> {
@@ -306,8 +308,9 @@ mod tests {
 
     #[test]
     fn cli_sends_json_data_of_device_command_verbatim() {
-        assert_eq!(body_of(&args(Some("{\"a\":1.0}"))).unwrap(), r#"{"expires_in":"1h","name":"n","data":{"a":1.0}}"#);
-        assert_eq!(body_of(&args(None)).unwrap(), r#"{"expires_in":"1h","name":"n"}"#);
+        let body_of = |args: &SendArgs| to_json(&request_of(args)?);
+        assert_eq!(body_of(&args(Some("{\"a\":1.0}"))).unwrap(), r#"{"name":"n","expires_in":"1h","data":{"a":1.0}}"#);
+        assert_eq!(body_of(&args(None)).unwrap(), r#"{"name":"n","expires_in":"1h"}"#);
         assert!(body_of(&args(Some("text"))).unwrap_err().message.contains("like this"));
     }
 

@@ -1,10 +1,8 @@
 //! The checks that `tidegate doctor` runs for a cloud process.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-use serde_json::Value;
 
 use super::check::Check;
 use super::disk::{self, DiskTarget};
@@ -15,6 +13,8 @@ use super::{certificates, clock, gateway, limits, server_keys};
 use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
+use tidegate_api::ProblemDocument;
+use tidegate_api::status::{Health, HealthStatus, Status};
 use tidegate_cloud::store::retention::Forecast;
 use tidegate_cloud::store::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
@@ -44,13 +44,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         checks.push(Check::blocking("disk", move || disk::check(&store)));
     }
     let (listen, api, dir) = (config.http.listen, LocalCloud::of(&config), config.models.dir.clone());
-    checks.push(Check::blocking("process", move || {
-        let status = api.token.as_ref().and_then(|_| api.get("/v1/status").ok());
-        let status: Value = status.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        let history = if status["ready"] == true { history_problem(&api) } else { None };
-        [vec![process(listen, &api)], sink_problems(&status), Vec::from_iter(history), limits::check(&status, &dir)]
-            .concat()
-    }));
+    checks.push(Check::blocking("process", move || process_findings(listen, &api, &dir)));
     let (settings, file) = (config.clone(), target.file.clone());
     checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
     let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
@@ -91,15 +85,35 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     checks
 }
 
+/// Asks the running process about itself. `dir` has its copy of the refusals.
+fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path) -> Vec<Finding> {
+    let page = api.token.as_ref().and_then(|_| api.get("/v1/status").ok());
+    let status: Option<Status> = page.and_then(|page| serde_json::from_str(&page).ok());
+    let mut findings = vec![process(listen, api)];
+    if let Some(status) = &status {
+        findings.extend(sink_problems(status));
+        if status.ready {
+            findings.extend(history_problem(api));
+        }
+    }
+    findings.extend(limits::check(status.map(|status| status.refused), dir));
+    findings
+}
+
+/// Returns the reason in `page`, if it is a response with the status 503.
+fn unavailable_reason(page: &str) -> Option<String> {
+    let problem: ProblemDocument = serde_json::from_str(page).ok()?;
+    (problem.status == 503).then_some(problem.detail)
+}
+
 /// Queries the readiness of the running process, or checks that its address is free if it is not running.
 fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
     let page = api.get("/readyz").unwrap_or_default();
-    let answer: Value = serde_json::from_str(&page).unwrap_or_default();
-    if answer["status"] == "ready" {
+    if let Ok(Health { status: HealthStatus::Ready }) = serde_json::from_str(&page) {
         return Finding::ok("process", format!("running at {listen}: {}", page.trim()));
     }
     // The process is running, but is not storing every lane.
-    if let (Some(503), Some(reason)) = (answer["status"].as_u64(), answer["detail"].as_str()) {
+    if let Some(reason) = unavailable_reason(&page) {
         let what = format!("running at {listen}, but not ready: {reason}");
         let why = "events stay in Pulsar until the cloud can store them";
         return Finding::error("process", what, why, "sudo journalctl -u tidegate-cloud -n 50");
@@ -108,15 +122,14 @@ fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
         .unwrap_or_else(|| Finding::ok("process", format!("not running; its address {listen} is free")))
 }
 
-/// Reports the problems of the sinks that store events nevertheless. `status` is the response of `/v1/status`, or null.
-fn sink_problems(status: &Value) -> Vec<Finding> {
+/// Reports the problems of the sinks that store events nevertheless.
+fn sink_problems(status: &Status) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for lane in status["lanes"].as_array().into_iter().flatten().filter(|lane| lane["ready"] == true) {
-        let problems = lane["problems"].as_object().into_iter().flat_map(|problems| problems.values());
-        for text in problems.filter_map(|problem| problem["text"].as_str()) {
+    for lane in status.lanes.iter().filter(|lane| lane.ready) {
+        for problem in lane.problems.values() {
             let why = "events are still stored, but their disk fills up";
             let finding =
-                Finding::from_error("sink", &text, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade();
+                Finding::from_error("sink", &problem.text, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade();
             if !findings.contains(&finding) {
                 findings.push(finding);
             }
@@ -127,8 +140,7 @@ fn sink_problems(status: &Value) -> Vec<Finding> {
 
 /// Reports why history does not answer. Returns `None` if it does, if it is turned off, or if no process runs.
 fn history_problem(api: &LocalCloud) -> Option<Finding> {
-    let answer: Value = serde_json::from_str(&api.get("/v1/devices").ok()?).ok()?;
-    let reason = answer["detail"].as_str().filter(|_| answer["status"] == 503)?;
+    let reason = unavailable_reason(&api.get("/v1/devices").ok()?)?;
     let why = "charts, exports and alerts about readings do not work";
     Some(Finding::from_error("history", &reason, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade())
 }

@@ -46,7 +46,10 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
         return ports(config);
     }
     let status = local_process::get(config.http.listen, "/v1/status").and_then(|text| read(&text));
-    let limits = limits::check(status.as_ref().unwrap_or(&Value::Null), &config.gateway.data_dir);
+    let limits = limits::check(
+        status.as_ref().ok().and_then(|status| serde_json::from_value(status["refused"].clone()).ok()),
+        &config.gateway.data_dir,
+    );
     let mut findings = match (status, run_state) {
         (Ok(status), _) => status_findings(&status, run_state.pid()),
         (Err(e), RunState::Running(pid)) => {

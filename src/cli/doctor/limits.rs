@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-use serde_json::Value;
-
 use super::finding::Finding;
 use crate::shared::text::pluralize;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
@@ -20,9 +18,9 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Returns a warning for each limit that has recently refused a client.
 ///
-/// `status` is the response of `/v1/status`, or null. Without it, the copy that the process keeps in `dir` is used.
-pub fn check(status: &Value, dir: &Path) -> Vec<Finding> {
-    let known = serde_json::from_value(status["refused"].clone()).ok().or_else(|| read(&dir.join(refusals::FILE)));
+/// `reported` is from the response of `/v1/status`. Without it, the copy that the process keeps in `dir` is used.
+pub fn check(reported: Option<Vec<RefusalSummary>>, dir: &Path) -> Vec<Finding> {
+    let known = reported.or_else(|| read(&dir.join(refusals::FILE)));
     known.map(|all| findings(&all)).unwrap_or_default()
 }
 

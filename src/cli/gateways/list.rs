@@ -5,10 +5,13 @@ use serde_json::Value;
 
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
-use crate::shared::gateway_state::{groups, labels, state};
+use crate::shared::gateway_state::{labels, state};
 use crate::shared::table::table;
-use crate::shared::text::{ago, document_label, text};
+use crate::shared::text::{ago, document_label, json_line, or_dash};
+use tidegate_api::gateways::GatewayView;
+use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_common::event::Timestamp;
+use tidegate_fleet::health::Problem;
 
 pub const AFTER: &str = "\
   tidegate gateways list --group plant-7
@@ -52,10 +55,10 @@ pub struct ShowArgs {
 pub fn list(args: &ListArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     let group = args.group.as_ref().map(|group| format!("&group={}", encode(group))).unwrap_or_default();
-    let gateways = cloud.get_all("/v1/gateways", &group)?;
     if args.json {
-        return Ok(gateways.iter().map(|gateway| format!("{gateway}\n")).collect());
+        return Ok(cloud.get_all::<Value>("/v1/gateways", &group)?.iter().map(json_line).collect());
     }
+    let gateways: Vec<GatewayView> = cloud.get_all("/v1/gateways", &group)?;
     let unknown = if args.group.is_none() { unknown_keys(&cloud.get("/v1/unknown-keys")?) } else { String::new() };
     if gateways.is_empty() {
         return Ok(format!("no gateway has reported yet; add one with \"tidegate gateways token create\"\n{unknown}"));
@@ -67,38 +70,37 @@ pub fn list(args: &ListArgs) -> Result<String, CliError> {
 }
 
 pub fn show(args: &ShowArgs) -> Result<String, CliError> {
-    let gateway = args.at.client()?.get(&format!("/v1/gateways/{}", encode(&args.gateway)))?;
+    let cloud = args.at.client()?;
+    let path = format!("/v1/gateways/{}", encode(&args.gateway));
     if args.json {
-        return Ok(format!("{gateway}\n"));
+        return Ok(json_line(&cloud.get::<Value>(&path)?));
     }
+    let gateway: GatewayView = cloud.get(&path)?;
     let gateways = std::slice::from_ref(&gateway);
-    if gateway["health"].is_null() {
+    if gateway.health.is_none() {
         return Ok(overview(gateways));
     }
     Ok(format!("{}\n{}", overview(gateways), health(gateways)))
 }
 
-fn overview(gateways: &[Value]) -> String {
+fn overview(gateways: &[GatewayView]) -> String {
     let head = ["GATEWAY", "GROUPS", "LABELS", "JOIN TOKEN", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
     table(&head, &gateways.iter().flat_map(rows).collect::<Vec<_>>())
 }
 
 /// Returns a table of the keys that the cloud does not know, or nothing if there are none.
-fn unknown_keys(list: &Value) -> String {
-    let Some(keys) = list["items"].as_array().filter(|keys| !keys.is_empty()) else { return String::new() };
-    let row = |key: &Value| {
-        let mut cells = ["key", "gateway", "hardware"].map(|field| text(key, field)).to_vec();
-        cells.extend([
-            key["hardware_of"].as_str().unwrap_or("-").to_owned(),
-            text(key, "from"),
-            ago(&key["last_seen_at"]),
-        ]);
-        cells
+fn unknown_keys(UnknownKeyList { items: keys, dropped }: &UnknownKeyList) -> String {
+    if keys.is_empty() {
+        return String::new();
+    }
+    let row = |key: &UnknownKeyView| {
+        let UnknownKeyView { key, gateway, hardware, hardware_of, from, last_seen_at } = key.clone();
+        vec![key, gateway, hardware, or_dash(hardware_of), from, ago(Some(&last_seen_at))]
     };
     let rows: Vec<_> = keys.iter().take(UNKNOWN_KEYS_SHOWN_MAX).map(row).collect();
     let head = ["UNKNOWN KEY", "CALLS ITSELF", "HARDWARE", "HARDWARE OF", "FROM", "LAST SEEN"];
     let mut out = format!("\n{}", table(&head, &rows));
-    let (hidden, dropped) = (keys.len() - rows.len(), list["dropped"].as_u64().unwrap_or(0));
+    let hidden = keys.len() - rows.len();
     if hidden > 0 {
         out += &format!("and {hidden} more in /v1/unknown-keys; the cloud has dropped {dropped} from that list\n");
     }
@@ -106,27 +108,7 @@ fn unknown_keys(list: &Value) -> String {
 }
 
 /// Returns a table with the figures of the last heartbeats, and then each problem with its cause.
-fn health(gateways: &[Value]) -> String {
-    let row = |gateway: &Value| {
-        let health = &gateway["health"];
-        let size = |key: &str| {
-            health[key].as_f64().map(|bytes| {
-                if bytes < 1e9 { format!("{:.1} MB", bytes / 1e6) } else { format!("{:.1} GB", bytes / 1e9) }
-            })
-        };
-        let expiry = health["certificate_expiry_s"].as_i64().map(|at| Timestamp::from_unix_ms(at.saturating_mul(1000)));
-        let cells = [
-            Some(text(gateway, "gateway")),
-            size("free_bytes"),
-            size("flash_bytes_per_day"),
-            size("link_bytes"),
-            expiry.map(|at| at.to_string().chars().take(10).collect()),
-            gateway["clock_offset_ms"].as_f64().map(|ms| format!("{:+.1} s", ms / 1000.0)),
-            health["restarts"].as_u64().map(|count| count.to_string()),
-            health["link_error"].as_str().map(str::to_owned),
-        ];
-        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).to_vec()
-    };
+fn health(gateways: &[GatewayView]) -> String {
     let head = [
         "GATEWAY",
         "FREE DISK",
@@ -137,39 +119,59 @@ fn health(gateways: &[Value]) -> String {
         "RESTARTS",
         "LAST LINK ERROR",
     ];
-    let mut out = table(&head, &gateways.iter().map(row).collect::<Vec<_>>());
+    let mut out = table(&head, &gateways.iter().map(health_row).collect::<Vec<_>>());
     for gateway in gateways {
-        for problem in gateway["problems"].as_array().into_iter().flatten() {
-            let [severity, summary, detail] = ["severity", "summary", "detail"].map(|key| text(problem, key));
-            out += &format!("\n{}: {severity}: {summary}: {detail}\n", text(gateway, "gateway"));
+        for Problem { severity, summary, detail, .. } in &gateway.problems {
+            out += &format!("\n{}: {}: {summary}: {detail}\n", gateway.gateway, severity.text());
         }
     }
     out
 }
 
+fn health_row(gateway: &GatewayView) -> Vec<String> {
+    let health = gateway.health.as_deref();
+    let date = |unix_s: i64| {
+        let time = Timestamp::from_unix_ms(unix_s.saturating_mul(1000));
+        time.to_string().chars().take("2026-12-22".len()).collect::<String>()
+    };
+    vec![
+        gateway.gateway.clone(),
+        or_dash(health.and_then(|health| health.free_bytes).map(size)),
+        or_dash(health.and_then(|health| health.flash_bytes_per_day).map(size)),
+        or_dash(health.map(|health| size(health.link_bytes))),
+        or_dash(health.and_then(|health| health.certificate_expiry_s).map(date)),
+        or_dash(gateway.clock_offset_ms.map(|ms| format!("{:+.1} s", ms as f64 / 1000.0))),
+        or_dash(health.map(|health| health.restarts)),
+        or_dash(health.and_then(|health| health.link_error.as_ref())),
+    ]
+}
+
+fn size(bytes: u64) -> String {
+    let bytes = bytes as f64;
+    if bytes < 1e9 { format!("{:.1} MB", bytes / 1e6) } else { format!("{:.1} GB", bytes / 1e9) }
+}
+
 /// Returns the gateway's row, and one row per machine if it has clones.
-fn rows(gateway: &Value) -> Vec<Vec<String>> {
-    let (name, software) = (text(gateway, "gateway"), gateway["software"].as_str().unwrap_or("-").to_owned());
-    let document = |key: &str| if gateway[key].is_null() { "-".to_owned() } else { document_label(&gateway[key]) };
-    let last_seen = ago(&gateway["last_seen_at"]);
-    let (runs, is_to_run) = (document("committed"), document("assignment"));
-    let token = gateway["join_token"].as_str().unwrap_or("-").to_owned();
+fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
+    let name = &gateway.gateway;
     let mut rows = vec![vec![
         name.clone(),
-        groups(gateway),
-        labels(gateway),
-        token,
-        software,
-        last_seen,
-        runs,
-        is_to_run,
+        gateway.groups.join(","),
+        labels(&gateway.labels),
+        or_dash(gateway.join_token.as_ref()),
+        or_dash(gateway.software.as_ref()),
+        ago(gateway.last_seen_at.as_deref()),
+        or_dash(gateway.committed.as_ref().map(|running| document_label(&running.document))),
+        or_dash(gateway.assignment.as_ref().map(|assigned| document_label(&assigned.document))),
         state(gateway),
     ]];
-    let machines = gateway["machines"].as_array().filter(|machines| machines.len() > 1);
-    for (index, machine) in machines.into_iter().flatten().enumerate() {
-        let (hardware, since) = (text(machine, "hardware"), ago(&machine["first_seen_at"]));
-        let hardware = if hardware.is_empty() { "''".to_owned() } else { hardware };
-        let state = match machine["new_name"].as_str() {
+    if gateway.machines.len() < 2 {
+        return rows;
+    }
+    for (index, machine) in gateway.machines.iter().enumerate() {
+        let hardware = if machine.hardware.is_empty() { "''" } else { &machine.hardware };
+        let since = ago(Some(&machine.first_seen_at));
+        let state = match &machine.new_name {
             Some(new_name) => format!("{hardware} becomes {new_name} at its next contact"),
             None if index == 0 => format!("{hardware} is the original, first seen {since}"),
             None => {

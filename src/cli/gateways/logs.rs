@@ -42,10 +42,11 @@ pub struct LogsArgs {
 
 pub fn run(args: &LogsArgs) -> Result<(), CliError> {
     let cloud = args.remote.client(args.config.config.as_deref())?;
-    match (args.follow, args.remote.gateway.as_slice()) {
-        (true, [gateway]) => return follow(&cloud, gateway, args.since),
-        (true, _) => return Err(CliError::usage("--follow takes one gateway")),
-        (false, _) => {}
+    if args.follow {
+        let [gateway] = args.remote.gateway.as_slice() else {
+            return Err(CliError::usage("--follow takes one gateway"));
+        };
+        return follow(&cloud, gateway, args.since);
     }
     let action = Action::Logs { since_s: args.since.as_secs(), after: None, follow_s: 0 };
     args.remote.ask_all(&cloud, &action, |gateway, answer| {
@@ -53,31 +54,27 @@ pub fn run(args: &LogsArgs) -> Result<(), CliError> {
             eprintln!("tidegate: {gateway} has logged nothing in this time; try a longer --since");
         }
         let prefix = if args.remote.is_single() { String::new() } else { format!("{gateway}: ") };
-        print(
-            &String::from_utf8_lossy(&answer)
-                .split_inclusive('\n')
-                .flat_map(|line| [&prefix, line])
-                .collect::<String>(),
-        );
+        for line in String::from_utf8_lossy(&answer).split_inclusive('\n') {
+            print(&format!("{prefix}{line}"));
+        }
         Ok(())
     })
 }
 
 fn follow(cloud: &CloudClient, gateway: &str, since: Duration) -> Result<(), CliError> {
-    let (started, mut after) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut after = None;
     loop {
-        let state = cloud.gateways(&[gateway.to_owned()], &[], false)?;
-        state.iter().for_each(note_if_offline);
+        note_if_offline(&cloud.gateway(gateway)?);
         // Requests must not pile up for a gateway that is offline.
-        let is_present =
-            || cloud.gateways(&[gateway.to_owned()], &[], false).is_ok_and(|all| all[0]["present"] == true);
-        while !is_present() {
+        while !cloud.gateway(gateway).is_ok_and(|state| state.present) {
             std::thread::sleep(Duration::from_secs(2));
         }
         let since_s = since.saturating_add(started.elapsed()).as_secs();
         let mut request =
             Request::send(cloud, gateway, &Action::Logs { since_s, after: after.clone(), follow_s: WAIT_S_MAX })?;
-        let (sent, mut is_complete) = (Instant::now(), false);
+        let sent = Instant::now();
+        let mut is_complete = false;
         while !is_complete && sent.elapsed() < FOLLOW_AGAIN_AFTER {
             is_complete = request.poll(cloud)?;
             let lines = request.take_lines();

@@ -1,11 +1,12 @@
 //! The commands of `tidegate gateways` that decide which machine has which name, groups and labels.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::shared::args::ProfileArgs;
 use crate::shared::cloud_client::{CloudArgs, print_cloud_warnings};
 use crate::shared::error::CliError;
+use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
 use tidegate_config::gateway_name;
 
 #[derive(Subcommand, Clone, Debug)]
@@ -60,22 +61,23 @@ pub struct Target {
 
 impl Target {
     /// Sends a request about this gateway, and prints the cloud's warnings.
-    fn post(&self, action: &str, request: &Value) -> Result<Value, CliError> {
-        self.at
-            .client()?
-            .post(&format!("/v1/gateways/{}/{action}", self.gateway), &request.to_string())
-            .inspect(print_cloud_warnings)
+    fn post(&self, action: &str, request: &impl Serialize) -> Result<GatewayChange, CliError> {
+        let change: GatewayChange =
+            self.at.client()?.post(&format!("/v1/gateways/{}/{action}", self.gateway), request)?;
+        print_cloud_warnings(&change.warnings);
+        Ok(change)
     }
 }
 
 pub fn change(command: &MemberCommand) -> Result<String, CliError> {
     let done = match command {
         MemberCommand::Approve { target, key: Some(key), .. } => {
-            target.post("approve", &json!({ "key": key }))?;
+            target.post("approve", &ApproveRequest { key: Some(key.clone()), ..ApproveRequest::default() })?;
             format!("key {key} now has the name {}; it delivers within six hours if it is online", target.gateway)
         }
         MemberCommand::Approve { target, machine, new_name, key: None } => {
-            target.post("approve", &json!({ "machine": machine, "as": new_name }))?;
+            target
+                .post("approve", &ApproveRequest { machine: machine.clone(), new_name: new_name.clone(), key: None })?;
             match (machine, new_name) {
                 (_, Some(name)) => {
                     format!("the machine becomes {name} at its next contact, within an hour if it is online")
@@ -84,30 +86,33 @@ pub fn change(command: &MemberCommand) -> Result<String, CliError> {
                 (None, None) => format!("approved {}; it delivers within an hour if it is online", target.gateway),
             }
         }
-        MemberCommand::Revoke(target) => {
-            target.post("revoke", &json!({}))?;
-            format!("revoked {0}; \"tidegate gateways replace {0}\" gives its name to another machine", target.gateway)
+        MemberCommand::Revoke(Target { gateway, at }) => {
+            let change: GatewayChange = at.client()?.post_empty(&format!("/v1/gateways/{gateway}/revoke"))?;
+            print_cloud_warnings(&change.warnings);
+            format!("revoked {gateway}; \"tidegate gateways replace {gateway}\" gives its name to another machine")
         }
         MemberCommand::Replace { target, with } => {
-            let (answer, gateway) = (target.post("replace", &json!({ "with": with }))?, &target.gateway);
-            match (with, answer["token"].as_str()) {
+            let gateway = &target.gateway;
+            let change = target.post("replace", &ReplaceRequest { with: with.clone() })?;
+            match (with, change.token) {
                 (Some(other), _) => format!("revoked the key of {gateway}; {other} takes the name at its next contact"),
                 (None, Some(token)) => {
                     eprintln!(
                         "revoked the key of {gateway}; run this once on its replacement: sudo tidegate join TOKEN"
                     );
-                    token.to_owned()
+                    token
                 }
                 (None, None) => format!("revoked the key of {gateway}; set up [join] to let a replacement join"),
             }
         }
         MemberCommand::Remove(Target { gateway, at }) => {
-            print_cloud_warnings(&at.client()?.delete(&format!("/v1/gateways/{gateway}"))?);
+            let change: GatewayChange = at.client()?.delete(&format!("/v1/gateways/{gateway}"))?;
+            print_cloud_warnings(&change.warnings);
             format!("removed {gateway}")
         }
         MemberCommand::Set { target, profile, no_groups } => {
-            let groups = (*no_groups || !profile.group.is_empty()).then_some(&profile.group);
-            target.post("set", &json!({ "groups": groups, "labels": profile.labels() }))?;
+            let groups = (*no_groups || !profile.group.is_empty()).then(|| profile.group.clone());
+            target.post("set", &SetRequest { groups, labels: profile.labels() })?;
             format!("changed {}", target.gateway)
         }
     };

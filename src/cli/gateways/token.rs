@@ -1,14 +1,16 @@
 //! `tidegate gateways token`: creates, lists and revokes the tokens with which gateways join.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::shared::args::ProfileArgs;
 use crate::shared::cloud_client::{CloudArgs, print_cloud_warnings};
 use crate::shared::error::CliError;
-use crate::shared::gateway_state::{groups, labels};
+use crate::shared::gateway_state::labels;
 use crate::shared::table::table;
-use crate::shared::text::{pluralize, text};
+use crate::shared::text::{json_line, pluralize};
+use tidegate_api::List;
+use tidegate_api::members::{JoinTokenRequest, TokenRevocation, TokenView};
 
 const PATH: &str = "/v1/join-tokens";
 
@@ -70,11 +72,11 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
     match command {
         JoinTokenCommand::Create(args) => create(args),
         JoinTokenCommand::List { json, at } => {
-            let answer = at.client()?.get(PATH)?;
-            let tokens = answer["items"].as_array().map(Vec::as_slice).unwrap_or_default();
+            let cloud = at.client()?;
             if *json {
-                return Ok(tokens.iter().map(|token| format!("{token}\n")).collect());
+                return Ok(cloud.get::<List<Value>>(PATH)?.items.iter().map(json_line).collect());
             }
+            let tokens = cloud.get::<List<TokenView>>(PATH)?.items;
             let head = ["ID", "STATE", "USES", "EXPIRES", "GROUPS", "LABELS", "CREATED BY", "NOTE"];
             Ok(table(&head, &tokens.iter().map(row).collect::<Vec<_>>()))
         }
@@ -85,9 +87,9 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
                     "this is not the ID of a token; \"tidegate gateways token list\" shows the IDs",
                 ));
             }
-            let answer = at.client()?.delete(&format!("{PATH}/{id}?gateways={gateways}"))?;
-            print_cloud_warnings(&answer);
-            let count = answer["gateways"].as_array().map_or(0, Vec::len);
+            let revocation: TokenRevocation = at.client()?.delete(&format!("{PATH}/{id}?gateways={gateways}"))?;
+            print_cloud_warnings(&revocation.warnings);
+            let count = revocation.gateways.len();
             let came = format!("{} that came with it", pluralize(count, "gateway"));
             if *gateways {
                 Ok(format!("revoked join token {id}, and {came}\n"))
@@ -100,36 +102,43 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
     }
 }
 
-fn create(
-    CreateArgs { profile, uses: uses_max, expires, require_approval, at }: &CreateArgs,
-) -> Result<String, CliError> {
-    let request = json!({
-        "groups": profile.group,
-        "labels": profile.labels(),
-        "uses": uses_max,
-        "expires_in": expires,
-        "require_approval": require_approval,
-    });
+fn create(args: &CreateArgs) -> Result<String, CliError> {
+    let request = JoinTokenRequest {
+        groups: args.profile.group.clone(),
+        labels: args.profile.labels(),
+        uses: args.uses,
+        expires_in: Some(args.expires.clone()),
+        require_approval: args.require_approval,
+    };
     // A retry can leave a second token, whose secret nobody has.
-    let token = at.client()?.post(PATH, &request.to_string())?;
-    let who = uses(&token["uses_max"]).unwrap_or_else(|| "any number of gateways".to_owned());
-    eprintln!("created join token {} for {who}, valid until {}", text(&token, "id"), text(&token, "expires_at"));
+    let TokenView { id, token, uses_max, expires_at, .. } = args.at.client()?.post(PATH, &request)?;
+    let gateways = match uses_max {
+        Some(count) => pluralize(count as usize, "gateway"),
+        None => "any number of gateways".to_owned(),
+    };
+    eprintln!("created join token {id} for {gateways}, valid until {}", expires_at.unwrap_or_default());
     eprintln!("keep it secret, and run this on each gateway: sudo tidegate join TOKEN");
-    Ok(text(&token, "token") + "\n")
+    Ok(token.unwrap_or_default() + "\n")
 }
 
-fn uses(count: &Value) -> Option<String> {
-    Some(pluralize(usize::try_from(count.as_u64()?).ok()?, "gateway"))
-}
-
-fn row(token: &Value) -> Vec<String> {
-    let of = token["uses_max"].as_u64().map(|max| format!(" of {max}")).unwrap_or_default();
-    let note = match token["gateway"].as_str() {
+fn row(token: &TokenView) -> Vec<String> {
+    let uses = match token.uses_max {
+        Some(max) => format!("{} of {max}", token.uses),
+        None => token.uses.to_string(),
+    };
+    let note = match &token.gateway {
         Some(gateway) => format!("only for {gateway}"),
-        None if token["require_approval"] == true => "requires approval".to_owned(),
+        None if token.require_approval => "requires approval".to_owned(),
         None => String::new(),
     };
-    let (uses, expires) =
-        (format!("{}{of}", token["uses"]), token["expires_at"].as_str().unwrap_or("never").to_owned());
-    vec![text(token, "id"), text(token, "state"), uses, expires, groups(token), labels(token), text(token, "by"), note]
+    vec![
+        token.id.clone(),
+        token.state.text().to_owned(),
+        uses,
+        token.expires_at.as_deref().unwrap_or("never").to_owned(),
+        token.groups.join(","),
+        labels(&token.labels),
+        token.by.clone(),
+        note,
+    ]
 }

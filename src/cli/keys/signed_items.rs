@@ -3,6 +3,8 @@
 //! The cloud only says what is in use. Every description is from a payload whose signature was checked here, except
 //! for who stored it and when.
 
+use serde::de::IgnoredAny;
+
 use crate::shared::cloud_client::{CloudClient, encode};
 use crate::shared::error::CliError;
 use tidegate_api::in_use::{InUse, Origin};
@@ -65,8 +67,7 @@ impl SignedItems {
         let mut found = Self { items: Vec::new(), kept: trusted.kept_manifests.clone() };
         let Some(old) = old else { return Ok(found) };
         let check = Check::new(trusted, role, old);
-        let in_use: InUse = serde_json::from_value(cloud.get("/v1/in-use")?)
-            .map_err(|e| CliError::usage(format!("cannot read the cloud's answer: {e}; use the server's program")))?;
+        let in_use: InUse = cloud.get("/v1/in-use")?;
         let mut manifests = Vec::new();
         for manifest in &in_use.manifests {
             let envelope = Envelope::decode(manifest.envelope.as_bytes());
@@ -79,11 +80,11 @@ impl SignedItems {
         }
         let now = Timestamp::from_unix_ms(clock.unix_ms());
         for document in &in_use.documents {
-            let envelope = fetch_envelope(cloud, &format!("/v1/documents/{}", document.sha256))?;
+            let envelope = cloud.envelope(&format!("/v1/documents/{}", document.sha256))?;
             found.items.extend(check.document(envelope, &document.origin, now));
         }
         for owner in &in_use.device_lists {
-            let envelope = fetch_envelope(cloud, &format!("/v1/device-lists/{}", encode(owner)))?;
+            let envelope = cloud.envelope(&format!("/v1/device-lists/{}", encode(owner)))?;
             found.items.extend(check.device_list(envelope));
         }
         Ok(found)
@@ -137,7 +138,7 @@ impl SignedItems {
                 Content::DeviceList(list) => ("/v1/device-lists", list.clone().next(epoch).to_envelope()),
                 Content::Manifest => continue,
             };
-            cloud.post(path, &envelope.signed_by(key).encode()).map_err(|error| {
+            cloud.post_envelope::<IgnoredAny>(path, &envelope.signed_by(key)).map_err(|error| {
                 let id = short_id(&item.digest);
                 let rest =
                     format!("{id} is not stored, and the old key is still valid; repeat the command, or --skip it");
@@ -199,7 +200,7 @@ impl<'k> Check<'k> {
         let signed = SignedManifest::verify(envelope.as_bytes(), &self.old).ok()?;
         let Manifest { name, version, size, blake3, metadata, .. } = signed.manifest();
         let about = |key: &str| metadata.get(key).map_or("?", String::as_str);
-        let what = match name.as_str() {
+        let subject = match name.as_str() {
             release::NAME => format!("release {} (number {version})", about(release::VERSION_KEY)),
             release::FILES => {
                 let release = about(release::VERSION_KEY);
@@ -207,7 +208,7 @@ impl<'k> Check<'k> {
             }
             _ => format!("model {name} {version} of {size} bytes with BLAKE3 {blake3}"),
         };
-        let description = format!("{what}, {}", stored(origin));
+        let description = format!("{subject}, {}", stored(origin));
         Some(Item { digest: signed.digest(), description, content: Content::Manifest })
     }
 }
@@ -223,8 +224,4 @@ fn device_names(list: &DeviceList) -> String {
     };
     let name = |device: &Device| format!("{}{}", device.name, if device.disabled { " (disabled)" } else { "" });
     devices.iter().map(name).collect::<Vec<_>>().join(", ")
-}
-
-fn fetch_envelope(cloud: &CloudClient, path: &str) -> Result<Envelope, CliError> {
-    Envelope::decode(cloud.get(path)?.to_string().as_bytes()).map_err(CliError::usage)
 }

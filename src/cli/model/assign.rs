@@ -1,11 +1,11 @@
 //! `tidegate model assign`: assigns a model version to gateways immediately, without a rollout.
 
-use serde_json::json;
-
-use super::{mode, parse_name};
+use super::{ModeFlags, parse_name};
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
 use crate::shared::rollout::request::{TargetArgs, print_cloud_warnings};
+use crate::shared::text::pluralize;
+use tidegate_api::models::{AssignRequest, AssignResult};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::ModelName;
 
@@ -49,26 +49,22 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let mode = mode(args.shadow, args.off);
-    let TargetArgs { gateway, group, all } = &args.to;
-    let request = json!({
-        "version": args.version,
-        "mode": mode,
-        "gateways": gateway,
-        "groups": group,
-        "all": all,
-        "reason": args.reason,
-    });
-    let path = format!("/v1/models/{}/assign", encode(args.name.as_str()));
-    let answer = args.at.client()?.post(&path, &request.to_string())?;
-    print_cloud_warnings(&answer);
-    let gateways = match answer["gateways"].as_u64() {
-        Some(1) => "1 gateway".to_owned(),
-        _ => format!("{} gateways", answer["gateways"]),
+    let request = AssignRequest {
+        version: args.version,
+        mode: ModeFlags { shadow: args.shadow, off: args.off }.mode(),
+        gateways: args.to.gateway.clone(),
+        groups: args.to.group.clone(),
+        all: args.to.all,
+        reason: args.reason.clone(),
     };
-    let (name, version) = (&args.name, &answer["version"]);
+    let path = format!("/v1/models/{}/assign", encode(args.name.as_str()));
+    let AssignResult { name, version, mode, gateways, warnings, .. } = args.at.client()?.post(&path, &request)?;
+    print_cloud_warnings(&warnings);
     // The gateways report the outcome later.
     Ok(format!(
-        "model {name} version {version} is assigned ({mode}) to {gateways}; see the outcome with `tidegate gateways show GATEWAY --json`\n"
+        "model {name} version {version} is assigned ({}) to {}; see the outcome with `tidegate gateways show GATEWAY \
+         --json`\n",
+        mode.text(),
+        pluralize(gateways, "gateway"),
     ))
 }

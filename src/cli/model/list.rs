@@ -6,8 +6,11 @@ use super::parse_name;
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
 use crate::shared::table::table;
-use crate::shared::text::text;
-use tidegate_fleet::manifest::ModelName;
+use crate::shared::text::{json_line, or_dash};
+use tidegate_api::gateways::GatewayView;
+use tidegate_api::models::{ModelSummary, ModelView, PublishProgress, VersionView};
+use tidegate_fleet::manifest::{Format, ModelName};
+use tidegate_fleet::report::VersionScores;
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct ListArgs {
@@ -34,104 +37,101 @@ pub struct ShowArgs {
 }
 
 pub(super) fn list(args: &ListArgs) -> Result<String, CliError> {
-    let items = args.at.client()?.get_all("/v1/models", "")?;
+    let cloud = args.at.client()?;
     if args.json {
-        return Ok(format!("{}\n", Value::from(items)));
+        return Ok(json_line(&cloud.get_all::<Value>("/v1/models", "")?));
     }
-    if items.is_empty() {
+    let models: Vec<ModelSummary> = cloud.get_all("/v1/models", "")?;
+    if models.is_empty() {
         return Ok("no model has been published yet; see `tidegate model publish --help`\n".to_owned());
     }
-    let row = |item: &Value| {
+    let row = |ModelSummary { newest, .. }: &ModelSummary| {
+        let format = match newest.format {
+            Format::Onnx => "onnx",
+            Format::Opaque => "opaque",
+        };
         vec![
-            text(item, "name"),
-            item["version"].to_string(),
-            text(item, "format"),
-            megabytes(&item["size"]),
-            when(item),
+            newest.name.to_string(),
+            newest.version.to_string(),
+            format.to_owned(),
+            megabytes(newest.size),
+            published(newest),
         ]
     };
-    Ok(table(&["MODEL", "VERSION", "FORMAT", "SIZE", "PUBLISHED"], &items.iter().map(row).collect::<Vec<_>>()))
+    Ok(table(&["MODEL", "VERSION", "FORMAT", "SIZE", "PUBLISHED"], &models.iter().map(row).collect::<Vec<_>>()))
 }
 
 pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
-    let model = cloud.get(&format!("/v1/models/{}", encode(args.name.as_str())))?;
+    let path = format!("/v1/models/{}", encode(args.name.as_str()));
     if args.json {
-        return Ok(format!("{model}\n"));
+        return Ok(json_line(&cloud.get::<Value>(&path)?));
     }
-    let row = |version: &Value| {
-        let parent = version["parent"].as_u64().map_or_else(|| "-".to_owned(), |parent| parent.to_string());
-        let metadata = version["metadata"].as_object().into_iter().flatten();
-        let about: Vec<String> =
-            metadata.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
-        let signer = text(version, "signer") + if version["revoked"] == true { " (revoked)" } else { "" };
-        vec![
-            version["version"].to_string(),
-            megabytes(&version["size"]),
-            megabytes(&version["pack"]["bytes"]),
-            parent,
-            version["self_test_rows"].as_u64().map_or_else(|| "-".to_owned(), |rows| format!("{rows} rows")),
-            signer,
-            when(version),
-            about.join(" "),
-        ]
-    };
-    let rows: Vec<_> = model["versions"].as_array().into_iter().flatten().map(row).collect();
-    let mut out =
-        table(&["VERSION", "SIZE", "NEW", "PARENT", "SELF-TEST", "SIGNED BY", "PUBLISHED", "METADATA"], &rows);
-    let publishing = &model["publishing"];
-    if publishing.is_object() {
-        let (version, at, of) = (&publishing["version"], &publishing["messages"], &publishing["of"]);
-        out += &format!("version {version} is being published: {at} of {of} messages\n");
+    let model: ModelView = cloud.get(&path)?;
+    let head = ["VERSION", "SIZE", "NEW", "PARENT", "SELF-TEST", "SIGNED BY", "PUBLISHED", "METADATA"];
+    let mut out = table(&head, &model.versions.iter().map(version_row).collect::<Vec<_>>());
+    if let Some(PublishProgress { version, messages, of }) = model.publishing {
+        out += &format!("version {version} is being published: {messages} of {of} messages\n");
     }
     if args.gateways {
-        let rows: Vec<_> =
-            cloud.get_all("/v1/gateways", "")?.iter().flat_map(|gateway| scores(gateway, &args.name)).collect();
-        out += &match rows.is_empty() {
-            true => "no gateway has reported this model\n".to_owned(),
-            false => {
-                let head = ["GATEWAY", "MODE", "VERSION", "SCORED", "FAILED", "ALARMS", "DISAGREED", "LATENCY"];
-                format!("\n{}", table(&head, &rows))
-            }
-        };
+        let rows: Vec<_> = cloud.all_gateways()?.iter().flat_map(|gateway| score_rows(gateway, &args.name)).collect();
+        if rows.is_empty() {
+            out += "no gateway has reported this model\n";
+        } else {
+            let head = ["GATEWAY", "MODE", "VERSION", "SCORED", "FAILED", "ALARMS", "DISAGREED", "LATENCY"];
+            out += &format!("\n{}", table(&head, &rows));
+        }
     }
     Ok(out)
 }
 
+fn version_row(version: &VersionView) -> Vec<String> {
+    let metadata: Vec<String> = version.metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    vec![
+        version.version.to_string(),
+        megabytes(version.size),
+        megabytes(version.pack.bytes),
+        or_dash(version.parent),
+        or_dash(version.self_test_rows.map(|rows| format!("{rows} rows"))),
+        format!("{}{}", version.signer, if version.revoked { " (revoked)" } else { "" }),
+        published(version),
+        metadata.join(" "),
+    ]
+}
+
 /// Returns table rows with a gateway's inference statistics for the active and shadow versions of a model.
-fn scores(gateway: &Value, name: &ModelName) -> Vec<Vec<String>> {
-    let present = gateway["models"]["present"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let Some(model) = present.iter().find(|model| model["name"] == name.as_str()) else { return Vec::new() };
-    let scores = &model["scores"];
-    let row = |use_: &str, version: &Value, run: &Value| {
-        let version = version.as_u64()?;
-        let run = if run["version"] == version { run } else { &Value::Null };
-        let number = |n: &Value| n.as_u64().map_or_else(|| "-".to_owned(), |n| n.to_string());
-        let attempts = run["scored"].as_u64().unwrap_or(0) + run["failed"].as_u64().unwrap_or(0);
-        let held = run["held_us"].as_u64().filter(|_| attempts > 0).map(|held| format!("{} µs", held / attempts));
-        let disagreed = match (use_, scores["compared"].as_u64()) {
-            ("shadow", Some(compared)) => format!("{} of {compared}", scores["disagreed"].as_u64().unwrap_or(0)),
-            _ => "-".to_owned(),
-        };
-        Some(vec![
-            text(gateway, "gateway"),
-            use_.to_owned(),
+fn score_rows(gateway: &GatewayView, name: &ModelName) -> Vec<Vec<String>> {
+    let Some(model) = gateway.models.present.iter().find(|model| model.name == *name) else { return Vec::new() };
+    let row = |mode: &str, version: u64, scores: Option<VersionScores>, disagreed: Option<String>| {
+        let scores = scores.filter(|scores| scores.version == version);
+        let latency_us = scores.and_then(|scores| scores.held_us.checked_div(scores.scored + scores.failed));
+        vec![
+            gateway.gateway.clone(),
+            mode.to_owned(),
             version.to_string(),
-            number(&run["scored"]),
-            number(&run["failed"]),
-            number(&run["alarms"]),
-            disagreed,
-            held.unwrap_or_else(|| "-".to_owned()),
-        ])
+            or_dash(scores.map(|scores| scores.scored)),
+            or_dash(scores.map(|scores| scores.failed)),
+            or_dash(scores.map(|scores| scores.alarms)),
+            or_dash(disagreed),
+            or_dash(latency_us.map(|latency_us| format!("{latency_us} µs"))),
+        ]
     };
-    let active = row("active", &model["version"], &scores["active"]);
-    active.into_iter().chain(row("shadow", &model["shadow"], &scores["shadow"])).collect()
+    let scores = model.scores.unwrap_or_default();
+    let mut rows = Vec::new();
+    if let Some(version) = model.version {
+        rows.push(row("active", version, scores.active, None));
+    }
+    if let Some(version) = model.shadow {
+        let disagreed = (scores.compared > 0).then(|| format!("{} of {}", scores.disagreed, scores.compared));
+        rows.push(row("shadow", version, scores.shadow, disagreed));
+    }
+    rows
 }
 
-fn when(version: &Value) -> String {
-    format!("{} by {}", text(version, "at"), text(version, "by"))
+fn published(version: &VersionView) -> String {
+    format!("{} by {}", version.at, version.by)
 }
 
-fn megabytes(bytes: &Value) -> String {
-    format!("{:.2} MB", bytes.as_f64().unwrap_or(0.0) / 1e6)
+fn megabytes(bytes: u64) -> String {
+    format!("{:.2} MB", bytes as f64 / 1e6)
 }

@@ -12,6 +12,7 @@ use clap::Subcommand;
 
 use crate::shared::error::CliError;
 use crate::shared::terminal::print;
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 
@@ -68,11 +69,22 @@ pub fn run(command: &ModelCommand) -> Result<(), CliError> {
     Ok(())
 }
 
-fn mode(shadow: bool, off: bool) -> &'static str {
-    match (shadow, off) {
-        (true, _) => "shadow",
-        (_, true) => "off",
-        _ => "active",
+/// The options that say how gateways run a version. Without one, it is active.
+#[derive(Clone, Copy)]
+struct ModeFlags {
+    shadow: bool,
+    off: bool,
+}
+
+impl ModeFlags {
+    fn mode(self) -> Mode {
+        if self.shadow {
+            Mode::Shadow
+        } else if self.off {
+            Mode::Off
+        } else {
+            Mode::Active
+        }
     }
 }
 

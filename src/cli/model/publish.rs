@@ -11,6 +11,7 @@ use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
 use crate::shared::files::read;
 use crate::shared::server_files::ARTIFACT_KEY;
+use crate::shared::text::json_line;
 use crate::shared::upload;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
@@ -64,14 +65,14 @@ pub struct Args {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     let known = upload::catalog_entry(&cloud, args.name.as_str())?;
-    let highest = known["highest"].as_u64().unwrap_or(0);
+    let highest = known.as_ref().map_or(0, |model| model.highest);
     let envelope = envelope(args, highest)?;
     let manifest = Manifest::unverified(envelope.as_bytes())
         .ok_or_else(|| CliError::usage("cannot parse the manifest; create one with `tidegate model manifest`"))?;
-    let same = |version: &&Value| version["version"] == manifest.version;
-    let there = known["versions"].as_array().and_then(|versions| versions.iter().find(same));
+    let mut published = known.iter().flat_map(|model| &model.versions);
+    let is_repeated = published.any(|known| known.version == manifest.version && known.blake3 == manifest.blake3);
     // Fail early to avoid a long upload. The cloud makes the final decision.
-    if manifest.version <= highest && there.is_none_or(|there| there["blake3"] != manifest.blake3.to_string()) {
+    if manifest.version <= highest && !is_repeated {
         return Err(CliError::usage(format!(
             "cannot publish version {} of model {}, because version {highest} is already published; pass a higher \
              --version",
@@ -81,12 +82,11 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let open = || File::open(&args.file).map_err(|e| CliError::cannot_read(&args.file, &e));
     let stored = upload::version(&cloud, &manifest, &envelope, open)?;
     if args.json {
-        return Ok(format!("{stored}\n"));
+        return Ok(json_line(&stored));
     }
-    let bytes = stored["pack"]["bytes"].as_u64().unwrap_or(0);
     Ok(format!(
         "model {} version {} is published: sent a pack of {} bytes for a file of {} bytes\n",
-        args.name, stored["version"], bytes, stored["size"]
+        args.name, stored.version, stored.pack.bytes, stored.size
     ))
 }
 
@@ -95,18 +95,22 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
     let shown = args.file.display();
     if let Some(path) = &args.manifest {
         let bytes = read(path, ENVELOPE_BYTES_MAX)?;
-        let of = path.display();
+        let manifest_file = path.display();
         let manifest = Manifest::unverified(&bytes).ok_or_else(|| {
-            CliError::usage(format!("{of} is not a signed model manifest; create one with `tidegate model manifest`"))
+            CliError::usage(format!(
+                "{manifest_file} is not a signed model manifest; create one with `tidegate model manifest`"
+            ))
         })?;
         if manifest.name != args.name {
             return Err(CliError::usage(format!(
-                "{of} is the manifest of model {}, not of {}",
+                "{manifest_file} is the manifest of model {}, not of {}",
                 manifest.name, args.name
             )));
         }
         if hash_file(&args.file)? != (manifest.size, manifest.blake3) {
-            return Err(CliError::usage(format!("{shown} does not match the size and hash in {of}; sign it again")));
+            return Err(CliError::usage(format!(
+                "{shown} does not match the size and hash in {manifest_file}; sign it again"
+            )));
         }
         self_test::run(&manifest, &args.file)?;
         // The manifest must be a single line, because the model's bytes follow the first newline.

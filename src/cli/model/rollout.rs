@@ -1,12 +1,11 @@
 //! `tidegate model rollout`: delivers a model version to gateways in waves.
 
 use clap::ArgGroup;
-use serde_json::json;
 
-use super::{mode, parse_name};
-use crate::shared::cloud_client::{CloudArgs, encode};
+use super::{ModeFlags, parse_name};
+use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
-use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs, parse_share};
+use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, parse_share};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_config::units::{parse_duration, parse_size};
 use tidegate_fleet::gates::Gates;
@@ -92,15 +91,16 @@ pub struct GateArgs {
 
 impl GateArgs {
     fn gates(&self) -> Result<Gates, CliError> {
-        let of = |option: &str, text: &Option<String>| text.as_ref().map(|text| parse_share(option, text)).transpose();
+        let share =
+            |option: &str, text: &Option<String>| text.as_ref().map(|text| parse_share(option, text)).transpose();
         let held = self.gate_latency.as_ref().map(|text| parse_duration(text)).transpose();
         let held = held.map_err(|e| CliError::usage(format!("--gate-latency: {e}")))?;
         let backlog = self.gate_backlog.as_ref().map(|text| parse_size(text)).transpose();
         Ok(Gates {
             events_min: self.gate_events,
-            errors_share_max_ppm: of("--gate-errors", &self.gate_errors)?,
-            alarms_share_max_ppm: of("--gate-alarms", &self.gate_alarms)?,
-            disagreed_share_max_ppm: of("--gate-disagreement", &self.gate_disagreement)?,
+            errors_share_max_ppm: share("--gate-errors", &self.gate_errors)?,
+            alarms_share_max_ppm: share("--gate-alarms", &self.gate_alarms)?,
+            disagreed_share_max_ppm: share("--gate-disagreement", &self.gate_disagreement)?,
             held_mean_max_us: held.map(|held| u64::try_from(held.as_micros()).unwrap_or(u64::MAX)),
             backlog_growth_max_bytes: backlog.map_err(|e| CliError::usage(format!("--gate-backlog: {e}")))?,
         })
@@ -110,13 +110,13 @@ impl GateArgs {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let Args { name, version, shadow, off, to, rollback, how, .. } = args;
     // Validate the options before contacting the cloud.
-    let mut plan = how.plan(!to.group.is_empty() || to.all)?;
+    let mut plan = how.plan(to.is_many())?;
     plan.gates = args.gates.gates()?;
-    let what = version.map_or_else(|| "off".to_owned(), |version| version.to_string());
-    let id = how.id(&format!("{name}-{what}"));
-    let request = RolloutRequest { id: &id, to, plan: &plan, how, rollback: *rollback };
-    let path = format!("/v1/models/{}/rollouts", encode(name.as_str()));
-    request.run(&args.at.client()?, &path, &[("version", json!(version)), ("mode", json!(mode(*shadow, *off)))])
+    let label = version.map_or_else(|| "off".to_owned(), |version| version.to_string());
+    let id = how.id(&format!("{name}-{label}"));
+    let mode = ModeFlags { shadow: *shadow, off: *off }.mode();
+    let rollout = NewRollout { id: &id, to, plan: &plan, how, rollback: *rollback };
+    rollout.run(&args.at.client()?, Change::Model { name: name.as_str(), version: *version, mode })
 }
 
 #[cfg(test)]
@@ -131,15 +131,15 @@ mod tests {
         args: Args,
     }
 
-    fn gates(more: &[&str]) -> Result<Gates, String> {
+    fn gates(more: &[&str]) -> Result<Gates, CliError> {
         let all = [&["rollout", "press", "7", "--all"], more].concat();
-        let cli = Cli::try_parse_from(all).map_err(|e| e.to_string())?;
-        cli.args.gates.gates().map_err(|e| e.message)
+        let cli = Cli::try_parse_from(all).map_err(CliError::usage)?;
+        cli.args.gates.gates()
     }
 
     #[test]
     fn model_rollout_gate_options_are_parsed_and_validated() {
-        assert_eq!(gates(&[]), Ok(Gates::default()));
+        assert_eq!(gates(&[]).unwrap(), Gates::default());
         let all =
             ["--gate-events=50", "--gate-alarms=5%", "--gate-errors=0.5%", "--gate-latency=2ms", "--gate-backlog=1MiB"];
         let read = gates(&all).unwrap();
@@ -155,7 +155,7 @@ mod tests {
             (&["--gate-events=0"], "--gate-events"),
             (&["--off"], "cannot be used with"),
         ] {
-            let error = gates(args).unwrap_err();
+            let error = gates(args).unwrap_err().message;
             assert!(error.contains(words), "{args:?}: {error}");
         }
         assert!(AFTER.contains("--gate-events") && tidegate_fleet::gates::EVENTS_MIN == 100, "the help says 100");

@@ -1,11 +1,12 @@
 //! `tidegate operators log`: shows who changed what in the cloud, and the result.
 
 use clap::Args;
-use serde_json::Value;
 
 use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
 use crate::shared::table::table;
+use crate::shared::text::json_line;
+use tidegate_api::operators::{OperatorLogEntry, OperatorLogView};
 
 pub const AFTER: &str = "\
   tidegate operators log
@@ -30,21 +31,19 @@ pub struct OperatorLogArgs {
 }
 
 pub fn run(args: &OperatorLogArgs) -> Result<String, CliError> {
-    let mut answer = args.at.client()?.get(&format!("/v1/operator-log?limit={}", args.limit))?;
-    let Value::Array(entries) = answer["items"].take() else {
-        return Err(CliError::internal(
-            "unexpected response: the server is not a Tidegate cloud, or runs another version",
-        ));
-    };
+    let log: OperatorLogView = args.at.client()?.get(&format!("/v1/operator-log?limit={}", args.limit))?;
+    let entries = log.items;
     if args.json {
-        return Ok(entries.iter().map(|entry| format!("{entry}\n")).collect());
+        return Ok(entries.iter().map(json_line).collect());
     }
     if entries.is_empty() {
         return Ok("the operator log is empty\n".to_owned());
     }
-    let row = |entry: &Value| {
-        let word = |key: &str| entry[key].as_str().unwrap_or("-").to_owned();
-        vec![word("at"), word("by"), word("from"), entry["status"].to_string(), word("request"), word("what")]
+    let row = |OperatorLogEntry { at, by, from, request, status, what: details }| {
+        vec![at, by, from.to_string(), status.to_string(), request, details]
     };
-    Ok(table(&["TIME", "BY", "FROM", "RESULT", "REQUEST", "DETAILS"], &entries.iter().map(row).collect::<Vec<_>>()))
+    Ok(table(
+        &["TIME", "BY", "FROM", "RESULT", "REQUEST", "DETAILS"],
+        &entries.into_iter().map(row).collect::<Vec<_>>(),
+    ))
 }

@@ -11,6 +11,7 @@ use crate::shared::error::CliError;
 use crate::shared::login::{Login, fetch_bundle};
 use crate::shared::server_files::read_cas;
 use crate::shared::terminal::print;
+use tidegate_api::operators::Operator;
 use tidegate_fleet::join::{JoinToken, TokenKind};
 
 pub const AFTER: &str = "\
@@ -47,10 +48,9 @@ pub struct LoginArgs {
 
 pub fn run(args: &LoginArgs) -> Result<(), CliError> {
     let login = login_of(args, token_of(args)?)?;
-    let operator = CloudClient::of_login(login.clone())?.get("/v1/operator")?;
-    let [name, role] = ["name", "role"].map(|field| operator[field].as_str().unwrap_or_default());
+    let Operator { name, role } = CloudClient::of_login(login.clone())?.get("/v1/operator")?;
     let file = login.save()?;
-    print(&format!("Logged in to {} as {name} ({role}). Saved in {}.\n", login.url, file.display()));
+    print(&format!("Logged in to {} as {name} ({}). Saved in {}.\n", login.url, role.text(), file.display()));
     Ok(())
 }
 

@@ -6,22 +6,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
 
-use serde_json::Value;
-
 use crate::shared::cloud_client::CloudClient;
 use crate::shared::error::CliError;
 use crate::shared::upload;
+use tidegate_api::models::VersionView;
+use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::model::ModelName;
-use tidegate_fleet::artifact::{SecretKey, Sha256Digest};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest};
 use tidegate_fleet::release::{FILES, NAME, Program, ProgramFile, Release, VERSION_KEY, Version};
 
+/// The keys in the metadata of a file.
+const PROCESSOR_KEY: &str = "processor";
+const PROGRAM_KEY: &str = "program";
+const PROGRAM_BYTES_KEY: &str = "program_bytes";
+const BASE_KEY: &str = "base";
+
 pub struct Catalog {
     pub cloud: CloudClient,
     /// The versions of the two reserved models, newest first.
-    releases: Vec<Value>,
-    files: Vec<Value>,
+    releases: Vec<VersionView>,
+    files: Vec<VersionView>,
     /// For each of the two, the number that the next version follows.
     highest: BTreeMap<&'static str, u64>,
 }
@@ -31,8 +36,8 @@ impl Catalog {
         let mut highest = BTreeMap::new();
         let mut versions = |name| {
             let entry = upload::catalog_entry(&cloud, name)?;
-            highest.insert(name, entry["highest"].as_u64().unwrap_or(0));
-            Ok::<_, CliError>(entry["versions"].as_array().cloned().unwrap_or_default())
+            highest.insert(name, entry.as_ref().map_or(0, |model| model.highest));
+            Ok::<_, CliError>(entry.map(|model| model.versions).unwrap_or_default())
         };
         Ok(Self { releases: versions(NAME)?, files: versions(FILES)?, highest, cloud })
     }
@@ -43,14 +48,14 @@ impl Catalog {
 
     /// Returns the number of the newest release with this version.
     pub fn number(&self, version: Version) -> Option<u64> {
-        self.releases.iter().find(|entry| version_of(entry) == Some(version))?["version"].as_u64()
+        self.releases.iter().find(|entry| version_of(entry) == Some(version)).map(|entry| entry.version)
     }
 
     /// Returns the programs of `version` whose files are published, and not signed by a revoked key.
     pub fn programs(&self, version: Version) -> Vec<Program> {
-        let own = self.files.iter().filter(|entry| version_of(entry) == Some(version) && entry["revoked"] != true);
+        let usable = self.files.iter().filter(|entry| version_of(entry) == Some(version) && !entry.revoked);
         let mut programs: Vec<Program> = Vec::new();
-        for found in own.filter_map(program_of) {
+        for found in usable.filter_map(program_of) {
             match programs.iter_mut().find(|known| known.processor == found.processor) {
                 Some(known) if known.blake3 == found.blake3 => known.files.extend(found.files),
                 Some(_) => {}
@@ -71,10 +76,10 @@ impl Catalog {
     ) -> Result<(), CliError> {
         let about = [
             (VERSION_KEY, Some(version.to_string())),
-            ("processor", Some(program.processor.clone())),
-            ("program", Some(program.blake3.to_string())),
-            ("program_bytes", Some(program.size.to_string())),
-            ("base", base.map(|base| base.to_string())),
+            (PROCESSOR_KEY, Some(program.processor.clone())),
+            (PROGRAM_KEY, Some(program.blake3.to_string())),
+            (PROGRAM_BYTES_KEY, Some(program.size.to_string())),
+            (BASE_KEY, base.map(|base| base.to_string())),
         ];
         let metadata = about.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
         let stored = self.publish(FILES, metadata, frame, key)?;
@@ -91,13 +96,13 @@ impl Catalog {
     ) -> Result<u64, CliError> {
         let json = serde_json::to_vec(&Release { version, rollback_from, programs: self.programs(version) });
         let json = json.map_err(CliError::internal)?;
-        let is_same = |newest: &Value| newest["blake3"] == Hash::of(&json).to_string() && newest["revoked"] != true;
+        let is_same = |newest: &VersionView| newest.blake3 == Hash::of(&json) && !newest.revoked;
         if !self.releases.first().is_some_and(is_same) {
             let metadata = [(VERSION_KEY.to_owned(), version.to_string())].into();
             let stored = self.publish(NAME, metadata, &json, key)?;
             self.releases.insert(0, stored);
         }
-        Ok(self.releases.first().and_then(|newest| newest["version"].as_u64()).unwrap_or(0))
+        Ok(self.releases.first().map_or(0, |newest| newest.version))
     }
 
     fn publish(
@@ -106,7 +111,7 @@ impl Catalog {
         metadata: BTreeMap<String, String>,
         content: &[u8],
         key: &SecretKey,
-    ) -> Result<Value, CliError> {
+    ) -> Result<VersionView, CliError> {
         let highest = self.highest.entry(name).or_default();
         *highest += 1;
         let manifest = Manifest {
@@ -124,18 +129,22 @@ impl Catalog {
     }
 }
 
-fn version_of(entry: &Value) -> Option<Version> {
-    Version::parse(entry["metadata"][VERSION_KEY].as_str()?).ok()
+fn version_of(entry: &VersionView) -> Option<Version> {
+    Version::parse(entry.metadata.get(VERSION_KEY)?).ok()
 }
 
-fn program_of(entry: &Value) -> Option<Program> {
-    let (about, hash) = (&entry["metadata"], |value: &Value| serde_json::from_value::<Hash>(value.clone()).ok());
-    let file = ProgramFile {
-        base: hash(&about["base"]),
-        size: entry["size"].as_u64()?,
-        version: entry["version"].as_u64()?,
-        digest: Sha256Digest::parse(entry["sha256"].as_str()?)?,
-    };
-    let (processor, size) = (about["processor"].as_str()?.to_owned(), about["program_bytes"].as_str()?.parse().ok()?);
-    Some(Program { processor, size, blake3: hash(&about["program"])?, files: vec![file] })
+/// Returns the program that the file `entry` gives, according to its metadata.
+fn program_of(entry: &VersionView) -> Option<Program> {
+    let hash = |key: &str| Hash::try_from(entry.metadata.get(key)?.clone()).ok();
+    Some(Program {
+        processor: entry.metadata.get(PROCESSOR_KEY)?.clone(),
+        size: entry.metadata.get(PROGRAM_BYTES_KEY)?.parse().ok()?,
+        blake3: hash(PROGRAM_KEY)?,
+        files: vec![ProgramFile {
+            base: hash(BASE_KEY),
+            size: entry.size,
+            version: entry.version,
+            digest: entry.sha256,
+        }],
+    })
 }

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use super::catalog::Catalog;
 use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
-use crate::shared::rollout::request::{RolloutArgs, RolloutRequest, TargetArgs};
+use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs};
 use crate::shared::server_files::RELEASE_KEY;
-use crate::shared::text::text;
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::release::{NAME, Version};
 
 pub const AFTER: &str = "\
@@ -46,30 +46,25 @@ pub struct UpgradeArgs {
 
 pub fn run(args: &UpgradeArgs) -> Result<String, CliError> {
     let UpgradeArgs { version, rollback, to, how, .. } = args;
-    let plan = how.plan((to.all || !to.group.is_empty()) && !rollback)?;
+    let plan = how.plan(to.is_many() && !rollback)?;
     let mut catalog = Catalog::fetch(args.at.client()?)?;
-    let gateways = catalog.cloud.gateways(&to.gateway, &to.group, to.all)?;
-    let runs = gateways
-        .iter()
-        .filter_map(|gateway| Some((Version::parse(&text(gateway, "software")).ok()?, text(gateway, "gateway"))));
-    let newest = runs.max().filter(|(running, _)| running > version);
-    let number = match (rollback, newest) {
-        (true, newest) => {
-            let from = catalog.versions().last().copied().max(newest.map(|(running, _)| running));
-            catalog.add_release(*version, from, &args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?)?
-        }
-        (false, Some((running, gateway))) => {
-            return Err(CliError::usage(format!(
-                "{gateway} runs {running}, which is newer; to go back, add --rollback"
-            )));
-        }
-        (false, None) => catalog.number(*version).ok_or_else(|| {
+    let gateways =
+        if to.all { catalog.cloud.all_gateways()? } else { catalog.cloud.gateways(&to.gateway, &to.group)? };
+    let running = gateways.into_iter().filter_map(|view| Some((Version::parse(&view.software?).ok()?, view.gateway)));
+    let newer = running.max().filter(|(running, _)| running > version);
+    let number = if *rollback {
+        let from = catalog.versions().last().copied().max(newer.map(|(running, _)| running));
+        catalog.add_release(*version, from, &args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?)?
+    } else if let Some((running, gateway)) = newer {
+        return Err(CliError::usage(format!("{gateway} runs {running}, which is newer; to go back, add --rollback")));
+    } else {
+        catalog.number(*version).ok_or_else(|| {
             CliError::usage(format!(
                 "version {version} is not published; see `tidegate release list` and `tidegate release publish --help`"
             ))
-        })?,
+        })?
     };
     let id = how.id(&format!("upgrade-{version}"));
-    let request = RolloutRequest { id: &id, to, plan: &plan, how, rollback: *rollback };
-    request.run(&catalog.cloud, &format!("/v1/models/{NAME}/rollouts"), &[("version", number.into())])
+    let rollout = NewRollout { id: &id, to, plan: &plan, how, rollback: *rollback };
+    rollout.run(&catalog.cloud, Change::Model { name: NAME, version: Some(number), mode: Mode::Active })
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 use ureq::config::ConfigBuilder;
 use ureq::http::request::Builder;
 use ureq::http::{Request, Response};
@@ -15,13 +17,16 @@ use ureq::typestate::AgentScope;
 use ureq::{Agent, SendBody};
 
 use super::args::http_url;
+use super::endpoint::TokenError;
 use super::error::{CliError, EXIT_TEMPORARY};
 use super::login::Login;
 use super::target::Target;
 use super::{endpoint, files, http_agent, server_files, standalone_files};
+use tidegate_api::gateways::GatewayView;
+use tidegate_api::{Page, ProblemDocument};
 use tidegate_common::security::tls;
 use tidegate_config::Mode;
-use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::artifact::{Envelope, SecretKey};
 
 /// Timeout for a response from the cloud's API. It is long because the cloud writes each change to Pulsar and reads it
 /// back before it responds.
@@ -53,7 +58,7 @@ pub struct CloudArgs {
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    shown: CloudCredentials,
+    credentials: CloudCredentials,
 }
 
 /// The operator's credentials, and the CA certificates that verify the cloud.
@@ -105,7 +110,7 @@ pub fn unreachable_error(cloud: &str, reason: &str) -> CliError {
 pub struct CloudClient {
     agent: Agent,
     url: String,
-    token: Result<Option<String>, String>,
+    token: Result<Option<String>, TokenError>,
     author: Option<String>,
 }
 
@@ -113,7 +118,7 @@ pub struct CloudClient {
 pub struct CloudEndpoint {
     pub url: String,
     /// The bearer token for API requests, if any. `Err` explains why the local token file could not be read.
-    pub token: Result<Option<String>, String>,
+    pub token: Result<Option<String>, TokenError>,
     tls: TlsConfig,
     /// Whether `url` is that of the configured process on this machine.
     is_local: bool,
@@ -137,25 +142,24 @@ impl CloudArgs {
     /// environment variables.
     pub fn new(cloud: Option<String>, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Self {
         let from_env = CloudCredentials::from_env();
-        let shown = CloudCredentials { token_file: token_file.or(from_env.token_file), ..from_env };
-        Self { cloud, config, shown }
+        let credentials = CloudCredentials { token_file: token_file.or(from_env.token_file), ..from_env };
+        Self { cloud, config, credentials }
     }
 
     /// Finds the cloud's URL, and loads the token and certificates. Options take precedence over the configuration and
     /// the saved login.
     pub fn resolve(&self) -> Result<CloudEndpoint, CliError> {
         if let Some(login) = self.login()? {
-            return self.shown.endpoint_of(login.refreshed());
+            return self.credentials.endpoint_of(login.refreshed());
         }
         let config = self.config.as_deref();
         let url = endpoint::url(self.cloud.as_deref(), config, Mode::Cloud)?;
         let local = self.cloud.is_none().then(|| endpoint::local_cloud(config)).flatten();
-        let token =
-            self.shown.token_or(|| match local.as_ref().filter(|own| own.control.operators_file.is_some()) {
-                Some(own) => server_files::admin_token(own),
-                None => endpoint::token(&url, config, Mode::Cloud),
-            })?;
-        let tls = self.shown.tls(local.as_ref().map(server_files::local_trust))?;
+        let token = self.credentials.token_or(|| match &local {
+            Some(cloud) if cloud.control.operators_file.is_some() => server_files::admin_token(cloud),
+            _ => endpoint::token(&url, config, Mode::Cloud),
+        })?;
+        let tls = self.credentials.tls(local.as_ref().map(server_files::local_trust))?;
         Ok(CloudEndpoint { url, token, tls, is_local: local.is_some() })
     }
 
@@ -198,12 +202,16 @@ pub struct CloudAddressArgs {
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
     #[command(flatten)]
-    shown: CloudCredentials,
+    credentials: CloudCredentials,
 }
 
 impl CloudAddressArgs {
     pub fn with(&self, config: Option<&Path>) -> CloudArgs {
-        CloudArgs { cloud: self.cloud.clone(), config: config.map(Path::to_owned), shown: self.shown.clone() }
+        CloudArgs {
+            cloud: self.cloud.clone(),
+            config: config.map(Path::to_owned),
+            credentials: self.credentials.clone(),
+        }
     }
 }
 
@@ -229,8 +237,8 @@ impl CloudCredentials {
     /// Returns the given token, or else that of `default` unless a certificate takes its place.
     fn token_or(
         &self,
-        default: impl FnOnce() -> Result<Option<String>, String>,
-    ) -> Result<Result<Option<String>, String>, CliError> {
+        default: impl FnOnce() -> Result<Option<String>, TokenError>,
+    ) -> Result<Result<Option<String>, TokenError>, CliError> {
         Ok(match self.token()? {
             None if self.certificate_file.is_none() => default(),
             given => Ok(given),
@@ -238,7 +246,8 @@ impl CloudCredentials {
     }
 
     fn endpoint_of(&self, login: Login) -> Result<CloudEndpoint, CliError> {
-        let (tls, token) = (self.tls(login.trust())?, self.token_or(|| Ok(Some(login.token)))?);
+        let tls = self.tls(login.trust())?;
+        let token = self.token_or(|| Ok(Some(login.token)))?;
         Ok(CloudEndpoint { url: login.url, token, tls, is_local: false })
     }
 
@@ -249,22 +258,33 @@ impl CloudCredentials {
             None => TlsConfig::builder().root_certs(tls::web_roots(self.ca_file.as_deref()).map_err(CliError::usage)?),
         };
         if let Some(path) = &self.certificate_file {
-            let wrong = |why: &str| CliError::usage(format!("{}: {why}", path.display()));
-            let (mut chain, mut key) = (Vec::new(), None);
-            for item in parse_pem(&files::read(path, PEM_BYTES_MAX)?) {
-                match item.map_err(|e| wrong(&e.to_string()))? {
-                    PemItem::Certificate(certificate) => chain.push(certificate),
-                    PemItem::PrivateKey(found) => key = Some(found),
-                    _ => {}
-                }
-            }
-            let key = key.filter(|_| !chain.is_empty());
-            let key =
-                key.ok_or_else(|| wrong("the file must contain both a certificate and its private key in PEM format"))?;
-            config = config.client_cert(Some(ClientCert::new_with_certs(&chain, key)));
+            config = config.client_cert(Some(read_client_certificate(path)?));
         }
         Ok(config.build())
     }
+}
+
+fn read_client_certificate(path: &Path) -> Result<ClientCert, CliError> {
+    let invalid = |reason: &str| CliError::usage(format!("{}: {reason}", path.display()));
+    let mut chain = Vec::new();
+    let mut key = None;
+    for item in parse_pem(&files::read(path, PEM_BYTES_MAX)?) {
+        match item.map_err(|e| invalid(&e.to_string()))? {
+            PemItem::Certificate(certificate) => chain.push(certificate),
+            PemItem::PrivateKey(found) => key = Some(found),
+            _ => {}
+        }
+    }
+    match key {
+        Some(key) if !chain.is_empty() => Ok(ClientCert::new_with_certs(&chain, key)),
+        _ => Err(invalid("the file must contain both a certificate and its private key in PEM format")),
+    }
+}
+
+/// A response that has been read to its end.
+struct Reply {
+    status: u16,
+    body: Vec<u8>,
 }
 
 impl CloudClient {
@@ -274,33 +294,65 @@ impl CloudClient {
         Ok(CloudEndpoint { url: login.url, token: Ok(Some(login.token)), tls, is_local: false }.client())
     }
 
-    pub fn get(&self, path: &str) -> Result<Value, CliError> {
-        self.call("GET", path, "")
+    /// Fetches `path` as a type of `tidegate_api`, or as a [`serde_json::Value`] to print it unchanged.
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+        decode(&self.call("GET", path, "")?)
     }
 
-    pub fn delete(&self, path: &str) -> Result<Value, CliError> {
-        self.call("DELETE", path, "")
+    pub fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+        decode(&self.call("DELETE", path, "")?)
     }
 
     /// Like [`get`](Self::get), but returns `None` if the cloud responds with 404.
-    pub fn find(&self, path: &str) -> Result<Option<Value>, CliError> {
-        match self.send(self.request("GET", path).body(()), |request| self.agent.run(request))? {
-            (404, answer) if answer["detail"].is_string() => Ok(None),
-            (status, answer) => self.check_status(status, answer).map(Some),
+    pub fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, CliError> {
+        let reply = self.send(self.request("GET", path).body(()), |request| self.agent.run(request))?;
+        if reply.status == 404 && problem_detail(&reply.body).is_some() {
+            return Ok(None);
         }
+        decode(&self.check_status(reply)?).map(Some)
     }
 
     /// Sends a POST request and retries after temporary failures. The request must be idempotent.
-    pub fn post(&self, path: &str, body: &str) -> Result<Value, CliError> {
-        self.with_retries(|| self.call("POST", path, body))
+    pub fn post<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T, CliError> {
+        self.post_text(path, &to_json(request)?)
+    }
+
+    /// Like [`post`](Self::post), for a route that takes no body.
+    pub fn post_empty<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+        self.post_text(path, "")
+    }
+
+    /// Like [`post`](Self::post), for a signed document or device list.
+    pub fn post_envelope<T: DeserializeOwned>(&self, path: &str, envelope: &Envelope) -> Result<T, CliError> {
+        self.post_text(path, &envelope.encode())
+    }
+
+    fn post_text<T: DeserializeOwned>(&self, path: &str, body: &str) -> Result<T, CliError> {
+        decode(&self.with_retries(&|| self.call("POST", path, body))?)
     }
 
     /// Sends a POST request without retries, for requests that are not idempotent.
-    pub fn post_once(&self, path: &str, body: &str) -> Result<Value, CliError> {
-        self.call("POST", path, body)
+    pub fn post_once<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T, CliError> {
+        decode(&self.call("POST", path, &to_json(request)?)?)
     }
 
-    /// Sends a POST request and streams the response without a size or time limit.
+    /// Like [`post_once`](Self::post_once), for a route that takes no body.
+    pub fn post_empty_once<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
+        decode(&self.call("POST", path, "")?)
+    }
+
+    /// Fetches a signed document or device list, without verifying it.
+    pub fn envelope(&self, path: &str) -> Result<Envelope, CliError> {
+        Envelope::decode(&self.call("GET", path, "")?).map_err(CliError::usage)
+    }
+
+    /// Like [`envelope`](Self::envelope), but returns `None` if the cloud responds with 404.
+    pub fn find_envelope(&self, path: &str) -> Result<Option<Envelope>, CliError> {
+        let Some(json) = self.find::<Box<RawValue>>(path)? else { return Ok(None) };
+        Envelope::decode(json.get().as_bytes()).map(Some).map_err(CliError::usage)
+    }
+
+    /// Sends a request and streams the response without a size or time limit.
     ///
     /// Returns the `Location` header, where the operation's status can be queried, and the body.
     pub fn download(&self, method: &str, path: &str, body: &str) -> Result<(String, impl Read + use<>), CliError> {
@@ -315,19 +367,18 @@ impl CloudClient {
             return Ok((location, answer.into_body().into_reader()));
         }
         let status = answer.status().as_u16();
-        let bytes = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
-        let problem = bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
-        Err(self.status_error(status, &problem))
+        let body = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().unwrap_or_default();
+        Err(self.status_error(&Reply { status, body }))
     }
 
     /// Streams an upload to `path`, and retries after temporary failures, so the request must be idempotent. Each
     /// attempt calls `open` to get the body and its length.
-    pub fn upload<R: Read + 'static>(
+    pub fn upload<T: DeserializeOwned, R: Read + 'static>(
         &self,
         path: &str,
         open: impl Fn() -> Result<(R, u64), CliError>,
-    ) -> Result<Value, CliError> {
-        self.with_retries(|| {
+    ) -> Result<T, CliError> {
+        let body = self.with_retries(&|| {
             let (body, bytes) = open()?;
             let request = self.request("POST", path).header("content-type", "application/octet-stream");
             let request = request.header("content-length", bytes).body(SendBody::from_owned_reader(body));
@@ -335,12 +386,12 @@ impl CloudClient {
                 let limits = self.agent.configure_request(request).timeout_global(None);
                 self.agent.run(limits.timeout_recv_response(Some(PUBLISH_TIMEOUT)).build())
             };
-            let (status, answer) = self.send(request, run)?;
-            self.check_status(status, answer)
-        })
+            self.check_status(self.send(request, run)?)
+        })?;
+        decode(&body)
     }
 
-    fn with_retries(&self, attempt: impl Fn() -> Result<Value, CliError>) -> Result<Value, CliError> {
+    fn with_retries(&self, attempt: &dyn Fn() -> Result<Vec<u8>, CliError>) -> Result<Vec<u8>, CliError> {
         let mut tries = 1;
         loop {
             match attempt() {
@@ -357,31 +408,47 @@ impl CloudClient {
         }
     }
 
-    /// Fetches all items of a paginated list.
-    pub fn get_all(&self, path: &str, query: &str) -> Result<Vec<Value>, CliError> {
-        let (mut items, mut after) = (Vec::new(), String::new());
+    /// Fetches all items of a paginated list. `query` is empty, or starts with `&`.
+    pub fn get_all<T: DeserializeOwned>(&self, path: &str, query: &str) -> Result<Vec<T>, CliError> {
+        let mut items = Vec::new();
+        let mut after = String::new();
         loop {
-            let mut page = self.get(&format!("{path}?limit=1000{query}{after}"))?;
-            if let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) {
-                items.extend(more);
-            }
-            match page["next"].as_str() {
-                Some(next) => after = format!("&after={}", encode(next)),
+            let page: Page<T> = self.get(&format!("{path}?limit=1000{query}{after}"))?;
+            items.extend(page.items);
+            match page.next {
+                Some(next) => after = format!("&after={}", encode(&next)),
                 None => return Ok(items),
             }
         }
     }
 
-    /// Returns the gateways that are named, in one of `groups`, or all. A name or group without a gateway is an error.
-    pub fn gateways(&self, names: &[String], groups: &[String], all: bool) -> Result<Vec<Value>, CliError> {
-        let mut found = if all { self.get_all("/v1/gateways", "")? } else { Vec::new() };
+    /// Returns all gateways, ordered by name.
+    pub fn all_gateways(&self) -> Result<Vec<GatewayView>, CliError> {
+        self.get_all("/v1/gateways", "")
+    }
+
+    pub fn find_gateway(&self, name: &str) -> Result<Option<GatewayView>, CliError> {
+        self.find(&format!("/v1/gateways/{}", encode(name)))
+    }
+
+    /// Like [`find_gateway`](Self::find_gateway), but an unknown name is an error.
+    pub fn gateway(&self, name: &str) -> Result<GatewayView, CliError> {
+        let unknown = || CliError::usage(format!("there is no gateway {name}; `tidegate gateways list` lists them"));
+        self.find_gateway(name)?.ok_or_else(unknown)
+    }
+
+    pub fn gateways_in_group(&self, group: &str) -> Result<Vec<GatewayView>, CliError> {
+        self.get_all("/v1/gateways", &format!("&group={}", encode(group)))
+    }
+
+    /// Returns the gateways that are named, or in one of `groups`. A name or group without a gateway is an error.
+    pub fn gateways(&self, names: &[String], groups: &[String]) -> Result<Vec<GatewayView>, CliError> {
+        let mut found = Vec::new();
         for name in names {
-            let unknown =
-                || CliError::usage(format!("there is no gateway {name}; `tidegate gateways list` lists them"));
-            found.push(self.find(&format!("/v1/gateways/{}", encode(name)))?.ok_or_else(unknown)?);
+            found.push(self.gateway(name)?);
         }
         for group in groups {
-            let members = self.get_all("/v1/gateways", &format!("&group={}", encode(group)))?;
+            let members = self.gateways_in_group(group)?;
             if members.is_empty() {
                 return Err(CliError::usage(format!(
                     "the group {group} has no gateways; `tidegate gateways list` shows the groups"
@@ -389,21 +456,21 @@ impl CloudClient {
             }
             found.extend(members);
         }
-        found.sort_by(|a, b| a["gateway"].as_str().cmp(&b["gateway"].as_str()));
-        found.dedup_by(|a, b| a["gateway"] == b["gateway"]);
+        found.sort_by(|a, b| a.gateway.cmp(&b.gateway));
+        found.dedup_by(|a, b| a.gateway == b.gateway);
         Ok(found)
     }
 
-    fn call(&self, method: &str, path: &str, body: &str) -> Result<Value, CliError> {
+    /// Sends one request, and returns the body of a successful response.
+    fn call(&self, method: &str, path: &str, body: &str) -> Result<Vec<u8>, CliError> {
         let request = self.request(method, path);
-        let (status, answer) = match method {
-            "GET" => self.send(request.body(()), |request| self.agent.run(request)),
-            _ => {
-                let request = request.header("content-type", "application/json").body(body.to_owned());
-                self.send(request, |request| self.agent.run(request))
-            }
-        }?;
-        self.check_status(status, answer)
+        let reply = if method == "GET" {
+            self.send(request.body(()), |request| self.agent.run(request))?
+        } else {
+            let request = request.header("content-type", "application/json").body(body.to_owned());
+            self.send(request, |request| self.agent.run(request))?
+        };
+        self.check_status(reply)
     }
 
     fn request(&self, method: &str, path: &str) -> Builder {
@@ -421,27 +488,28 @@ impl CloudClient {
         &self,
         request: Result<Request<B>, ureq::http::Error>,
         run: impl FnOnce(Request<B>) -> Result<Response<ureq::Body>, ureq::Error>,
-    ) -> Result<(u16, Value), CliError> {
+    ) -> Result<Reply, CliError> {
         let unreachable = |e: ureq::Error| self.unreachable(&e);
         let request = request.map_err(|e| CliError::usage(format!("invalid --cloud URL {}: {e}", self.url)))?;
         let mut answer = run(request).map_err(unreachable)?;
         let status = answer.status().as_u16();
-        let bytes = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(unreachable)?;
-        Ok((status, serde_json::from_slice(&bytes).unwrap_or_default()))
+        let body = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(unreachable)?;
+        Ok(Reply { status, body })
     }
 
     fn unreachable(&self, error: &ureq::Error) -> CliError {
         unreachable_error(&self.url, &error_text(error, &self.url))
     }
 
-    fn check_status(&self, status: u16, json: Value) -> Result<Value, CliError> {
-        if matches!(status, 200 | 201) { Ok(json) } else { Err(self.status_error(status, &json)) }
+    fn check_status(&self, reply: Reply) -> Result<Vec<u8>, CliError> {
+        if matches!(reply.status, 200 | 201) { Ok(reply.body) } else { Err(self.status_error(&reply)) }
     }
 
-    fn status_error(&self, status: u16, json: &Value) -> CliError {
-        let detail = json["detail"].as_str().unwrap_or("the server is not a Tidegate cloud");
+    fn status_error(&self, reply: &Reply) -> CliError {
+        let status = reply.status;
+        let detail = problem_detail(&reply.body).unwrap_or_else(|| "the server is not a Tidegate cloud".to_owned());
         let message = match (status, &self.token) {
-            (401, Err(why)) => format!("the cloud requires a token (401): {why}"),
+            (401, Err(error)) => format!("the cloud requires a token (401): {error}"),
             (401, Ok(_)) => {
                 format!(
                     "the cloud responded with 401: {detail}; pass your token with --token-file or `tidegate operators \
@@ -459,6 +527,23 @@ impl CloudClient {
     }
 }
 
+pub fn to_json(request: &impl Serialize) -> Result<String, CliError> {
+    serde_json::to_string(request).map_err(CliError::internal)
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, CliError> {
+    serde_json::from_slice(body).map_err(|error| {
+        CliError::internal(format!(
+            "unexpected response: the server is not a Tidegate cloud, or runs another version ({error})"
+        ))
+    })
+}
+
+/// Returns the cause and the remedy in an error response, or `None` if `body` is not a problem document.
+pub fn problem_detail(body: &[u8]) -> Option<String> {
+    serde_json::from_slice::<ProblemDocument>(body).ok().map(|problem| problem.detail)
+}
+
 /// Percent-encodes a path segment or query value.
 pub fn encode(text: &str) -> String {
     const KEEP: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -466,8 +551,8 @@ pub fn encode(text: &str) -> String {
 }
 
 /// Prints the `warnings` of a response.
-pub fn print_cloud_warnings(answer: &Value) {
-    for warning in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+pub fn print_cloud_warnings(warnings: &[String]) {
+    for warning in warnings {
         eprintln!("tidegate: warning: {warning}");
     }
 }
@@ -503,7 +588,7 @@ mod tests {
                 // A TLS `protocol_version` alert.
                 std::io::Write::write_all(&mut client, &[21, 3, 3, 0, 2, 2, 70]).unwrap();
             });
-            CloudArgs::new(Some(url), None, None).client().unwrap().get("/v1/gateways").unwrap_err()
+            CloudArgs::new(Some(url), None, None).client().unwrap().all_gateways().unwrap_err()
         });
         assert!(error.message.contains("use an https:// URL"), "{}", error.message);
     }

@@ -1,7 +1,9 @@
 //! Finds the address and the local token of the gateway or cloud process on this machine, from its configuration.
 
+use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use ureq::http::Uri;
 
@@ -14,8 +16,25 @@ use tidegate_common::security::local_token::{self, FILE};
 use tidegate_config::mode::LoadedConfig;
 use tidegate_config::{CloudConfig, Mode, local_url};
 
-const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with --config, or pass a \
-     token with --token-file";
+const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with \
+     --config, or pass a token with --token-file";
+
+/// The reason why a command has no token from this machine. It is shown only if the process requires a token.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum TokenError {
+    #[error("{0}; {REMEDY}")]
+    Config(CliError),
+    #[error("the local token belongs to the process at {owner}, not to {url}; {REMEDY}")]
+    OtherProcess { owner: String, url: String },
+    #[error(transparent)]
+    ServiceUser(CliError),
+    #[error("no local token found in {}; {REMEDY}", file.display())]
+    Missing { file: PathBuf },
+    #[error("cannot read {}: {error}; {REMEDY}", file.display())]
+    Unreadable { file: PathBuf, error: Arc<io::Error> },
+    #[error("cannot read {}: {error}; run this command with sudo, or pass --token-file", file.display())]
+    AdminTokenUnreadable { file: PathBuf, error: Arc<io::Error> },
+}
 
 /// Address and token location of a gateway or cloud process on this machine.
 struct LocalProcess {
@@ -27,10 +46,10 @@ struct LocalProcess {
 }
 
 impl LocalProcess {
-    fn from_config(file: Option<&Path>, mode: Mode) -> Result<Self, String> {
+    fn from_config(file: Option<&Path>, mode: Mode) -> Result<Self, CliError> {
         let (loaded, _) = Target::resolve(file, Some(mode)).load().map_err(|errors| {
             let first = errors.problems().first().map_or_else(|| errors.to_string(), ToString::to_string);
-            load_error(file, mode, first).message
+            load_error(file, mode, first)
         })?;
         Ok(match loaded {
             LoadedConfig::Edge(local) => {
@@ -72,7 +91,7 @@ pub fn local_cloud(config: Option<&Path>) -> Option<CloudConfig> {
 pub fn url(given: Option<&str>, config: Option<&Path>, mode: Mode) -> Result<String, CliError> {
     let url = match (given, config) {
         (Some(url), _) => url.to_owned(),
-        (None, Some(file)) => LocalProcess::from_config(Some(file), mode).map_err(CliError::usage)?.url,
+        (None, Some(file)) => LocalProcess::from_config(Some(file), mode)?.url,
         // Users who may not read the installed configuration get the default address.
         (None, None) => {
             LocalProcess::from_config(None, mode).map_or_else(|_| default_url(mode).to_owned(), |process| process.url)
@@ -90,25 +109,23 @@ fn default_url(mode: Mode) -> &'static str {
 
 /// Reads the API token that the process at `url` keeps on disk for CLI use. Returns `None` if the URL is remote or the
 /// process has no such token.
-///
-/// The error explains why the token is unavailable. Callers show it only if the process requires a token.
-pub fn token(url: &str, config: Option<&Path>, mode: Mode) -> Result<Option<String>, String> {
+pub fn token(url: &str, config: Option<&Path>, mode: Mode) -> Result<Option<String>, TokenError> {
     let process = LocalProcess::from_config(config, mode);
     // A process that listens on one network address cannot be reached through a loopback address.
-    let own_port = || process.as_ref().ok().filter(|process| process.url == url).map(|process| process.port);
-    let Some(port) = local_port(url).or_else(own_port) else { return Ok(None) };
-    let process = process.map_err(|why| format!("{why}; {REMEDY}"))?;
+    let listen_port = || process.as_ref().ok().filter(|process| process.url == url).map(|process| process.port);
+    let Some(port) = local_port(url).or_else(listen_port) else { return Ok(None) };
+    let process = process.map_err(TokenError::Config)?;
     let Some(dir) = process.token_dir else { return Ok(None) };
     // A different port may be a tunnel to another process, which must not receive this token.
     if process.port != port {
-        return Err(format!("the local token belongs to the process at {}, not to {url}; {REMEDY}", process.url));
+        return Err(TokenError::OtherProcess { owner: process.url, url: url.to_owned() });
     }
     let file = dir.join(FILE);
-    let _service = act_as_service(&dir).map_err(|e| e.message)?;
+    let _service = act_as_service(&dir).map_err(TokenError::ServiceUser)?;
     match local_token::read(&dir) {
         Ok(Some(token)) => Ok(Some(token)),
-        Ok(None) => Err(format!("no local token found in {}; {REMEDY}", file.display())),
-        Err(e) => Err(format!("cannot read {}: {e}; {REMEDY}", file.display())),
+        Ok(None) => Err(TokenError::Missing { file }),
+        Err(error) => Err(TokenError::Unreadable { file, error: error.into() }),
     }
 }
 
@@ -140,19 +157,22 @@ mod tests {
         };
         let of = |url: &str| token(url, Some(&file), Mode::Edge);
         write("");
-        assert!(of("http://127.0.0.1:8811").unwrap_err().contains("no local token found in"));
+        assert!(of("http://127.0.0.1:8811").unwrap_err().to_string().contains("no local token found in"));
         LocalToken::load(&data_dir);
         let token = local_token::read(&data_dir).unwrap();
         assert!(token.is_some());
         for local in ["http://127.0.0.1:8811", "http://localhost:8811/", "http://[::1]:8811"] {
-            assert_eq!(of(local), Ok(token.clone()), "{local}");
+            assert_eq!(of(local).unwrap(), token, "{local}");
         }
         for other in ["http://gateway.example:8811", "http://192.0.2.1:8811", "http://127.0.0.1.example:8811"] {
-            assert_eq!(of(other), Ok(None), "{other}");
+            assert_eq!(of(other).unwrap(), None, "{other}");
         }
-        assert!(of("http://localhost:9000").unwrap_err().contains("not to http://localhost:9000"), "a tunnel");
+        assert!(
+            of("http://localhost:9000").unwrap_err().to_string().contains("not to http://localhost:9000"),
+            "a tunnel"
+        );
         write("[identity]\nmode = \"required\"\n");
-        assert_eq!(of("http://127.0.0.1:8811"), Ok(None), "operators have tokens of their own");
+        assert_eq!(of("http://127.0.0.1:8811").unwrap(), None, "operators have tokens of their own");
     }
 
     #[test]
@@ -175,6 +195,6 @@ mod tests {
         fs::write(&file, format!("[http]\nlisten = \"192.0.2.1:8911\"\n[models]\ndir = {:?}\n", dir.path())).unwrap();
         LocalToken::load(dir.path());
         assert!(token("http://192.0.2.1:8911", Some(&file), Mode::Cloud).unwrap().is_some());
-        assert_eq!(token("http://192.0.2.2:8911", Some(&file), Mode::Cloud), Ok(None));
+        assert_eq!(token("http://192.0.2.2:8911", Some(&file), Mode::Cloud).unwrap(), None);
     }
 }

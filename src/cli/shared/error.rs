@@ -21,7 +21,7 @@ pub const EXIT_TEMPORARY: u8 = 75;
 pub const EXIT_FAILED: u8 = 1;
 
 /// A failed command: a message for the operator and the exit code.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct CliError {
     /// One of the `EXIT_…` constants.
@@ -53,6 +53,11 @@ impl CliError {
     /// Creates an error for an external failure that a retry may resolve.
     pub fn temporary(message: impl ToString) -> Self {
         Self { code: EXIT_TEMPORARY, message: message.to_string() }
+    }
+
+    /// Creates an error for an operation that ran, and failed or was reverted.
+    pub fn failed(message: impl ToString) -> Self {
+        Self { code: EXIT_FAILED, message: message.to_string() }
     }
 
     pub fn cannot_read(path: &Path, error: &std::io::Error) -> Self {

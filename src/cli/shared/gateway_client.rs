@@ -9,6 +9,7 @@ use serde_json::Value;
 use ureq::Agent;
 
 use super::args::http_url;
+use super::endpoint::TokenError;
 use super::error::CliError;
 use super::{endpoint, http_agent};
 use tidegate_config::Mode;
@@ -44,7 +45,7 @@ pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<P
 pub struct GatewayClient {
     agent: Agent,
     url: String,
-    token: Result<Option<String>, String>,
+    token: Result<Option<String>, TokenError>,
 }
 
 impl GatewayClient {

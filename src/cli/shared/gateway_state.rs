@@ -1,133 +1,174 @@
 //! Describes a gateway's reported state in words. [pure]
 
-use serde_json::Value;
-
-use super::text::text;
+use tidegate_api::gateways::{GatewayView, ModelsView};
+use tidegate_api::members::Standing;
+use tidegate_config::layers::Labels;
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::assignment_number::{NEW_EPOCH, REPLACE_UNKNOWN};
 use tidegate_fleet::release;
-
-/// Returns the groups of a gateway or join token, for a table.
-pub fn groups(owner: &Value) -> String {
-    owner["groups"].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>().join(",")
-}
+use tidegate_fleet::report::{ModelOutcome, Outcome};
 
 /// Returns the labels of a gateway or join token, for a table.
-pub fn labels(owner: &Value) -> String {
-    let labels = owner["labels"].as_object().into_iter().flatten();
-    labels.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect::<Vec<_>>().join(",")
+pub fn labels(labels: &Labels) -> String {
+    labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
 }
 
 /// Summarizes a gateway's state for the STATE column.
-pub fn state(gateway: &Value) -> String {
-    let assigned = &gateway["assignment"];
-    let (number, decided) = (assigned["number"].as_u64(), &gateway["decided"]);
-    let (name, standing) = (gateway["gateway"].as_str().unwrap_or_default(), gateway["standing"].as_str());
-    let machines = gateway["machines"].as_array().map(Vec::as_slice).unwrap_or_default();
-    if let [only] = machines
-        && let Some(new_name) = only["new_name"].as_str()
-    {
-        return format!("becomes {new_name} at its next contact");
+pub fn state(gateway: &GatewayView) -> String {
+    if let Some(state) = membership_state(gateway) {
+        return state;
     }
-    match standing {
-        Some("pending") if !assigned.is_null() => {
-            return format!(
-                "waits for approval, then gets what is assigned to its name: tidegate gateways approve {name}"
-            );
-        }
-        Some("pending") => return format!("waits for approval: tidegate gateways approve {name}"),
-        _ if gateway["claimed_by"].is_string() => {
-            let key = gateway["claimed_by"].as_str().unwrap_or_default();
-            return format!(
-                "key {key} claims this name (if it is a replacement from after the server's backup: tidegate gateways \
-                 approve {name}; otherwise join.secret_file was stolen)"
-            );
-        }
-        Some("revoked") => return "revoked".to_owned(),
-        Some("reserved") if gateway["last_seen_at"].is_null() => return "reserved for a new machine".to_owned(),
-        _ => {}
+    let mut parts = identity_conflicts(gateway);
+    parts.extend(absence(gateway).map(str::to_owned));
+    parts.extend(assignment_state(gateway));
+    parts.extend(gateway.problems.iter().map(|problem| problem.summary.clone()));
+    parts.extend(model_failures(&gateway.models));
+    parts.extend(upgrade_progress(&gateway.models).map(str::to_owned));
+    if gateway.lacks_trust_bundle {
+        parts.push("lacks the newest trust bundle".to_owned());
     }
-    let mut parts = Vec::new();
-    if let Some(key) = gateway["key_conflict"]["key"].as_str() {
-        parts.push(format!(
-            "untrusted key {key} also signs its reports (after a disk swap: tidegate gateways replace {name})"
-        ));
+    if gateway.lacks_device_lists {
+        parts.push("lacks the newest device list".to_owned());
     }
-    if machines.len() > 1 {
-        parts.push(format!("{} machines use this name", machines.len()));
-    } else if gateway["duplicate_identity"] == true {
-        let remedy = "they lack distinct hardware IDs; set gateway.hardware_id";
-        parts.push(format!("duplicate identity: two machines use this name ({remedy})"));
-    }
-    if standing == Some("joined") && gateway["last_seen_at"].is_null() {
-        parts.push("joined, but silent".to_owned());
-    } else if gateway["present"] != true {
-        parts.push(if gateway["stopped"] == true { "stopped".to_owned() } else { "offline".to_owned() });
-    }
-    if !assigned.is_null() && decided["number"].as_u64() == number && decided["outcome"] != "committed" {
-        let word = |key: &str| decided[key].as_str().unwrap_or_default();
-        parts.push(format!("{}: {}", word("outcome"), word("reason")));
-    } else if assigned["outstanding"] == true {
-        let is_tried = !gateway["trial"].is_null();
-        let refused = gateway["refused"]["reason"].as_str().filter(|_| !is_tried);
-        parts.push(match (is_tried, refused) {
-            (true, _) => "on trial".to_owned(),
-            (false, Some(why)) => format!("pending (rejected a message: {why})"),
-            (false, None) => "pending".to_owned(),
-        });
-    }
-    parts.extend(gateway["problems"].as_array().into_iter().flatten().map(|problem| text(problem, "summary")));
-    parts.extend(model_failures(&gateway["models"]));
-    parts.extend(upgrade_progress(&gateway["models"]));
-    parts.extend(missing_updates(gateway));
-    if gateway["needs_epoch"] == true {
+    if gateway.needs_epoch {
         parts.push(format!("has changes that this cloud does not know (after a restore, {NEW_EPOCH})"));
-    } else if gateway["ahead"] == true {
+    } else if gateway.ahead {
         parts.push(format!("has a document or a device list that this cloud does not know ({REPLACE_UNKNOWN})"));
     }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
 }
 
-fn missing_updates(gateway: &Value) -> impl Iterator<Item = String> {
-    let updates = [("lacks_trust_bundle", "trust bundle"), ("lacks_device_lists", "device list")];
-    updates.into_iter().filter(|(field, _)| gateway[field] == true).map(|(_, what)| format!("lacks the newest {what}"))
+/// Describes a gateway that is not a regular member of the fleet. Nothing else about it matters then.
+fn membership_state(gateway: &GatewayView) -> Option<String> {
+    let name = &gateway.gateway;
+    if let [only] = gateway.machines.as_slice()
+        && let Some(new_name) = &only.new_name
+    {
+        return Some(format!("becomes {new_name} at its next contact"));
+    }
+    if gateway.standing == Standing::Pending {
+        let then = if gateway.assignment.is_some() { ", then gets what is assigned to its name" } else { "" };
+        return Some(format!("waits for approval{then}: tidegate gateways approve {name}"));
+    }
+    if let Some(key) = &gateway.claimed_by {
+        return Some(format!(
+            "key {key} claims this name (if it is a replacement from after the server's backup: tidegate gateways \
+             approve {name}; otherwise join.secret_file was stolen)"
+        ));
+    }
+    match gateway.standing {
+        Standing::Revoked => Some("revoked".to_owned()),
+        Standing::Reserved if gateway.last_seen_at.is_none() => Some("reserved for a new machine".to_owned()),
+        _ => None,
+    }
 }
 
-fn upgrade_progress(models: &Value) -> Option<String> {
-    let own = |key: &str| models[key].as_array()?.iter().find(|model| model["name"] == release::NAME);
-    let assigned = own("assigned").filter(|assigned| assigned["mode"] != "off")?;
-    match own("reported").filter(|told| told["version"] == assigned["version"]) {
-        None => Some("downloading an upgrade".to_owned()),
-        Some(told) => (told["outcome"] == "fetched").then(|| "upgrade on trial".to_owned()),
+/// Describes the signs that several machines use the gateway's name.
+fn identity_conflicts(gateway: &GatewayView) -> Vec<String> {
+    let mut conflicts = Vec::new();
+    if let Some(conflict) = &gateway.key_conflict {
+        conflicts.push(format!(
+            "untrusted key {} also signs its reports (after a disk swap: tidegate gateways replace {})",
+            conflict.key, gateway.gateway
+        ));
+    }
+    if gateway.machines.len() > 1 {
+        conflicts.push(format!("{} machines use this name", gateway.machines.len()));
+    } else if gateway.duplicate_identity {
+        let remedy = "they lack distinct hardware IDs; set gateway.hardware_id";
+        conflicts.push(format!("duplicate identity: two machines use this name ({remedy})"));
+    }
+    conflicts
+}
+
+fn absence(gateway: &GatewayView) -> Option<&'static str> {
+    if gateway.standing == Standing::Joined && gateway.last_seen_at.is_none() {
+        Some("joined, but silent")
+    } else if gateway.present {
+        None
+    } else if gateway.stopped {
+        Some("stopped")
+    } else {
+        Some("offline")
+    }
+}
+
+/// Describes an assignment that the gateway has not committed.
+fn assignment_state(gateway: &GatewayView) -> Option<String> {
+    let assignment = gateway.assignment.as_ref()?;
+    if let Some(result) = &gateway.decided
+        && result.number == assignment.number
+        && result.outcome != Outcome::Committed
+    {
+        return Some(format!("{}: {}", result.outcome.text(), result.reason));
+    }
+    if !assignment.outstanding {
+        return None;
+    }
+    if gateway.trial.is_some() {
+        return Some("on trial".to_owned());
+    }
+    Some(match &gateway.refused {
+        Some(rejection) => format!("pending (rejected a message: {})", rejection.reason),
+        None => "pending".to_owned(),
+    })
+}
+
+fn upgrade_progress(models: &ModelsView) -> Option<&'static str> {
+    let assigned = models.assigned.iter().find(|model| model.name.as_str() == release::NAME)?;
+    if assigned.mode == Mode::Off {
+        return None;
+    }
+    let reported = models.reported.iter().find(|result| result.name == assigned.name);
+    match reported.filter(|result| result.version == assigned.version) {
+        None => Some("downloading an upgrade"),
+        Some(result) if result.outcome == ModelOutcome::Fetched => Some("upgrade on trial"),
+        Some(_) => None,
     }
 }
 
 /// Describes each assigned model that the gateway rejected or reverted, with the reason.
-fn model_failures(models: &Value) -> impl Iterator<Item = String> {
-    let list = |key: &str| models[key].as_array().map(Vec::as_slice).unwrap_or_default();
-    let (assigned, reported) = (list("assigned"), list("reported"));
-    reported.iter().filter_map(|told| {
-        let outcome = told["outcome"].as_str().filter(|outcome| matches!(*outcome, "refused" | "reverted"))?;
-        assigned.iter().find(|model| model["name"] == told["name"] && model["version"] == told["version"])?;
-        let (name, reason) = (told["name"].as_str()?, told["reason"].as_str()?);
-        let what =
-            if name == release::NAME { "upgrade".to_owned() } else { format!("model {name} {}", told["version"]) };
-        Some(format!("{what} {outcome}: {reason}"))
-    })
+fn model_failures(models: &ModelsView) -> Vec<String> {
+    let mut failures = Vec::new();
+    for result in &models.reported {
+        let has_failed = matches!(result.outcome, ModelOutcome::Refused | ModelOutcome::Reverted);
+        let is_same = |model: &ModelAssignment| model.name == result.name && model.version == result.version;
+        if !has_failed || !models.assigned.iter().any(is_same) {
+            continue;
+        }
+        let subject = if result.name.as_str() == release::NAME {
+            "upgrade".to_owned()
+        } else {
+            format!("model {} {}", result.name, result.version)
+        };
+        failures.push(format!("{subject} {}: {}", result.outcome.text(), result.reason));
+    }
+    failures
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+    use tidegate_api::gateways::ModelResultView;
+    use tidegate_fleet::artifact::Sha256Digest;
+    use tidegate_fleet::artifact::model::ModelName;
 
     #[test]
     fn gateway_status_shows_rejected_model_until_another_version_is_assigned() {
-        let gateway = |assigned: u64| {
-            json!({"present": true, "assignment": null, "models": {
-                "assigned": [{"name": "anomaly", "version": assigned}],
-                "reported": [{"name": "anomaly", "version": 4, "outcome": "refused", "reason": "too-large: 9 MB"}],
-            }})
+        let name = ModelName::parse("anomaly").unwrap();
+        let refusal = ModelResultView {
+            name: name.clone(),
+            version: 4,
+            number: 1,
+            outcome: ModelOutcome::Refused,
+            reason: "too-large: 9 MB".to_owned(),
+            at: String::new(),
+        };
+        let gateway = |version| {
+            let assigned =
+                ModelAssignment { name: name.clone(), version, digest: Sha256Digest::of(b""), mode: Mode::Active };
+            let models = ModelsView { assigned: vec![assigned], present: Vec::new(), reported: vec![refusal.clone()] };
+            GatewayView { present: true, models, ..GatewayView::default() }
         };
         assert_eq!(state(&gateway(4)), "model anomaly 4 refused: too-large: 9 MB");
         assert_eq!(state(&gateway(5)), "ok");

@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
 use super::cloud_client::{CloudAddressArgs, CloudClient, encode};
-use super::error::{CliError, EXIT_FAILED, EXIT_TEMPORARY};
-use super::text::{ago, text};
+use super::error::{CliError, EXIT_TEMPORARY};
+use super::text::ago;
+use tidegate_api::gateways::GatewayView;
+use tidegate_api::requests::{Answer, GatewayActionRequest, SentCommand};
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::Action;
-use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart};
+use tidegate_fleet::artifact::request::ANSWER_BYTES_MAX;
 
 /// Pause after each question to the cloud, which limits the requests per second of an address.
 const POLL_PAUSE: Duration = Duration::from_millis(100);
@@ -64,16 +64,23 @@ impl RemoteArgs {
         action: &Action,
         mut take: impl FnMut(&str, Vec<u8>) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let (mut open, mut errors) = (Vec::new(), Vec::new());
-        for gateway in cloud.gateways(&self.gateway, &self.group, false)? {
-            let sent = match &self.request {
-                Some(id) => Ok(Request::new(&text(&gateway, "gateway"), id)),
-                None => Request::send(cloud, &text(&gateway, "gateway"), action).inspect(|_| note_if_offline(&gateway)),
-            };
-            sent.map_or_else(|e| errors.push(e), |request| open.push(request));
+        let mut open = Vec::new();
+        let mut errors = Vec::new();
+        for gateway in cloud.gateways(&self.gateway, &self.group)? {
+            if let Some(id) = &self.request {
+                open.push(Request::new(&gateway.gateway, id));
+                continue;
+            }
+            match Request::send(cloud, &gateway.gateway, action) {
+                Ok(request) => {
+                    note_if_offline(&gateway);
+                    open.push(request);
+                }
+                Err(error) => errors.push(error),
+            }
         }
-        let (started, limit) = (Instant::now(), self.timeout.unwrap_or(TIMEOUT));
-        while !open.is_empty() && started.elapsed() < limit {
+        let started = Instant::now();
+        while !open.is_empty() && started.elapsed() < self.timeout.unwrap_or(TIMEOUT) {
             open.retain_mut(|request| {
                 let done = match request.poll(cloud) {
                     Ok(false) => return true,
@@ -85,8 +92,9 @@ impl RemoteArgs {
             });
         }
         errors.extend(open.iter().map(Request::unanswered));
-        let messages: Vec<&str> = errors.iter().map(|e| &*e.message).collect();
-        errors.first().map_or(Ok(()), |first| Err(CliError { code: first.code, message: messages.join("\n") }))
+        let Some(first) = errors.first() else { return Ok(()) };
+        let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
+        Err(CliError { code: first.code, message: messages.join("\n") })
     }
 }
 
@@ -96,9 +104,9 @@ impl Request {
     }
 
     pub fn send(cloud: &CloudClient, gateway: &str, action: &Action) -> Result<Self, CliError> {
-        let sent = cloud
-            .post(&format!("/v1/gateways/{}/requests", encode(gateway)), &json!({ "action": action }).to_string())?;
-        Ok(Self::new(gateway, &text(&sent, "id")))
+        let request = GatewayActionRequest { action: action.clone(), expires_in: None };
+        let sent: SentCommand = cloud.post(&format!("/v1/gateways/{}/requests", encode(gateway)), &request)?;
+        Ok(Self::new(gateway, &sent.id))
     }
 
     /// Fetches the parts that have arrived, and returns whether the answer is complete.
@@ -106,12 +114,12 @@ impl Request {
         std::thread::sleep(POLL_PAUSE);
         let path =
             format!("/v1/gateways/{}/requests/{}?offset={}", encode(&self.gateway), encode(&self.id), self.next_part);
-        let mut found = match cloud.get(&path) {
+        let answer: Answer = match cloud.get(&path) {
             Err(e) if e.code == EXIT_TEMPORARY => return Ok(false),
-            found => found?,
+            answer => answer?,
         };
-        let failed = |why: &str| CliError { code: EXIT_FAILED, message: format!("{}: {why}", self.gateway) };
-        for part in serde_json::from_value::<Vec<AnswerPart>>(found["parts"].take()).unwrap_or_default() {
+        let failed = |reason: &str| CliError::failed(format!("{}: {reason}", self.gateway));
+        for part in answer.parts {
             if let Some(error) = &part.error {
                 return Err(failed(error));
             }
@@ -154,17 +162,14 @@ impl Request {
 /// Asks one gateway and returns its answer.
 pub fn ask(cloud: &CloudClient, gateway: &str, action: &Action, within: Duration) -> Result<Vec<u8>, CliError> {
     let mut request = Request::send(cloud, gateway, action)?;
-    cloud.gateways(&[gateway.to_owned()], &[], false)?.iter().for_each(note_if_offline);
+    note_if_offline(&cloud.gateway(gateway)?);
     let late = || CliError::temporary(format!("{gateway} has not answered; the request waits a day for it"));
     request.wait(cloud, within)?.ok_or_else(late)
 }
 
-pub fn note_if_offline(gateway: &Value) {
-    if gateway["present"] != true {
-        eprintln!(
-            "tidegate: {} is offline (last seen: {}); waiting for it",
-            text(gateway, "gateway"),
-            ago(&gateway["last_seen_at"])
-        );
+pub fn note_if_offline(gateway: &GatewayView) {
+    if !gateway.present {
+        let last_seen = ago(gateway.last_seen_at.as_deref());
+        eprintln!("tidegate: {} is offline (last seen: {last_seen}); waiting for it", gateway.gateway);
     }
 }

@@ -7,6 +7,7 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsConfigBuilder};
 
 use super::authority::{CA_FILE, is_issued_by};
+use super::endpoint::TokenError;
 use super::error::CliError;
 use tidegate_common::security::certificates;
 use tidegate_config::{CloudConfig, local_url};
@@ -32,14 +33,14 @@ pub fn offline_key(config_file: &Path, name: &str) -> Option<PathBuf> {
     Some(config_file.with_file_name(OFFLINE_DIR).join(name)).filter(|key| key.exists())
 }
 
-/// Reads [`ADMIN_TOKEN`], if it exists. The error says why it cannot be read.
-pub fn admin_token(config: &CloudConfig) -> Result<Option<String>, String> {
+/// Reads [`ADMIN_TOKEN`], if it exists.
+pub fn admin_token(config: &CloudConfig) -> Result<Option<String>, TokenError> {
     let Some(operators) = &config.control.operators_file else { return Ok(None) };
     let file = operators.with_file_name(ADMIN_TOKEN);
     match service_user::open(&file).and_then(io::read_to_string) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(format!("cannot read {}: {e}; run this command with sudo, or pass --token-file", file.display())),
+        Err(error) => Err(TokenError::AdminTokenUnreadable { file, error: error.into() }),
     }
 }
 
@@ -78,8 +79,9 @@ pub fn trusting(authorities: &[CaCertificate]) -> TlsConfigBuilder {
 /// verified at a local address, and is accepted unchecked, like a local port without TLS.
 pub fn local_trust(config: &CloudConfig) -> TlsConfigBuilder {
     let url = local_url("https", config.http.listen);
-    let names_address =
-        |file: &&Path| first_certificate(file).is_some_and(|own| covers(&own, &url["https://".len()..]));
+    let names_address = |file: &&Path| {
+        first_certificate(file).is_some_and(|certificate| covers(&certificate, &url["https://".len()..]))
+    };
     match config.tls.certificate_file.as_deref().filter(names_address).and_then(issuer_of) {
         Some(authority) => trusting(&[authority]),
         None => TlsConfig::builder().disable_verification(true),

@@ -1,39 +1,49 @@
-//! Formats counts, times and JSON fields for command output.
+//! Formats counts, times and documents for command output.
 
-use serde_json::Value;
+use serde::Serialize;
 
+use tidegate_api::documents::{LayerView, NamedDocument};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::text::is_unprintable;
 
 /// Formats a count with its noun, such as "1 error" or "2 errors".
-pub fn pluralize(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+pub fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Returns the string field `key` of a JSON object, or an empty string if there is none.
-pub fn text(value: &Value, key: &str) -> String {
-    value[key].as_str().unwrap_or_default().to_owned()
+/// Formats a value for a table, or "-" if there is none.
+pub fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// Formats `value` as one line of JSON, with its keys in alphabetical order.
+pub fn json_line(value: &impl Serialize) -> String {
+    // All keys of the API's types are text, so this cannot fail.
+    format!("{}\n", serde_json::to_value(value).unwrap_or_default())
 }
 
 /// Returns a short label for a configuration document, such as "version 12" or "fleet 12 + gateway 3".
 ///
 /// Without a version, uses the start of the SHA-256. The gateway's own configuration is labeled "local".
-pub fn document_label(document: &Value) -> String {
-    if let Some(layers) = document["layers"].as_array().filter(|layers| layers.len() > 1) {
-        let label = |layer: &Value| format!("{} {}", text(layer, "layer"), layer["version"]);
-        return layers.iter().map(label).collect::<Vec<_>>().join(" + ");
+pub fn document_label(document: &NamedDocument) -> String {
+    if document.layers.len() > 1 {
+        let label = |layer: &LayerView| match layer.version {
+            Some(version) => format!("{} {version}", layer.layer),
+            None => format!("{} ?", layer.layer),
+        };
+        return document.layers.iter().map(label).collect::<Vec<_>>().join(" + ");
     }
-    match (document["version"].as_u64(), document["sha256"].as_str()) {
+    match (document.version, document.sha256) {
         (Some(version), _) => format!("version {version}"),
-        (None, Some(sha256)) => sha256.chars().take(12).collect(),
+        (None, Some(sha256)) => sha256.to_string().chars().take(12).collect(),
         (None, None) => "local".to_owned(),
     }
 }
 
 /// Formats a timestamp as a human-readable age, such as "5 min ago", or "-" if it is unknown.
-pub fn ago(time: &Value) -> String {
-    let then = time.as_str().and_then(|text| Timestamp::parse(text).ok());
+pub fn ago(time: Option<&str>) -> String {
+    let then = time.and_then(|text| Timestamp::parse(text).ok());
     let Some(then) = then else { return "-".to_owned() };
     let seconds = (Clock::system().unix_ms() - then.unix_ms()).max(0) / 1000;
     match seconds {
@@ -54,19 +64,21 @@ pub fn escape_control(text: &str) -> String {
 mod tests {
     use super::*;
     use crate::shared::cloud_client::encode;
+    use tidegate_fleet::artifact::Sha256Digest;
 
     #[test]
     fn document_is_labeled_by_version_then_by_hash_or_as_local() {
-        let json = |text: &str| serde_json::from_str::<Value>(text).unwrap();
-        assert_eq!(document_label(&json(r#"{"version":12,"sha256":"00ff"}"#)), "version 12");
-        assert_eq!(document_label(&json(r#"{"version":null,"sha256":"0123456789abcdef"}"#)), "0123456789ab");
-        assert_eq!(document_label(&json(r#"{"version":null,"sha256":null}"#)), "local");
+        let digest = Sha256Digest::parse(&"0123456789abcdef".repeat(4));
+        let label = |version, sha256| document_label(&NamedDocument { version, sha256, layers: Vec::new() });
+        assert_eq!(label(Some(12), digest), "version 12");
+        assert_eq!(label(None, digest), "0123456789ab");
+        assert_eq!(label(None, None), "local");
     }
 
     #[test]
     fn time_is_shown_as_an_age_or_as_unknown() {
-        assert_eq!(ago(&Value::Null), "-");
-        assert!(ago(&Value::from("2020-01-01T00:00:00Z")).ends_with(" d ago"));
+        assert_eq!(ago(None), "-");
+        assert!(ago(Some("2020-01-01T00:00:00Z")).ends_with(" d ago"));
     }
 
     #[test]

@@ -3,17 +3,16 @@
 use std::io::{self, Cursor, Read};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
 use super::cloud_client::{CloudClient, encode};
 use super::error::CliError;
+use tidegate_api::models::{ModelView, VersionView};
 use tidegate_fleet::manifest::Manifest;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Fetches a model's catalog entry, or JSON null if it has never been published.
-pub fn catalog_entry(cloud: &CloudClient, name: &str) -> Result<Value, CliError> {
-    Ok(cloud.find(&format!("/v1/models/{}", encode(name)))?.unwrap_or_default())
+/// Fetches a model's catalog entry, or `None` if it has never been published.
+pub fn catalog_entry(cloud: &CloudClient, name: &str) -> Result<Option<ModelView>, CliError> {
+    cloud.find(&format!("/v1/models/{}", encode(name)))
 }
 
 /// Publishes the content from `open`. `envelope` is `manifest` with its signature, in one line.
@@ -22,7 +21,7 @@ pub fn version<R: Read + 'static>(
     manifest: &Manifest,
     envelope: &str,
     open: impl Fn() -> Result<R, CliError>,
-) -> Result<Value, CliError> {
+) -> Result<VersionView, CliError> {
     cloud.upload(&format!("/v1/models/{}/versions", encode(manifest.name.as_str())), || {
         let line = Cursor::new(format!("{envelope}\n").into_bytes());
         let size = line.get_ref().len() as u64 + manifest.size;

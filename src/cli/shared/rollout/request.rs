@@ -1,20 +1,22 @@
 //! The options of a new rollout, and the request that starts it.
 
 use clap::{ArgGroup, ValueEnum};
-use serde_json::{Value, json};
 
 use super::status::describe;
 use super::wait::{WaitArgs, wait};
-use crate::shared::cloud_client::CloudClient;
+use crate::shared::cloud_client::{CloudClient, encode};
 use crate::shared::error::{CliError, EXIT_TEMPORARY};
+use tidegate_api::models::ModelRolloutRequest;
+use tidegate_api::rollouts::{CreatedRollout, RolloutRequest, RolloutView};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_config::layers::Layer;
 use tidegate_config::units::parse_duration;
+use tidegate_fleet::artifact::{Mode, Sha256Digest};
 use tidegate_fleet::plan::{ALL_PPM, OnFailure, Ppm, RolloutPlan, Wave};
 
 /// Options that select the target gateways.
-#[derive(clap::Args, Clone, Debug)]
+#[derive(clap::Args, Clone, Debug, Default)]
 #[command(group(ArgGroup::new("gateways").required(true).multiple(true).args(["gateway", "group", "all"])))]
 pub struct TargetArgs {
     /// Target this gateway (gateway.id); can be repeated
@@ -29,12 +31,17 @@ pub struct TargetArgs {
 }
 
 impl TargetArgs {
+    /// Returns whether this selects a group or all gateways, which get a change in waves.
+    pub fn is_many(&self) -> bool {
+        self.all || !self.group.is_empty()
+    }
+
     /// Returns the layer of configuration that belongs to these gateways.
     pub fn layer(&self) -> Result<Layer, CliError> {
-        match (self.group.as_slice(), self.gateway.is_empty()) {
-            ([], true) => Ok(Layer::Fleet),
-            ([], false) => Ok(Layer::Gateway),
-            ([group], true) => Layer::parse(&format!("group:{group}")).map_err(CliError::usage),
+        match (self.group.as_slice(), self.gateway.as_slice()) {
+            ([], []) => Ok(Layer::Fleet),
+            ([], _) => Ok(Layer::Gateway),
+            ([group], []) => Layer::parse(&format!("group:{group}")).map_err(CliError::usage),
             _ => Err(CliError::usage(
                 "each group has a layer of its own, and so have gateways; give one --group, or only --gateway",
             )),
@@ -122,8 +129,19 @@ enum OnFailureArg {
     Pause,
 }
 
-/// A request to create and start the rollout of a document or a model version.
-pub struct RolloutRequest<'o> {
+/// The change that a rollout delivers.
+#[derive(Clone, Debug)]
+pub enum Change<'c> {
+    /// A stored document, which names its own layer.
+    Document(Sha256Digest),
+    /// The removal of one layer, or of all layers.
+    Removal(Option<Layer>),
+    /// The version may be omitted to turn the model off.
+    Model { name: &'c str, version: Option<u64>, mode: Mode },
+}
+
+/// A rollout to create and start.
+pub struct NewRollout<'o> {
     pub id: &'o str,
     pub to: &'o TargetArgs,
     pub plan: &'o RolloutPlan,
@@ -131,52 +149,65 @@ pub struct RolloutRequest<'o> {
     pub rollback: bool,
 }
 
-impl RolloutRequest<'_> {
+impl NewRollout<'_> {
     /// Starts the rollout and returns its status as text. With `--wait`, first waits for the rollout to finish.
-    pub fn run(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<String, CliError> {
-        let rollout = self.send(cloud, path, what)?;
+    pub fn run(&self, cloud: &CloudClient, change: Change<'_>) -> Result<String, CliError> {
+        let rollout = self.start(cloud, change)?;
         if !self.how.wait.wait {
-            return Ok(describe(&rollout));
+            return Ok(rollout.as_ref().map(describe).unwrap_or_default());
         }
         eprintln!("rollout {}", self.id);
         wait(cloud, &[self.id.to_owned()], &self.to.gateway, self.how.wait.timeout)
     }
 
     /// Creates the rollout through the cloud's API and returns its initial state.
-    ///
-    /// The JSON fields in `what` identify the configuration or model to roll out.
-    pub fn send(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<Value, CliError> {
-        let id = self.id;
-        let mut request = json!({
-            "id": id,
-            "gateways": self.to.gateway,
-            "groups": self.to.group,
-            "all": self.to.all,
-            "plan": self.plan,
-            "reason": self.how.reason,
-            "start": true,
-            "rollback": self.rollback,
-            "skip_busy": self.how.skip_busy,
-        });
-        for (key, value) in what {
-            request[*key] = value.clone();
-        }
-        let answer = cloud.post(path, &request.to_string()).map_err(|mut e| {
+    pub fn start(&self, cloud: &CloudClient, change: Change<'_>) -> Result<Option<RolloutView>, CliError> {
+        let created: Result<CreatedRollout, CliError> = match change {
+            Change::Document(sha256) => {
+                cloud.post("/v1/rollouts", &RolloutRequest { document: Some(sha256), ..self.request() })
+            }
+            Change::Removal(layer) => cloud.post("/v1/rollouts", &RolloutRequest { layer, ..self.request() }),
+            Change::Model { name, version, mode } => {
+                cloud.post(&format!("/v1/models/{}/rollouts", encode(name)), &self.model_request(version, mode))
+            }
+        };
+        let created = created.map_err(|mut error| {
             // The response may have been lost after the cloud accepted the request.
-            if e.code == EXIT_TEMPORARY {
-                e.message += &format!(
+            if error.code == EXIT_TEMPORARY {
+                let id = self.id;
+                error.message += &format!(
                     "\ncheck with `tidegate rollout show {id}`, or repeat the command with --id {id} to continue"
                 );
             }
-            e
+            error
         })?;
-        print_cloud_warnings(&answer);
-        Ok(answer["rollout"].clone())
+        print_cloud_warnings(&created.warnings);
+        Ok(created.rollout)
+    }
+
+    fn request(&self) -> RolloutRequest {
+        RolloutRequest {
+            id: self.id.to_owned(),
+            gateways: self.to.gateway.clone(),
+            groups: self.to.group.clone(),
+            all: self.to.all,
+            plan: self.plan.clone(),
+            reason: self.how.reason.clone(),
+            start: true,
+            rollback: self.rollback,
+            skip_busy: self.how.skip_busy,
+            ..RolloutRequest::default()
+        }
+    }
+
+    fn model_request(&self, version: Option<u64>, mode: Mode) -> ModelRolloutRequest {
+        let RolloutRequest { id, gateways, groups, all, plan, reason, start, rollback, skip_busy, .. } = self.request();
+        ModelRolloutRequest { version, mode, id, gateways, groups, all, plan, reason, start, rollback, skip_busy }
     }
 }
 
-pub fn print_cloud_warnings(answer: &Value) {
-    for warning in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+pub fn print_cloud_warnings(warnings: &[String]) {
+    for warning in warnings {
         eprintln!("warning: {warning}");
     }
 }

@@ -1,153 +1,187 @@
 //! Describes a rollout's state in words. [pure]
 
-use std::fmt::Write as _;
-
-use serde_json::Value;
-
-use crate::shared::text::{document_label, escape_control, text};
+use crate::shared::text::{document_label, escape_control};
+use tidegate_api::rollouts::{Progress, RolloutView, Stage, WaitingView};
 use tidegate_common::event::Timestamp;
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::release;
+use tidegate_fleet::report::ModelOutcome;
 
 /// Maximum number of failed gateways that `tidegate rollout show` lists. The same limit applies to pending gateways.
 const FAILURES_SHOWN: usize = 10;
 
-/// Returns the rollout's stage as one word, such as "running", "paused" or "aborted".
-pub fn stage(rollout: &Value) -> String {
-    match &rollout["stage"] {
-        Value::Object(aborted) => aborted.keys().next().cloned().unwrap_or_default(),
-        Value::String(_) if rollout["paused"].is_string() => "paused".to_owned(),
-        stage => stage.as_str().unwrap_or_default().to_owned(),
+/// A rollout's stage as the commands name it, where a pause is a stage of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Draft,
+    Running,
+    Paused,
+    Completed,
+    Aborted,
+}
+
+impl Phase {
+    pub fn of(progress: &Progress) -> Self {
+        match progress.stage {
+            Stage::Aborted { .. } => Self::Aborted,
+            _ if progress.paused.is_some() => Self::Paused,
+            Stage::Draft => Self::Draft,
+            Stage::Running => Self::Running,
+            Stage::Completed => Self::Completed,
+        }
+    }
+
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Draft => "draft",
+            Self::Running => "running",
+            Self::Paused => "paused",
+            Self::Completed => "completed",
+            Self::Aborted => "aborted",
+        }
     }
 }
 
-pub fn describe(rollout: &Value) -> String {
-    let mut out = format!("{}: {}\n", text(rollout, "id"), progress_line(rollout));
-    let mut add = |text: String| {
-        let _ = writeln!(out, "  {}", escape_control(&text)); // writing to a string cannot fail
-    };
-    if let Some(why) = rollout["stage"]["aborted"]["reason"].as_str().filter(|why| !why.is_empty()) {
-        add(format!("aborted: {why}"));
+pub fn describe(rollout: &RolloutView) -> String {
+    let mut out = format!("{}: {}\n", rollout.id, progress_line(rollout));
+    for line in stage_details(rollout).iter().chain(&gateway_details(rollout)).chain(&rollout.problems) {
+        out += &format!("  {}\n", escape_control(line));
     }
-    if let Some(why) = rollout["paused"].as_str() {
-        add(format!("paused: {why}"));
-    }
-    if let Some(why) = rollout["reason"].as_str().filter(|why| !why.is_empty()) {
-        add(format!("reason: {why}"));
-    }
-    if rollout["held"].as_u64().unwrap_or(0) > 0 {
-        add(format!("{} gateways were skipped because they were in another rollout", rollout["held"]));
-    }
-    if stage(rollout) == "completed" && incomplete_count(rollout) > 0 {
-        let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
-        let accounted_for = number("succeeded") + number("failed") + number("absent");
-        add(format!(
-            "partially complete: {} failed, {} offline, {} not reported; gateways that come back still receive it",
-            number("failed"),
-            number("absent"),
-            number("members").saturating_sub(accounted_for)
-        ));
-    }
-    if let Some(until) = rollout["soaks_until_ms"].as_i64().filter(|until| *until > 0 && stage(rollout) == "running") {
-        add(format!("soaking until {} (by the clock of the cloud's leader)", Timestamp::from_unix_ms(until)));
-    }
-    let retired = &rollout["retired"];
-    if retired["all"] == true {
-        add("closed: gateways that join later do not receive it".to_owned());
-    } else if let Some(groups) = retired["groups"].as_array() {
-        let groups: Vec<&str> = groups.iter().filter_map(Value::as_str).collect();
-        add(format!("closed for {}: gateways that join later do not receive it", groups.join(", ")));
-    }
-    let failures = rollout["failures"].as_array().map(Vec::as_slice).unwrap_or_default();
-    for failure in failures.iter().take(FAILURES_SHOWN) {
-        let word = |i: usize| failure[i].as_str().unwrap_or_default();
-        add(format!("failed: {}: {}", word(0), word(1)));
-    }
-    if failures.len() > FAILURES_SHOWN {
-        add(format!("and {} more", rollout["failed"].as_u64().unwrap_or(0) - FAILURES_SHOWN as u64));
-    }
-    let waiting = rollout["waiting"].as_array().map(Vec::as_slice).unwrap_or_default();
-    for gateway in waiting.iter().take(FAILURES_SHOWN) {
-        add(describe_pending(rollout, gateway));
-    }
-    let more = rollout["waiting_for"].as_u64().unwrap_or(0).saturating_sub(waiting.len().min(FAILURES_SHOWN) as u64);
-    if more > 0 {
-        add(format!("waiting for {more} more"));
-    }
-    for problem in rollout["problems"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-        add(problem.to_owned());
-    }
-    if rollout["waits_for_approval"] == true {
-        add(format!("the next wave needs approval: tidegate rollout approve {}", text(rollout, "id")));
+    if rollout.progress.waits_for_approval {
+        out += &format!("  the next wave needs approval: tidegate rollout approve {}\n", escape_control(&rollout.id));
     }
     out
 }
 
-pub fn target_label(rollout: &Value) -> String {
-    let model = &rollout["model"];
-    if !model.is_object() {
-        return match (rollout["layer"].as_str(), rollout["document"]["sha256"].is_null()) {
-            (Some(layer), true) => format!("removal of the {layer} layer"),
-            _ => document_label(&rollout["document"]),
+/// Returns the lines that say why the rollout is where it is.
+fn stage_details(rollout: &RolloutView) -> Vec<String> {
+    let progress = &rollout.progress;
+    let phase = Phase::of(progress);
+    let mut lines = Vec::new();
+    if let Stage::Aborted { reason } = &progress.stage
+        && !reason.is_empty()
+    {
+        lines.push(format!("aborted: {reason}"));
+    }
+    if let Some(reason) = &progress.paused {
+        lines.push(format!("paused: {reason}"));
+    }
+    if !rollout.reason.is_empty() {
+        lines.push(format!("reason: {}", rollout.reason));
+    }
+    if progress.held > 0 {
+        lines.push(format!("{} gateways were skipped because they were in another rollout", progress.held));
+    }
+    if phase == Phase::Completed && incomplete_count(progress) > 0 {
+        let Progress { members, succeeded, failed, absent, .. } = progress;
+        let silent = members.saturating_sub(succeeded + failed + absent);
+        lines.push(format!(
+            "partially complete: {failed} failed, {absent} offline, {silent} not reported; gateways that come back \
+             still receive it"
+        ));
+    }
+    if let Some(until_ms @ 1..) = progress.soaks_until_ms
+        && phase == Phase::Running
+    {
+        let until = Timestamp::from_unix_ms(i64::try_from(until_ms).unwrap_or(i64::MAX));
+        lines.push(format!("soaking until {until} (by the clock of the cloud's leader)"));
+    }
+    if rollout.retired.all {
+        lines.push("closed: gateways that join later do not receive it".to_owned());
+    } else if !rollout.retired.groups.is_empty() {
+        let groups = rollout.retired.groups.join(", ");
+        lines.push(format!("closed for {groups}: gateways that join later do not receive it"));
+    }
+    lines
+}
+
+/// Returns the lines about the first gateways that have failed or are pending.
+fn gateway_details(rollout: &RolloutView) -> Vec<String> {
+    let progress = &rollout.progress;
+    let mut lines = Vec::new();
+    for (gateway, reason) in progress.failures.iter().take(FAILURES_SHOWN) {
+        lines.push(format!("failed: {gateway}: {reason}"));
+    }
+    if progress.failures.len() > FAILURES_SHOWN {
+        lines.push(format!("and {} more", progress.failed.saturating_sub(FAILURES_SHOWN)));
+    }
+    lines.extend(rollout.waiting.iter().take(FAILURES_SHOWN).map(|gateway| describe_pending(rollout, gateway)));
+    let more = rollout.waiting_for.saturating_sub(rollout.waiting.len().min(FAILURES_SHOWN));
+    if more > 0 {
+        lines.push(format!("waiting for {more} more"));
+    }
+    lines
+}
+
+pub fn target_label(rollout: &RolloutView) -> String {
+    let Some(model) = &rollout.progress.model else {
+        return match (&rollout.progress.layer, rollout.document.sha256) {
+            (Some(layer), None) => format!("removal of the {layer} layer"),
+            _ => document_label(&rollout.document),
         };
-    }
-    let (name, mode) = (text(model, "name"), text(model, "mode"));
-    match &*mode {
-        _ if name == release::NAME => "upgrade".to_owned(),
-        "off" => format!("{name} off"),
-        "shadow" => format!("{name} version {} as shadow", model["version"]),
-        _ => format!("{name} version {}", model["version"]),
-    }
-}
-
-pub fn describe_pending(rollout: &Value, gateway: &Value) -> String {
-    let state = match (gateway["refused"].as_str(), gateway["present"] == true) {
-        (Some(why), _) => format!("rejected the message: {why}"),
-        // A gateway does not report the start of a trial.
-        (None, true) if !rollout["model"].is_object() => {
-            "online; its trial may wait for the next event from a device, and ends within 85 s by default".to_owned()
-        }
-        (None, true) => match (gateway["model"].as_str(), gateway["scored"].as_u64()) {
-            (Some(became @ ("active" | "shadowing")), Some(scored)) => format!("{became}, {scored} events scored"),
-            (Some(became), _) => format!("online, {became}"),
-            _ => "online".to_owned(),
-        },
-        (None, false) => "offline".to_owned(),
     };
-    format!("waiting for {}: {state}", text(gateway, "gateway"))
+    if is_upgrade(&rollout.progress) {
+        return "upgrade".to_owned();
+    }
+    match model.mode {
+        Mode::Off => format!("{} off", model.name),
+        Mode::Shadow => format!("{} version {} as shadow", model.name, model.version),
+        Mode::Active => format!("{} version {}", model.name, model.version),
+    }
 }
 
-pub fn progress_line(rollout: &Value) -> String {
-    let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
-    let document = target_label(rollout);
-    match &*stage(rollout) {
-        "draft" => format!("{document}, a draft for {} gateways", number("members")),
-        "completed" => format!("{document}, completed: {} of {} gateways", number("succeeded"), number("members")),
-        "aborted" => format!(
-            "{document}, aborted in wave {} of {}: {} of {} gateways received it, {} failed, {}",
-            number("wave") + 1,
-            number("waves"),
-            number("exposed"),
-            number("members"),
-            number("failed"),
-            if rollout["model"]["name"] == release::NAME { "only committed upgrades stay" } else { "all are reverted" },
-        ),
-        stage => format!(
-            "{document}, {stage}, wave {} of {}: {} of {} gateways, {} ok, {} failed, {} offline, {} pending{}",
-            number("wave") + 1,
-            number("waves"),
-            number("exposed"),
-            number("members"),
-            number("succeeded"),
-            number("failed"),
-            number("absent"),
-            number("waiting_for"),
-            if rollout["soaks_until_ms"].is_u64() { ", soaking" } else { "" },
-        ),
+fn is_upgrade(progress: &Progress) -> bool {
+    progress.model.as_ref().is_some_and(|model| model.name.as_str() == release::NAME)
+}
+
+pub fn describe_pending(rollout: &RolloutView, gateway: &WaitingView) -> String {
+    let state = if let Some(reason) = &gateway.refused {
+        format!("rejected the message: {reason}")
+    } else if !gateway.present {
+        "offline".to_owned()
+    } else if rollout.progress.model.is_none() {
+        // A gateway does not report the start of a trial.
+        "online; its trial may wait for the next event from a device, and ends within 85 s by default".to_owned()
+    } else {
+        match (gateway.model, gateway.scored) {
+            (Some(outcome @ (ModelOutcome::Active | ModelOutcome::Shadowing)), Some(scored)) => {
+                format!("{}, {scored} events scored", outcome.text())
+            }
+            (Some(outcome), _) => format!("online, {}", outcome.text()),
+            (None, _) => "online".to_owned(),
+        }
+    };
+    format!("waiting for {}: {state}", gateway.gateway)
+}
+
+pub fn progress_line(rollout: &RolloutView) -> String {
+    let progress = &rollout.progress;
+    let Progress { waves, members, exposed, succeeded, failed, absent, .. } = progress;
+    let target = target_label(rollout);
+    let wave = progress.wave + 1;
+    match Phase::of(progress) {
+        Phase::Draft => format!("{target}, a draft for {members} gateways"),
+        Phase::Completed => format!("{target}, completed: {succeeded} of {members} gateways"),
+        Phase::Aborted => {
+            let result = if is_upgrade(progress) { "only committed upgrades stay" } else { "all are reverted" };
+            format!(
+                "{target}, aborted in wave {wave} of {waves}: {exposed} of {members} gateways received it, {failed} \
+                 failed, {result}"
+            )
+        }
+        phase @ (Phase::Running | Phase::Paused) => {
+            let soaking = if progress.soaks_until_ms.is_some() { ", soaking" } else { "" };
+            format!(
+                "{target}, {}, wave {wave} of {waves}: {exposed} of {members} gateways, {succeeded} ok, {failed} \
+                 failed, {absent} offline, {} pending{soaking}",
+                phase.text(),
+                rollout.waiting_for,
+            )
+        }
     }
 }
 
 /// Counts the target gateways that were skipped, failed, are offline or have not reported.
-pub fn incomplete_count(rollout: &Value) -> u64 {
-    let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
-    number("held") + number("members").saturating_sub(number("succeeded"))
+pub fn incomplete_count(progress: &Progress) -> usize {
+    progress.held + progress.members.saturating_sub(progress.succeeded)
 }

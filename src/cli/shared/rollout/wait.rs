@@ -1,18 +1,18 @@
 //! Implements `--wait`: polls rollouts until they finish, and prints their progress.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
-use super::status::{describe, describe_pending, incomplete_count, progress_line, stage};
+use super::status::{Phase, describe, describe_pending, incomplete_count, progress_line};
 use crate::shared::cloud_client::{CloudClient, encode};
-use crate::shared::error::{CliError, EXIT_FAILED, EXIT_TEMPORARY};
+use crate::shared::error::{CliError, EXIT_TEMPORARY};
 use crate::shared::gateway_state::state as gateway_state;
 use crate::shared::interrupt::{self, Outcome};
-use crate::shared::text::text;
+use tidegate_api::gateways::GatewayView;
+use tidegate_api::rollouts::{Progress, RolloutView};
 use tidegate_config::units::parse_duration;
+use tidegate_fleet::artifact::Mode;
+use tidegate_fleet::report::ModelOutcome;
 
 /// Exit code for a rollout that completed without reaching all of its gateways.
 pub const EXIT_PARTIAL: u8 = 2;
@@ -81,8 +81,24 @@ struct RolloutWatcher {
 struct PrintedProgress {
     line: String,
     problems: usize,
-    /// For each pending gateway: when it was first seen pending, and the last line printed about it.
-    gateways: BTreeMap<String, (Option<Instant>, String)>,
+    gateways: BTreeMap<String, PendingGateway>,
+}
+
+struct PendingGateway {
+    /// When it was first seen pending.
+    since: Instant,
+    /// The last line that was printed about it.
+    line: String,
+}
+
+/// How a rollout has ended, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Ending {
+    Complete,
+    /// It has completed without reaching all of its gateways.
+    Partial,
+    /// It was aborted or is paused.
+    Failed,
 }
 
 impl RolloutWatcher {
@@ -92,64 +108,63 @@ impl RolloutWatcher {
     }
 
     fn run(&mut self) -> Result<String, CliError> {
-        let (mut finished, mut answered) = (Vec::<(u8, String)>::new(), Instant::now());
-        while !self.open.is_empty() {
+        let mut worst = Ending::Complete;
+        let mut summary = String::new();
+        let mut last_answer = Instant::now();
+        loop {
             let open_ids: Vec<String> = self.open.keys().cloned().collect();
             for id in open_ids {
-                let rollout = match self.cloud.get(&format!("/v1/rollouts/{}", encode(&id))) {
+                let rollout: RolloutView = match self.cloud.get(&format!("/v1/rollouts/{}", encode(&id))) {
                     Ok(rollout) => rollout,
-                    Err(e) if e.code == EXIT_TEMPORARY && answered.elapsed() < OUTAGE_MAX => continue,
+                    Err(e) if e.code == EXIT_TEMPORARY && last_answer.elapsed() < OUTAGE_MAX => continue,
                     Err(e) => return Err(e),
                 };
-                answered = Instant::now();
-                if let Some(code) = final_exit_code(&rollout) {
-                    self.open.remove(&id);
-                    finished.push((code, describe(&rollout) + &self.list_incomplete(code, &rollout)));
-                } else if let Some(reported) = self.open.get_mut(&id) {
-                    let several = self.ids.len() > 1;
-                    reported.new_lines(&rollout, self.started).iter().for_each(|news| match several {
-                        true => eprintln!("{id}: {news}"),
-                        false => eprintln!("{news}"),
-                    });
+                last_answer = Instant::now();
+                let Some(ending) = ending(&rollout.progress) else {
+                    self.print_progress(&id, &rollout);
+                    continue;
+                };
+                self.open.remove(&id);
+                worst = worst.max(ending);
+                summary += &describe(&rollout);
+                if ending == Ending::Partial {
+                    summary += &self.list_incomplete(&rollout);
                 }
             }
-            if !self.open.is_empty() {
-                if self.timeout.is_some_and(|timeout| self.started.elapsed() >= timeout) {
-                    let open: Vec<String> = self.open.keys().cloned().collect();
-                    let last: String = finished.into_iter().map(|(_, text)| text).collect();
-                    let waited = self.started.elapsed().as_secs();
-                    return Err(CliError::temporary(format!(
-                        "{last}timed out after {waited} s; {}",
-                        still_running_hint(&open)
-                    )));
-                }
-                std::thread::sleep(POLL_INTERVAL);
+            if self.open.is_empty() {
+                break;
             }
+            if self.timeout.is_some_and(|timeout| self.started.elapsed() >= timeout) {
+                let hint = still_running_hint(&self.open.keys().cloned().collect::<Vec<_>>());
+                let waited = self.started.elapsed().as_secs();
+                return Err(CliError::temporary(format!("{summary}timed out after {waited} s; {hint}")));
+            }
+            std::thread::sleep(POLL_INTERVAL);
         }
-        // Report the worst outcome: failed, then partially complete, then complete.
-        let code = finished
-            .iter()
-            .map(|(code, _)| *code)
-            .min_by_key(|code| [EXIT_FAILED, EXIT_PARTIAL, 0].iter().position(|c| c == code));
-        let text: String = finished.into_iter().map(|(_, text)| text).collect();
-        match code.unwrap_or(0) {
-            0 => Ok(text),
-            code => Err(CliError { code, message: text.trim_end().to_owned() }),
+        match worst {
+            Ending::Complete => Ok(summary),
+            Ending::Partial => Err(CliError { code: EXIT_PARTIAL, message: summary.trim_end().to_owned() }),
+            Ending::Failed => Err(CliError::failed(summary.trim_end())),
+        }
+    }
+
+    fn print_progress(&mut self, id: &str, rollout: &RolloutView) {
+        let Some(printed) = self.open.get_mut(id) else { return };
+        let prefix = if self.ids.len() > 1 { format!("{id}: ") } else { String::new() };
+        for line in printed.new_lines(rollout, self.started) {
+            eprintln!("{prefix}{line}");
         }
     }
 
     /// Lists the gateways named on the command line that are not running the configuration or model that the rollout
     /// delivers.
-    fn list_incomplete(&self, code: u8, rollout: &Value) -> String {
+    fn list_incomplete(&self, rollout: &RolloutView) -> String {
         let mut out = String::new();
-        if code != EXIT_PARTIAL {
-            return out;
-        }
         for name in self.named.iter().take(GATEWAYS_LISTED_MAX) {
-            let Ok(gateway) = self.cloud.get(&format!("/v1/gateways/{}", encode(name))) else { continue };
+            let Ok(gateway) = self.cloud.gateway(name) else { continue };
             if !runs_target(&gateway, rollout) {
-                let other = gateway["rollout"].as_str().map(|id| format!(", in {id}")).unwrap_or_default();
-                let _ = writeln!(out, "  not updated: {name}: {}{other}", gateway_state(&gateway)); // writing to a string cannot fail
+                let other = gateway.rollout.as_ref().map(|id| format!(", in {id}")).unwrap_or_default();
+                out += &format!("  not updated: {name}: {}{other}\n", gateway_state(&gateway));
             }
         }
         out
@@ -157,106 +172,108 @@ impl RolloutWatcher {
 }
 
 /// Returns `true` if the gateway has reported that it runs the rollout's document or model version.
-fn runs_target(gateway: &Value, rollout: &Value) -> bool {
-    let model = &rollout["model"];
-    if !model.is_object() {
-        return !gateway["committed"].is_null() && gateway["committed"]["sha256"] == rollout["document"]["sha256"];
-    }
-    let done = match model["mode"].as_str() {
-        Some("shadow") => "shadowing",
-        Some("off") => "off",
-        _ => "active",
+fn runs_target(gateway: &GatewayView, rollout: &RolloutView) -> bool {
+    let Some(model) = &rollout.progress.model else {
+        return gateway.committed.as_ref().is_some_and(|running| running.document.sha256 == rollout.document.sha256);
     };
-    let reported = gateway["models"]["reported"].as_array().map(Vec::as_slice).unwrap_or_default();
-    reported
-        .iter()
-        .any(|told| told["name"] == model["name"] && told["version"] == model["version"] && told["outcome"] == done)
+    let wanted = match model.mode {
+        Mode::Active => ModelOutcome::Active,
+        Mode::Shadow => ModelOutcome::Shadowing,
+        Mode::Off => ModelOutcome::Off,
+    };
+    let mut results = gateway.models.reported.iter();
+    results.any(|result| result.name == model.name && result.version == model.version && result.outcome == wanted)
 }
 
-/// Returns the exit code if the rollout has completed, was aborted or is paused.
-fn final_exit_code(rollout: &Value) -> Option<u8> {
-    match &*stage(rollout) {
-        "completed" if incomplete_count(rollout) == 0 => Some(0),
-        "completed" => Some(EXIT_PARTIAL),
-        "aborted" | "paused" => Some(EXIT_FAILED),
-        _ => None,
+/// Returns `None` while the rollout goes on.
+fn ending(progress: &Progress) -> Option<Ending> {
+    match Phase::of(progress) {
+        Phase::Completed if incomplete_count(progress) == 0 => Some(Ending::Complete),
+        Phase::Completed => Some(Ending::Partial),
+        Phase::Aborted | Phase::Paused => Some(Ending::Failed),
+        Phase::Draft | Phase::Running => None,
     }
 }
 
 impl PrintedProgress {
     /// Returns the progress lines that have changed since the previous call.
-    fn new_lines(&mut self, rollout: &Value, started: Instant) -> Vec<String> {
-        let mut news = Vec::new();
-        let mut now = progress_line(rollout);
-        if rollout["waits_for_approval"] == true {
-            let id = text(rollout, "id");
-            let _ = write!(now, "; the next wave needs: tidegate rollout approve {id}"); // writing to a string cannot fail
+    fn new_lines(&mut self, rollout: &RolloutView, started: Instant) -> Vec<String> {
+        let mut lines = Vec::new();
+        let mut line = progress_line(rollout);
+        if rollout.progress.waits_for_approval {
+            line += &format!("; the next wave needs: tidegate rollout approve {}", rollout.id);
         }
-        if now != self.line {
-            news.push(now.clone());
-            self.line = now;
+        if line != self.line {
+            lines.push(line.clone());
+            self.line = line;
         }
         // The text of a problem changes with every log event, so track problems by count to print each only once.
-        let problems = rollout["problems"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let new_problems = problems.iter().skip(self.problems).filter_map(serde_json::Value::as_str);
-        news.extend(new_problems.map(|problem| format!("  {problem}")));
-        self.problems = self.problems.max(problems.len());
-        let waiting = rollout["waiting"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let before = std::mem::take(&mut self.gateways);
-        for gateway in waiting.iter().take(GATEWAYS_LISTED_MAX) {
-            let name = gateway["gateway"].as_str().unwrap_or_default().to_owned();
-            let (since, mut reported) = before.get(&name).cloned().unwrap_or_default();
-            let since = since.unwrap_or_else(Instant::now);
-            let state = describe_pending(rollout, gateway);
-            let is_due = since.elapsed().min(started.elapsed()) >= LIST_PENDING_AFTER || gateway["refused"].is_string();
-            if is_due && state != reported {
-                news.push(format!("  {state}"));
-                reported = state;
+        lines.extend(rollout.problems.iter().skip(self.problems).map(|problem| format!("  {problem}")));
+        self.problems = self.problems.max(rollout.problems.len());
+        let mut before = std::mem::take(&mut self.gateways);
+        for gateway in rollout.waiting.iter().take(GATEWAYS_LISTED_MAX) {
+            let first_seen = || PendingGateway { since: Instant::now(), line: String::new() };
+            let mut pending = before.remove(&gateway.gateway).unwrap_or_else(first_seen);
+            let line = describe_pending(rollout, gateway);
+            let waited = pending.since.elapsed().min(started.elapsed());
+            let is_due = waited >= LIST_PENDING_AFTER || gateway.refused.is_some();
+            if is_due && line != pending.line {
+                lines.push(format!("  {line}"));
+                pending.line = line;
             }
-            self.gateways.insert(name, (Some(since), reported));
+            self.gateways.insert(gateway.gateway.clone(), pending);
         }
-        news
+        lines
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+    use tidegate_api::rollouts::{Stage, WaitingView};
 
     #[test]
     fn rollout_wait_exits_zero_only_when_all_gateways_succeed() {
-        let rollout = |change: Value| {
-            let mut rollout = json!({ "stage": "completed", "members": 3, "succeeded": 3, "held": 0 });
-            change.as_object().unwrap().iter().for_each(|(key, value)| rollout[key] = value.clone());
-            final_exit_code(&rollout)
-        };
-        assert_eq!(rollout(json!({})), Some(0));
-        assert_eq!(rollout(json!({ "held": 1 })), Some(2));
-        assert_eq!(rollout(json!({ "succeeded": 2, "absent": 1 })), Some(2));
-        assert_eq!(rollout(json!({ "succeeded": 2, "failed": 1 })), Some(2));
-        assert_eq!(rollout(json!({ "stage": { "aborted": { "reason": "" } } })), Some(1));
-        assert_eq!(rollout(json!({ "stage": "running", "paused": "lunch" })), Some(1));
-        assert_eq!(rollout(json!({ "stage": "running", "paused": null })), None);
+        let complete = || Progress { stage: Stage::Completed, members: 3, succeeded: 3, ..Progress::default() };
+        let running = || Progress { stage: Stage::Running, ..complete() };
+        for (progress, expected) in [
+            (complete(), Some(Ending::Complete)),
+            (Progress { held: 1, ..complete() }, Some(Ending::Partial)),
+            (Progress { succeeded: 2, absent: 1, ..complete() }, Some(Ending::Partial)),
+            (Progress { succeeded: 2, failed: 1, ..complete() }, Some(Ending::Partial)),
+            (Progress { stage: Stage::Aborted { reason: String::new() }, ..complete() }, Some(Ending::Failed)),
+            (Progress { paused: Some("lunch".to_owned()), ..running() }, Some(Ending::Failed)),
+            (running(), None),
+        ] {
+            assert_eq!(ending(&progress), expected, "{progress:?}");
+        }
     }
 
     #[test]
     fn rollout_wait_prints_pending_gateways_only_on_change() {
-        let rollout = |refused: Value| {
-            json!({
-                "id": "r", "stage": "running", "paused": null, "waits_for_approval": true,
-                "waiting": [{ "gateway": "press-7", "present": true, "refused": refused }],
-            })
+        let rollout = |refused: Option<&str>| {
+            let refused = refused.map(str::to_owned);
+            RolloutView {
+                id: "r".to_owned(),
+                progress: Progress { stage: Stage::Running, waits_for_approval: true, ..Progress::default() },
+                waiting: vec![WaitingView {
+                    gateway: "press-7".to_owned(),
+                    present: true,
+                    refused,
+                    model: None,
+                    scored: None,
+                }],
+                ..RolloutView::default()
+            }
         };
-        let mut told = PrintedProgress::default();
-        let first = told.new_lines(&rollout(Value::Null), Instant::now());
+        let mut printed = PrintedProgress::default();
+        let first = printed.new_lines(&rollout(None), Instant::now());
         assert!(first.len() == 1 && first[0].contains("rollout approve r"), "{first:?}");
-        let refused = told.new_lines(&rollout(json!("unknown-key: x")), Instant::now());
+        let refused = printed.new_lines(&rollout(Some("unknown-key: x")), Instant::now());
         assert!(
             refused.len() == 1 && refused[0].contains("press-7") && refused[0].contains("unknown-key"),
             "{refused:?}"
         );
-        assert!(told.new_lines(&rollout(json!("unknown-key: x")), Instant::now()).is_empty());
+        assert!(printed.new_lines(&rollout(Some("unknown-key: x")), Instant::now()).is_empty());
     }
 }
