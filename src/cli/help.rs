@@ -82,7 +82,8 @@ fn paragraphs(text: &str) -> String {
     // A string literal that starts with `"\` loses the indentation of its first line.
     let indent = if text.starts_with("tidegate ") { "  " } else { "" };
     let text = format!("{indent}{text}");
-    let (mut out, mut in_prose) = (String::new(), false);
+    let mut out = String::new();
+    let mut in_prose = false;
     for line in text.lines() {
         let prose = !line.is_empty() && !line.starts_with(' ');
         if !out.is_empty() {
@@ -104,7 +105,8 @@ pub fn generate(args: &GenerateArgs) -> Result<(), CliError> {
 }
 
 fn completions(shell: Shell) {
-    let (mut command, mut out) = (command(), Vec::new());
+    let mut command = command();
+    let mut out = Vec::new();
     match shell {
         Shell::Bash => aot::generate(Bash, &mut command, NAME, &mut out),
         Shell::Zsh => aot::generate(Zsh, &mut command, NAME, &mut out),

@@ -80,9 +80,10 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
     }
     let service = act_as_service(dir)?;
     let marker = dir.join(NO_UPGRADES_FILE);
-    let noted = match args.no_upgrades {
-        true => files::create_data_dir(dir).and_then(|()| files::replace(&marker, b"")),
-        false => files::remove_if_exists(&marker),
+    let noted = if args.no_upgrades {
+        files::create_data_dir(dir).and_then(|()| files::replace(&marker, b""))
+    } else {
+        files::remove_if_exists(&marker)
     };
     noted.map_err(|e| CliError::cannot_write(&marker, &e))?;
     if args.store || args.run {
@@ -95,14 +96,16 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
         return Ok(());
     }
     let result = join(&local, &token, JoinOptions { force: args.force })?;
-    let (holder, joined) = (LockHolder::of(dir), local.refreshed().unwrap_or_else(|_| local.clone()));
+    let holder = LockHolder::of(dir);
+    let joined = local.refreshed().unwrap_or_else(|_| local.clone());
     let key = tidegate_membership::status(&local.config().gateway).ok().flatten().unwrap_or_default().key;
     drop(service);
     match &result {
         JoinResult::Joined { gateway } => print(&format!("joined {} as {gateway}\n", token.address)),
         JoinResult::Unchanged { gateway } => print(&format!("already joined with this token as {gateway}\n")),
         JoinResult::Pending { gateway } => print(&format!(
-            "{gateway} waits for approval, and continues by itself after it. On the server, run: tidegate gateways approve {gateway}\n"
+            "{gateway} waits for approval, and continues by itself after it. On the server, run: tidegate gateways \
+             approve {gateway}\n"
         )),
         JoinResult::Unanswered { .. } => {}
     }
@@ -151,7 +154,8 @@ fn config_file(args: &JoinArgs) -> Result<Option<PathBuf>, CliError> {
 
 fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) -> Result<JoinResult, CliError> {
     let dir = &local.config().gateway.data_dir;
-    let (runtime, is_new) = (tokio::runtime::Builder::new_current_thread().enable_all().build(), !dir.exists());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let is_new = !dir.exists();
     let runtime = runtime.map_err(CliError::temporary)?;
     let result = runtime.block_on(tidegate_membership::join(local, token, options));
     // A lookup of a host name cannot be canceled.
@@ -185,17 +189,15 @@ fn warn_of_local_keys(config: &EdgeConfig) {
 fn start_service(file: Option<&Path>, no_start: bool) -> Result<String, CliError> {
     let is_service = file == Some(Path::new(INSTALLED)) && rustix::process::geteuid().is_root() && !no_start;
     let has_unit = |dir| Path::new(dir).join("systemd/system/tidegate-edge.service").exists();
-    let words: &[&str] = match is_service {
-        true if Path::new("/run/systemd/system").exists() && ["/etc", "/usr/lib"].into_iter().any(has_unit) => {
-            &["systemctl", "--quiet", "enable", "--now", "tidegate-edge"]
-        }
-        true if Path::new("/run/openrc").exists() && Path::new("/etc/init.d/tidegate-edge").exists() => {
-            &["rc-service", "tidegate-edge", "start"]
-        }
-        _ => {
-            let config = file.map(|file| format!(" --config {}", file.display())).unwrap_or_default();
-            return Ok(format!("start the gateway with: tidegate edge{config}\n"));
-        }
+    let has_systemd = || Path::new("/run/systemd/system").exists() && ["/etc", "/usr/lib"].into_iter().any(has_unit);
+    let has_openrc = || Path::new("/run/openrc").exists() && Path::new("/etc/init.d/tidegate-edge").exists();
+    let words: &[&str] = if is_service && has_systemd() {
+        &["systemctl", "--quiet", "enable", "--now", "tidegate-edge"]
+    } else if is_service && has_openrc() {
+        &["rc-service", "tidegate-edge", "start"]
+    } else {
+        let config = file.map(|file| format!(" --config {}", file.display())).unwrap_or_default();
+        return Ok(format!("start the gateway with: tidegate edge{config}\n"));
     };
     match Command::new(words[0]).args(&words[1..]).stdin(Stdio::null()).status() {
         Ok(status) if status.success() => Ok("started tidegate-edge\n".to_owned()),
@@ -207,14 +209,12 @@ fn start_service(file: Option<&Path>, no_start: bool) -> Result<String, CliError
 fn wait_for_restart(config: &EdgeConfig, key: &str) -> &'static str {
     let started = Instant::now();
     while started.elapsed() < RESTART_MAX {
-        let page = local_process::get(config.http.listen, "/v1/status").unwrap_or_default();
-        let page: serde_json::Value = serde_json::from_str(&page).unwrap_or_default();
-        if page["gateway"] == *config.gateway.id && page["membership"]["key"] == key {
-            return "the running gateway has taken over\n";
-        }
-        // A gateway that requires a token does not show its status.
-        if page.is_object() && page["gateway"].is_null() {
-            break;
+        if let Some(status) = local_process::gateway_status(config.http.listen) {
+            // A gateway that requires a token does not show its status.
+            let Some(name) = status.gateway else { break };
+            if name == config.gateway.id && status.membership.key.as_deref() == Some(key) {
+                return "the running gateway has taken over\n";
+            }
         }
         std::thread::sleep(RESTART_POLL);
     }

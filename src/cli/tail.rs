@@ -117,14 +117,16 @@ impl StreamFollower {
     }
 
     fn follow(&self, out: &mut dyn Write, notes: &mut dyn Write) -> Result<(), CliError> {
-        let (mut was_connected, mut loss_reported) = (false, false);
+        let mut was_connected = false;
+        let mut loss_reported = false;
         loop {
             let disconnect = match self.connect() {
                 Ok(body) => {
                     if loss_reported {
                         note(notes, "reconnected");
                     }
-                    (was_connected, loss_reported) = (true, false);
+                    was_connected = true;
+                    loss_reported = false;
                     self.print(BufReader::new(body), out, notes)
                 }
                 Err(cut) => cut,
@@ -165,10 +167,7 @@ impl StreamFollower {
         let _ = response.body_mut().as_reader().take(PROBLEM_BYTES_MAX).read_to_string(&mut text);
         let reason = problem_detail(text.as_bytes())
             .unwrap_or_else(|| format!("the server responded with {status}; check that this is the cloud's address"));
-        match status.is_client_error() {
-            true => Err(self.rejected(&reason)),
-            false => Err(Disconnect::Lost(reason)),
-        }
+        if status.is_client_error() { Err(self.rejected(&reason)) } else { Err(Disconnect::Lost(reason)) }
     }
 
     /// Builds the fatal error for a stream request that the cloud rejected as invalid or unauthorized. Reconnecting
@@ -179,7 +178,8 @@ impl StreamFollower {
 
     /// Prints the events of one connection until it ends.
     fn print(&self, mut body: impl BufRead, out: &mut dyn Write, notes: &mut dyn Write) -> Disconnect {
-        let (mut line, mut lagged) = (Vec::new(), false);
+        let mut line = Vec::new();
+        let mut lagged = false;
         loop {
             line.clear();
             match (&mut body).take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {

@@ -154,7 +154,8 @@ fn migrate(
         .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })?;
     migration.check_target_accepts(&topics.to_copy)?;
 
-    let (dir, to) = (&config.broker.dir, target.service.clone());
+    let dir = &config.broker.dir;
+    let to = target.service.clone();
     Record { to: to.clone(), outcome: None }.write(dir)?;
     print(&format!(
         "\nThe embedded broker is now closed. If the copy is interrupted, run this command again.\n\
@@ -212,14 +213,14 @@ fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String])
     }
     let grants: String =
         gateways.iter().flat_map(|gateway| ["     tidegate broker access grant ", gateway, "\n"]).collect();
-    let own =
+    let of_standalone =
         if is_standalone { "   The gateway of \"tidegate standalone\" follows cloud.toml by itself.\n" } else { "" };
     format!(
         "\n1. In cloud.toml, set these keys under [pulsar], and remove the old broker's token and CA file:\n{of_cloud}\
          2. If the cluster checks permissions, grant them for every gateway:\n{grants}\
          3. Start \"tidegate {}\" again.\n\
          4. In edge.toml of every gateway, set these keys under [uplink], and restart it. Do not change \"cluster\".\n\
-         {of_gateway}{own}\
+         {of_gateway}{of_standalone}\
          5. Run \"tidegate audit\". Keep {} until it shows that nothing is missing.\n",
         if is_standalone { "standalone" } else { "cloud" },
         config.broker.dir.display(),

@@ -9,8 +9,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 use crate::shared::args::http_url;
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode, to_json};
@@ -132,6 +133,30 @@ pub struct CancelArgs {
     at: RouteArgs,
 }
 
+/// The parts of a gateway's JSON for a command that are read here. `--json` and `--wait` print all of it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CommandSummary {
+    id: String,
+    name: String,
+    /// `waiting`, `done`, `cancelled`, or another way to end.
+    state: String,
+    created: String,
+    expires: String,
+}
+
+impl CommandSummary {
+    fn of(command: &Value) -> Self {
+        Self::deserialize(command).unwrap_or_default()
+    }
+}
+
+/// A gateway's response with the next pending commands.
+#[derive(Default, Deserialize)]
+struct CommandPage {
+    commands: Vec<Value>,
+}
+
 pub fn run(command: &Action) -> ExitCode {
     let done = match command {
         Action::Send(args) => send(args),
@@ -147,7 +172,8 @@ pub fn run(command: &Action) -> ExitCode {
 fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
     let wait = args.wait.as_deref().map(parse_duration).transpose();
     let wait = wait.map_err(|e| CliError::usage(format!("--wait: {e}")))?;
-    let (device, mut args) = (&args.device, args.clone());
+    let device = &args.device;
+    let mut args = args.clone();
     if let Some((cloud, name)) = args.at.clone().through_cloud()? {
         // A fixed ID makes the request idempotent if the response is lost.
         let id = args.id.get_or_insert_with(random::uuid_v7).clone();
@@ -157,22 +183,26 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
             let wait_s = left.as_secs().min(WAIT_S_MAX.into()) as u32;
             let action = Remote::CommandState { device: device.clone(), id: id.clone(), wait_s: wait_s.max(1) };
             let answer = Request::send(&cloud, name, &action)?.wait(&cloud, left)?;
-            Ok(answer.map_or(json!({ "state": "waiting" }), |state| serde_json::from_slice(&state).unwrap_or_default()))
+            Ok(answer.map(|json| serde_json::from_slice(&json).unwrap_or_default()))
         });
     }
     let gateway = GatewayClient::new(&args.at.direct)?;
-    let id = text(&gateway.call("POST", &path(device, None), Some(to_json(&request_of(&args)?)?))?["id"]);
+    let queued = gateway.call("POST", &path(device, None), Some(to_json(&request_of(&args)?)?))?;
+    let id = escape_control(&CommandSummary::of(&queued).id);
     await_result(&args, &id, wait, |left| {
-        gateway.call("GET", &format!("{}?wait={}ms", path(device, Some(&id)), left.min(POLL_MAX).as_millis()), None)
+        gateway
+            .call("GET", &format!("{}?wait={}ms", path(device, Some(&id)), left.min(POLL_MAX).as_millis()), None)
+            .map(Some)
     })
 }
 
-/// Prints the ID, or with `wait` the result. `state` waits for the command's end for at most the given time.
+/// Prints the ID, or with `wait` the result. `poll` waits for the command's end for at most the given time,
+/// and returns `None` if the gateway has not answered.
 fn await_result(
     args: &SendArgs,
     id: &str,
     wait: Option<Duration>,
-    state: impl Fn(Duration) -> Result<Value, CliError>,
+    poll: impl Fn(Duration) -> Result<Option<Value>, CliError>,
 ) -> Result<ExitCode, CliError> {
     let Some(wait) = wait else {
         print(&format!("{id}\n"));
@@ -181,24 +211,21 @@ fn await_result(
     eprintln!("tidegate: command {id} is queued; waiting for {} to respond", args.device);
     let end = Instant::now() + wait;
     loop {
-        let state = state(end.saturating_duration_since(Instant::now()))?;
-        match state["state"].as_str() {
-            Some("waiting") if Instant::now() < end => {}
-            Some("waiting") => {
-                let gateway =
-                    args.at.gateway.as_ref().map(|gateway| format!(" --gateway {gateway}")).unwrap_or_default();
-                eprintln!(
-                    "tidegate: timed out, but the command is still queued; cancel it with `tidegate devices command \
-                     cancel {} {id}{gateway}`",
-                    args.device
-                );
-                return Ok(ExitCode::from(EXIT_TEMPORARY));
+        if let Some(command) = poll(end.saturating_duration_since(Instant::now()))? {
+            let state = CommandSummary::of(&command).state;
+            if state != "waiting" {
+                print(&format!("{command}\n"));
+                return Ok(if state == "done" { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NOT_DONE) });
             }
-            _ => {
-                print(&format!("{state}\n"));
-                let done = state["state"] == "done";
-                return Ok(if done { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NOT_DONE) });
-            }
+        }
+        if Instant::now() >= end {
+            let gateway = args.at.gateway.as_ref().map(|gateway| format!(" --gateway {gateway}")).unwrap_or_default();
+            eprintln!(
+                "tidegate: timed out, but the command is still queued; cancel it with `tidegate devices command cancel \
+                 {} {id}{gateway}`",
+                args.device
+            );
+            return Ok(ExitCode::from(EXIT_TEMPORARY));
         }
     }
 }
@@ -233,22 +260,23 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
             remote::ask(&cloud, gateway_name, &Remote::Commands { device: args.device.clone() }, remote::TIMEOUT)?;
         commands.extend(serde_json::Deserializer::from_slice(&lines).into_iter().map_while(Result::ok));
     } else {
-        let (gateway, mut after) = (GatewayClient::new(&args.at.direct)?, String::new());
+        let gateway = GatewayClient::new(&args.at.direct)?;
+        let mut after = String::new();
         loop {
             let found = gateway.call("GET", &format!("{}?wait=0s{after}", path(&args.device, None)), None)?;
-            let page = found["commands"].as_array().map(Vec::as_slice).unwrap_or_default();
+            let page = CommandPage::deserialize(&found).unwrap_or_default().commands;
             let Some(last) = page.last() else { break };
-            after = format!("&after={}", text(&last["id"]));
-            commands.extend_from_slice(page);
+            after = format!("&after={}", encode(&CommandSummary::of(last).id));
+            commands.extend(page);
         }
     }
     for command in &commands {
-        let [id, created, expires, name] = ["id", "created", "expires", "name"].map(|key| text(&command[key]));
-        print(&if args.json {
-            format!("{command}\n")
+        if args.json {
+            print(&format!("{command}\n"));
         } else {
-            format!("{id:<36}  {created:<24}  {expires:<24}  {name}\n")
-        });
+            let CommandSummary { id, created, expires, name, .. } = CommandSummary::of(command);
+            print(&(escape_control(&format!("{id:<36}  {created:<24}  {expires:<24}  {name}")) + "\n"));
+        }
     }
     if commands.is_empty() && !args.json {
         eprintln!("no pending commands for {}", args.device);
@@ -267,7 +295,8 @@ fn cancel(CancelArgs { device, id, at }: &CancelArgs) -> Result<(), CliError> {
         remote::TIMEOUT,
     );
     let answer = answer.map_err(|e| if e.code == EXIT_TEMPORARY { e } else { CliError::usage(e) })?;
-    match text(&serde_json::from_slice::<Value>(&answer).unwrap_or_default()["state"]).as_str() {
+    let command: CommandSummary = serde_json::from_slice(&answer).unwrap_or_default();
+    match escape_control(&command.state).as_str() {
         "cancelled" => Ok(()),
         state => Err(CliError::usage(format!("command {id} has already ended as {state}"))),
     }
@@ -277,10 +306,6 @@ fn path(device: &str, id: Option<&str>) -> String {
     let segment = |s| utf8_percent_encode(s, NON_ALPHANUMERIC).to_string();
     let id = id.map(|id| format!("/{}", segment(id))).unwrap_or_default();
     format!("/v1/devices/{}/commands{id}", segment(device))
-}
-
-fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), escape_control)
 }
 
 #[cfg(test)]

@@ -141,7 +141,8 @@ impl<'a> DevicesText<'a> {
     }
 
     fn replace(&self, lines: Range<usize>, new: &str) -> String {
-        let (before, after) = (&self.document.raw()[..lines.start], &self.document.raw()[lines.end..]);
+        let before = &self.document.raw()[..lines.start];
+        let after = &self.document.raw()[lines.end..];
         let newline = if before.is_empty() || before.ends_with('\n') { "" } else { "\n" };
         [before, newline, new, after].concat()
     }

@@ -193,12 +193,13 @@ fn change(command: &CredentialCommand) -> Result<(), CliError> {
     match command {
         CredentialCommand::Add(args) => add(args),
         CredentialCommand::List(_) => Ok(()),
-        CredentialCommand::Disable(args) => disable(args, true),
-        CredentialCommand::Enable(args) => disable(args, false),
+        CredentialCommand::Disable(args) => disable(args),
+        CredentialCommand::Enable(args) => enable(args),
         CredentialCommand::Remove(args) => {
             let file = args.which.find()?;
             file.edit(|text| file.with_entry(text, &args.name, |text| text.remove(&args.name)))?;
-            let (name, path) = (&args.name, &file);
+            let name = &args.name;
+            let path = &file;
             print_note(&format!(
                 "removed {name}. An entry remains in {path} to block its credentials, including any certificate or \
                  JWT with this name"
@@ -252,17 +253,19 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn disable(args: &NameArgs, disabled: bool) -> Result<(), CliError> {
-    let file = args.which.find()?;
-    file.edit(|text| match disabled {
-        true => file.with_entry(text, &args.name, |text| text.set(&args.name, "disabled", Some("true"))),
-        false => Ok(text.set(&args.name, "disabled", None)?),
-    })?;
-    print_note(&format!("{} is {}", args.name, if disabled { "disabled" } else { "enabled" }));
-    if !disabled {
-        for other in file.others_with(&args.name, |device| device.disabled)? {
-            print_note(&format!("{other} still disables it for its gateways; enable it there too"));
-        }
+fn disable(NameArgs { name, which }: &NameArgs) -> Result<(), CliError> {
+    let file = which.find()?;
+    file.edit(|text| file.with_entry(text, name, |text| text.set(name, "disabled", Some("true"))))?;
+    print_note(&format!("{name} is disabled"));
+    Ok(())
+}
+
+fn enable(NameArgs { name, which }: &NameArgs) -> Result<(), CliError> {
+    let file = which.find()?;
+    file.edit(|text| Ok(text.set(name, "disabled", None)?))?;
+    print_note(&format!("{name} is enabled"));
+    for other in file.others_with(name, |device| device.disabled)? {
+        print_note(&format!("{other} still disables it for its gateways; enable it there too"));
     }
     Ok(())
 }
@@ -314,10 +317,12 @@ fn list(file: &DeviceStore) -> Result<(), CliError> {
     out.push_str(&format!("{:width$}  {:8}  {:8}  credentials\n", "name", "role", "state"));
     for (device, is_removed) in text.all() {
         let role = if device.role == Role::Operator { "operator" } else { "device" };
-        let state = match device.disabled {
-            true if is_removed => "removed",
-            true => "disabled",
-            false => "enabled",
+        let state = if !device.disabled {
+            "enabled"
+        } else if is_removed {
+            "removed"
+        } else {
+            "disabled"
         };
         out.push_str(&format!("{:width$}  {role:8}  {state:8}  {}\n", device.name, describe_credentials(device)));
     }
@@ -328,8 +333,9 @@ fn list(file: &DeviceStore) -> Result<(), CliError> {
 
 /// Lists a file, a group's list, or a gateway's own list and those of its groups.
 fn list_all(which: &DevicesFileArgs) -> Result<(), CliError> {
-    let DeviceStore::Central(own) = which.find()? else { return list(&which.find()?) };
-    for central in own.with_groups()? {
+    let store = which.find()?;
+    let DeviceStore::Central(central) = &store else { return list(&store) };
+    for central in central.clone().with_groups()? {
         print(&format!("{central}\n"));
         list(&DeviceStore::Central(Box::new(central)))?;
     }
@@ -343,13 +349,14 @@ fn describe_credentials(device: &Device) -> String {
         n => Some(format!("{n} tokens")),
     };
     let password = device.password.as_ref().map(|_| "password".to_owned());
-    let certificate = format!("certificate {}", device.certificate_name());
-    let certificate = device.certificate.as_ref().map(|_| certificate.clone());
+    let certificate = device.certificate.as_ref().map(|_| format!("certificate {}", device.certificate_name()));
     let all: Vec<String> = [tokens, password, certificate].into_iter().flatten().collect();
-    match all.is_empty() {
-        true if device.disabled => "-".to_owned(),
-        true => format!("certificate {} or JWT", device.name),
-        false => all.join(", "),
+    if !all.is_empty() {
+        all.join(", ")
+    } else if device.disabled {
+        "-".to_owned()
+    } else {
+        format!("certificate {} or JWT", device.name)
     }
 }
 
@@ -435,10 +442,18 @@ impl DeviceStore {
 
     /// Returns the other lists of the same gateways in which the device `name` satisfies `is_wanted`.
     fn others_with(&self, name: &str, is_wanted: impl Fn(&Device) -> bool) -> Result<Vec<String>, CliError> {
-        let (Self::Central(own), mut found) = (self, Vec::new()) else { return Ok(Vec::new()) };
-        for other in own.related()?.into_iter().filter(|other| other.to_string() != own.to_string()) {
-            let (label, text) = (other.to_string(), other.read()?);
-            found.extend(DevicesText::new(&label, &text)?.device(name).is_ok_and(&is_wanted).then(|| label.clone()));
+        let Self::Central(list) = self else { return Ok(Vec::new()) };
+        let mut found = Vec::new();
+        for other in list.related()? {
+            let label = other.to_string();
+            if label == list.to_string() {
+                continue;
+            }
+            let text = other.read()?;
+            let has_device = DevicesText::new(&label, &text)?.device(name).is_ok_and(&is_wanted);
+            if has_device {
+                found.push(label);
+            }
         }
         Ok(found)
     }

@@ -57,16 +57,19 @@ pub struct ReadArgs {
     #[arg(long)]
     unit: Option<u8>,
     /// Speed of the serial port
-    #[arg(long, default_value_t = 9600, value_parser = clap::value_parser!(u32).range(300..=4_000_000), conflicts_with_all = ["gateway", "group"])]
+    #[arg(long, default_value_t = 9600, value_parser = clap::value_parser!(u32).range(300..=4_000_000))]
+    #[arg(conflicts_with_all = ["gateway", "group"])]
     baud: u32,
     /// Parity of the serial port
     #[arg(long, default_value = "none", value_parser = one_of(Parity::NAMES), conflicts_with_all = ["gateway", "group"])]
     parity: Parity,
     /// Stop bits of the serial port
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2), conflicts_with_all = ["gateway", "group"])]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
+    #[arg(conflicts_with_all = ["gateway", "group"])]
     stop_bits: u8,
     /// Time to wait for each reply of the device
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration, conflicts_with_all = ["gateway", "group"])]
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
+    #[arg(conflicts_with_all = ["gateway", "group"])]
     reply_timeout: Duration,
     /// Print the registers as JSON
     #[arg(long)]
@@ -83,9 +86,13 @@ fn one_of<T: Copy + Send + Sync>(names: &'static [(&'static str, T)]) -> impl Ty
     PossibleValuesParser::new(names.iter().map(|(name, _)| *name)).try_map(find)
 }
 
-fn parse_address(text: &str) -> Result<u16, &'static str> {
+#[derive(Debug, thiserror::Error)]
+#[error("write an address from 0 to 65535; a manual's 400101 is usually 100")]
+struct AddressError;
+
+fn parse_address(text: &str) -> Result<u16, AddressError> {
     let parsed = text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u16::from_str_radix(hex, 16));
-    parsed.map_err(|_| "write an address from 0 to 65535; a manual's 400101 is usually 100")
+    parsed.map_err(|_| AddressError)
 }
 
 pub fn run(ModbusCommand::Read(args): &ModbusCommand) -> Result<(), CliError> {
@@ -93,11 +100,10 @@ pub fn run(ModbusCommand::Read(args): &ModbusCommand) -> Result<(), CliError> {
     let show = |gateway: Option<&str>, registers: &[u16]| {
         let title =
             gateway.filter(|_| !args.remote.is_single()).map(|gateway| format!("{gateway}\n")).unwrap_or_default();
-        print(&match args.json {
-            true => {
-                format!("{}\n", json!({"gateway": gateway, "table": table, "address": address, "values": registers}))
-            }
-            false => title + &describe(table, address, registers),
+        print(&if args.json {
+            format!("{}\n", json!({"gateway": gateway, "table": table, "address": address, "values": registers}))
+        } else {
+            title + &describe(table, address, registers)
         });
     };
     let span = Span { table, address, count };

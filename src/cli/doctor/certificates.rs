@@ -17,7 +17,8 @@ const TOKEN_DAYS: i64 = 14;
 
 /// Checks the files of `[tls]` and `[identity]`, which device connections depend on.
 pub fn devices(config: &EdgeConfig, clock: &Clock) -> Vec<Finding> {
-    let (name, tls) = ("devices", &config.tls);
+    let name = "devices";
+    let tls = &config.tls;
     let mut files = check_identity_files(config);
     if tls.certificate_file.is_some() {
         // Expired certificates are reported below.

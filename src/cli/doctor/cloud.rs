@@ -43,12 +43,16 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         let store = DiskTarget { dir: config.broker.dir.clone(), key: "broker.dir", budget: None };
         checks.push(Check::blocking("disk", move || disk::check(&store)));
     }
-    let (listen, api, dir) = (config.http.listen, LocalCloud::of(&config), config.models.dir.clone());
+    let listen = config.http.listen;
+    let api = LocalCloud::of(&config);
+    let dir = config.models.dir.clone();
     checks.push(Check::blocking("process", move || process_findings(listen, &api, &dir)));
-    let (settings, file) = (config.clone(), target.file.clone());
+    let settings = config.clone();
+    let file = target.file.clone();
     checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
     let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
-    let (settings, here) = (config.pulsar.clone(), clock.clone());
+    let settings = config.pulsar.clone();
+    let here = clock.clone();
     checks.push(Check::blocking("clock", move || {
         match Admin::of(&settings) {
             Ok(admin) => clock::check_with_pulsar(&here, &written, &admin),
@@ -59,7 +63,8 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     checks.extend(config.sinks.iter().map(|sink| match sink {
         Sink::Files(files) => {
             let store = DiskTarget { dir: files.dir.clone(), key: "sink.dir", budget: None };
-            let (files, now_ms) = (files.clone(), clock.unix_ms());
+            let files = files.clone();
+            let now_ms = clock.unix_ms();
             Check::blocking("disk", move || [disk::check(&store), Vec::from_iter(forecast(&files, now_ms))].concat())
         }
         Sink::Postgres(table) => database(table.clone()),
@@ -150,9 +155,10 @@ fn forecast(sink: &FilesSink, now_ms: i64) -> Option<Finding> {
     let forecast = Forecast::of(sink, now_ms).ok()?;
     let what = format!("the disk of the sink {} {}", sink.name, forecast.describe());
     let remedy = "add space, or set keep_for or max_bytes in its [[sink]] to delete old events";
-    Some(match forecast.is_urgent() {
-        true => Finding::warning("disk", what, "events are no longer stored once it is full", remedy),
-        false => Finding::ok("disk", what),
+    Some(if forecast.is_urgent() {
+        Finding::warning("disk", what, "events are no longer stored once it is full", remedy)
+    } else {
+        Finding::ok("disk", what)
     })
 }
 
@@ -209,7 +215,8 @@ fn file_permissions(config: &CloudConfig) -> Check {
 }
 
 fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
-    let (pulsar, control) = (&config.pulsar, &config.control);
+    let pulsar = &config.pulsar;
+    let control = &config.control;
     let named = [
         ConfiguredFile::of("pulsar.token_file", pulsar.token_file.as_ref(), true),
         ConfiguredFile::of("pulsar.ca_file", pulsar.ca_file.as_ref(), false),

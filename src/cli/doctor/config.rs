@@ -41,7 +41,9 @@ pub struct CheckArgs {
 
 /// Runs `tidegate doctor config`. The environment variables of this process and of the service apply.
 pub fn run(args: &CheckArgs) -> ExitCode {
-    let (file, mode, env) = (args.config.as_deref().or(args.file.as_deref()), args.mode.given(), Env::of_process());
+    let file = args.config.as_deref().or(args.file.as_deref());
+    let mode = args.mode.given();
+    let env = Env::of_process();
     let found = if file.is_none() { find(Path::new("/"), mode) } else { Vec::new() };
     let mut reports: Vec<Report> = found.iter().map(|(file, mode)| check(Some(file), Some(*mode), &env)).collect();
     if reports.is_empty() {
@@ -57,8 +59,11 @@ pub fn run(args: &CheckArgs) -> ExitCode {
 /// Returns the files of a standalone in this directory, or else those in use below `root`.
 fn find(root: &Path, given: Option<Mode>) -> Vec<(PathBuf, Mode)> {
     let modes = [Mode::Edge, Mode::Cloud].into_iter().filter(|mode| given.is_none_or(|given| given == *mode));
-    let own: Vec<_> = modes.filter_map(|mode| Some((standalone_files::find(mode)?, mode))).collect();
-    let Some((first, second)) = installed::find(root, given).filter(|_| own.is_empty()) else { return own };
+    let standalone: Vec<_> = modes.filter_map(|mode| Some((standalone_files::find(mode)?, mode))).collect();
+    if !standalone.is_empty() {
+        return standalone;
+    }
+    let Some((first, second)) = installed::find(root, given) else { return Vec::new() };
     // The installer's files set no key, so only their names tell the mode.
     let mode = if first.ends_with("edge.toml") { Mode::Edge } else { Mode::Cloud };
     std::iter::once((first, mode)).chain(second.map(|file| (file, Mode::Cloud))).collect()
@@ -135,7 +140,8 @@ fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> 
 }
 
 fn accept(name: &str, summary: &str, effective: &[String], warnings: &[Warning]) -> Report {
-    let (mut out, mut err) = (format!("{name}: ok {summary}\n"), String::new());
+    let mut out = format!("{name}: ok {summary}\n");
+    let mut err = String::new();
     // Writing to a string cannot fail.
     effective.iter().for_each(|line| {
         let _ = writeln!(out, "  {line}");
@@ -193,7 +199,8 @@ fn edge_summary(config: &EdgeConfig) -> String {
 
 /// Describes the maximum disk usage that the configuration allows.
 fn on_disk(config: &EdgeConfig) -> String {
-    let (events, mqtt) = (format_size(config.outbox.max_bytes), format_size(config.mqtt.disk_bytes_max()));
+    let events = format_size(config.outbox.max_bytes);
+    let mqtt = format_size(config.mqtt.disk_bytes_max());
     let dead = format_size(config.outbox.max_dead_letter_bytes);
     format!("on disk at most: events {events}, dead letters {dead}, MQTT sessions {mqtt}")
 }

@@ -144,7 +144,8 @@ pub fn quarantined(dir: &Path) -> Vec<Finding> {
 
 /// Passes the path and the size of each file below `dir` to `take`. Stops after [`ENTRIES_MAX`] entries.
 fn for_each_file(dir: &Path, mut take: impl FnMut(&Path, u64)) {
-    let (mut open, mut seen) = (vec![dir.to_owned()], 0);
+    let mut open = vec![dir.to_owned()];
+    let mut seen = 0;
     while let Some(dir) = open.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             seen += 1;

@@ -54,7 +54,9 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
     checks.push(Check::blocking("gateway", each(gateway::check)));
     checks.push(Check::blocking("joining", each(membership::check)));
     checks.push(Check::blocking("memory", each(|config, run_state| machine::check(config, run_state.pid()))));
-    let (written, servers, here) = (reference_files(&config, target), servers(&config), clock.clone());
+    let written = reference_files(&config, target);
+    let servers = servers(&config);
+    let here = clock.clone();
     checks.push(Check::blocking("clock", move || clock::check(&here, &written, &servers)));
     let store = DiskTarget {
         dir: data.clone(),
@@ -66,12 +68,13 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
         |file: &ConfiguredFile| is_managed(&config, &file.path) && matches!(file.path.try_exists(), Ok(false));
     let (missing, files): (Vec<_>, Vec<_>) = files(&config).into_iter().partition(is_missing);
     checks.push(Check::blocking("permissions", move || permissions::check(&data, &files)));
-    let (of_devices, here) = (config.clone(), clock.clone());
+    let of_devices = config.clone();
+    let here = clock.clone();
     checks.push(Check::blocking("certificates", move || certificates::devices(&of_devices, &here)));
     if config.joined.as_ref().is_none_or(|joined| joined.is_admitted) {
         findings.extend(missing.iter().map(|file| {
-            let (what, why) =
-                (format!("{} is missing", file.path.display()), "the broker cannot be reached without it");
+            let what = format!("{} is missing", file.path.display());
+            let why = "the broker cannot be reached without it";
             Finding::warning("joining", what, why, "start or restart the gateway, which replaces the file")
         }));
         checks.extend(missing.is_empty().then(|| uplink(&config, run_state, &clock)));
@@ -168,7 +171,9 @@ fn servers(config: &EdgeConfig) -> Vec<String> {
 }
 
 fn files(config: &EdgeConfig) -> Vec<ConfiguredFile> {
-    let (identity, tls, uplink) = (&config.identity, &config.tls, &config.uplink);
+    let identity = &config.identity;
+    let tls = &config.tls;
+    let uplink = &config.uplink;
     let named = [
         ConfiguredFile::of("uplink.token_file", uplink.token_file.as_ref(), true),
         ConfiguredFile::of("uplink.key_file", uplink.key_file.as_ref(), true),

@@ -3,11 +3,10 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use serde_json::Value;
-
 use super::finding::Finding;
 use super::limits;
-use crate::shared::local_process;
+use crate::shared::gateway_status::{GatewayStatus, Lane, LinkState};
+use crate::shared::local_process::{self, NoResponseError};
 use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::EdgeConfig;
@@ -45,11 +44,10 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
     if run_state == RunState::Stopped {
         return ports(config);
     }
-    let status = local_process::get(config.http.listen, "/v1/status").and_then(|text| read(&text));
-    let limits = limits::check(
-        status.as_ref().ok().and_then(|status| serde_json::from_value(status["refused"].clone()).ok()),
-        &config.gateway.data_dir,
-    );
+    let page = local_process::get(config.http.listen, "/v1/status");
+    let status = page.map_err(StatusError::from).and_then(|page| read(&page));
+    let refusals = status.as_ref().ok().and_then(|status| status.refused.clone());
+    let limits = limits::check(refusals, &config.gateway.data_dir);
     let mut findings = match (status, run_state) {
         (Ok(status), _) => status_findings(&status, run_state.pid()),
         (Err(e), RunState::Running(pid)) => {
@@ -70,25 +68,32 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
     findings
 }
 
-fn read(text: &str) -> Result<Value, String> {
-    let status: Value =
-        serde_json::from_str(text).map_err(|_| "the server at http.listen is not a Tidegate gateway".to_owned())?;
-    if status["lanes"].is_array() {
-        Ok(status)
-    } else {
-        Err(format!("the server at http.listen responded with: {}", text.trim()))
+#[derive(Debug, thiserror::Error)]
+enum StatusError {
+    #[error(transparent)]
+    NoResponse(#[from] NoResponseError),
+    #[error("the server at http.listen is not a Tidegate gateway")]
+    NotAGateway,
+    #[error("the server at http.listen responded with: {page}")]
+    NotAStatus { page: String },
+}
+
+fn read(page: &str) -> Result<GatewayStatus, StatusError> {
+    let status: GatewayStatus = serde_json::from_str(page).map_err(|_| StatusError::NotAGateway)?;
+    if status.lanes.is_none() {
+        return Err(StatusError::NotAStatus { page: page.trim().to_owned() });
     }
+    Ok(status)
 }
 
 /// Converts the response of `/v1/status` to findings.
-fn status_findings(status: &Value, pid: Option<u32>) -> Vec<Finding> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let version = text(&status["version"]);
-    let hours = status["uptime_seconds"].as_u64().unwrap_or_default() / 3600;
+fn status_findings(status: &GatewayStatus, pid: Option<u32>) -> Vec<Finding> {
+    let version = &status.version;
+    let hours = status.uptime_seconds / 3600;
     let process = pid.map_or_else(String::new, |pid| format!(", process {pid}"));
     let mut findings = vec![Finding::ok(NAME, format!("version {version}, running for {hours} h{process}"))];
     // A newer one comes from `tidegate release rollout`.
-    if Version::parse(&version).ok() < Some(Version::own()) {
+    if Version::parse(version).ok() < Some(Version::own()) {
         let what = format!("version {version} is running, but this binary is version {}", env!("CARGO_PKG_VERSION"));
         findings = vec![Finding::warning(
             NAME,
@@ -97,71 +102,56 @@ fn status_findings(status: &Value, pid: Option<u32>) -> Vec<Finding> {
             "sudo systemctl restart tidegate-edge",
         )];
     }
-    for lane in status["lanes"].as_array().into_iter().flatten() {
+    for lane in status.lanes.iter().flatten() {
         add_lane_findings(lane, &mut findings);
     }
-    for warning in status["warnings"].as_array().into_iter().flatten() {
+    for warning in &status.warnings {
         let why = "persistent MQTT sessions, retained messages and commands are rejected";
-        findings.push(Finding::from_error(NAME, &text(warning), why, "check the disk's free space and dmesg"));
+        findings.push(Finding::from_error(NAME, warning, why, "check the disk's free space and dmesg"));
     }
     findings
 }
 
-fn add_lane_findings(lane: &Value, findings: &mut Vec<Finding>) {
-    let name = lane["name"].as_str().unwrap_or_default();
-    let about = |text: &str| format!("lane {name}: {text}");
-    if let Some(reason) = lane["refusing"].as_str() {
-        let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to Pulsar so that the backlog \
-             drains";
-        findings.push(Finding::from_error(
-            "outbox",
-            &about(reason),
-            "devices get 503 responses and must keep their events",
-            remedy,
-        ));
+fn add_lane_findings(lane: &Lane, findings: &mut Vec<Finding>) {
+    let about = |text: &str| format!("lane {}: {text}", lane.name);
+    if let Some(reason) = &lane.refusing {
+        let why = "devices get 503 responses and must keep their events";
+        let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to Pulsar so that the \
+             backlog drains";
+        findings.push(Finding::from_error("outbox", &about(reason), why, remedy));
     }
-    let link = &lane["link"];
-    if let Some(warning) = link["warning"].as_str() {
-        findings.push(Finding::from_error(
-            "lanes",
-            &about(warning),
-            "events are still delivered, but this should be fixed",
-            "",
-        ));
+    let link = &lane.link;
+    if let Some(warning) = &link.warning {
+        let why = "events are still delivered, but this should be fixed";
+        findings.push(Finding::from_error("lanes", &about(warning), why, ""));
     }
-    if let Some(letters) = lane["dead_letters"].as_u64().filter(|letters| *letters > 0) {
-        let (what, why) =
-            (about(&format!("{letters} dead letters")), "Pulsar rejects these events; all others are delivered");
-        findings.push(Finding::warning(
-            "lanes",
-            what,
-            why,
-            "see the reasons with `tidegate outbox dead-letters list`, then retry or drop them",
-        ));
+    if lane.dead_letters > 0 {
+        let why = "Pulsar rejects these events; all others are delivered";
+        let remedy = "see the reasons with `tidegate outbox dead-letters list`, then retry or drop them";
+        findings.push(Finding::warning("lanes", about(&format!("{} dead letters", lane.dead_letters)), why, remedy));
     }
-    let waiting = lane["backlog_events"].as_u64().unwrap_or_default();
-    let paused_by = link["paused_by"].as_str().unwrap_or_default();
-    match (link["state"].as_str(), link["last_error"].as_str()) {
-        (Some("down" | "connecting"), Some(error)) => {
+    let waiting = lane.backlog_events;
+    match (link.state, &link.last_error) {
+        (LinkState::Down | LinkState::Connecting, Some(error)) => {
             let why = format!("nothing is lost: {waiting} events are waiting on disk");
             findings.push(Finding::from_error("lanes", &about(error), &why, "see the pulsar findings below"));
         }
-        (Some("off"), _) => {}
-        (Some("held"), _) if !paused_by.contains("quiet_hours") => {
+        (LinkState::Off, _) => {}
+        (LinkState::Held, _) if !link.paused_by.contains("quiet_hours") => {
             let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
             let remedy = "wait, or raise the limit with a push or a reload";
-            findings.push(Finding::warning("lanes", about(paused_by), &why, remedy));
+            findings.push(Finding::warning("lanes", about(&link.paused_by), &why, remedy));
         }
         (state, _) => {
-            let text = format!("{}, {waiting} events waiting", state.unwrap_or("unknown"));
-            findings.push(Finding::ok("lanes", about(&text)));
+            findings.push(Finding::ok("lanes", about(&format!("{}, {waiting} events waiting", state.text()))));
         }
     }
 }
 
 /// Checks that the listen addresses are free by binding each one briefly.
 fn ports(config: &EdgeConfig) -> Vec<Finding> {
-    let (http, mqtt) = (&config.http, &config.mqtt);
+    let http = &config.http;
+    let mqtt = &config.mqtt;
     let listeners = [
         ("HTTP", "http.listen", Some(http.listen)),
         ("HTTPS", "http.tls_listen", http.tls_listen),
@@ -191,7 +181,7 @@ pub fn port(protocol: &'static str, key: &'static str, address: SocketAddr) -> O
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::super::finding::Level;
     use super::*;
@@ -199,8 +189,10 @@ mod tests {
     #[test]
     fn doctor_reports_gateway_status_per_lane() {
         let lane = |link: Value, refusing: Value| json!({ "name": "a", "backlog_events": 7, "refusing": refusing, "link": link });
-        let said =
-            |lane: Value| status_findings(&json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane] }), Some(42));
+        let said = |lane: Value| {
+            let page = json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane] }).to_string();
+            status_findings(&read(&page).unwrap(), Some(42))
+        };
         let fine = said(lane(json!({ "state": "up", "last_error": "old; news" }), Value::Null));
         assert!(fine.iter().all(|f| f.level == Level::Ok) && fine[0].what.contains("process 42"), "{fine:?}");
         let ill =
@@ -212,7 +204,7 @@ mod tests {
         dead["dead_letters"] = json!(3);
         let found = said(dead);
         assert!(found[1].level == Level::Warning && found[1].what == "lane a: 3 dead letters", "{found:?}");
-        assert!(read("{}").is_err() && read("<html>").unwrap_err().contains("not a Tidegate gateway"));
+        assert!(read("{}").is_err() && read("<html>").unwrap_err().to_string().contains("not a Tidegate gateway"));
     }
 
     #[test]

@@ -68,7 +68,8 @@ async fn probe(connector: &Connector, address: &Address) -> Option<(String, Answ
     let mut stream = timeout_at(deadline, connecting).await.ok()??;
     let certificate = stream.get_ref().1.peer_certificates()?.first()?;
     let issuer = x509_parser::parse_x509_certificate(certificate).ok()?.1.issuer().to_string();
-    let (mut request, mut start) = (BytesMut::new(), [0; 5]);
+    let mut request = BytesMut::new();
+    let mut start = [0; 5];
     frame::command(&mut request, &requests::probe());
     let exchange = async {
         stream.write_all(&request).await?;

@@ -44,7 +44,8 @@ fn findings(all: &[RefusalSummary]) -> Vec<Finding> {
 
 fn warning(summary: &RefusalSummary) -> Finding {
     let RefusalSummary { limit, what, remedy, count, last_seconds_ago, clients } = summary;
-    let (times, minutes) = (pluralize(usize::try_from(*count).unwrap_or(usize::MAX), "time"), last_seconds_ago / 60);
+    let times = pluralize(usize::try_from(*count).unwrap_or(usize::MAX), "time");
+    let minutes = last_seconds_ago / 60;
     let what = format!("the limit on {what} ({limit}) was reached {times}, last {minutes} min ago");
     let why = format!("these clients were refused, slowed down or lost messages: {}", clients.join(", "));
     // A client can put line breaks into its MQTT client ID.

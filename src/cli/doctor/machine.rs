@@ -36,7 +36,8 @@ fn files(connections: u64, limit: u64, running: bool) -> Finding {
 fn check_memory(memory: MemoryInfo, clients_max: u64) -> Finding {
     let name = "memory";
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
-    let (total, available) = (mib(memory.total), mib(memory.available));
+    let total = mib(memory.total);
+    let available = mib(memory.available);
     if memory.available < AVAILABLE_MIN {
         let what = format!("only {available} of {total} available");
         let why = "when memory runs out, the kernel kills processes, possibly the gateway";

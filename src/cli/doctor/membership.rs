@@ -1,7 +1,5 @@
 //! Checks how a gateway that has a join token, or has joined, stands with its cloud.
 
-use serde_json::Value;
-
 use super::finding::Finding;
 use super::gateway::RunState;
 use crate::shared::local_process;
@@ -14,9 +12,8 @@ const NOT_ADMITTED: &str = "events wait on disk until the cloud admits the gatew
 
 pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
     // Only the running gateway knows why its last attempt failed.
-    let page = (run_state != RunState::Stopped).then(|| local_process::get(config.http.listen, "/v1/status").ok());
-    let page: Value = serde_json::from_str(&page.flatten().unwrap_or_default()).unwrap_or_default();
-    let failure = page["membership"]["problem"].as_str().map(str::to_owned);
+    let running = if run_state == RunState::Stopped { None } else { local_process::gateway_status(config.http.listen) };
+    let failure = running.and_then(|status| status.membership.problem);
     match (tidegate_membership::status(&config.gateway), failure) {
         (Ok(Some(status)), failure) => {
             findings(&config.gateway.id, &MembershipStatus { problem: failure.or(status.problem.clone()), ..status })

@@ -39,6 +39,7 @@ use crate::shared::service::act_as_service;
 use crate::shared::standalone_files;
 use crate::shared::target::{ReadFailure, Target};
 use crate::shared::terminal::print;
+use crate::shared::text::json_line;
 use tidegate_config::Mode;
 use tidegate_config::cloud::Sink;
 use tidegate_config::mode::LoadedConfig;
@@ -95,14 +96,24 @@ pub struct Report {
     pub findings: Vec<Finding>,
 }
 
+/// The part of a gateway's [`Report::json`] that the center reads.
+#[derive(serde::Deserialize)]
+struct RemoteReport {
+    findings: Vec<Finding>,
+}
+
 impl Report {
     pub fn is_healthy(&self) -> bool {
         self.findings.iter().all(|finding| finding.level < Level::Error)
     }
 
     pub fn json(&self) -> String {
-        let findings = &self.findings;
-        let all = json!({ "healthy": self.is_healthy(), "of": self.heading, "version": env!("CARGO_PKG_VERSION"), "findings": findings });
+        let all = json!({
+            "healthy": self.is_healthy(),
+            "of": self.heading,
+            "version": env!("CARGO_PKG_VERSION"),
+            "findings": self.findings,
+        });
         format!("{all:#}\n")
     }
 }
@@ -116,7 +127,8 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     if args.remote.is_given() {
         return ask_gateways(args).unwrap_or_else(|error| exit_code(Err(error)));
     }
-    let (file, mode) = (args.config.config.as_deref(), args.mode.given());
+    let file = args.config.config.as_deref();
+    let mode = args.mode.given();
     let of_standalone =
         |mode| file.map_or_else(|| standalone_files::find(mode), |file| standalone_files::sibling(file, mode));
     let has_both = mode.is_none() && of_standalone(Mode::Cloud).is_some();
@@ -134,17 +146,22 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
 
 /// Lets gateways examine themselves. Their JSON has one line per gateway.
 fn ask_gateways(args: &DoctorArgs) -> Result<ExitCode, CliError> {
-    let (cloud, mut code) = (args.remote.client(args.config.config.as_deref())?, ExitCode::SUCCESS);
+    let cloud = args.remote.client(args.config.config.as_deref())?;
+    let mut code = ExitCode::SUCCESS;
     args.remote.ask_all(&cloud, &Action::Doctor, |gateway, answer| {
-        let mut report: serde_json::Map<_, _> = serde_json::from_slice(&answer).unwrap_or_default();
-        let findings = report.get("findings").and_then(|all| serde_json::from_value::<Vec<Finding>>(all.clone()).ok());
-        let findings = findings
-            .ok_or_else(|| CliError::usage(format!("{gateway}: its answer cannot be read; upgrade this program")))?;
+        let unreadable = |_| CliError::usage(format!("{gateway}: its answer cannot be read; upgrade this program"));
+        let RemoteReport { findings } = serde_json::from_slice(&answer).map_err(unreadable)?;
         if findings.iter().any(|finding| finding.level == Level::Error) {
             code = ExitCode::from(EXIT_UNHEALTHY);
         }
-        report.insert("gateway".to_owned(), gateway.into());
-        print(&if args.json { format!("{}\n", json!(report)) } else { format!("{gateway}\n{}\n", list(&findings)) });
+        if args.json {
+            // A newer gateway may report more than this program knows.
+            let mut report: serde_json::Map<_, _> = serde_json::from_slice(&answer).map_err(unreadable)?;
+            report.insert("gateway".to_owned(), gateway.into());
+            print(&json_line(&report));
+        } else {
+            print(&format!("{gateway}\n{}\n", list(&findings)));
+        }
         Ok(())
     })?;
     Ok(code)

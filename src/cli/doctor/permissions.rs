@@ -96,7 +96,8 @@ fn is_protected_by_parent(data: &Path) -> bool {
 
 /// Finds a file with a different owner, which the service cannot write. Running a command as root can leave such files.
 fn find_foreign_file(data: &Path, user: User) -> Option<Finding> {
-    let (mut open, mut seen) = (vec![data.to_owned()], 0);
+    let mut open = vec![data.to_owned()];
+    let mut seen = 0;
     while let Some(dir) = open.pop() {
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             seen += 1;
@@ -106,7 +107,8 @@ fn find_foreign_file(data: &Path, user: User) -> Option<Finding> {
             }
             let Ok(meta) = entry.metadata() else { continue };
             if meta.uid() != user.uid && user.uid != 0 {
-                let (path, data) = (entry.path(), data.display());
+                let path = entry.path();
+                let data = data.display();
                 let what = format!(
                     "{} belongs to {}, but {data} belongs to {}",
                     path.display(),
@@ -129,7 +131,8 @@ fn find_foreign_file(data: &Path, user: User) -> Option<Finding> {
 }
 
 fn readable(file: &ConfiguredFile, user: User) -> Option<Finding> {
-    let (key, path) = (file.key, file.path.display());
+    let key = file.key;
+    let path = file.path.display();
     let stopped = match user.first_inaccessible(&file.path) {
         Ok(stopped) => stopped,
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return None, // only root can check this file
@@ -147,9 +150,10 @@ fn readable(file: &ConfiguredFile, user: User) -> Option<Finding> {
         let who = name(user.uid);
         let what = format!("{key} {path}: the service's user {who} cannot read {}", component.display());
         // A compromised service could have planted the link to trick root into changing its target.
-        let remedy = match service_user::has_foreign_link(&file.path) {
-            true => format!("check who made the link in {path}, and replace it with the file"),
-            false => format!("sudo chgrp {who} {0} && sudo chmod g+rX {0}", component.display()),
+        let remedy = if service_user::has_foreign_link(&file.path) {
+            format!("check who made the link in {path}, and replace it with the file")
+        } else {
+            format!("sudo chgrp {who} {0} && sudo chmod g+rX {0}", component.display())
         };
         return Some(Finding::error(NAME, what, "the service cannot use this file", remedy));
     }
@@ -157,7 +161,8 @@ fn readable(file: &ConfiguredFile, user: User) -> Option<Finding> {
 }
 
 fn readable_by_all(file: &ConfiguredFile) -> Option<Finding> {
-    let (key, path) = (file.key, file.path.display());
+    let key = file.key;
+    let path = file.path.display();
     let mode = fs::metadata(&file.path).ok()?.mode();
     (file.secret && mode & 0o004 != 0).then(|| {
         let what = format!("{key} {path} is readable by all users");

@@ -16,10 +16,10 @@ use tidegate_storage::service_user;
 const NAME: &str = "keys";
 
 pub fn check(config: &CloudConfig, config_file: Option<&Path>) -> Vec<Finding> {
-    let of_certificate = |own: &ServerCertificate| {
-        let is_api = config.tls.certificate_file.as_ref() == Some(&own.0.certificate);
+    let of_certificate = |server: &ServerCertificate| {
+        let is_api = config.tls.certificate_file.as_ref() == Some(&server.files.certificate);
         let key = if is_api { "tls.certificate_file" } else { "broker.certificate_file" };
-        certificates::certificate(key, &own.0.certificate, &Clock::system())
+        certificates::certificate(key, &server.files.certificate, &Clock::system())
     };
     let mut findings: Vec<Finding> = ServerCertificate::all_of(config).iter().flat_map(of_certificate).collect();
     if config.join.bundle_file.is_none() {

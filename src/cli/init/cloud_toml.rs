@@ -25,32 +25,18 @@ pub fn is_example(text: &str) -> bool {
     EXAMPLE.parse::<toml::Table>().is_ok_and(|example| example == keys)
 }
 
+/// Returns the text of `cloud.toml`. `pulsar` is the section for a cluster, or `None` for the embedded broker.
 pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> String {
-    let quoted = |text: &str| toml::Value::from(text).to_string();
-    let own = |key: &str, file: &str| format!("{key} = \"{CONFIG_DIR}/{SERVICE_DIR}/{file}\"\n");
-    let own_if = |is_given: bool, key, file| if is_given { own(key, file) } else { String::new() };
     let data = if place.is_installed() { INSTALLED_DATA_DIR.to_owned() } else { format!("{CONFIG_DIR}/data") };
-    let certificate = own("certificate_file", "server.pem") + &own("key_file", "server.key");
+    let certificate = certificate_keys();
     let broker = match pulsar {
-        Some(pulsar) => format!(
-            "service = {}\nadmin = {}\nclusters = [{}]\n{}{}",
-            quoted(&pulsar.service),
-            quoted(&pulsar.admin),
-            quoted(&pulsar.clusters.concat()),
-            own_if(pulsar.token_file.is_some(), "token_file", PULSAR_TOKEN),
-            own_if(pulsar.ca_file.is_some(), "ca_file", PULSAR_CA),
-        ),
-        None => format!(
-            "service = \"embedded\"\n\n\
-             [broker]\nlisten = \"127.0.0.1:{}\"\ntls_listen = \"{}\"\n{certificate}{}dir = \"{data}/broker\"\n",
-            args.local_port,
-            args.listen(args.broker_port().unwrap_or_default()),
-            own("secret_file", "broker.secret"),
-        ),
+        Some(pulsar) => cluster_keys(pulsar),
+        None => embedded_broker_keys(args, &data),
     };
     let issuer = match &args.token_command {
         Some(program) => format!("token_command = [{}]\n", quoted(&program.to_string_lossy())),
-        None => own_if(args.token_key_file.is_some(), "token_key_file", PULSAR_KEY),
+        None if args.token_key_file.is_some() => file_key("token_key_file", PULSAR_KEY),
+        None => String::new(),
     };
     format!(
         "# Written by \"tidegate init\". Tidegate's config/cloud.toml explains every key.\n\
@@ -66,7 +52,50 @@ pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> S
          [models]\ndir = \"{data}/models\"\n",
         tenant = quoted(&args.tenant),
         api = args.listen(args.api_port()),
-        controller = own("controller_key", "controller.key"),
-        secret = own("secret_file", "join.secret"),
+        controller = file_key("controller_key", "controller.key"),
+        secret = file_key("secret_file", "join.secret"),
     )
+}
+
+/// Returns the keys of `[pulsar]` for a cluster.
+fn cluster_keys(pulsar: &cloud::Pulsar) -> String {
+    let mut keys = format!(
+        "service = {}\nadmin = {}\nclusters = [{}]\n",
+        quoted(&pulsar.service),
+        quoted(&pulsar.admin),
+        quoted(&pulsar.clusters.concat()),
+    );
+    if pulsar.token_file.is_some() {
+        keys += &file_key("token_file", PULSAR_TOKEN);
+    }
+    if pulsar.ca_file.is_some() {
+        keys += &file_key("ca_file", PULSAR_CA);
+    }
+    keys
+}
+
+/// Returns the key of `[pulsar]` that selects the embedded broker, and the section `[broker]`.
+fn embedded_broker_keys(args: &InitArgs, data: &str) -> String {
+    format!(
+        "service = \"embedded\"\n\n\
+         [broker]\nlisten = \"127.0.0.1:{local_port}\"\ntls_listen = \"{tls_listen}\"\n\
+         {certificate}{secret}dir = \"{data}/broker\"\n",
+        local_port = args.local_port,
+        tls_listen = args.listen(args.broker_port().unwrap_or_default()),
+        certificate = certificate_keys(),
+        secret = file_key("secret_file", "broker.secret"),
+    )
+}
+
+fn certificate_keys() -> String {
+    file_key("certificate_file", "server.pem") + &file_key("key_file", "server.key")
+}
+
+/// Returns the line that sets `key` to a file in the service's directory.
+fn file_key(key: &str, file: &str) -> String {
+    format!("{key} = \"{CONFIG_DIR}/{SERVICE_DIR}/{file}\"\n")
+}
+
+fn quoted(text: &str) -> String {
+    toml::Value::from(text).to_string()
 }

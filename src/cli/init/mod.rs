@@ -7,11 +7,13 @@ mod staging;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use chrono::{DateTime, Utc};
 use clap::{ArgGroup, Args};
 use zeroize::Zeroizing;
 
@@ -104,16 +106,18 @@ pub struct InitArgs {
     of_pulsar: PulsarArgs,
 }
 
-fn host(text: &str) -> Result<String, String> {
-    match text.trim_matches(['[', ']']).parse::<IpAddr>() {
-        Ok(ip) => Ok(ip.to_string()),
-        Err(_)
-            if split_address(&format!("{text}:1")).is_some() && rustls_pki_types::DnsName::try_from(text).is_ok() =>
-        {
-            Ok(text.to_ascii_lowercase())
-        }
-        Err(_) => Err("expected a host name or an IP address, without a scheme or port".to_owned()),
+#[derive(Debug, thiserror::Error)]
+#[error("expected a host name or an IP address, without a scheme or port")]
+struct HostError;
+
+fn host(text: &str) -> Result<String, HostError> {
+    if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return Ok(ip.to_string());
     }
+    // The name goes into the trust bundle's addresses, and into the certificate.
+    let fits_address = split_address(&format!("{text}:1")).is_some();
+    let fits_certificate = rustls_pki_types::DnsName::try_from(text).is_ok();
+    if fits_address && fits_certificate { Ok(text.to_ascii_lowercase()) } else { Err(HostError) }
 }
 
 impl InitArgs {
@@ -129,13 +133,17 @@ impl InitArgs {
         if self.is_ipv6() { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
     }
 
+    /// With a Pulsar cluster, gateways join on the API's port, so `--port` sets it.
     fn api_port(&self) -> u16 {
-        self.port.filter(|_| self.pulsar.is_some()).unwrap_or(self.api_port)
+        match self.port {
+            Some(port) if self.pulsar.is_some() => port,
+            _ => self.api_port,
+        }
     }
 
     /// Returns the embedded broker's TLS port, or `None` with a Pulsar cluster.
     fn broker_port(&self) -> Option<u16> {
-        self.pulsar.is_none().then(|| self.port.unwrap_or(BROKER_PORT))
+        if self.pulsar.is_some() { None } else { Some(self.port.unwrap_or(BROKER_PORT)) }
     }
 }
 
@@ -148,12 +156,23 @@ struct Secrets {
     spare_root_key: Zeroizing<String>,
 }
 
+/// The keys that no running process needs.
+struct SigningKeys {
+    artifact: SecretKey,
+    release: SecretKey,
+    root: SecretKey,
+    spare_root: SecretKey,
+}
+
 pub fn run(args: &InitArgs) -> Result<(), CliError> {
     let place = Place::of(args.dir.as_deref(), Path::new("/"))?;
     let secrets = create(args, &place, &Clock::system())?;
-    let is_started = place.is_installed() && Path::new("/run/systemd/system").is_dir();
-    print(&summary(args, &place, &secrets, is_started));
-    if is_started { start_service() } else { Ok(()) }
+    let starts_service = place.is_installed() && Path::new("/run/systemd/system").is_dir();
+    print(&summary(args, &place, &secrets, starts_service));
+    if starts_service {
+        start_service()?;
+    }
+    Ok(())
 }
 
 /// Creates all files or none.
@@ -161,52 +180,25 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
     let now = authority::now(clock)?;
     let staging = Staging::start(place)?;
     check_ports(args, place)?;
-    let (dir, own) = (staging.dir(), staging.dir().join(SERVICE_DIR));
-    let pulsar = args.pulsar.as_ref().map(|service| pulsar::copy_files(args, service, &own)).transpose()?;
-    // Commands on the server verify the certificate at the loopback address.
-    let mut hosts = vec![args.name.clone(), if args.is_ipv6() { "::1" } else { "127.0.0.1" }.to_owned()];
-    hosts.dedup();
-    let certificate = CertificateFiles::named(&own, "server");
-    CertificateAuthority::create(&own, now)?.sign(&certificate, server_params(&hosts)?, DAYS_DEFAULT, false, now)?;
-    for secret in ["join.secret"].into_iter().chain(pulsar.is_none().then_some("broker.secret")) {
-        replace(&own.join(secret), &random::bytes::<32>(), 0o600)?;
-    }
-    create_secret_key(&own.join("controller.key"))?;
-    let offline = dir.join(OFFLINE_DIR);
-    let passphrase = Passphrase::generate();
-    let artifact = create_secret_key(&offline.join(ARTIFACT_KEY))?;
-    let release = create_encrypted_key(&offline.join(RELEASE_KEY), &passphrase)?;
-    let root = create_encrypted_key(&offline.join(ROOT_KEYS[0]), &passphrase)?;
-    let spare_root_key = SecretKey::pem_of_seed(&Zeroizing::new(random::bytes()));
-    let spare = SecretKey::from_pem(spare_root_key.as_bytes()).map_err(CliError::internal)?;
-
-    // The configuration loads only if these files exist.
-    for (file, mode) in [(OPERATORS_FILE, 0o640), (BUNDLE_FILE, 0o644), (ADMIN_TOKEN, 0o600)] {
-        replace(&dir.join(file), b"", mode)?;
-    }
-    let text = cloud_toml::text(args, place, pulsar.as_ref());
-    replace(&dir.join(CONFIG_FILE), text.as_bytes(), 0o640)?;
-    let (config, _) = CloudConfig::load(Some(&dir.join(CONFIG_FILE)), &Env::empty()).map_err(CliError::usage)?;
-
-    // Gateways also know the API's port, which still serves them after a move to Pulsar.
-    let addresses = args.broker_port().into_iter().chain([args.api_port()]).map(|port| args.address(port)).collect();
-    let changes = Changes {
-        addresses,
-        root_keys: vec![root.public().clone(), spare.public().clone()],
-        artifact_keys: vec![artifact.public().clone()],
-        release_keys: vec![release.public().clone()],
-        ..Changes::default()
+    let dir = staging.dir();
+    let service_dir = dir.join(SERVICE_DIR);
+    let pulsar = match &args.pulsar {
+        Some(service) => Some(pulsar::copy_files(args, service, &service_dir)?),
+        None => None,
     };
-    let first = bundle::next(&config, None, &changes)?;
-    let signed = SignedBundle { bundle: first, signer: spare.public().clone() };
-    bundle::save(&config, &signed.bundle, &[root, spare])?;
-    let login = operators::login_token(&signed, args.api_port(), SharedSecret::new(random::bytes()))
-        .ok_or_else(|| CliError::internal("the new trust bundle has no address"))?;
-    let heading = "# The operators of this server. \"tidegate operators\" adds and removes them.\n";
-    let listed = operators::add(heading, "admin", "admin", &login).map_err(CliError::internal)?;
-    replace(&dir.join(OPERATORS_FILE), listed.as_bytes(), 0o640)?;
-    replace(&dir.join(ADMIN_TOKEN), format!("{login}\n").as_bytes(), 0o600)?;
-
+    create_service_keys(args, &service_dir, now)?;
+    let passphrase = Passphrase::generate();
+    let spare_root_key = SecretKey::pem_of_seed(&Zeroizing::new(random::bytes()));
+    let offline = dir.join(OFFLINE_DIR);
+    let keys = SigningKeys {
+        artifact: create_secret_key(&offline.join(ARTIFACT_KEY))?,
+        release: create_encrypted_key(&offline.join(RELEASE_KEY), &passphrase)?,
+        root: create_encrypted_key(&offline.join(ROOT_KEYS[0]), &passphrase)?,
+        spare_root: SecretKey::from_pem(spare_root_key.as_bytes()).map_err(CliError::internal)?,
+    };
+    let config = create_config(dir, &cloud_toml::text(args, place, pulsar.as_ref()))?;
+    let bundle = create_bundle(args, &config, keys)?;
+    let login = create_administrator(dir, &bundle, args.api_port())?;
     if let Some(service) = &args.pulsar {
         pulsar::provision(&config, service, clock)?;
     }
@@ -214,16 +206,78 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
     Ok(Secrets { login, passphrase, spare_root_key })
 }
 
+/// Creates the CA, the certificate and the secrets that the running process uses.
+fn create_service_keys(args: &InitArgs, dir: &Path, now: DateTime<Utc>) -> Result<(), CliError> {
+    // Commands on the server verify the certificate at the loopback address.
+    let loopback = if args.is_ipv6() { "::1" } else { "127.0.0.1" };
+    let mut hosts = vec![args.name.clone(), loopback.to_owned()];
+    hosts.dedup();
+    let authority = CertificateAuthority::create(dir, now)?;
+    authority.sign(&CertificateFiles::named(dir, "server"), server_params(&hosts)?, DAYS_DEFAULT, false, now)?;
+    replace(&dir.join("join.secret"), &random::bytes::<32>(), 0o600)?;
+    if args.pulsar.is_none() {
+        replace(&dir.join("broker.secret"), &random::bytes::<32>(), 0o600)?;
+    }
+    create_secret_key(&dir.join("controller.key"))?;
+    Ok(())
+}
+
+/// Writes `text` as `cloud.toml`, and loads it.
+fn create_config(dir: &Path, text: &str) -> Result<CloudConfig, CliError> {
+    // The configuration loads only if these files exist.
+    for (file, mode) in [(OPERATORS_FILE, 0o640), (BUNDLE_FILE, 0o644), (ADMIN_TOKEN, 0o600)] {
+        replace(&dir.join(file), b"", mode)?;
+    }
+    let file = dir.join(CONFIG_FILE);
+    replace(&file, text.as_bytes(), 0o640)?;
+    let (config, _warnings) = CloudConfig::load(Some(&file), &Env::empty()).map_err(CliError::usage)?;
+    Ok(config)
+}
+
+/// Saves the first trust bundle, which both root keys sign.
+fn create_bundle(args: &InitArgs, config: &CloudConfig, keys: SigningKeys) -> Result<SignedBundle, CliError> {
+    let mut addresses = Vec::from_iter(args.broker_port().map(|port| args.address(port)));
+    // Gateways also know the API's port, which still serves them after a move to Pulsar.
+    addresses.push(args.address(args.api_port()));
+    let changes = Changes {
+        addresses,
+        root_keys: vec![keys.root.public().clone(), keys.spare_root.public().clone()],
+        artifact_keys: vec![keys.artifact.public().clone()],
+        release_keys: vec![keys.release.public().clone()],
+        ..Changes::default()
+    };
+    let first = bundle::next(config, None, &changes)?;
+    let signer = keys.spare_root.public().clone();
+    bundle::save(config, &first, &[keys.root, keys.spare_root])?;
+    Ok(SignedBundle { bundle: first, signer })
+}
+
+/// Adds the operator `admin`, and returns its login token.
+fn create_administrator(dir: &Path, bundle: &SignedBundle, api_port: u16) -> Result<String, CliError> {
+    let login = operators::login_token(bundle, api_port, SharedSecret::new(random::bytes()))
+        .ok_or_else(|| CliError::internal("the new trust bundle has no address"))?;
+    let heading = "# The operators of this server. \"tidegate operators\" adds and removes them.\n";
+    let text = operators::add(heading, "admin", "admin", &login).map_err(CliError::internal)?;
+    replace(&dir.join(OPERATORS_FILE), text.as_bytes(), 0o640)?;
+    replace(&dir.join(ADMIN_TOKEN), format!("{login}\n").as_bytes(), 0o600)?;
+    Ok(login)
+}
+
 /// Fails if two ports are the same, or if the service could not start because one is taken.
 fn check_ports(args: &InitArgs, place: &Place) -> Result<(), CliError> {
     let mut ports = vec![(args.api_port(), "--api-port")];
-    ports.extend(args.broker_port().into_iter().flat_map(|port| [(port, "--port"), (args.local_port, "--local-port")]));
-    for (index, (port, option)) in ports.iter().enumerate() {
+    if let Some(port) = args.broker_port() {
+        ports.push((port, "--port"));
+        ports.push((args.local_port, "--local-port"));
+    }
+    let mut seen = BTreeSet::new();
+    for (port, option) in ports {
+        let is_duplicate = !seen.insert(port);
         // The service may be running with the example, on the default port of the API.
         let is_taken = place.is_installed()
-            && *port != API_PORT
-            && TcpListener::bind(args.listen(*port)).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse);
-        if is_taken || ports[..index].iter().any(|(other, _)| other == port) {
+            && port != API_PORT
+            && TcpListener::bind(args.listen(port)).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse);
+        if is_duplicate || is_taken {
             return Err(CliError::usage(format!("port {port} is already in use; choose another with {option}")));
         }
     }
@@ -232,7 +286,8 @@ fn check_ports(args: &InitArgs, place: &Place) -> Result<(), CliError> {
 
 fn start_service() -> Result<(), CliError> {
     for action in ["enable", "restart"] {
-        if !Command::new("systemctl").args(["--quiet", action, SERVICE]).status().is_ok_and(|status| status.success()) {
+        let status = Command::new("systemctl").args(["--quiet", action, SERVICE]).status();
+        if !status.is_ok_and(|status| status.success()) {
             return Err(CliError::temporary(format!(
                 "the server is set up, but `systemctl {action} {SERVICE}` failed; see `journalctl -u {SERVICE} -n 50`, \
                  and repeat that command"
@@ -242,22 +297,23 @@ fn start_service() -> Result<(), CliError> {
     Ok(())
 }
 
-fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, is_started: bool) -> String {
-    let (config, offline) = (place.dir.join(CONFIG_FILE), place.dir.join(OFFLINE_DIR));
-    let (config, offline, api) = (config.display(), offline.display(), args.address(args.api_port()));
-    let (sudo, option) =
-        if place.is_installed() { ("sudo ", String::new()) } else { ("", format!(" --config {config}")) };
-    let start = match (is_started, place.is_installed()) {
-        (true, _) => String::new(),
-        (false, true) => {
-            format!("  tidegate cloud --config {config}    # as the user tidegate; restart it if it runs\n")
-        }
-        (false, false) => format!("  tidegate cloud{option}\n"),
+fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, starts_service: bool) -> String {
+    let config = place.dir.join(CONFIG_FILE).display().to_string();
+    let offline = place.dir.join(OFFLINE_DIR).display().to_string();
+    let sudo = if place.is_installed() { "sudo " } else { "" };
+    let option = if place.is_installed() { String::new() } else { format!(" --config {config}") };
+    let start = if starts_service {
+        String::new()
+    } else if place.is_installed() {
+        format!("  tidegate cloud --config {config}    # as the user tidegate; restart it if it runs\n")
+    } else {
+        format!("  tidegate cloud{option}\n")
     };
+    let api = args.address(args.api_port());
     let gateways = args.address(args.broker_port().unwrap_or(args.api_port()));
     format!(
         "Created {config} and its keys.\n\
-         Gateways connect to {gateways}. The console is at https://{api}/.\n{}\n\
+         Gateways connect to {gateways}. The console is at https://{api}/.\n{pulsar_notes}\n\
          Next:\n{start}  {sudo}tidegate gateways token create{option}\n\n\
          To manage the fleet from another machine, run this there. The token is secret, and also opens the console:\n  \
          tidegate operators login {login}\n\n\
@@ -268,7 +324,7 @@ fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, is_started: bool) 
          {PASSPHRASE_VARIABLE}={passphrase}\n\n\
          The spare root key replaces a lost or stolen root key. Whoever has it controls every gateway.\n\
          Put these three lines into a safe, as the file {spare_file}:\n{spare}",
-        args.pulsar.as_ref().map(|service| pulsar::notes(args, service)).unwrap_or_default(),
+        pulsar_notes = args.pulsar.as_ref().map(|service| pulsar::notes(args, service)).unwrap_or_default(),
         login = secrets.login,
         passphrase = secrets.passphrase.reveal(),
         spare_file = ROOT_KEYS[1],

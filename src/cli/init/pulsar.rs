@@ -30,7 +30,9 @@ pub fn copy_files(args: &InitArgs, service: &Address, to: &Path) -> Result<cloud
              makes tokens with --token-command",
         ));
     }
-    if let Some(program) = args.token_command.as_ref().filter(|program| !program.is_absolute() || !program.is_file()) {
+    if let Some(program) = &args.token_command
+        && !(program.is_absolute() && program.is_file())
+    {
         return Err(CliError::usage(format!("--token-command {}: pass a program's absolute path", program.display())));
     }
     for (file, name) in [
@@ -50,20 +52,20 @@ pub fn provision(config: &CloudConfig, service: &Address, clock: &Clock) -> Resu
     eprintln!("provisioning {} …", config.pulsar.admin);
     let mut out = Vec::new();
     let done = provision::run(&ProvisionArgs::default(), config, &mut out);
-    let out = String::from_utf8_lossy(&out);
-    out.lines().filter(|line| line.starts_with("warning: ")).for_each(|line| eprintln!("tidegate: {line}"));
+    for warning in String::from_utf8_lossy(&out).lines().filter(|line| line.starts_with("warning: ")) {
+        eprintln!("tidegate: {warning}");
+    }
     done.map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 
 /// Connects as a gateway would. Provisioning uses only the admin API, and would miss a wrong service URL or token key.
 fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> Result<(), CliError> {
-    let expires = Duration::from_millis(clock.unix_ms_or_zero()) + TEST_TOKEN_LIFETIME;
-    let sign = |file: &Path| SigningKey::read(file)?.sign("tidegate-init", Some(expires));
-    let token = config.join.token_key_file.as_deref().map(sign).transpose();
-    let token = token.map_err(|reason| CliError::usage(format!("cannot use --token-key-file: {reason}")))?;
-    let tests_key = token.is_some();
-    let credentials =
-        token.map_or_else(|| Credentials::from(&config.pulsar), |token| Credentials::Token(Secret::new(token)));
+    let key_file = config.join.token_key_file.as_deref();
+    let tests_key = key_file.is_some();
+    let credentials = match key_file {
+        Some(file) => Credentials::Token(Secret::new(test_token(file, clock)?)),
+        None => Credentials::from(&config.pulsar),
+    };
     let connector = Connector { credentials, ca_file: config.pulsar.ca_file.clone(), ..Connector::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
     match runtime.block_on(async { connector.connect(service, None).await.map(drop) }) {
@@ -74,10 +76,17 @@ fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> R
             "{service} rejects a token signed with --token-key-file ({message}); pass the key that signs its tokens, \
              as raw bytes or PEM, or use --token-command"
         ))),
+        // The message names the keys of a gateway, for which this command has options.
         Err(error) => Err(CliError::temporary(
             error.to_string().replace("uplink.pulsar", "--pulsar").replace("uplink.ca_file", "--ca-file"),
         )),
     }
+}
+
+fn test_token(key_file: &Path, clock: &Clock) -> Result<String, CliError> {
+    let expires = Duration::from_millis(clock.unix_ms_or_zero()) + TEST_TOKEN_LIFETIME;
+    let token = SigningKey::read(key_file).and_then(|key| key.sign("tidegate-init", Some(expires)));
+    token.map_err(|error| CliError::usage(format!("cannot use --token-key-file: {error}")))
 }
 
 /// Says what the cluster's administrator must do, and what the token key allows.
@@ -86,9 +95,10 @@ pub fn notes(args: &InitArgs, service: &Address) -> String {
     if !service.tls {
         notes += "- turn on TLS: events and tokens now cross the network unencrypted\n";
     }
-    notes += match args.token_key_file.is_some() || args.token_command.is_some() {
-        true => "- keep authenticationEnabled and authorizationEnabled on, and this server's role in superUserRoles\n",
-        false => "- turn on token authentication and authorization: anyone can now read and delete the topics\n",
+    notes += if args.token_key_file.is_some() || args.token_command.is_some() {
+        "- keep authenticationEnabled and authorizationEnabled on, and this server's role in superUserRoles\n"
+    } else {
+        "- turn on token authentication and authorization: anyone can now read and delete the topics\n"
     };
     notes += &format!("- grant nobody access to the namespace {}/rollouts\n", args.tenant);
     if args.token_key_file.is_some() {

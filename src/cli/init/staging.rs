@@ -21,20 +21,28 @@ const ENTRIES: [&str; 5] = [OFFLINE_DIR, SERVICE_DIR, OPERATORS_FILE, ADMIN_TOKE
 /// The directory of a server's configuration.
 pub struct Place {
     pub dir: PathBuf,
-    /// The user and group of the installed service. Elsewhere, everything belongs to the user who runs the command.
-    service: Option<(u32, u32)>,
+    /// The account of the installed service. Elsewhere, everything belongs to the user who runs the command.
+    service: Option<Account>,
+}
+
+#[derive(Clone, Copy)]
+struct Account {
+    user: u32,
+    group: u32,
 }
 
 impl Place {
     /// Returns `given`, or else the directory of the service that is installed below `root`.
     pub fn of(given: Option<&Path>, root: &Path) -> Result<Self, CliError> {
         let installed = root.join("etc/tidegate");
-        if let Some(dir) = given.filter(|dir| std::path::absolute(dir).is_ok_and(|dir| dir != installed)) {
+        if let Some(dir) = given
+            && std::path::absolute(dir).is_ok_and(|absolute| absolute != installed)
+        {
             return Ok(Self { dir: dir.to_owned(), service: None });
         }
         // The installer and the package give this directory to the service's user.
         match fs::symlink_metadata(installed.join("tls")) {
-            Ok(tls) => Ok(Self { dir: installed, service: Some((tls.uid(), tls.gid())) }),
+            Ok(tls) => Ok(Self { dir: installed, service: Some(Account { user: tls.uid(), group: tls.gid() }) }),
             Err(e) if e.kind() == io::ErrorKind::NotFound && given.is_some() => {
                 Ok(Self { dir: installed, service: None })
             }
@@ -82,12 +90,16 @@ impl<'p> Staging<'p> {
 
     /// New files get the owner of their directory.
     fn create_dirs(&self) -> io::Result<()> {
-        let (user, group) = self.place.service.unzip();
-        let (own, offline) = (self.dir.join(SERVICE_DIR), self.dir.join(OFFLINE_DIR));
-        [&self.dir, &own, &offline].into_iter().try_for_each(|dir| DirBuilder::new().mode(0o700).create(dir))?;
-        fs::set_permissions(&own, Permissions::from_mode(0o750))?;
-        chown(&own, user, group)?;
-        chown(&self.dir, None, group)
+        let service_dir = self.dir.join(SERVICE_DIR);
+        for dir in [&self.dir, &service_dir, &self.dir.join(OFFLINE_DIR)] {
+            DirBuilder::new().mode(0o700).create(dir)?;
+        }
+        fs::set_permissions(&service_dir, Permissions::from_mode(0o750))?;
+        if let Some(Account { user, group }) = self.place.service {
+            chown(&service_dir, Some(user), Some(group))?;
+            chown(&self.dir, None, Some(group))?;
+        }
+        Ok(())
     }
 
     pub fn dir(&self) -> &Path {
@@ -95,30 +107,41 @@ impl<'p> Staging<'p> {
     }
 
     pub fn commit(self) -> Result<(), CliError> {
-        let (from, to) = (&self.dir, &self.place.dir);
-        let commit = || {
-            if !self.place.is_installed() {
-                files::create_data_dir(&to.join("data"))?;
-            }
-            [OFFLINE_DIR, SERVICE_DIR].into_iter().try_for_each(|name| files::sync_dir(&from.join(name)))?;
-            ENTRIES.into_iter().try_for_each(|name| fs::rename(from.join(name), to.join(name)))?;
-            files::sync_dir(to)?;
-            fs::rename(from.join(CONFIG_FILE), to.join(CONFIG_FILE))?;
-            files::sync_dir(to)
-        };
-        commit().map_err(|e| CliError::cannot_write(to, &e))
+        self.move_into_place().map_err(|e| CliError::cannot_write(&self.place.dir, &e))
     }
 
+    fn move_into_place(&self) -> io::Result<()> {
+        let from = &self.dir;
+        let to = &self.place.dir;
+        if !self.place.is_installed() {
+            files::create_data_dir(&to.join("data"))?;
+        }
+        files::sync_dir(&from.join(OFFLINE_DIR))?;
+        files::sync_dir(&from.join(SERVICE_DIR))?;
+        for name in ENTRIES {
+            fs::rename(from.join(name), to.join(name))?;
+        }
+        files::sync_dir(to)?;
+        fs::rename(from.join(CONFIG_FILE), to.join(CONFIG_FILE))?;
+        files::sync_dir(to)
+    }
+
+    /// Takes back the entries of an unfinished commit, and deletes the hidden directory.
     fn discard(&self) -> io::Result<()> {
         // Another user could otherwise make this command take back, and delete, the keys of a finished server.
-        let is_own = |found: fs::Metadata| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
-        if !self.dir.symlink_metadata().is_ok_and(is_own) {
+        let belongs_to_user =
+            |found: fs::Metadata| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
+        if !self.dir.symlink_metadata().is_ok_and(belongs_to_user) {
             return Ok(());
         }
         if self.dir.join(CONFIG_FILE).exists() {
-            let pairs = ENTRIES.into_iter().map(|name| (self.place.dir.join(name), self.dir.join(name)));
-            let mut moved = pairs.filter(|(moved, staged)| moved.exists() && !staged.exists());
-            moved.try_for_each(|(moved, staged)| fs::rename(moved, staged))?;
+            for name in ENTRIES {
+                let moved = self.place.dir.join(name);
+                let staged = self.dir.join(name);
+                if moved.exists() && !staged.exists() {
+                    fs::rename(moved, staged)?;
+                }
+            }
             fs::remove_file(self.dir.join(CONFIG_FILE))?;
         }
         fs::remove_dir_all(&self.dir)

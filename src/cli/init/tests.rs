@@ -17,9 +17,9 @@ struct Cli {
     args: InitArgs,
 }
 
-fn init(place: &Place, options: &str) -> Result<String, String> {
-    let cli = Cli::try_parse_from(format!("init {options}").split(' ')).map_err(|e| e.to_string())?;
-    create(&cli.args, place, &Clock::system()).map(|secrets| secrets.login).map_err(|e| e.message)
+fn init(place: &Place, options: &str) -> Result<String, CliError> {
+    let cli = Cli::try_parse_from(format!("init {options}").split(' ')).map_err(CliError::usage)?;
+    create(&cli.args, place, &Clock::system()).map(|secrets| secrets.login)
 }
 
 fn place(dir: &Path) -> Place {
@@ -72,16 +72,16 @@ fn failed_init_leaves_nothing_and_second_init_overwrites_nothing() {
         ("--name a --pulsar pulsar://a --cluster c --token-file t", "--token-key-file"),
         ("--name a --pulsar pulsar://127.0.0.1:1 --cluster c", "cannot connect to 127.0.0.1:1"),
     ] {
-        let error = init(&place, options).unwrap_err();
+        let error = init(&place, options).unwrap_err().message;
         assert!(error.contains(words), "{options}: {error}");
         assert_eq!(entries(dir.path()), [""; 0], "{options}");
     }
     init(&place, "--name a").unwrap();
     let root = || fs::read(dir.path().join("offline-keys/root-1.key")).unwrap();
     let before = root();
-    assert!(init(&place, "--name a").unwrap_err().contains("cloud.toml already exists"));
+    assert!(init(&place, "--name a").unwrap_err().message.contains("cloud.toml already exists"));
     fs::remove_file(dir.path().join(CONFIG_FILE)).unwrap();
-    assert!(init(&place, "--name a").unwrap_err().contains("offline-keys already exists"));
+    assert!(init(&place, "--name a").unwrap_err().message.contains("offline-keys already exists"));
     assert_eq!(root(), before);
 }
 
@@ -114,7 +114,7 @@ fn init_replaces_only_the_untouched_example_of_the_installer() {
     let (file, options) = (place.dir.join(CONFIG_FILE), "--name a --port 1 --local-port 2");
     let example = fs::read_to_string(&file).unwrap();
     fs::write(&file, example.replace("#tenant =", "tenant =")).unwrap();
-    assert!(init(&place, options).unwrap_err().contains("cloud.toml already exists"));
+    assert!(init(&place, options).unwrap_err().message.contains("cloud.toml already exists"));
     fs::write(&file, example).unwrap();
     init(&place, options).unwrap();
     assert_eq!(load(&place.dir).broker.dir, Path::new("/var/lib/tidegate-cloud/broker"));

@@ -7,7 +7,7 @@ use crate::shared::bundle::{self, Changes};
 use crate::shared::embedded;
 use crate::shared::error::CliError;
 use crate::shared::new_key::NewKey;
-use crate::shared::pulsar_args::service_url;
+use crate::shared::pulsar_args::{ServiceUrlError, service_url};
 use crate::shared::server_files::{self, OFFLINE_DIR, ROOT_KEYS};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -51,12 +51,24 @@ pub struct Args {
     signer: SignerArgs,
 }
 
-fn address(text: &str) -> Result<String, String> {
-    split_address(text).map(|_| text.to_owned()).ok_or_else(|| "expected HOST:PORT".to_owned())
+/// The value of an option has the wrong form.
+#[derive(Debug, thiserror::Error)]
+enum ArgumentError {
+    #[error("expected HOST:PORT")]
+    Address,
+    #[error("expected a cluster's name, a space and its service URL")]
+    Standby,
+    #[error(transparent)]
+    ServiceUrl(#[from] ServiceUrlError),
 }
 
-fn standby(text: &str) -> Result<String, String> {
-    let (name, url) = text.split_once(' ').ok_or("expected a cluster's name, a space and its service URL")?;
+fn address(text: &str) -> Result<String, ArgumentError> {
+    split_address(text).ok_or(ArgumentError::Address)?;
+    Ok(text.to_owned())
+}
+
+fn standby(text: &str) -> Result<String, ArgumentError> {
+    let (name, url) = text.split_once(' ').ok_or(ArgumentError::Standby)?;
     Ok(format!("{name} {}", service_url(url)?))
 }
 
@@ -90,9 +102,13 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
 /// Returns the place for the everyday root key, if this server has no bundle and no root key yet.
 fn missing_root_file(args: &SignerArgs) -> Result<Option<PathBuf>, CliError> {
     let given = args.config.config.as_deref();
-    let file = embedded::cloud_config_file(given).map(|file| file.with_file_name(OFFLINE_DIR).join(ROOT_KEYS[0]));
-    let Some(file) = file.filter(|file| args.key.is_empty() && !file.exists()) else { return Ok(None) };
-    Ok(bundle::load(&embedded::load_cloud_config(given)?)?.is_none().then_some(file))
+    let Some(config_file) = embedded::cloud_config_file(given) else { return Ok(None) };
+    let file = config_file.with_file_name(OFFLINE_DIR).join(ROOT_KEYS[0]);
+    if !args.key.is_empty() || file.exists() {
+        return Ok(None);
+    }
+    let has_bundle = bundle::load(&embedded::load_cloud_config(given)?)?.is_some();
+    Ok(if has_bundle { None } else { Some(file) })
 }
 
 fn create_roots(args: &Args, changes: Changes, root_file: &Path, clock: &Clock) -> Result<String, CliError> {

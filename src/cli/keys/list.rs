@@ -50,10 +50,10 @@ fn row(path: &Path, name: &Path, now_s: i64) -> Option<Row> {
     let expiry = Expiry::of(path, std::slice::from_ref(&der))?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
     let usage = certificate.extended_key_usage().ok().flatten();
-    let kind = match usage.map(|usage| (usage.value.server_auth, usage.value.client_auth)) {
+    let kind = match usage {
         _ if certificate.is_ca() => "CA",
-        Some((true, _)) => "server",
-        Some((_, true)) => "device",
+        Some(usage) if usage.value.server_auth => "server",
+        Some(usage) if usage.value.client_auth => "device",
         _ => "other",
     };
     let until = DateTime::from_timestamp(expiry.not_after_s, 0)?;

@@ -163,7 +163,9 @@ fn server(args: &ServerArgs, clock: &Clock) -> Result<String, CliError> {
              --ip",
         ));
     };
-    let (now, params, CertificateArgs { dir, days, force }) = (now(clock)?, server_params(&hosts)?, &args.place);
+    let now = now(clock)?;
+    let params = server_params(&hosts)?;
+    let CertificateArgs { dir, days, force } = &args.place;
     let authority = match CertificateAuthority::load(dir) {
         Ok(Some(found)) => found,
         Err(e) if !force => return Err(e),
@@ -196,7 +198,8 @@ fn device(args: &DeviceArgs, clock: &Clock) -> Result<String, CliError> {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let files = CertificateFiles::named(&args.place.dir, &args.name);
     let until = authority.sign(&files, params, args.place.days, args.place.force, now)?;
-    let (dir, name) = (absolute(&args.place.dir), &args.name);
+    let dir = absolute(&args.place.dir);
+    let name = &args.name;
     Ok(format!(
         "Created {dir}/{name}.pem and {dir}/{name}.key, valid until {until}.
 Copy both and ca.pem to the device, and keep no copy of the key.
@@ -212,8 +215,10 @@ To be able to disable the device or give it its own permissions, register it:
   tidegate devices add {name} --certificate --config edge.toml
 
 Try:
-  mosquitto_pub --cafile {dir}/ca.pem --cert {dir}/{name}.pem --key {dir}/{name}.key -h HOST -p 8883 -t devices/{name}/hello -m hi
-  curl --cacert {dir}/ca.pem --cert {dir}/{name}.pem --key {dir}/{name}.key -H 'content-type: application/json' -d '{{}}' \\
+  mosquitto_pub --cafile {dir}/ca.pem --cert {dir}/{name}.pem --key {dir}/{name}.key -h HOST -p 8883 \
+-t devices/{name}/hello -m hi
+  curl --cacert {dir}/ca.pem --cert {dir}/{name}.pem --key {dir}/{name}.key \
+-H 'content-type: application/json' -d '{{}}' \\
        https://HOST:8843/v1/devices/{name}/events"
     ))
 }
@@ -246,16 +251,19 @@ devices_file = \"{devices}\"
 
 Add a device, start the gateway with this configuration, and try:
   TOKEN=$(tidegate devices add press-7 --config edge.toml)
-  curl --cacert {dir}/ca.pem -H \"authorization: Bearer $TOKEN\" -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' \\
+  curl --cacert {dir}/ca.pem -H \"authorization: Bearer $TOKEN\" \
+-H 'content-type: application/json' -d '{{\"temperature\":21.5}}' \\
        https://{in_url}:8843/v1/devices/press-7/events
-  mosquitto_pub --cafile {dir}/ca.pem -h {host} -p 8883 -u press-7 -P \"$TOKEN\" -t devices/press-7/reading -m '{{\"temperature\":21.5}}'"
+  mosquitto_pub --cafile {dir}/ca.pem -h {host} -p 8883 -u press-7 -P \"$TOKEN\" \
+-t devices/press-7/reading -m '{{\"temperature\":21.5}}'"
     )
 }
 
 fn outbox_key(file: &Path) -> Result<String, CliError> {
     let keys = add_key(file).map_err(CliError::usage)?;
-    let (new, old) = (keys.current().id, keys.ids().count() - 1);
-    let what = match old {
+    let new = keys.current().id;
+    let old = keys.ids().count() - 1;
+    let next_step = match old {
         0 => "Set this in edge.toml and restart the gateway:".to_owned(),
         _ => {
             format!(
@@ -266,8 +274,8 @@ fn outbox_key(file: &Path) -> Result<String, CliError> {
     };
     let path = absolute(file);
     Ok(format!(
-        "Created key {new} in {path}. Back up this file: without it, the encrypted events cannot be read.\n{what}\n\n\
-         [outbox]\nkey_file = \"{path}\""
+        "Created key {new} in {path}. Back up this file: without it, the encrypted events cannot be read.\n\
+         {next_step}\n\n[outbox]\nkey_file = \"{path}\""
     ))
 }
 

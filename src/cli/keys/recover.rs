@@ -13,7 +13,7 @@ use crate::shared::local_process::is_cloud_running;
 use crate::shared::new_key::NewKey;
 use crate::shared::operators;
 use crate::shared::server_certificate::ServerCertificate;
-use crate::shared::server_files::{ADMIN_TOKEN, issuer_of};
+use crate::shared::server_files::ADMIN_TOKEN;
 use crate::shared::service::act_as_service;
 use tidegate_common::security::local_token;
 use tidegate_common::sys::clock::Clock;
@@ -44,7 +44,7 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     };
     let controller = NewKey::generate()?;
     let new = signer.draft(&Changes { controller: Some(controller.public().clone()), ..Changes::default() })?;
-    let has_own_ca = ServerCertificate::all_of(&config).iter().any(|own| issuer_of(&own.0.certificate).is_some());
+    let has_own_ca = ServerCertificate::all_of(&config).iter().any(|certificate| certificate.issuer().is_some());
     let ca = if has_own_ca { ", with a new CA in place of this one" } else { "" };
     let plan = format!("This replaces the server's secrets, and signs this trust bundle{ca}:\n{}", describe(&new));
     signer.confirm(&plan, &["controller keys", "revoked keys"], &new)?;

@@ -43,8 +43,8 @@ const KEPT_ROW: &str = "kept manifests";
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
     /// artifact, release, controller, root, spare-root, ca, or the ID of a key
-    #[arg(value_parser = selector)]
-    what: Selector,
+    #[arg(value_name = "WHAT", value_parser = selector)]
+    selector: Selector,
     /// File for the new artifact, release or root key; an existing key is used [default: the old one's place in
     /// offline-keys]
     #[arg(long, value_name = "FILE")]
@@ -72,7 +72,11 @@ enum Selector {
     Id(KeyId),
 }
 
-fn selector(text: &str) -> Result<Selector, &'static str> {
+#[derive(Debug, thiserror::Error)]
+#[error("expected a role, or a key ID of 16 digits")]
+struct SelectorError;
+
+fn selector(text: &str) -> Result<Selector, SelectorError> {
     let subject = match text {
         "artifact" => Subject::Role(Role::Artifact),
         "release" => Subject::Role(Role::Release),
@@ -80,7 +84,7 @@ fn selector(text: &str) -> Result<Selector, &'static str> {
         "root" => Subject::Role(Role::Root),
         "spare-root" => Subject::SpareRoot,
         "ca" => Subject::Ca,
-        id => return KeyId::parse(id).map(Selector::Id).map_err(|_| "expected a role, or a key ID of 16 digits"),
+        id => return KeyId::parse(id).map(Selector::Id).map_err(|_| SelectorError),
     };
     Ok(Selector::Name(subject))
 }
@@ -111,7 +115,7 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
         return Err(CliError::usage("there is no trust bundle; sign the first one with \"tidegate keys bundle\""));
     };
     let mut rotation = Rotation { args, signer, current, config_file, clock };
-    let subject = match args.what {
+    let subject = match args.selector {
         Selector::Id(id) => subject_of(&rotation.current, id)?,
         Selector::Name(subject) => subject,
     };
@@ -184,9 +188,9 @@ impl Rotation<'_> {
         let key = successor.unsaved.as_ref().map_or_else(|| secret_key(&successor.file), NewKey::secret)?;
         self.signer.keys.push(key);
         let text = self.signer.save(&new)? + &successor.finish()?;
-        Ok(
-            text + "Replace the join tokens and logins from before: a thief of the old key can pose as the server to them."
-        )
+        let advice =
+            "Replace the join tokens and logins from before: a thief of the old key can pose as the server to them.";
+        Ok(text + advice)
     }
 
     fn replace_spare_root(&mut self) -> Result<String, CliError> {
@@ -226,8 +230,8 @@ impl Rotation<'_> {
     }
 
     fn replace_signing_key(&mut self, role: Role) -> Result<String, CliError> {
-        let (name, what) =
-            if role == Role::Release { (RELEASE_KEY, "release key") } else { (ARTIFACT_KEY, "artifact key") };
+        let name = if role == Role::Release { RELEASE_KEY } else { ARTIFACT_KEY };
+        let kind = if role == Role::Release { "release key" } else { "artifact key" };
         let is_revoked = self.named_key().is_some_and(|key| self.current.revoked.contains(key));
         let successor = self.successor(name, !is_revoked)?;
         let public = successor.key.public();
@@ -235,7 +239,7 @@ impl Rotation<'_> {
         let old = self.old_key(role, Some(public))?;
         let has_others = keys_of(&self.current, role).iter().any(|key| key != public && Some(key) != old.as_ref());
         if has_others && !is_revoked && self.args.new_key.is_none() {
-            return Err(CliError::usage(format!("there are several {what}s; name the new one's file with --new-key")));
+            return Err(CliError::usage(format!("there are several {kind}s; name the new one's file with --new-key")));
         }
         let trusted = self.trusted_bundle(role, old.as_ref())?;
         let cloud = CloudArgs::new(None, Some(self.config_file.clone()), None).client()?;
@@ -250,7 +254,7 @@ impl Rotation<'_> {
             changes.artifact_keys.push(public.clone());
         }
         let mut new = self.signer.draft(&changes)?;
-        let mut plan = successor.describe(what);
+        let mut plan = successor.describe(kind);
         if let Some(old) = &old {
             plan += &format!("This revokes the key {}.\n{}", old.id(), items.describe());
         }
@@ -288,7 +292,7 @@ impl Rotation<'_> {
     }
 
     fn named_key(&self) -> Option<&PublicKey> {
-        let Selector::Id(id) = self.args.what else { return None };
+        let Selector::Id(id) = self.args.selector else { return None };
         self.current.keys().chain(&self.current.revoked).find(|key| key.id() == id)
     }
 
@@ -308,10 +312,10 @@ impl Rotation<'_> {
         Ok(others.first().copied().cloned())
     }
 
-    /// Fails if `key` is revoked, or has another place in the bundle than one of `own`.
-    fn check_unused(&self, key: &PublicKey, own: &[PublicKey]) -> Result<(), CliError> {
+    /// Fails if `key` is revoked, or has another place in the bundle than one of `allowed`.
+    fn check_unused(&self, key: &PublicKey, allowed: &[PublicKey]) -> Result<(), CliError> {
         let is_used = self.current.keys().chain(&self.current.revoked).any(|known| known == key);
-        if is_used && !own.contains(key) {
+        if is_used && !allowed.contains(key) {
             let id = key.id();
             return Err(CliError::usage(format!(
                 "the key {id} is revoked or has another role; pass another --new-key"
@@ -324,8 +328,8 @@ impl Rotation<'_> {
         self.config_file.with_file_name(OFFLINE_DIR).join(name)
     }
 
-    /// Finds or generates the key that follows the one with the usual file name `name`. That one stays if it
-    /// is not `replaced`.
+    /// Finds or generates the key that follows the one with the usual file name `name`. The old key keeps that
+    /// name unless it `is_replaced`.
     fn successor(&self, name: &str, is_replaced: bool) -> Result<Successor, CliError> {
         let usual = self.offline_file(name);
         let pending = self.offline_file(&format!("{name}.new"));
@@ -347,12 +351,12 @@ impl Rotation<'_> {
 }
 
 impl Successor {
-    fn describe(&self, what: &str) -> String {
+    fn describe(&self, kind: &str) -> String {
         let id = self.key.public().id();
         if self.unsaved.is_some() {
-            format!("This creates the {what} {id}.\n")
+            format!("This creates the {kind} {id}.\n")
         } else {
-            format!("This makes gateways trust the {what} {id}, which is already in {}.\n", self.file.display())
+            format!("This makes gateways trust the {kind} {id}, which is already in {}.\n", self.file.display())
         }
     }
 

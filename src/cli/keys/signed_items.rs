@@ -106,9 +106,11 @@ impl SignedItems {
         if self.items.is_empty() {
             return "Nothing in use depends on it.\n".to_owned();
         }
-        let mut text = "Only that key has signed the following, which will stay valid. If it was stolen, its thief may \
-                        have made\nsome of it, and may have chosen the names and times. Leave that out with --skip ID.\n"
-            .to_owned();
+        let mut text =
+            "Only that key has signed the following, which will stay valid. If it was stolen, its thief may \
+                        have made\nsome of it, and may have chosen the names and times. Leave that out with \
+                        --skip ID.\n"
+                .to_owned();
         for item in &self.items {
             text += &format!("  {}  {}\n", short_id(&item.digest), item.description);
         }

@@ -65,8 +65,9 @@ impl Signer {
         let config = embedded::load_cloud_config(args.config.config.as_deref())?;
         let previous = bundle::load(&config)?.map(|signed| signed.bundle);
         let keys = keys()?;
-        for own in ServerCertificate::all_of(&config) {
-            act_as_service(own.dir()).and_then(|_service| own.finish_new_ca())?;
+        for certificate in ServerCertificate::all_of(&config) {
+            let _service = act_as_service(certificate.dir())?;
+            certificate.finish_new_ca()?;
         }
         let trusted = bundle::load_signed_by(&config, &keys);
         Ok(Self { config, keys, previous, trusted, now: authority::now(clock)?, is_confirmed: args.yes })
@@ -127,22 +128,27 @@ impl Signer {
 
     /// Returns whether the row `label` was changed in the bundle file without a signature of the operator's keys.
     fn file_changes(&self, label: &str) -> bool {
-        let row = |bundle: &TrustBundle| rows(bundle).into_iter().find(|(own, _)| *own == label);
+        let row = |bundle: &TrustBundle| rows(bundle).into_iter().find(|(name, _)| *name == label);
         self.previous.as_ref().map(row) != self.trusted.as_ref().map(row)
     }
 
     /// Signs and saves `new`, adds its hosts to the server's certificate, and returns the text to print.
     pub fn save(&mut self, new: &TrustBundle) -> Result<String, CliError> {
-        for own in ServerCertificate::all_of(&self.config).iter().filter(|own| own.can_be_renewed()) {
-            let hosts = hosts_of(own, new);
-            if hosts != own.hosts() {
-                act_as_service(own.dir()).and_then(|_service| own.reissue(&hosts, self.now))?;
+        for certificate in
+            ServerCertificate::all_of(&self.config).iter().filter(|certificate| certificate.can_be_renewed())
+        {
+            let hosts = hosts_of(certificate, new);
+            if hosts != certificate.hosts() {
+                let _service = act_as_service(certificate.dir())?;
+                certificate.reissue(&hosts, self.now)?;
             }
         }
         bundle::save(&self.config, new, &self.keys)?;
         self.previous = Some(new.clone());
         self.trusted = Some(new.clone());
-        bundle::problems(&self.config).iter().for_each(|problem| eprintln!("tidegate: warning: {problem}"));
+        for problem in bundle::problems(&self.config) {
+            eprintln!("tidegate: warning: {problem}");
+        }
         Ok(format!(
             "Signed trust bundle {}. \"tidegate gateways list\" shows which gateways still lack it.\n{}",
             new.full_version(),
@@ -155,10 +161,13 @@ impl Signer {
     /// Meanwhile the saved bundle lists both. So gateways can verify the server wherever this is interrupted.
     pub fn save_with_new_ca(&mut self, new: &TrustBundle) -> Result<String, CliError> {
         let config = &self.config;
-        let [own] = &ServerCertificate::all_of(config)[..] else {
+        let [certificate] = &ServerCertificate::all_of(config)[..] else {
             return Err(CliError::usage("a new CA needs one certificate for [tls] and [broker]; name the same files"));
         };
-        let ca = act_as_service(own.dir()).and_then(|_service| own.prepare_new_ca(&hosts_of(own, new), self.now))?;
+        let ca = {
+            let _service = act_as_service(certificate.dir())?;
+            certificate.prepare_new_ca(&hosts_of(certificate, new), self.now)?
+        };
         // The files are not read again, because they may have changed since the operator confirmed them.
         let with_cas = |before: &TrustBundle, cas: Vec<CaCertificate>| {
             let mut next = before.clone();
@@ -170,7 +179,10 @@ impl Signer {
         };
         let both = with_cas(new, [std::slice::from_ref(&ca), &new.cas].concat());
         bundle::save(config, &both, &self.keys)?;
-        act_as_service(own.dir()).and_then(|_service| own.commit_new_ca())?;
+        {
+            let _service = act_as_service(certificate.dir())?;
+            certificate.commit_new_ca()?;
+        }
         // Each port loads the new certificate at its own time.
         let ports = [Some(LocalCloud::of(config)), LocalCloud::at_broker_port(config)];
         let has_old_certificate = || ports.iter().flatten().any(|port| port.get("/healthz").is_err());
@@ -194,8 +206,8 @@ fn root_keys(args: &SignerArgs) -> Result<Vec<SecretKey>, CliError> {
 }
 
 /// Returns the hosts in the certificate, followed by those that only `bundle` has.
-fn hosts_of(own: &ServerCertificate, bundle: &TrustBundle) -> Vec<String> {
-    let mut hosts = own.hosts();
+fn hosts_of(certificate: &ServerCertificate, bundle: &TrustBundle) -> Vec<String> {
+    let mut hosts = certificate.hosts();
     for (host, _) in bundle.addresses.iter().filter_map(|address| split_address(address)) {
         if !hosts.iter().any(|known| known == host) {
             hosts.push(host.to_owned());

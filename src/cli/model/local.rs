@@ -84,9 +84,12 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
         return Ok("no model has been assigned to this gateway yet\n".to_owned());
     }
     let version = |version: Option<u64>| version.map_or_else(|| "-".to_owned(), |version| version.to_string());
-    let all = |versions: Vec<u64>| match versions.is_empty() {
-        true => "-".to_owned(),
-        false => versions.iter().map(u64::to_string).collect::<Vec<_>>().join(","),
+    let all = |versions: Vec<u64>| {
+        if versions.is_empty() {
+            "-".to_owned()
+        } else {
+            versions.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
+        }
     };
     let row = |(name, shelf): &(ModelName, ModelDir)| {
         let active = shelf.active();

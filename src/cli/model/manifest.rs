@@ -79,19 +79,26 @@ enum FormatArg {
     Opaque,
 }
 
-fn pair(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
-    if key.is_empty() { Err("expected KEY=VALUE".to_owned()) } else { Ok((key.to_owned(), value.to_owned())) }
+#[derive(Debug, thiserror::Error)]
+#[error("expected KEY=VALUE")]
+struct MetadataError;
+
+fn pair(text: &str) -> Result<(String, String), MetadataError> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err(MetadataError),
+    }
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let envelope = sign_manifest((&args.name, args.version), &args.file, &args.about, &args.sign)?;
+    let envelope = sign_manifest(&args.name, args.version, &args.file, &args.about, &args.sign)?;
     write_output(&envelope.encode(), args.out.as_deref(), &format!("version {} of model {}", args.version, args.name))
 }
 
 /// Hashes and tests the model file, and returns its signed manifest.
 pub(super) fn sign_manifest(
-    (name, version): (&ModelName, u64),
+    name: &ModelName,
+    version: u64,
     file: &Path,
     about: &ManifestArgs,
     key: &Path,
@@ -113,7 +120,8 @@ pub(super) fn sign_manifest(
         None if is_onnx => Format::Onnx,
         Some(FormatArg::Opaque) | None => Format::Opaque,
     };
-    let (parent, self_test) = (about.parent, about.self_test.as_deref().map(self_test::read_file).transpose()?);
+    let parent = about.parent;
+    let self_test = about.self_test.as_deref().map(self_test::read_file).transpose()?;
     let manifest = Manifest { name: name.clone(), version, format, size, blake3, parent, metadata, self_test };
     let envelope = manifest.sign(&key).map_err(|e| CliError::usage(format!("{}: {e}", file.display())))?;
     self_test::run(&manifest, file)?;
@@ -124,8 +132,10 @@ pub(super) fn sign_manifest(
 pub(super) fn hash_file(path: &Path) -> Result<(u64, Hash), CliError> {
     let failed = |e: std::io::Error| CliError::cannot_read(path, &e);
     let mut from = BufReader::with_capacity(READ_BUFFER_BYTES, File::open(path).map_err(failed)?);
-    let (mut hasher, mut size, mut part, started) =
-        (Hasher::default(), 0_u64, vec![0; READ_BUFFER_BYTES], Instant::now());
+    let mut hasher = Hasher::default();
+    let mut size = 0_u64;
+    let mut part = vec![0; READ_BUFFER_BYTES];
+    let started = Instant::now();
     loop {
         let read = from.read(&mut part).map_err(failed)?;
         let Some(bytes) = part.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
@@ -166,19 +176,19 @@ mod tests {
             self_test: None,
         };
         let name = ModelName::parse("press").unwrap();
-        let envelope = sign_manifest((&name, 3), &file, &about, &key).unwrap();
+        let envelope = sign_manifest(&name, 3, &file, &about, &key).unwrap();
         let artifact_keys = vec![SecretKey::from_seed(&[1; 32]).unwrap().public().to_string()];
         let trust = TrustStore::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap();
         let manifest = SignedManifest::verify(envelope.encode().as_bytes(), &trust).unwrap().manifest().clone();
         assert_eq!((manifest.size, manifest.blake3), (model.len() as u64, Hash::of(model)));
         assert_eq!((manifest.version, manifest.parent, manifest.format), (3, Some(2), Format::Onnx));
         let twice = ManifestArgs { meta: vec![("a".into(), "1".into()), ("a".into(), "2".into())], ..about.clone() };
-        assert!(sign_manifest((&name, 3), &file, &twice, &key).unwrap_err().message.contains("duplicate key"));
-        assert!(sign_manifest((&name, 2), &file, &about, &key).unwrap_err().message.contains("an earlier version"));
+        assert!(sign_manifest(&name, 3, &file, &twice, &key).unwrap_err().message.contains("duplicate key"));
+        assert!(sign_manifest(&name, 2, &file, &about, &key).unwrap_err().message.contains("an earlier version"));
         std::fs::write(&file, include_bytes!("../../../tests/data/models/outside.onnx")).unwrap();
-        assert!(sign_manifest((&name, 3), &file, &about, &key).unwrap_err().message.contains("in a second file"));
+        assert!(sign_manifest(&name, 3, &file, &about, &key).unwrap_err().message.contains("in a second file"));
         std::fs::write(&file, b"").unwrap();
-        assert!(sign_manifest((&name, 3), &file, &about, &key).unwrap_err().message.contains("is empty"));
+        assert!(sign_manifest(&name, 3, &file, &about, &key).unwrap_err().message.contains("is empty"));
         assert!(pair("a").is_err() && pair("=b").is_err());
     }
 }

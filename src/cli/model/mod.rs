@@ -88,14 +88,20 @@ impl ModeFlags {
     }
 }
 
-fn parse_name(text: &str) -> Result<ModelName, String> {
-    let wrong = || {
-        "a model name consists of 1 to 64 lowercase letters, digits or hyphens, with no hyphen at either end, such \
-         as press-anomaly"
-            .to_owned()
-    };
+#[derive(Debug, thiserror::Error)]
+enum NameError {
+    #[error(
+        "a model name consists of 1 to 64 lowercase letters, digits or hyphens, with no hyphen at either end, such as \
+         press-anomaly"
+    )]
+    Invalid,
+    #[error("this name is reserved; see `tidegate release`")]
+    Reserved,
+}
+
+fn parse_name(text: &str) -> Result<ModelName, NameError> {
     if release::is_reserved(text) {
-        return Err("this name is reserved; see `tidegate release`".to_owned());
+        return Err(NameError::Reserved);
     }
-    ModelName::parse(text).ok_or_else(wrong)
+    ModelName::parse(text).ok_or(NameError::Invalid)
 }

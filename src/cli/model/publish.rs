@@ -121,5 +121,5 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
         return Err(CliError::usage(format!("no signing key for {shown}; pass one with --sign FILE")));
     };
     let version = args.version.unwrap_or(highest + 1);
-    Ok(sign_manifest((&args.name, version), &args.file, &args.about, &key)?.encode())
+    Ok(sign_manifest(&args.name, version, &args.file, &args.about, &key)?.encode())
 }

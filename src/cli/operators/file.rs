@@ -54,8 +54,12 @@ pub struct OperatorArgs {
     config: ConfigArgs,
 }
 
-fn name(text: &str) -> Result<String, String> {
-    is_name(text).then(|| text.to_owned()).ok_or_else(|| "use 1 to 64 letters, digits and -_.@+".to_owned())
+#[derive(Debug, thiserror::Error)]
+#[error("use 1 to 64 letters, digits and -_.@+")]
+struct NameError;
+
+fn name(text: &str) -> Result<String, NameError> {
+    if is_name(text) { Ok(text.to_owned()) } else { Err(NameError) }
 }
 
 pub fn run(command: &EditCommand) -> Result<(), CliError> {
@@ -91,7 +95,7 @@ fn new_token(config: Option<&CloudConfig>) -> Result<String, CliError> {
     Ok(token.unwrap_or_else(|| secret.reveal()))
 }
 
-fn edit(file: &Path, change: impl FnOnce(&str) -> Result<String, String>) -> Result<(), CliError> {
+fn edit(file: &Path, change: impl FnOnce(&str) -> Result<String, operators::EditError>) -> Result<(), CliError> {
     let _lock = files::lock_dir(&file.with_file_name(".")).map_err(|e| CliError::cannot_write(file, &e))?;
     let text = match service_user::open(file).and_then(io::read_to_string) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),

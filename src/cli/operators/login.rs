@@ -74,8 +74,9 @@ fn login_of(args: &LoginArgs, text: String) -> Result<Login, CliError> {
         (url, _) => {
             let token = JoinToken::parse(&text, TokenKind::Operator).map_err(CliError::usage)?;
             let url = url.unwrap_or_else(|| format!("https://{}", token.address));
-            let chain = fetch_bundle(&url, "0").and_then(|found| found.ok_or("it has no trust bundle".to_owned()));
-            let bundle = token.verify(&chain.map_err(|reason| unreachable_error(&url, &reason))?);
+            let chain = fetch_bundle(&url, "0").map_err(|error| unreachable_error(&url, &error.to_string()))?;
+            let chain = chain.ok_or_else(|| unreachable_error(&url, "it has no trust bundle"))?;
+            let bundle = token.verify(&chain);
             Ok(Login::with_bundle(url, text, bundle.map_err(CliError::usage)?))
         }
     }

@@ -146,10 +146,7 @@ impl GatewayDeadLetters {
     }
 
     fn select(&self, args: &SelectionArgs) -> Result<Vec<DeadLetter>, CliError> {
-        match args.all {
-            true => self.list(),
-            false => args.letters.iter().map(|id| self.find(id)).collect(),
-        }
+        if args.all { self.list() } else { args.letters.iter().map(|id| self.find(id)).collect() }
     }
 
     fn table(&self) -> Result<String, CliError> {

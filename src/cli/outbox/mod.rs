@@ -9,17 +9,19 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::shared::args::http_url;
 use crate::shared::data_dir::{DataDirArgs, no_outbox};
 use crate::shared::error::CliError;
 use crate::shared::gateway_client::gateway_status;
+use crate::shared::gateway_status::{GatewayStatus, Lane, Wear};
 use crate::shared::installed::STATUS_CONFIG_HELP;
 use crate::shared::local_process;
 use crate::shared::service::act_as_service;
 use crate::shared::terminal::print;
-use crate::shared::text::escape_control;
+use crate::shared::text::{escape_control, or_dash};
 use tidegate_config::EdgeConfig;
 use tidegate_storage::outbox::{Inspection, LaneStatus, inspect};
 
@@ -63,6 +65,17 @@ pub struct StatusArgs {
     json: bool,
 }
 
+/// The parts of the command's JSON that its table shows.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OutboxStatus {
+    running: bool,
+    /// Only a stopped gateway's status has it.
+    data_dir: Option<String>,
+    #[serde(flatten)]
+    gateway: GatewayStatus,
+}
+
 pub fn run(command: &OutboxCommand) -> Result<(), CliError> {
     let args = match command {
         OutboxCommand::Status(args) => args,
@@ -81,12 +94,11 @@ pub fn run(command: &OutboxCommand) -> Result<(), CliError> {
 }
 
 fn remote_status(url: &str, args: &StatusArgs) -> Result<Value, CliError> {
-    let mut status = gateway_status(url.to_owned(), args.place.config.config.clone(), args.token_file.clone())?;
-    if !status["incarnation"].is_string() {
+    let status = gateway_status(url.to_owned(), args.place.config.config.clone(), args.token_file.clone())?;
+    if !GatewayStatus::deserialize(&status).is_ok_and(|status| status.incarnation.is_some()) {
         return Err(CliError::usage(format!("the server at {url} is not a Tidegate gateway; check --url")));
     }
-    status["running"] = json!(true);
-    Ok(status)
+    Ok(marked_as_running(status))
 }
 
 /// Returns the output of `tidegate outbox status` for `config`, or the error message.
@@ -113,87 +125,103 @@ fn read_status(config: &EdgeConfig, data_dir: Option<&Path>) -> Result<Value, Cl
     }
 }
 
+/// Describes a stopped gateway's outbox in the form of `/v1/status`.
 fn offline_status(dir: &Path, found: &Inspection) -> Value {
-    let lanes: Vec<Value> = found.lanes.iter().map(|l| lane(&l.status)).collect();
-    json!({ "running": false, "data_dir": dir.display().to_string(), "incarnation": found.incarnation, "lanes": lanes, "wear": found.wear })
+    json!({
+        "running": false,
+        "data_dir": dir.display().to_string(),
+        "incarnation": found.incarnation,
+        "lanes": found.lanes.iter().map(|lane| offline_lane(&lane.status)).collect::<Value>(),
+        "wear": found.wear,
+    })
 }
 
-fn lane(s: &LaneStatus) -> Value {
+fn offline_lane(status: &LaneStatus) -> Value {
+    let devices = status.largest_devices.iter().map(|(name, bytes)| json!({ "name": name, "disk_bytes": bytes }));
+    let lost: BTreeMap<_, _> = status.lost.iter().map(|(reason, events)| (reason.code(), *events)).collect();
     json!({
-        "name": s.lane, "last_seq": s.last, "confirmed_seq": s.confirmed, "backlog_events": s.backlog_events,
-        "backlog_bytes": s.backlog_bytes, "disk_bytes": s.disk_bytes, "oldest_accepted_unix_ms": s.oldest_ms,
-        "largest_devices": s.largest_devices.iter().map(|(name, bytes)| json!({ "name": name, "disk_bytes": bytes })).collect::<Vec<_>>(),
-        "dead_letters": s.dead_letters, "refusing": s.refusing,
-        "lost": s.lost.iter().map(|(reason, events)| (reason.code(), *events)).collect::<BTreeMap<_, _>>(),
+        "name": status.lane,
+        "last_seq": status.last,
+        "confirmed_seq": status.confirmed,
+        "backlog_events": status.backlog_events,
+        "backlog_bytes": status.backlog_bytes,
+        "disk_bytes": status.disk_bytes,
+        "oldest_accepted_unix_ms": status.oldest_ms,
+        "largest_devices": devices.collect::<Value>(),
+        "dead_letters": status.dead_letters,
+        "refusing": status.refusing,
+        "lost": lost,
     })
 }
 
 /// Fetches the status from the running gateway.
-fn fetch_status(config: &EdgeConfig) -> Result<Value, String> {
+fn fetch_status(config: &EdgeConfig) -> Result<Value, CliError> {
     let page = local_process::get(config.http.listen, "/v1/status")
-        .map_err(|e| format!("cannot query the running gateway either: {e}"))?;
-    let mut status: Value =
-        serde_json::from_str(&page).map_err(|e| format!("the server at http.listen is not a Tidegate gateway: {e}"))?;
-    status["running"] = json!(true);
-    Ok(status)
+        .map_err(|e| CliError::temporary(format!("cannot query the running gateway either: {e}")))?;
+    let status = serde_json::from_str(&page)
+        .map_err(|e| CliError::temporary(format!("the server at http.listen is not a Tidegate gateway: {e}")))?;
+    Ok(marked_as_running(status))
+}
+
+fn marked_as_running(mut status: Value) -> Value {
+    if let Some(fields) = status.as_object_mut() {
+        fields.insert("running".to_owned(), true.into());
+    }
+    status
 }
 
 fn table(status: &Value) -> String {
-    let mut out = match status["running"].as_bool() {
-        Some(true) => format!("running, incarnation {}\n", text(&status["incarnation"])),
-        _ => format!("stopped, {}, incarnation {}\n", text(&status["data_dir"]), text(&status["incarnation"])),
+    let OutboxStatus { running, data_dir, gateway } = OutboxStatus::deserialize(status).unwrap_or_default();
+    let incarnation = escape_control(&or_dash(gateway.incarnation));
+    let mut out = if running {
+        format!("running, incarnation {incarnation}\n")
+    } else {
+        format!("stopped, {}, incarnation {incarnation}\n", escape_control(&or_dash(data_dir)))
     };
     out += &format!(
         "{:<16} {:>12} {:>12} {:>12} {:>12} {:>12}\n",
         "lane", "on disk", "confirmed", "waiting", "bytes", "disk bytes"
     );
-    for lane in status["lanes"].as_array().map(Vec::as_slice).unwrap_or_default() {
-        out += &format!(
-            "{:<16} {:>12} {:>12} {:>12} {:>12} {:>12}\n",
-            text(&lane["name"]),
-            text(&lane["last_seq"]),
-            text(&lane["confirmed_seq"]),
-            text(&lane["backlog_events"]),
-            text(&lane["backlog_bytes"]),
-            text(&lane["disk_bytes"])
-        );
-        let devices = lane["largest_devices"].as_array().into_iter().flatten();
-        let devices = devices.map(|device| format!("{} {}", text(&device["name"]), text(&device["disk_bytes"])));
-        let devices = devices.collect::<Vec<_>>().join(", ");
-        if !devices.is_empty() {
-            out += &format!("  largest devices by disk bytes: {devices}\n");
-        }
-        if let Some(letters) = lane["dead_letters"].as_u64().filter(|n| *n > 0) {
-            out += &format!("  {letters} dead letters: see `tidegate outbox dead-letters list`\n");
-        }
-        for (what, field) in [("rejecting events", &lane["refusing"]), ("last error", &lane["link"]["last_error"])] {
-            if let Some(reason) = field.as_str() {
-                out += &format!("  {what}: {}\n", escape_control(reason));
-            }
-        }
-        let lost = lane["lost"].as_object().into_iter().flatten().map(|(reason, events)| format!("{events} {reason}"));
-        let lost = lost.collect::<Vec<_>>().join(", ");
-        if !lost.is_empty() {
-            out += &format!("  lost events: {lost}\n");
-        }
+    out.extend(gateway.lanes.iter().flatten().map(lane_lines));
+    out.extend(gateway.wear.as_ref().and_then(wear_line));
+    out
+}
+
+fn lane_lines(lane: &Lane) -> String {
+    let Lane { last_seq, confirmed_seq, backlog_events, backlog_bytes, disk_bytes, dead_letters, .. } = lane;
+    let mut out = format!(
+        "{:<16} {last_seq:>12} {confirmed_seq:>12} {backlog_events:>12} {backlog_bytes:>12} {disk_bytes:>12}\n",
+        escape_control(&lane.name)
+    );
+    if !lane.largest_devices.is_empty() {
+        let devices = lane.largest_devices.iter().map(|device| format!("{} {}", device.name, device.disk_bytes));
+        let devices = escape_control(&devices.collect::<Vec<_>>().join(", "));
+        out += &format!("  largest devices by disk bytes: {devices}\n");
     }
-    out + &wear(&status["wear"])
+    if *dead_letters > 0 {
+        out += &format!("  {dead_letters} dead letters: see `tidegate outbox dead-letters list`\n");
+    }
+    if let Some(reason) = &lane.refusing {
+        out += &format!("  rejecting events: {}\n", escape_control(reason));
+    }
+    if let Some(error) = &lane.link.last_error {
+        out += &format!("  last error: {}\n", escape_control(error));
+    }
+    if !lane.lost.is_empty() {
+        let lost: Vec<String> = lane.lost.iter().map(|(reason, events)| format!("{events} {reason}")).collect();
+        out += &format!("  lost events: {}\n", lost.join(", "));
+    }
+    out
 }
 
 /// Formats the daily write volume and the write amplification, if they have been measured.
-fn wear(wear: &Value) -> String {
-    let mb = |key: &str| wear[key].as_f64().map(|bytes| format!("{:.1} MB", bytes / 1e6));
-    let (Some(daily), Some(times)) = (mb("written_bytes_per_day"), wear["amplification"].as_f64()) else {
-        return String::new();
-    };
-    let disk = mb("disk_written_bytes_per_day").map(|all| format!("; whole disk: {all}")).unwrap_or_default();
-    format!("written per day since the last start: {daily}, {times} times the size of the events{disk}\n")
-}
-
-fn text(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(s) => escape_control(s),
-        other => other.to_string(),
-    }
+fn wear_line(wear: &Wear) -> Option<String> {
+    let megabytes = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
+    let daily = megabytes(wear.written_bytes_per_day?);
+    let times = wear.amplification?;
+    let disk = wear.disk_written_bytes_per_day.map(|bytes| format!("; whole disk: {}", megabytes(bytes)));
+    Some(format!(
+        "written per day since the last start: {daily}, {times} times the size of the events{}\n",
+        disk.unwrap_or_default()
+    ))
 }

@@ -135,7 +135,9 @@ impl FilterArgs {
 
 pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
     let (_, stopped, _service) = args.place.open_offline()?;
-    let (mut rows, mut lines, mut shown) = (Vec::new(), Vec::new(), (String::new(), 0));
+    let mut rows = Vec::new();
+    let mut lines = Vec::new();
+    let mut shown = (String::new(), 0);
     args.filter.for_each_match(&stopped, |lane, stored, event| {
         if shown.0 != lane {
             shown = (lane.to_owned(), 0);
@@ -144,9 +146,10 @@ pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
             return ControlFlow::Break(());
         }
         shown.1 += 1;
-        match args.json {
-            true => lines.extend(readable_line(lane, event)),
-            false => rows.push(row(lane, stored, event)),
+        if args.json {
+            lines.extend(readable_line(lane, event))
+        } else {
+            rows.push(row(lane, stored, event))
         }
         ControlFlow::Continue(())
     })?;
@@ -172,14 +175,16 @@ fn row(lane: &str, stored: &StoredEvent, event: &EventRef<'_>) -> Vec<String> {
     let cut = text.chars().count() > DATA_CHARS_MAX;
     let data = if cut { text.chars().take(DATA_CHARS_MAX).chain(['…']).collect() } else { text };
     let accepted = Timestamp::from_unix_ms(stored.accepted_ms).to_string();
-    let (device, ty) = (event.subject.unwrap_or("-").to_owned(), event.ty.to_owned());
+    let device = event.subject.unwrap_or("-").to_owned();
+    let ty = event.ty.to_owned();
     vec![format!("{lane}/{}", stored.seq), accepted, device, ty, data]
 }
 
 pub(super) fn export(args: &ExportArgs) -> Result<(), CliError> {
     let (_, stopped, _service) = args.place.open_offline()?;
     let mut out = BufWriter::new(terminal::data_output());
-    let (mut events, mut written) = (0_u64, Ok(()));
+    let mut events = 0_u64;
+    let mut written = Ok(());
     args.filter.for_each_match(&stopped, |lane, _, event| {
         events += 1;
         written = out.write_all(&exact_line(lane, event));

@@ -40,9 +40,10 @@ fn list(catalog: &Catalog) -> String {
             rows.push(vec![version.to_string(), program.processor.clone(), sizes(false), sizes(true)]);
         }
     }
-    match rows.is_empty() {
-        true => "no release is published; see `tidegate release publish --help`\n".to_owned(),
-        false => table(&["VERSION", "PROCESSOR", "DOWNLOAD", "PATCHES"], &rows),
+    if rows.is_empty() {
+        "no release is published; see `tidegate release publish --help`\n".to_owned()
+    } else {
+        table(&["VERSION", "PROCESSOR", "DOWNLOAD", "PATCHES"], &rows)
     }
 }
 

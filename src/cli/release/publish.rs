@@ -48,10 +48,13 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let (key, version) = (args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?, args.version);
+    let key = args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?;
+    let version = args.version;
     let read_all = |files: &[String]| files.iter().map(|file| read(file)).collect::<Result<Vec<_>, _>>();
-    let (programs, bases) = (read_all(&args.files)?, read_all(&args.base)?);
-    let (mut catalog, mut out) = (Catalog::fetch(args.at.client()?)?, String::new());
+    let programs = read_all(&args.files)?;
+    let bases = read_all(&args.base)?;
+    let mut catalog = Catalog::fetch(args.at.client()?)?;
+    let mut out = String::new();
     let known = catalog.programs(version);
     for (program, _) in &programs {
         let mut all = known.iter().chain(programs.iter().map(|(other, _)| other));
@@ -63,25 +66,31 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         }
     }
     for (program, bytes) in &programs {
-        let own = bases.iter().filter(|(base, _)| base.processor == program.processor && base.blake3 != program.blake3);
-        for (base, dictionary) in
-            [(None, &[][..])].into_iter().chain(own.map(|(base, bytes)| (Some(base.blake3), &bytes[..])))
-        {
-            let what = format!("{} for {}", if base.is_some() { "patch" } else { "program" }, program.processor);
-            let published = catalog
-                .programs(version)
-                .into_iter()
-                .filter(|own| own.blake3 == program.blake3 && own.processor == program.processor);
-            if published.flat_map(|own| own.files).all(|file| file.base != base) {
-                eprintln!("compressing the {what}");
-                let frame = release::pack(bytes, dictionary).map_err(CliError::internal)?;
-                catalog.add_file(version, program, base, &frame, &key)?;
-                out += &format!("{what}: {}\n", megabytes(frame.len() as u64));
+        let mut dictionaries = vec![(None, &[][..])];
+        for (base, base_bytes) in &bases {
+            if base.processor == program.processor && base.blake3 != program.blake3 {
+                dictionaries.push((Some(base.blake3), base_bytes));
             }
+        }
+        for (base, dictionary) in dictionaries {
+            if is_published(&catalog.programs(version), program, base) {
+                continue;
+            }
+            let label = format!("{} for {}", if base.is_some() { "patch" } else { "program" }, program.processor);
+            eprintln!("compressing the {label}");
+            let frame = release::pack(bytes, dictionary).map_err(CliError::internal)?;
+            catalog.add_file(version, program, base, &frame, &key)?;
+            out += &format!("{label}: {}\n", megabytes(frame.len() as u64));
         }
     }
     catalog.add_release(version, None, &key)?;
     Ok(format!("{out}published {version}; roll it out with: tidegate release rollout {version} --group GROUP\n"))
+}
+
+/// Returns whether `published` has the file that gives `program` with the dictionary `base`.
+fn is_published(published: &[Program], program: &Program, base: Option<Hash>) -> bool {
+    let same = published.iter().filter(|known| known.blake3 == program.blake3 && known.processor == program.processor);
+    same.flat_map(|known| &known.files).any(|file| file.base == base)
 }
 
 /// Reads `FILE` or `PROCESSOR=FILE`.
@@ -101,7 +110,8 @@ fn read(argument: &str) -> Result<(Program, Vec<u8>), CliError> {
 }
 
 fn program_in(path: &Path) -> std::io::Result<Vec<u8>> {
-    let (file, mut bytes) = (File::open(path)?, Vec::new());
+    let file = File::open(path)?;
+    let mut bytes = Vec::new();
     if path.extension().is_some_and(|extension| extension == "gz") {
         for entry in tar::Archive::new(flate2::read::GzDecoder::new(file)).entries()? {
             let entry = entry?;
@@ -114,8 +124,9 @@ fn program_in(path: &Path) -> std::io::Result<Vec<u8>> {
     } else {
         file.take(PROGRAM_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     }
-    match bytes.len() as u64 > PROGRAM_BYTES_MAX {
-        true => Err(std::io::Error::other(format!("the program has more than {PROGRAM_BYTES_MAX} bytes"))),
-        false => Ok(bytes),
+    if bytes.len() as u64 > PROGRAM_BYTES_MAX {
+        Err(std::io::Error::other(format!("the program has more than {PROGRAM_BYTES_MAX} bytes")))
+    } else {
+        Ok(bytes)
     }
 }

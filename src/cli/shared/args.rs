@@ -30,10 +30,12 @@ pub struct ModeArgs {
 
 impl ModeArgs {
     pub fn given(&self) -> Option<Mode> {
-        match (self.edge, self.cloud) {
-            (true, _) => Some(Mode::Edge),
-            (_, true) => Some(Mode::Cloud),
-            _ => None,
+        if self.edge {
+            Some(Mode::Edge)
+        } else if self.cloud {
+            Some(Mode::Cloud)
+        } else {
+            None
         }
     }
 }
@@ -54,57 +56,76 @@ impl ProfileArgs {
     }
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+/// The value of an option has the wrong form.
+#[derive(Debug, thiserror::Error)]
+pub enum ArgumentError {
+    #[error("expected NAME=VALUE")]
+    Label,
+    #[error("expected '$.PATH=VALUE', or one of !=, <, <=, > and >= in place of =")]
+    Condition,
+    #[error("expected a time ago (24h, 7d), a date (2026-12-22), a local time (\"2026-12-22 08:00\") or RFC 3339")]
+    Time,
+    #[error("the URL must start with http:// or https://")]
+    Url,
+}
+
+fn label(text: &str) -> Result<(String, String), ArgumentError> {
+    let (name, value) = text.split_once('=').ok_or(ArgumentError::Label)?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
 /// Splits a `--where` condition at its first `=`, as the cloud's API takes it.
-pub fn condition(text: &str) -> Result<(String, String), String> {
+pub fn condition(text: &str) -> Result<(String, String), ArgumentError> {
     if !text.starts_with('$') || !text.contains(['=', '<', '>']) {
-        return Err("expected '$.PATH=VALUE', or one of !=, <, <=, > and >= in place of =".to_owned());
+        return Err(ArgumentError::Condition);
     }
     let (before, after) = text.split_once('=').unwrap_or((text, ""));
     Ok((before.to_owned(), after.to_owned()))
 }
 
 /// Parses the start of a range of time into RFC 3339. Without a zone, a time is in this machine's.
-pub fn range_start(text: &str) -> Result<String, String> {
+pub fn range_start(text: &str) -> Result<String, ArgumentError> {
     range_bound(text, 0)
 }
 
 /// Like [`range_start`], but a date includes that whole day.
-pub fn range_end(text: &str) -> Result<String, String> {
+pub fn range_end(text: &str) -> Result<String, ArgumentError> {
     range_bound(text, 1)
 }
 
-fn range_bound(text: &str, days: u64) -> Result<String, String> {
-    let ago = || {
-        i64::try_from(parse_duration(text).ok()?.as_millis())
-            .ok()
-            .map(|ms| Clock::system().unix_ms().saturating_sub(ms))
+/// A date stands for the midnight that is `days_later` days after its start.
+fn range_bound(text: &str, days_later: u64) -> Result<String, ArgumentError> {
+    if let Ok(time) = Timestamp::parse(text) {
+        return Ok(time.to_string());
+    }
+    let unix_ms = time_ago_ms(text).or_else(|| local_time_ms(text, days_later)).ok_or(ArgumentError::Time)?;
+    Ok(Timestamp::from_unix_ms(unix_ms).to_string())
+}
+
+/// Parses a duration, and returns the time that long ago in Unix milliseconds.
+fn time_ago_ms(text: &str) -> Option<i64> {
+    let duration_ms = i64::try_from(parse_duration(text).ok()?.as_millis()).ok()?;
+    Some(Clock::system().unix_ms().saturating_sub(duration_ms))
+}
+
+/// Parses a date or a time in this machine's zone into Unix milliseconds.
+fn local_time_ms(text: &str, days_later: u64) -> Option<i64> {
+    let naive = if let Ok(date) = NaiveDate::parse_from_str(text, "%Y-%m-%d") {
+        date.checked_add_days(Days::new(days_later))?.and_hms_opt(0, 0, 0)?
+    } else {
+        let parse = |format| NaiveDateTime::parse_from_str(&text.replacen(' ', "T", 1), format).ok();
+        parse("%Y-%m-%dT%H:%M").or_else(|| parse("%Y-%m-%dT%H:%M:%S"))?
     };
-    let local = || {
-        let date = NaiveDate::parse_from_str(text, "%Y-%m-%d").ok();
-        let midnight = date.and_then(|date| date.checked_add_days(Days::new(days))?.and_hms_opt(0, 0, 0));
-        let time = |format| NaiveDateTime::parse_from_str(&text.replacen(' ', "T", 1), format).ok();
-        let naive = midnight.or_else(|| time("%Y-%m-%dT%H:%M")).or_else(|| time("%Y-%m-%dT%H:%M:%S"))?;
-        // Summer time skips an hour, and in some countries midnight with it.
-        [0, 1]
-            .into_iter()
-            .find_map(|hours| Local.from_local_datetime(&(naive + TimeDelta::hours(hours))).earliest())
-            .map(|time| time.timestamp_millis())
-    };
-    let time = Timestamp::parse(text).ok().or_else(|| ago().or_else(local).map(Timestamp::from_unix_ms));
-    time.map(|time| time.to_string()).ok_or_else(|| {
-        "expected a time ago (24h, 7d), a date (2026-12-22), a local time (\"2026-12-22 08:00\") or RFC 3339".to_owned()
-    })
+    let local = |naive: NaiveDateTime| Local.from_local_datetime(&naive).earliest();
+    // Summer time skips an hour, and in some countries midnight with it.
+    let time = local(naive).or_else(|| local(naive + TimeDelta::hours(1)))?;
+    Some(time.timestamp_millis())
 }
 
 /// Parses a URL option, which must use the `http` or `https` scheme.
-pub fn http_url(text: &str) -> Result<String, String> {
-    match text.starts_with("http://") || text.starts_with("https://") {
-        true => Ok(text.to_owned()),
-        false => Err("the URL must start with http:// or https://".to_owned()),
+pub fn http_url(text: &str) -> Result<String, ArgumentError> {
+    if !text.starts_with("http://") && !text.starts_with("https://") {
+        return Err(ArgumentError::Url);
     }
+    Ok(text.to_owned())
 }

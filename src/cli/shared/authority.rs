@@ -56,8 +56,9 @@ pub fn server_params(hosts: &[String]) -> Result<CertificateParams, CliError> {
 
 /// Returns whether the key of `authority` has signed `certificate`.
 pub fn is_issued_by(certificate: &[u8], authority: &[u8]) -> bool {
-    let [certificate, authority] = [certificate, authority].map(|der| x509_parser::parse_x509_certificate(der).ok());
-    certificate.zip(authority).is_some_and(|((_, own), (_, ca))| own.verify_signature(Some(ca.public_key())).is_ok())
+    let Ok((_, certificate)) = x509_parser::parse_x509_certificate(certificate) else { return false };
+    let Ok((_, authority)) = x509_parser::parse_x509_certificate(authority) else { return false };
+    certificate.verify_signature(Some(authority.public_key())).is_ok()
 }
 
 /// Returns the time from which a new certificate is valid.
@@ -112,11 +113,13 @@ impl CertificateAuthority {
 
     /// Loads the CA from `dir`. Returns `None` if there is no `ca.pem`.
     pub fn load(dir: &Path) -> Result<Option<Self>, CliError> {
-        let (certificate_file, key_file) = (dir.join(CA_FILE), dir.join(CA_KEY_FILE));
+        let certificate_file = dir.join(CA_FILE);
+        let key_file = dir.join(CA_KEY_FILE);
         let (certificate, key) = match (read(&certificate_file)?, read(&key_file)?) {
             (None, _) => return Ok(None),
             (Some(_), None) => {
-                let (key, pem) = (key_file.display(), certificate_file.display());
+                let key = key_file.display();
+                let pem = certificate_file.display();
                 return Err(CliError::usage(format!(
                     "{key} is missing, so the CA {pem} cannot sign; restore it, or create a new CA with --force"
                 )));
@@ -190,7 +193,8 @@ impl CertificateAuthority {
     fn issued_key(&self, certificate: &str, key: &str) -> Option<KeyPair> {
         let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
         let key = KeyPair::from_pem(key).ok()?;
-        (is_issued_by(&der, &self.certificate) && public_key(&der)? == key.public_key_raw()).then_some(key)
+        let is_ours = is_issued_by(&der, &self.certificate) && public_key(&der)? == key.public_key_raw();
+        is_ours.then_some(key)
     }
 }
 

@@ -6,14 +6,14 @@ use super::authority::is_issued_by;
 use super::error::CliError;
 use super::files::{read, replace, secret_key};
 use super::server_certificate::ServerCertificate;
-use super::server_files::{covers, issuer_of, read_cas};
+use super::server_files::{covers, read_cas};
 use tidegate_common::security::certificates;
 use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::bundle::{is_loopback, split_address};
 use tidegate_fleet::artifact::chain::CHAIN_BYTES_MAX;
 use tidegate_fleet::artifact::{
-    BrokerAccess, BundleChain, CaCertificate, Envelope, KeyId, PublicKey, Rejection, SecretKey, Sha256Digest,
-    TrustBundle,
+    BrokerAccess, BundleChain, CaCertificate, Envelope, Fingerprint, KeyId, PublicKey, Rejection, SecretKey,
+    Sha256Digest, TrustBundle,
 };
 
 const REMEDY: &str = "sign a new bundle with \"tidegate keys bundle\"";
@@ -56,22 +56,24 @@ fn read_chain(config: &CloudConfig) -> Result<BundleChain, CliError> {
     if !file.exists() {
         return Ok(BundleChain::default());
     }
-    BundleChain::decode(&String::from_utf8_lossy(&read(file, CHAIN_BYTES_MAX)?)).map_err(|why| unusable(file, &why))
+    BundleChain::decode(&String::from_utf8_lossy(&read(file, CHAIN_BYTES_MAX)?))
+        .map_err(|rejection| unusable(file, &rejection))
 }
 
-fn unusable(file: &Path, why: &Rejection) -> CliError {
-    let why = why.to_string();
-    let reason = why.split("; ").next().unwrap_or_default();
+fn unusable(file: &Path, rejection: &Rejection) -> CliError {
+    let text = rejection.to_string();
+    let reason = text.split("; ").next().unwrap_or_default();
     CliError::usage(format!("cannot use join.bundle_file {}: {reason}; restore the file", file.display()))
 }
 
 /// Returns the newest bundle in `join.bundle_file`, or `None` if the file is empty.
 pub fn load(config: &CloudConfig) -> Result<Option<SignedBundle>, CliError> {
-    let (file, chain) = (file_of(config)?, read_chain(config)?);
+    let file = file_of(config)?;
+    let chain = read_chain(config)?;
     if chain.envelopes().is_empty() {
         return Ok(None);
     }
-    let (bundle, signer) = chain.newest().map_err(|why| unusable(file, &why))?;
+    let (bundle, signer) = chain.newest().map_err(|rejection| unusable(file, &rejection))?;
     Ok(Some(SignedBundle { bundle, signer }))
 }
 
@@ -85,7 +87,7 @@ pub fn load_signed_by(config: &CloudConfig, keys: &[SecretKey]) -> Option<TrustB
 /// Returns the text of `join.bundle_file` with `bundle` as its newest, after checking it as a gateway would.
 pub fn sign(config: &CloudConfig, bundle: &TrustBundle, keys: &[SecretKey]) -> Result<String, CliError> {
     let previous = load(config)?.map(|signed| signed.bundle);
-    let is_root = |key: &PublicKey| previous.iter().chain([bundle]).any(|own| own.root_keys.contains(key));
+    let is_root = |key: &PublicKey| previous.iter().chain([bundle]).any(|known| known.root_keys.contains(key));
     if let Some(key) = keys.iter().map(SecretKey::public).find(|key| !is_root(key)) {
         return Err(CliError::usage(format!("the key {} is not a root key of the trust bundle; pass one", key.id())));
     }
@@ -111,22 +113,15 @@ pub fn save(config: &CloudConfig, bundle: &TrustBundle, keys: &[SecretKey]) -> R
 
 /// Returns the bundle that follows `previous` and agrees with `config`.
 pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Changes) -> Result<TrustBundle, CliError> {
-    let (addresses, pulsar) = addresses_of(config, previous, changes);
-    let mut issuers: Vec<_> =
-        ServerCertificate::all_of(config).iter().map(|own| issuer_of(&own.0.certificate)).collect();
-    issuers.dedup();
-    let issuers: Vec<CaCertificate> = issuers.into_iter().collect::<Option<_>>().unwrap_or_default();
-    let cas = first_filled([&changes.cas, &issuers, previous.map_or(&[], |old| &old.cas[..])]);
+    let Addresses { joining: addresses, pulsar } = addresses_of(config, previous, changes);
+    let cas = first_filled([&changes.cas, &issuers(config), previous.map_or(&[], |old| &old.cas[..])]);
     if addresses.is_empty() || cas.is_empty() && !addresses.iter().all(|address| is_loopback(address)) {
         let option = if addresses.is_empty() { "--address" } else { "--ca-file" };
         return Err(CliError::usage(format!(
             "the first trust bundle needs {option}; see `tidegate keys bundle --help`"
         )));
     }
-    let earlier = previous
-        .into_iter()
-        .flat_map(|old| old.former_cas.iter().copied().chain(old.cas.iter().map(CaCertificate::fingerprint)));
-    let former_cas = earlier.filter(|former| cas.iter().all(|ca| ca.fingerprint() != *former)).collect();
+    let former_cas = previous.map(|old| former_cas(old, &cas)).unwrap_or_default();
     let broker_cas = match &config.pulsar.ca_file {
         _ if config.is_embedded => cas.clone(),
         Some(file) => read_cas(file)?,
@@ -178,6 +173,22 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
     Ok(bundle)
 }
 
+/// Returns the CAs of the server's certificates, or none if one of them comes from another CA.
+fn issuers(config: &CloudConfig) -> Vec<CaCertificate> {
+    let issuers: Option<Vec<_>> = ServerCertificate::all_of(config).iter().map(ServerCertificate::issuer).collect();
+    let mut issuers = issuers.unwrap_or_default();
+    issuers.dedup();
+    issuers
+}
+
+/// Returns the CAs that `previous` or an earlier bundle had, and that are not among `cas`.
+fn former_cas(previous: &TrustBundle, cas: &[CaCertificate]) -> Vec<Fingerprint> {
+    let mut former = previous.former_cas.clone();
+    former.extend(previous.cas.iter().map(CaCertificate::fingerprint));
+    former.retain(|fingerprint| cas.iter().all(|ca| ca.fingerprint() != *fingerprint));
+    former
+}
+
 fn extended(keys: Option<&[PublicKey]>, more: &[PublicKey]) -> Vec<PublicKey> {
     let mut keys = keys.unwrap_or_default().to_vec();
     for key in more {
@@ -202,16 +213,23 @@ fn revoke(bundle: &mut TrustBundle, previous: Option<&TrustBundle>, ids: &[KeyId
     }
 }
 
-/// Returns where gateways renew their credentials, and where they deliver.
-fn addresses_of(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Changes) -> (Vec<String>, Vec<String>) {
+struct Addresses {
+    /// Where gateways join and renew their credentials, as `host:port`.
+    joining: Vec<String>,
+    /// The service URLs to which they deliver.
+    pulsar: Vec<String>,
+}
+
+fn addresses_of(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Changes) -> Addresses {
     let url_of = |address: &String| format!("pulsar+ssl://{address}");
-    let (mut addresses, mut pulsar) =
-        previous.map(|old| (old.addresses.clone(), old.broker.pulsar.clone())).unwrap_or_default();
+    let mut addresses = previous.map(|old| old.addresses.clone()).unwrap_or_default();
+    let mut pulsar = previous.map(|old| old.broker.pulsar.clone()).unwrap_or_default();
     // Only the embedded broker shares a port with joining. After a migration, nothing listens there.
     let (shared, rest): (Vec<String>, Vec<String>) =
         addresses.iter().cloned().partition(|address| pulsar.contains(&url_of(address)));
     if !config.is_embedded && !shared.is_empty() {
-        (addresses, pulsar) = (first_filled([&rest, &shared]), Vec::new());
+        addresses = first_filled([&rest, &shared]);
+        pulsar.clear();
     }
     let default = if config.is_embedded && config.broker.tls_listen.is_some() {
         let of_broker = changes.addresses.iter().filter(|address| port_of(address) != Some(config.http.listen.port()));
@@ -219,9 +237,13 @@ fn addresses_of(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &
     } else {
         first_filled([&pulsar, std::slice::from_ref(&config.pulsar.service)])
     };
-    (first_filled([&changes.addresses, &addresses]), first_filled([&changes.pulsar, &default]))
+    Addresses {
+        joining: first_filled([&changes.addresses, &addresses]),
+        pulsar: first_filled([&changes.pulsar, &default]),
+    }
 }
 
+/// Returns the first list that is not empty.
 fn first_filled<T: Clone, const N: usize>(lists: [&[T]; N]) -> Vec<T> {
     lists.into_iter().find(|list| !list.is_empty()).unwrap_or_default().to_vec()
 }
@@ -239,13 +261,16 @@ pub fn problems(config: &CloudConfig) -> Vec<String> {
         Some(SignedBundle { bundle, .. }) => disagreements(config, &bundle),
         None => Ok(vec!["is empty".to_owned()]),
     });
-    let sentence = |what: &String| format!("the trust bundle {what}; {REMEDY}");
-    found.map_or_else(|e| vec![e.message], |found| found.iter().map(sentence).collect())
+    match found {
+        Ok(found) => found.iter().map(|difference| format!("the trust bundle {difference}; {REMEDY}")).collect(),
+        Err(error) => vec![error.message],
+    }
 }
 
 fn disagreements(config: &CloudConfig, bundle: &TrustBundle) -> Result<Vec<String>, CliError> {
     let wanted = next(config, Some(bundle), &Changes::default())?;
-    let (broker, wanted_broker) = (&bundle.broker, &wanted.broker);
+    let broker = &bundle.broker;
+    let wanted_broker = &wanted.broker;
     let differences = [
         ("the server's CA", bundle.cas != wanted.cas),
         ("pulsar.service", broker.pulsar != wanted_broker.pulsar),
@@ -254,7 +279,7 @@ fn disagreements(config: &CloudConfig, bundle: &TrustBundle) -> Result<Vec<Strin
         ("control.controller_key", bundle.controller_keys != wanted.controller_keys),
     ];
     let mut found: Vec<String> =
-        differences.iter().filter(|(_, differs)| *differs).map(|(what, _)| format!("does not match {what}")).collect();
+        differences.iter().filter(|(_, differs)| *differs).map(|(key, _)| format!("does not match {key}")).collect();
     let (key, listen) = match config.broker.tls_listen.filter(|_| config.is_embedded) {
         Some(listen) => ("broker.tls_listen", listen),
         None => ("http.listen", config.http.listen),
@@ -262,8 +287,9 @@ fn disagreements(config: &CloudConfig, bundle: &TrustBundle) -> Result<Vec<Strin
     if bundle.addresses.iter().all(|address| port_of(address) != Some(listen.port())) {
         found.push(format!("has no address with the port of {key}, which works only if a router forwards the port"));
     }
-    for ServerCertificate(own) in ServerCertificate::all_of(config) {
-        let (chain, file) = (certificates::read(&own.certificate).unwrap_or_default(), own.certificate.display());
+    for ServerCertificate { files } in ServerCertificate::all_of(config) {
+        let chain = certificates::read(&files.certificate).unwrap_or_default();
+        let file = files.certificate.display();
         // The cloud does not start with an unreadable certificate, and says so.
         let Some(first) = chain.first() else { continue };
         if !chain.iter().any(|link| bundle.cas.iter().any(|ca| is_issued_by(link, &ca.0))) {

@@ -33,7 +33,10 @@ impl DataDirArgs {
     /// Returns the file that `--config` names. Without it and `--data-dir`, a standalone in this directory is meant.
     fn file(&self) -> Option<PathBuf> {
         let given = self.config.config.as_deref();
-        standalone_files::given_or_found(given, Mode::Edge).filter(|_| given.is_some() || self.data_dir.is_none())
+        if given.is_none() && self.data_dir.is_some() {
+            return None;
+        }
+        standalone_files::given_or_found(given, Mode::Edge)
     }
 
     /// Loads the gateway's configuration for a status command. Without `--config`, falls back to the installed file
@@ -46,7 +49,9 @@ impl DataDirArgs {
     fn load(&self, file: Option<&Path>) -> Result<EdgeConfig, CliError> {
         let mut env = service_env(file);
         // The name of a gateway that has joined is in that directory.
-        self.data_dir.iter().for_each(|dir| env.set_default("TIDEGATE_GATEWAY_DATA_DIR", dir));
+        if let Some(dir) = &self.data_dir {
+            env.set_default("TIDEGATE_GATEWAY_DATA_DIR", dir);
+        }
         let (mut config, warnings) = EdgeConfig::load(file, &env).map_err(|e| load_error(file, Mode::Edge, e))?;
         print_warnings(&warnings);
         if let Some(dir) = &self.data_dir {

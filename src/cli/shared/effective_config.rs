@@ -105,8 +105,8 @@ mod tests {
         let file = dir.path().join("edge.toml");
         let data = dir.path().join("data");
         std::fs::write(&file, format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n")).unwrap();
-        let own = LocalConfig::load(Some(&file), Env::empty()).unwrap();
-        let look = || load(&own);
+        let local = LocalConfig::load(Some(&file), Env::empty()).unwrap();
+        let look = || load(&local);
         assert!(look().notes.is_empty() && look().warnings.is_empty() && !data.exists());
         for (text, batch) in [("[uplink]\nbatch_events = 7\n[document]\nversion = 12\n", 7), ("[uplnk]\n", 1000)] {
             let store = ConfigStore::open(&data).unwrap();

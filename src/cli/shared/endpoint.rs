@@ -53,7 +53,8 @@ impl LocalProcess {
         })?;
         Ok(match loaded {
             LoadedConfig::Edge(local) => {
-                let (http, data_dir) = (&local.config().http, &local.config().gateway.data_dir);
+                let http = &local.config().http;
+                let data_dir = &local.config().gateway.data_dir;
                 // A pushed document may turn on authentication.
                 let names_operators = effective_config::load(&local).config.identity.mode.is_some();
                 Self::new("http", http.listen, (!names_operators).then_some(data_dir))

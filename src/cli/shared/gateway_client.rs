@@ -9,6 +9,7 @@ use serde_json::Value;
 use ureq::Agent;
 
 use super::args::http_url;
+use super::cloud_client::problem_detail;
 use super::endpoint::TokenError;
 use super::error::CliError;
 use super::{endpoint, http_agent};
@@ -87,13 +88,14 @@ impl GatewayClient {
         let mut answer = answered.map_err(unreachable)?;
         let status = answer.status();
         let body = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(unreachable)?;
-        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         if status.is_success() {
-            return Ok(body);
+            return Ok(serde_json::from_slice(&body).unwrap_or_default());
         }
-        let detail = body["detail"].as_str().unwrap_or("the server is not a Tidegate gateway");
+        let detail = problem_detail(&body).unwrap_or_else(|| "the server is not a Tidegate gateway".to_owned());
         let message = match &self.token {
-            Err(why) if [401, 403].contains(&status.as_u16()) => format!("{url} requires a token ({status}): {why}"),
+            Err(error) if [401, 403].contains(&status.as_u16()) => {
+                format!("{url} requires a token ({status}): {error}")
+            }
             _ => format!("{url} responded with {status}: {detail}"),
         };
         Err(if status.is_server_error() || status == 429 {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ureq::Agent;
 
 use super::cloud_client::CloudCredentials;
+use super::gateway_status::GatewayStatus;
 use super::{endpoint, http_agent, server_files};
 use tidegate_common::security::local_token;
 use tidegate_config::{CloudConfig, local_url};
@@ -16,10 +17,21 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a response. The metrics of thousands of devices take several MiB.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
-/// Returns the body of `path` at the gateway's `listen`, regardless of the status code, or a message that says why the
-/// request failed.
-pub fn get(listen: SocketAddr, path: &str) -> Result<String, String> {
+#[derive(Debug, thiserror::Error)]
+#[error("{url} does not respond ({error})")]
+pub struct NoResponseError {
+    url: String,
+    error: ureq::Error,
+}
+
+/// Returns the body of `path` at the gateway's `listen`, regardless of the status code.
+pub fn get(listen: SocketAddr, path: &str) -> Result<String, NoResponseError> {
     read(&http_agent::direct(RESPONSE_TIMEOUT).build().new_agent(), &format!("http://{listen}{path}"), None)
+}
+
+/// Returns the status of the gateway at `listen`, or `None` if no JSON object comes from there.
+pub fn gateway_status(listen: SocketAddr) -> Option<GatewayStatus> {
+    serde_json::from_str(&get(listen, "/v1/status").ok()?).ok()
 }
 
 /// Returns whether a process listens at `http.listen`.
@@ -55,7 +67,7 @@ impl LocalCloud {
     }
 
     /// Like [`get`].
-    pub fn get(&self, path: &str) -> Result<String, String> {
+    pub fn get(&self, path: &str) -> Result<String, NoResponseError> {
         read(&self.agent, &format!("{}{path}", self.url), self.token.as_deref())
     }
 }
@@ -73,12 +85,12 @@ fn cloud_token(config: &CloudConfig) -> Option<String> {
     given.or_else(|| server_files::admin_token(config).ok()?)
 }
 
-fn read(agent: &Agent, url: &str, token: Option<&str>) -> Result<String, String> {
+fn read(agent: &Agent, url: &str, token: Option<&str>) -> Result<String, NoResponseError> {
     let mut request = agent.get(url);
     if let Some(token) = token {
         request = request.header("authorization", format!("Bearer {token}"));
     }
     let body = request.call().map(|response| response.into_body().into_with_config());
     let text = body.and_then(|body| body.limit(PAGE_BYTES_MAX).lossy_utf8(true).read_to_string());
-    text.map_err(|e| format!("{url} does not respond ({e})"))
+    text.map_err(|error| NoResponseError { url: url.to_owned(), error })
 }

@@ -11,7 +11,7 @@ use super::error::CliError;
 use super::files::replace;
 use super::{http_agent, server_files};
 use tidegate_common::sys::files;
-use tidegate_fleet::artifact::{BundleChain, CaCertificate, TrustBundle};
+use tidegate_fleet::artifact::{BundleChain, CaCertificate, Rejection, TrustBundle};
 use tidegate_fleet::join::{Greeting, MESSAGE_BYTES_MAX, PATH};
 
 const FORMAT: u32 = 2;
@@ -93,21 +93,32 @@ impl Login {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error(transparent)]
+    Request(#[from] ureq::Error),
+    #[error("it responded with {status} and no trust bundle")]
+    NoGreeting { status: ureq::http::StatusCode },
+    #[error(transparent)]
+    Invalid(#[from] Rejection),
+}
+
 /// Fetches the trust bundles from `url`, unless the newest has the version `known`. The server is not verified, so the
 /// caller must verify them.
-pub fn fetch_bundle(url: &str, known: &str) -> Result<Option<BundleChain>, String> {
+pub fn fetch_bundle(url: &str, known: &str) -> Result<Option<BundleChain>, FetchError> {
     let tls = TlsConfig::builder().disable_verification(true).build();
     let agent = http_agent::builder(url).tls_config(tls).timeout_global(Some(BUNDLE_TIMEOUT)).build().new_agent();
-    let response = agent.get(format!("{url}{PATH}?bundle={known}")).call().map_err(|e| e.to_string())?;
+    let response = agent.get(format!("{url}{PATH}?bundle={known}")).call()?;
     let status = response.status();
     let body = response.into_body().into_with_config().limit(MESSAGE_BYTES_MAX as u64).read_to_vec();
-    let greeting: Greeting = serde_json::from_slice(&body.map_err(|e| e.to_string())?)
-        .map_err(|_| format!("it responded with {status} and no trust bundle"))?;
-    greeting.bundle.map(|text| BundleChain::decode(&text).map_err(|e| e.to_string())).transpose()
+    let greeting: Greeting = serde_json::from_slice(&body?).map_err(|_| FetchError::NoGreeting { status })?;
+    let Some(text) = greeting.bundle else { return Ok(None) };
+    Ok(Some(BundleChain::decode(&text)?))
 }
 
 /// Returns the login's path according to the XDG Base Directory Specification, which ignores relative paths.
 fn path() -> Option<PathBuf> {
     let dir = |variable| std::env::var_os(variable).map(PathBuf::from).filter(|dir| dir.is_absolute());
-    Some(dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")))?.join("tidegate/login.json"))
+    let config_dir = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")))?;
+    Some(config_dir.join("tidegate/login.json"))
 }

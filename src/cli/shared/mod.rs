@@ -13,6 +13,7 @@ pub mod error;
 pub mod files;
 pub mod gateway_client;
 pub mod gateway_state;
+pub mod gateway_status;
 pub mod http_agent;
 pub mod identity_files;
 pub mod installed;

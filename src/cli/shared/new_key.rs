@@ -44,8 +44,8 @@ impl NewKey {
             None => {
                 let new = Passphrase::generate();
                 print_secret(&format!(
-                    "The new key has a new passphrase, and other keys keep theirs. Save it now, and not on this server.\n\
-                     It is never shown again:\n  {PASSPHRASE_VARIABLE}={}\n",
+                    "The new key has a new passphrase, and other keys keep theirs. Save it now, and not on this \
+                     server.\nIt is never shown again:\n  {PASSPHRASE_VARIABLE}={}\n",
                     new.reveal()
                 ))?;
                 new

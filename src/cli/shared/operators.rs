@@ -4,6 +4,18 @@ use super::bundle::{SignedBundle, port_of};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::join::{Fingerprint, JoinToken, SharedSecret, TokenKind};
 
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum EditError {
+    #[error("{}; fix the file first", .0.message())]
+    Syntax(Box<toml::de::Error>),
+    #[error("the operator {name} already exists; choose another name, or remove that one first")]
+    Exists { name: String },
+    #[error("there is no operator {name}; check the spelling")]
+    Unknown { name: String },
+    #[error("it does not have one line per operator; edit it by hand")]
+    UnsupportedFormat,
+}
+
 /// Returns a token for `tidegate operators login` at the API on `api_port`. The whole text is the operator's bearer
 /// token.
 pub fn login_token(
@@ -20,30 +32,31 @@ pub fn login_token(
         }
         (None, first) => first.clone(),
     };
-    let (ca, root) = (bundle.cas.first()?.fingerprint(), Fingerprint::of_key(signer));
+    let ca = bundle.cas.first()?.fingerprint();
+    let root = Fingerprint::of_key(signer);
     Some(JoinToken { kind: TokenKind::Operator, address, ca, root, secret, gateway: None }.reveal())
 }
 
 /// Returns `text` with one more operator.
-pub fn add(text: &str, name: &str, role: &str, token: &str) -> Result<String, String> {
+pub fn add(text: &str, name: &str, role: &str, token: &str) -> Result<String, EditError> {
     if lists(text, name)? {
-        return Err(format!("the operator {name} already exists; choose another name, or remove that one first"));
+        return Err(EditError::Exists { name: name.to_owned() });
     }
     let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
     let hash = Sha256Digest::of(token.as_bytes());
     let new = format!("{text}{end}{name:?} = {{ role = {role:?}, token = \"{hash}\" }}\n");
-    if lists(&new, name) == Ok(true) { Ok(new) } else { Err(unsupported_format()) }
+    if lists(&new, name) == Ok(true) { Ok(new) } else { Err(EditError::UnsupportedFormat) }
 }
 
 /// Returns `text` without the line of an operator.
-pub fn remove(text: &str, name: &str) -> Result<String, String> {
+pub fn remove(text: &str, name: &str) -> Result<String, EditError> {
     if !lists(text, name)? {
-        return Err(format!("there is no operator {name}; check the spelling"));
+        return Err(EditError::Unknown { name: name.to_owned() });
     }
     let new: String = text.split_inclusive('\n').filter(|line| lists(line, name) != Ok(true)).collect();
     let mut wanted: toml::Table = text.parse().unwrap_or_default();
     wanted.remove(name);
-    if new.parse::<toml::Table>().is_ok_and(|new| new == wanted) { Ok(new) } else { Err(unsupported_format()) }
+    if new.parse::<toml::Table>().is_ok_and(|new| new == wanted) { Ok(new) } else { Err(EditError::UnsupportedFormat) }
 }
 
 /// Returns `text` with each operator as a comment, which still shows who had which role.
@@ -56,13 +69,9 @@ pub fn disable_all(text: &str) -> String {
     disabled
 }
 
-fn lists(text: &str, name: &str) -> Result<bool, String> {
-    let table = text.parse::<toml::Table>().map_err(|e| format!("{}; fix the file first", e.message()))?;
+fn lists(text: &str, name: &str) -> Result<bool, EditError> {
+    let table = text.parse::<toml::Table>().map_err(|error| EditError::Syntax(Box::new(error)))?;
     Ok(table.contains_key(name))
-}
-
-fn unsupported_format() -> String {
-    "it does not have one line per operator; edit it by hand".to_owned()
 }
 
 #[cfg(test)]
@@ -76,11 +85,11 @@ mod tests {
         let hash = Sha256Digest::of(b"t").to_string();
         assert_eq!(added.parse::<toml::Table>().unwrap()["ben@plant.example"]["token"].as_str(), Some(&*hash));
         assert_eq!(remove(&added, "ben@plant.example").unwrap(), format!("{before}\n"));
-        assert!(add(&added, "anna", "admin", "t").unwrap_err().contains("already exists"));
-        assert!(remove(&added, "ben").unwrap_err().contains("no operator ben"));
+        assert!(add(&added, "anna", "admin", "t").unwrap_err().to_string().contains("already exists"));
+        assert!(remove(&added, "ben").unwrap_err().to_string().contains("no operator ben"));
         let tables = "[anna]\nrole = \"viewer\"\n";
         for edited in [add(tables, "ben", "admin", "t"), remove(tables, "anna")] {
-            assert!(edited.unwrap_err().contains("by hand"));
+            assert!(edited.unwrap_err().to_string().contains("by hand"));
         }
     }
 }

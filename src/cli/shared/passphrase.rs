@@ -56,7 +56,8 @@ pub fn unlock(path: &Path, pem: &[u8]) -> Result<SecretKey, CliError> {
     let plain = decrypt(String::from_utf8_lossy(pem).trim(), passphrase.trim());
     let key = plain.ok().and_then(|plain| SecretKey::from_pem(plain.as_bytes()).ok()).ok_or_else(|| {
         CliError::usage(format!(
-            "the passphrase does not open {}, or the file is damaged; use the one that was printed when the key was made",
+            "the passphrase does not open {}, or the file is damaged; use the one that was printed when the key was \
+             made",
             path.display()
         ))
     })?;

@@ -28,9 +28,18 @@ pub struct PulsarArgs {
     ca_file: Option<PathBuf>,
 }
 
-pub fn service_url(url: &str) -> Result<Address, String> {
-    let remedy = "pass pulsar://host:6650 or pulsar+ssl://host:6651 here, and an http:// URL with --admin";
-    Address::parse(url).map_err(|e| format!("{}; {remedy}", e.to_string().split("; ").next().unwrap_or_default()))
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}; pass pulsar://host:6650 or pulsar+ssl://host:6651 here, and an http:// URL with --admin")]
+pub struct ServiceUrlError {
+    /// The parser's message without its remedy, which names a configuration key.
+    cause: String,
+}
+
+pub fn service_url(url: &str) -> Result<Address, ServiceUrlError> {
+    Address::parse(url).map_err(|error| {
+        let cause = error.to_string().split("; ").next().unwrap_or_default().to_owned();
+        ServiceUrlError { cause }
+    })
 }
 
 impl PulsarArgs {

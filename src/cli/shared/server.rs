@@ -42,7 +42,9 @@ impl Server {
         let renewal = Renewal::at_start(config);
         let broker = if config.is_embedded { Some(start_broker(config, listener.share()).await?) } else { None };
         let cloud = RunningCloud::start(config, listener)?;
-        broker.iter().for_each(|broker| broker.register_metrics(&cloud.metrics));
+        if let Some(broker) = &broker {
+            broker.register_metrics(&cloud.metrics);
+        }
         renewal.watch(&cloud.tasks).map_err(unavailable)?;
         Ok(Self { cloud, broker })
     }
@@ -76,7 +78,9 @@ struct ProgressLog;
 
 impl Progress for ProgressLog {
     fn planned(&mut self, _: &[ClusterEndpoint], plan: &ProvisionPlan) {
-        plan.warnings.iter().for_each(|remark| tracing::warn!("{}", remark.text));
+        for remark in &plan.warnings {
+            tracing::warn!("{}", remark.text);
+        }
     }
 
     fn step_started(&mut self, _: usize, _: usize, _: &str, step: &Step) {

@@ -37,13 +37,15 @@ const DAYS_MIN: i64 = 3;
 const DAY_S: i64 = 86_400;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerCertificate(pub CertificateFiles);
+pub struct ServerCertificate {
+    pub files: CertificateFiles,
+}
 
 impl ServerCertificate {
     /// Returns the certificates of the API and the embedded broker. Usually they share one.
     pub fn all_of(config: &CloudConfig) -> Vec<Self> {
         let of = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
-            Some(Self(CertificateFiles { certificate: certificate.clone()?, key: key.clone()? }))
+            Some(Self { files: CertificateFiles { certificate: certificate.clone()?, key: key.clone()? } })
         };
         let broker = of(&config.broker.certificate_file, &config.broker.key_file).filter(|_| config.is_embedded);
         let mut all: Vec<Self> = of(&config.tls.certificate_file, &config.tls.key_file).into_iter().collect();
@@ -53,11 +55,16 @@ impl ServerCertificate {
     }
 
     pub fn dir(&self) -> &Path {
-        self.0.certificate.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+        self.files.certificate.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
     }
 
     pub fn can_be_renewed(&self) -> bool {
-        self.dir().join(CA_KEY_FILE).exists() && issuer_of(&self.0.certificate).is_some()
+        self.dir().join(CA_KEY_FILE).exists() && self.issuer().is_some()
+    }
+
+    /// Returns the CA in the certificate's directory, if that has issued it.
+    pub fn issuer(&self) -> Option<CaCertificate> {
+        issuer_of(&self.files.certificate)
     }
 
     /// Returns the host names and IP addresses in the certificate.
@@ -70,7 +77,7 @@ impl ServerCertificate {
             }
             _ => None,
         };
-        let hosts = first_certificate(&self.0.certificate).and_then(|der| {
+        let hosts = first_certificate(&self.files.certificate).and_then(|der| {
             let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
             Some(parsed.subject_alternative_name().ok()??.value.general_names.iter().filter_map(host).collect())
         });
@@ -91,22 +98,31 @@ impl ServerCertificate {
         let _lock = self.lock()?;
         self.finish_new_ca()?;
         let expiry = |file: &Path| Expiry::of(file, &[first_certificate(file)?]);
-        let both = expiry(&self.0.certificate).zip(expiry(&self.dir().join(CA_FILE)));
-        let Some((own, authority)) = both.filter(|_| self.can_be_renewed()) else { return Ok(None) };
+        let Some(current) = expiry(&self.files.certificate) else { return Ok(None) };
+        let Some(authority) = expiry(&self.dir().join(CA_FILE)) else { return Ok(None) };
+        if !self.can_be_renewed() {
+            return Ok(None);
+        }
         let now = authority::now(clock)?;
-        let (lifetime_s, left_s) = (own.not_after_s - own.not_before_s, own.not_after_s - now.timestamp());
-        // A certificate cannot outlive its CA. One from the future was issued while the clock was wrong.
-        let can_extend = authority.not_after_s - own.not_after_s > DAY_S;
-        let is_due = left_s < lifetime_s / 3 && can_extend || left_s > lifetime_s;
+        let lifetime_s = current.not_after_s - current.not_before_s;
+        let left_s = current.not_after_s - now.timestamp();
+        // A certificate cannot outlive its CA.
+        let can_extend = authority.not_after_s - current.not_after_s > DAY_S;
+        // Such a certificate was issued while the clock was wrong.
+        let is_from_future = left_s > lifetime_s;
+        let is_due = (left_s < lifetime_s / 3 && can_extend) || is_from_future;
+        if !is_due {
+            return Ok(None);
+        }
         // Validity starts a day early.
         let days = (lifetime_s / DAY_S - 1).clamp(DAYS_MIN, DAYS_MAX);
-        is_due.then(|| self.sign(&self.hosts(), days, now)).transpose()
+        self.sign(&self.hosts(), days, now).map(Some)
     }
 
     fn sign(&self, hosts: &[String], days: i64, now: DateTime<Utc>) -> Result<String, CliError> {
         let missing = || CliError::usage(format!("{} has no {CA_FILE}; restore it", self.dir().display()));
         let authority = CertificateAuthority::load(self.dir())?.ok_or_else(missing)?;
-        authority.sign(&self.0, server_params(hosts)?, days, false, now)
+        authority.sign(&self.files, server_params(hosts)?, days, false, now)
     }
 
     /// Creates a CA, and a certificate with a new key. Nothing uses them until [`Self::commit_new_ca`].
@@ -128,20 +144,29 @@ impl ServerCertificate {
 
     /// Moves the files of a committed CA into place, if there are any.
     pub fn finish_new_ca(&self) -> Result<(), CliError> {
-        let (dir, from) = (self.dir(), self.dir().join(COMMITTED_DIR));
-        let finish = || -> io::Result<()> {
-            let new = CertificateFiles::named(&from, "server");
-            let of_ca = [CA_KEY_FILE, CA_FILE].map(|name| (from.join(name), dir.join(name)));
-            let own = [(new.key, self.0.key.clone()), (new.certificate, self.0.certificate.clone())];
-            of_ca
-                .into_iter()
-                .chain(own)
-                .filter(|(new, _)| new.exists())
-                .try_for_each(|(new, to)| fs::rename(new, to))?;
-            files::sync_dir(dir)?;
-            fs::remove_dir(&from)
-        };
-        if from.exists() { finish().map_err(|e| CliError::cannot_write(dir, &e)) } else { Ok(()) }
+        let committed = self.dir().join(COMMITTED_DIR);
+        if !committed.exists() {
+            return Ok(());
+        }
+        self.move_files_from(&committed).map_err(|e| CliError::cannot_write(self.dir(), &e))
+    }
+
+    /// An interrupted call has already moved some of the files.
+    fn move_files_from(&self, committed: &Path) -> io::Result<()> {
+        let new = CertificateFiles::named(committed, "server");
+        let moves = [
+            (committed.join(CA_KEY_FILE), self.dir().join(CA_KEY_FILE)),
+            (committed.join(CA_FILE), self.dir().join(CA_FILE)),
+            (new.key, self.files.key.clone()),
+            (new.certificate, self.files.certificate.clone()),
+        ];
+        for (from, to) in moves {
+            if from.exists() {
+                fs::rename(from, to)?;
+            }
+        }
+        files::sync_dir(self.dir())?;
+        fs::remove_dir(committed)
     }
 
     /// Keeps the cloud and a command from changing the files at the same time.
@@ -161,7 +186,7 @@ impl Renewal {
     /// Renews what is due. Call this before the listeners load their certificates. It blocks.
     pub fn at_start(config: &CloudConfig) -> Self {
         let certificates = ServerCertificate::all_of(config);
-        let files = FileWatcher::new(certificates.iter().map(|own| own.0.certificate.clone()));
+        let files = FileWatcher::new(certificates.iter().map(|server| server.files.certificate.clone()));
         let mut renewal = Self { certificates, files, checked: Instant::now() };
         renewal.check();
         renewal
@@ -182,7 +207,7 @@ impl Renewal {
     fn check(&mut self) {
         self.checked = Instant::now();
         for certificate in &self.certificates {
-            let file = certificate.0.certificate.display();
+            let file = certificate.files.certificate.display();
             match certificate.renew_if_due(&Clock::system()) {
                 Ok(None) => {}
                 Ok(Some(until)) => tracing::info!(%file, until, "renewed the server's certificate"),
@@ -207,25 +232,25 @@ mod tests {
     }
 
     fn issued(dir: &Path, days: i64) -> ServerCertificate {
-        let (own, now) =
-            (ServerCertificate(CertificateFiles::named(dir, "server")), authority::now(&on_day(0)).unwrap());
+        let server = ServerCertificate { files: CertificateFiles::named(dir, "server") };
+        let now = authority::now(&on_day(0)).unwrap();
         CertificateAuthority::create(dir, now).unwrap();
-        own.sign(&hosts(), days, now).unwrap();
-        own
+        server.sign(&hosts(), days, now).unwrap();
+        server
     }
 
     #[test]
     fn server_certificate_is_renewed_in_its_last_third_and_after_years() {
         let dir = tempfile::tempdir().unwrap();
-        let own = issued(dir.path(), 90);
-        let key = fs::read(&own.0.key).unwrap();
-        let renewed = |day| own.renew_if_due(&on_day(day)).unwrap();
+        let server = issued(dir.path(), 90);
+        let key = fs::read(&server.files.key).unwrap();
+        let renewed = |day| server.renew_if_due(&on_day(day)).unwrap();
         assert_eq!(renewed(55), None);
         assert!(renewed(65).unwrap().ends_with("(90 days)"));
         assert_eq!(renewed(66), None);
         assert!(renewed(3000).is_some(), "after years without power");
         assert!(renewed(100).is_some(), "after the clock was corrected");
-        assert_eq!((own.hosts(), fs::read(&own.0.key).unwrap()), (hosts().to_vec(), key));
+        assert_eq!((server.hosts(), fs::read(&server.files.key).unwrap()), (hosts().to_vec(), key));
         assert!(renewed(authority::CA_DAYS - 10).is_some());
         assert_eq!(renewed(authority::CA_DAYS - 2), None, "the CA's own end is near");
     }
@@ -233,10 +258,10 @@ mod tests {
     #[test]
     fn server_certificate_of_another_ca_or_without_ca_key_is_left_alone() {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (own, foreign) = (issued(dir.path(), 90), issued(other.path(), 90));
-        fs::copy(&foreign.0.certificate, &own.0.certificate).unwrap();
+        let (server, foreign) = (issued(dir.path(), 90), issued(other.path(), 90));
+        fs::copy(&foreign.files.certificate, &server.files.certificate).unwrap();
         fs::remove_file(other.path().join(CA_KEY_FILE)).unwrap();
-        for certificate in [own, foreign] {
+        for certificate in [server, foreign] {
             assert_eq!(certificate.renew_if_due(&on_day(89)).unwrap(), None);
         }
     }
@@ -246,17 +271,17 @@ mod tests {
         let names = [CA_KEY_FILE, CA_FILE, "server.key", "server.pem"];
         for moved in 0..=names.len() {
             let dir = tempfile::tempdir().unwrap();
-            let (own, at) = (issued(dir.path(), 90), |name: &str| dir.path().join(name));
-            let old_key = fs::read(&own.0.key).unwrap();
-            let new = own.prepare_new_ca(&hosts(), authority::now(&on_day(0)).unwrap()).unwrap();
-            own.renew_if_due(&on_day(1)).unwrap();
-            assert_ne!(issuer_of(&own.0.certificate).unwrap(), new, "not committed");
+            let (server, at) = (issued(dir.path(), 90), |name: &str| dir.path().join(name));
+            let old_key = fs::read(&server.files.key).unwrap();
+            let new = server.prepare_new_ca(&hosts(), authority::now(&on_day(0)).unwrap()).unwrap();
+            server.renew_if_due(&on_day(1)).unwrap();
+            assert_ne!(issuer_of(&server.files.certificate).unwrap(), new, "not committed");
             fs::rename(at(PREPARED_DIR), at(COMMITTED_DIR)).unwrap();
             names[..moved].iter().for_each(|name| fs::rename(at(COMMITTED_DIR).join(name), at(name)).unwrap());
-            own.renew_if_due(&on_day(1)).unwrap();
-            assert_eq!(issuer_of(&own.0.certificate), Some(new));
-            assert_ne!(fs::read(&own.0.key).unwrap(), old_key);
-            assert!(own.renew_if_due(&on_day(800)).unwrap().is_some(), "all four files match");
+            server.renew_if_due(&on_day(1)).unwrap();
+            assert_eq!(issuer_of(&server.files.certificate), Some(new));
+            assert_ne!(fs::read(&server.files.key).unwrap(), old_key);
+            assert!(server.renew_if_due(&on_day(800)).unwrap().is_some(), "all four files match");
         }
     }
 }

@@ -29,7 +29,7 @@ pub fn path(data_dir: &Path, mode: Mode) -> PathBuf {
 /// Returns the standalone's file for `mode`. Another user's file is ignored, because it decides where tokens are sent.
 pub fn find(mode: Mode) -> Option<PathBuf> {
     let file = path(&default_data_dir(), mode);
-    (owner(&file)? == rustix::process::geteuid().as_raw()).then_some(file)
+    if owner(&file)? == rustix::process::geteuid().as_raw() { Some(file) } else { None }
 }
 
 fn owner(file: &Path) -> Option<u32> {
@@ -39,16 +39,29 @@ fn owner(file: &Path) -> Option<u32> {
 /// If `file` is one of a standalone's two files, returns the one for `mode`. Both must have the same owner.
 pub fn sibling(file: &Path, mode: Mode) -> Option<PathBuf> {
     let dir = file.parent()?;
-    let is_found = |own: PathBuf| own.canonicalize().is_ok_and(|own| file.canonicalize().is_ok_and(|file| file == own));
-    let is_own = |of| file == path(dir, of) && (find(of).is_some_and(is_found) || is_data_dir(dir));
+    let given_mode = [Mode::Edge, Mode::Cloud].into_iter().find(|mode| file == path(dir, *mode))?;
+    let is_found_here = find(given_mode).is_some_and(|found| is_same_file(&found, file));
+    if !is_found_here && !is_data_dir(dir) {
+        return None;
+    }
     let wanted = path(dir, mode);
-    ((is_own(Mode::Edge) || is_own(Mode::Cloud)) && owner(&wanted)? == owner(file)?).then_some(wanted)
+    if owner(&wanted)? == owner(file)? { Some(wanted) } else { None }
+}
+
+fn is_same_file(first: &Path, second: &Path) -> bool {
+    match (first.canonicalize(), second.canonicalize()) {
+        (Ok(first), Ok(second)) => first == second,
+        _ => false,
+    }
 }
 
 /// Returns whether the `edge.toml` in `dir` names that directory as its data directory, as a generated one does.
 fn is_data_dir(dir: &Path) -> bool {
     let file = path(dir, Mode::Edge);
-    let bytes = file.is_file().then(|| files::read_prefix(&file, FILE_BYTES_MAX).ok()).flatten().unwrap_or_default();
+    if !file.is_file() {
+        return false;
+    }
+    let bytes = files::read_prefix(&file, FILE_BYTES_MAX).unwrap_or_default();
     let keys = String::from_utf8_lossy(&bytes).parse::<toml::Table>().unwrap_or_default();
     keys.get("gateway").and_then(|gateway| gateway.get("data_dir")?.as_str()) == Some(CONFIG_DIR)
 }
@@ -60,7 +73,9 @@ pub fn given_or_found(given: Option<&Path>, mode: Mode) -> Option<PathBuf> {
 
 /// Loads the cloud configuration of the standalone that `file` belongs to.
 pub fn cloud_of(file: &Path, env: &Env) -> Option<CloudConfig> {
-    Some(CloudConfig::load(Some(&sibling(file, Mode::Cloud)?), &env.clone().for_standalone_cloud()).ok()?.0)
+    let cloud_file = sibling(file, Mode::Cloud)?;
+    let (config, _warnings) = CloudConfig::load(Some(&cloud_file), &env.clone().for_standalone_cloud()).ok()?;
+    Some(config)
 }
 
 /// Returns the environment with which `tidegate standalone` reads `file`, or `env` itself if the file is not its own.
@@ -100,7 +115,8 @@ fn is_set(local: &LocalConfig, key: &str) -> bool {
 /// Adds the variables that make the gateway deliver to the broker of `cloud`, unless `file` or `env` names an uplink.
 pub fn gateway_env(file: &Path, mut env: Env, cloud: &CloudConfig) -> Result<Env, ConfigErrors> {
     let local = LocalConfig::load(Some(file), env.clone())?;
-    let (uplink, pulsar) = (&local.config().uplink, &cloud.pulsar);
+    let uplink = &local.config().uplink;
+    let pulsar = &cloud.pulsar;
     if !delivers_to(&local, cloud) {
         return Ok(env);
     }

@@ -69,7 +69,8 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
     let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
     let mut gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
     Ok(run::run(async {
-        let (stop, stop_during_restart) = (StopSignals::listen()?, StopSignals::listen()?);
+        let stop = StopSignals::listen()?;
+        let stop_during_restart = StopSignals::listen()?;
         let server = Server::start(&cloud, listener).await.map_err(in_file(&cloud_file))?;
         if joins {
             gateway.set_own_cloud(Arc::new(joining::OwnCloud(server.cloud.control.clone())));
@@ -84,7 +85,8 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
             token_line(&cloud, &cloud_file).unwrap_or_default()
         ));
         let tasks = [gateway.tasks().to_vec(), server.tasks()].concat();
-        let (of_gateway, of_cloud) = (gateway.status_line(), server.cloud.status_line());
+        let of_gateway = gateway.status_line();
+        let of_cloud = server.cloud.status_line();
         let status = move || format!("{}; {}", of_gateway(), of_cloud());
         let is_restart = tokio::select! {
             () = stop.requested(&tasks, Service::ready(&server.cloud.tasks, status)) => false,
@@ -136,7 +138,8 @@ impl Setup {
         create_missing_secret(&cloud, &cloud_file)?;
         embedded::authorize(&mut cloud)?;
         if let Some(lane) = edge.lanes.iter().find(|lane| cloud.lanes.iter().all(|known| known.name != lane.name)) {
-            let (lane, file) = (&lane.name, cloud_file.display());
+            let lane = &lane.name;
+            let file = cloud_file.display();
             return Err(CliError::usage(format!(
                 "the gateway has the lane {lane:?}, but {file} does not, so its events would never be stored; add a \
                  [[lane]] with name = {lane:?} to that file"
@@ -144,7 +147,8 @@ impl Setup {
         }
         // A process has only one span exporter. Prefer the gateway's, which also starts new traces.
         cloud.trace.otlp.take_if(|_| edge.trace.otlp.is_some());
-        let (file, broker) = (edge_file.clone(), cloud.clone());
+        let file = edge_file.clone();
+        let broker = cloud.clone();
         let reload =
             move || LocalConfig::load(Some(&file), standalone_files::gateway_env(&file, Env::of_process(), &broker)?);
         let local = reload().map_err(config_error)?;
@@ -229,7 +233,8 @@ fn create_missing_secret(cloud: &CloudConfig, cloud_file: &Path) -> Result<(), C
 /// Returns the line that says how to get a token, if the embedded broker requires one.
 fn token_line(cloud: &CloudConfig, cloud_file: &Path) -> Option<String> {
     let role = cloud.broker.superusers.first().filter(|_| cloud.is_embedded && cloud.broker.secret_file.is_some())?;
-    let (file, broker) = (cloud_file.display(), &cloud.pulsar.service);
+    let file = cloud_file.display();
+    let broker = &cloud.pulsar.service;
     Some(format!("Token: tidegate broker access token {role} --config {file}  # for your own clients of {broker}\n"))
 }
 

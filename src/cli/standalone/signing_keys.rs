@@ -24,7 +24,8 @@ pub fn add_if_missing(
     (edge, edge_file): (&EdgeConfig, &Path),
     (cloud, cloud_file): (&CloudConfig, &Path),
 ) -> Result<bool, CliError> {
-    let (controller, offline) = (cloud_file.with_file_name(CONTROLLER_KEY), cloud_file.with_file_name(OFFLINE_DIR));
+    let controller = cloud_file.with_file_name(CONTROLLER_KEY);
+    let offline = cloud_file.with_file_name(OFFLINE_DIR);
     let is_own = standalone_files::sibling(edge_file, Mode::Cloud).as_deref() == Some(cloud_file);
     let is_alone = cloud.is_embedded && edge.uplink.pulsar.is_empty();
     if !is_own || !is_alone || cloud.control.controller_key.is_some() || cloud.join.bundle_file.is_some() {
@@ -33,7 +34,9 @@ pub fn add_if_missing(
     files::create_data_dir(&offline).map_err(|e| CliError::cannot_write(&offline, &e))?;
     let key = |file: &Path| if file.exists() { secret_key(file) } else { create_secret_key(file) };
     let [root, spare, artifact] = [ROOT_KEYS[0], ROOT_KEYS[1], ARTIFACT_KEY].map(|name| key(&offline.join(name)));
-    let (root, spare, artifact) = (root?, spare?.public().clone(), artifact?.public().clone());
+    let root = root?;
+    let spare = spare?.public().clone();
+    let artifact = artifact?.public().clone();
     key(&controller)?;
     replace(&cloud_file.with_file_name(JOIN_SECRET), &random::bytes::<32>(), 0o600)?;
 

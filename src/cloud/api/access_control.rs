@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use warp::http::{StatusCode, header};
 
 use super::Request;
-use super::operators::{self, AuthError, Operator, Operators, PresentedCredentials, Role};
+use super::operators::{self, AuthError, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role};
 use super::response::Problem;
 use super::routes::{METRICS, Route, STREAM};
 use tidegate_common::observe::limit::Limit;
@@ -34,8 +34,8 @@ const BUCKETS: u64 = 4096;
 /// HTTP header in which a client gives its user's name for the operator log. The name is recorded as unverified.
 const AUTHOR: &str = "x-tidegate-author";
 
-const NO_OPERATORS: &str = "this request needs a token; send the cloud's local token, or ask its administrator to list \
-     you in control.operators_file or, for reading on a closed network, to set http.anonymous_view = true";
+const NO_OPERATORS: &str = "this request needs a token; send the cloud's local token, or ask its administrator to \
+     list you in control.operators_file or, for reading on a closed network, to set http.anonymous_view = true";
 
 /// Authenticates, authorizes and rate-limits API requests. Cheap to clone.
 #[derive(Clone)]
@@ -92,20 +92,12 @@ impl AccessControl {
         let admitted = match as_anonymous {
             Ok(()) if allows_anonymous => return Ok(String::new()),
             Err(error) if (allows_anonymous || is_public) && !has_token => Err(cross_site(&error)),
-            _ => self.operator(request).and_then(|Operator { name, role }| {
-                if role >= route.role {
-                    return Ok(name);
-                }
-                let (is, takes) = (role.text(), route.role.text());
-                let text = format!(
-                    "operator {name} has the role {is:?} in control.operators_file, but this request requires \
-                     {takes:?}"
-                );
-                Err(Problem::new(StatusCode::FORBIDDEN, text))
-            }),
+            _ => self.operator(request).and_then(|operator| require_role(operator, route.role)),
         };
         admitted.inspect_err(|problem| {
-            let (from, path, reason) = (request.peer.from, request.path.as_str(), problem.parts().1);
+            let from = request.peer.from;
+            let path = request.path.as_str();
+            let reason = problem.detail();
             tracing::warn!(%from, path, reason, "denied an API request");
         })
     }
@@ -134,7 +126,8 @@ impl AccessControl {
     /// Authenticates the request. Only invalid credentials are throttled, so that one stale token cannot lock out
     /// others at the same address.
     pub(super) fn operator(&self, request: &Request) -> Result<Operator, Problem> {
-        let (from, now) = (request.peer.from, self.0.started.elapsed());
+        let from = request.peer.from;
+        let now = self.0.started.elapsed();
         let guesses = || self.0.guesses.lock().unwrap_or_else(PoisonError::into_inner);
         let wait = guesses().wait(from, 0, now);
         if wait.is_some() && self.was_valid(request) != Some(true) {
@@ -153,8 +146,8 @@ impl AccessControl {
                 AuthError::NoToken
                 | AuthError::UnknownToken
                 | AuthError::UnknownCertificate
-                | AuthError::NotLocal(_) => StatusCode::UNAUTHORIZED,
-                AuthError::File(_) => StatusCode::SERVICE_UNAVAILABLE,
+                | AuthError::NotLocal { .. } => StatusCode::UNAUTHORIZED,
+                AuthError::File { .. } => StatusCode::SERVICE_UNAVAILABLE,
             };
             Problem::new(status, self.denial_text(&denied, request))
         })?;
@@ -165,16 +158,17 @@ impl AccessControl {
 
     /// Returns what the client is told about `denied`. Only a client on this machine learns of paths and file contents.
     fn denial_text(&self, denied: &AuthError, request: &Request) -> String {
-        if let AuthError::File(reason) = denied
-            && self.0.file_log.should_log(reason)
-        {
-            tracing::error!(reason, "cannot use control.operators_file, so no operator can log in");
+        if let AuthError::File { path, error } = denied {
+            let reason = format!("{}: {error}", path.display());
+            if self.0.file_log.should_log(&reason) {
+                tracing::error!(reason, "cannot use control.operators_file, so no operator can log in");
+            }
         }
         let is_stranger = !self.source(request).is_local() || self.is_foreign_page(request);
         match denied {
-            AuthError::NotLocal(_) if is_stranger => NO_OPERATORS.to_owned(),
-            AuthError::File(_) if is_stranger => {
-                AuthError::File("the cloud's log has the reason".to_owned()).to_string()
+            AuthError::NotLocal { .. } if is_stranger => NO_OPERATORS.to_owned(),
+            AuthError::File { .. } if is_stranger => {
+                format!("cannot use control.operators_file: the cloud's log has the reason; {FILE_CONSEQUENCE}")
             }
             _ => denied.to_string(),
         }
@@ -183,11 +177,13 @@ impl AccessControl {
     /// Returns a closure that checks whether the credentials of `request` are still valid. Used for streaming
     /// responses.
     pub(super) fn credential_check(&self, request: &Request) -> impl FnMut() -> bool + Send + Sync + use<> {
-        let (access, certificate) = (self.0.clone(), request.peer.certificate);
+        let access = self.0.clone();
+        let certificate = request.peer.certificate;
         let authorization = request.headers.get(header::AUTHORIZATION).and_then(|text| text.to_str().ok());
         let authorization = authorization.map(str::to_owned);
         // Always read the file on the first call, because it may have changed since the request was authorized.
-        let (mut watched, mut is_first) = (FileWatcher::new(access.operators.file().map(Path::to_owned)), true);
+        let mut watched = FileWatcher::new(access.operators.file().map(Path::to_owned));
+        let mut is_first = true;
         move || {
             if !watched.changed() && !std::mem::take(&mut is_first) {
                 return true;
@@ -218,7 +214,7 @@ impl AccessControl {
     fn was_valid(&self, request: &Request) -> Option<bool> {
         let (slot, hash) = self.verdict_slot(request);
         let verdict = slot.load(Ordering::Relaxed);
-        (verdict & !1 == hash).then_some(verdict & 1 == 1)
+        if verdict & !1 == hash { Some(verdict & 1 == 1) } else { None }
     }
 
     /// Charges the request to its address. Valid, invalid and other credentials have separate allowances, so that a
@@ -227,7 +223,12 @@ impl AccessControl {
         let now = self.0.started.elapsed();
         // The three buckets of an address are neighbors. Hashed separately, two of them could be the same.
         let first = self.0.hashes.hash_one(login_throttle::source(request.peer.from)) % BUCKETS;
-        let at = (first + self.was_valid(request).map_or(2, u64::from)) % BUCKETS;
+        let neighbor = match self.was_valid(request) {
+            Some(false) => 0,
+            Some(true) => 1,
+            None => 2,
+        };
+        let at = (first + neighbor) % BUCKETS;
         let mut all = self.0.requests.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(bucket) = all.get_mut(at as usize) else { return Ok(()) };
         bucket.refill(now);
@@ -247,6 +248,19 @@ fn authenticate_request(operators: &Operators, request: &Request) -> Result<Oper
     let authorization = text(header::AUTHORIZATION.as_str());
     let shown = PresentedCredentials { authorization, certificate: request.peer.certificate, claimed: text(AUTHOR) };
     operators::authenticate(operators, shown)
+}
+
+/// Returns the operator's name if they have at least the role `required`.
+fn require_role(Operator { name, role }: Operator, required: Role) -> Result<String, Problem> {
+    if role >= required {
+        return Ok(name);
+    }
+    let text = format!(
+        "operator {name} has the role {:?} in control.operators_file, but this request requires {:?}",
+        role.text(),
+        required.text()
+    );
+    Err(Problem::new(StatusCode::FORBIDDEN, text))
 }
 
 fn cross_site(error: &CrossSiteError) -> Problem {

@@ -25,7 +25,9 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let gateways = query.get("gateway").map(|gateway| GatewayPattern(gateway.to_owned()));
     let limit = query.get("limit").map(|_| query.limit()).transpose()?;
     let (sink, monitors) = select(shared, query.get("sink"), query.get("lane"))?;
-    let (mut totals, mut all, mut forged) = (Totals::default(), Vec::new(), Vec::new());
+    let mut totals = Totals::default();
+    let mut all = Vec::new();
+    let mut forged = Vec::new();
     for monitor in monitors {
         for ((gateway, reason), events) in monitor.forged() {
             if gateways.as_ref().is_none_or(|gateways| gateways.matches(&gateway)) {
@@ -34,7 +36,7 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
             }
         }
         let (mut found, without_stream) =
-            monitor.audit(|name| gateways.as_ref().is_none_or(|n| n.matches(gateway_of(name))));
+            monitor.audit(|name| gateways.as_ref().is_none_or(|pattern| pattern.matches(gateway_of(name))));
         if gateways.is_none() {
             *totals.without_stream.get_or_insert(0) += without_stream;
         } else if found.is_empty() {
@@ -72,15 +74,17 @@ pub async fn handle_action(shared: &ApiContext, action: AuditAction, body: &[u8]
         let text = format!("another process stores lane {lane} in sink {sink}; send this request to that process");
         return Err(Problem::unavailable(text));
     }
-    let (mut streams, mut events) = (0, 0_u64);
+    let mut streams = 0;
+    let mut events = 0_u64;
     for monitor in monitors {
         let result =
             tokio::time::timeout(ACTION_TIMEOUT, monitor.request(action, GatewayPattern(gateway.clone()))).await;
-        let Ok(Ok(result)) = result else {
+        let Ok(Ok((changed_streams, changed_events))) = result else {
             let text = format!("sink {sink} has not stored the change for lane {}; try again", monitor.lane());
             return Err(Problem::unavailable(text));
         };
-        (streams, events) = (streams + result.0, events.saturating_add(result.1));
+        streams += changed_streams;
+        events = events.saturating_add(changed_events);
     }
     if streams == 0 {
         return Err(Problem::not_found(format!("no open stream of {gateway:?}; `tidegate audit` lists the streams")));
@@ -98,7 +102,8 @@ fn select<'a>(
 ) -> Result<(&'a str, Vec<&'a LaneMonitor>), Problem> {
     lane_exists(shared, lane)?;
     let sink = select_sink(shared, sink)?;
-    let is_selected = |monitor: &&LaneMonitor| monitor.sink() == sink && lane.is_none_or(|l| l == &**monitor.lane());
+    let is_selected =
+        |monitor: &&LaneMonitor| monitor.sink() == sink && lane.is_none_or(|lane| lane == &**monitor.lane());
     let monitors: Vec<_> = shared.monitors.iter().filter(is_selected).collect();
     match monitors.iter().find_map(|monitor| Some((monitor.lane(), monitor.unavailable_reason()?))) {
         Some((lane, reason)) => {

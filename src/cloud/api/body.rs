@@ -85,7 +85,8 @@ impl BodyBudget {
         body: impl Stream<Item = Result<B, warp::Error>>,
         bytes_max: usize,
     ) -> Result<Body, Problem> {
-        let (mut body, mut whole) = (std::pin::pin!(body), Body::default());
+        let mut body = std::pin::pin!(body);
+        let mut whole = Body::default();
         while let Some(chunk) = body.next().await {
             let mut chunk =
                 chunk.map_err(|e| Problem::bad_request(format!("the request body was interrupted: {e}")))?;

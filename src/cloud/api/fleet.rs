@@ -98,7 +98,8 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
 }
 
 async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-    let (by, status) = (request.by, |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK });
+    let by = request.by;
+    let status = |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK };
     match (request.method, request.path) {
         ("POST", ["documents"]) => {
             let stored = control.upload(body, by).await?;

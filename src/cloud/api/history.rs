@@ -20,15 +20,19 @@ use tidegate_config::units::parse_duration;
 
 const SILENCE_MS_MAX: u128 = 365 * 86_400_000;
 const SILENCE_TEXT_BYTES_MAX: usize = 256;
-/// The range of all times that an event can have: 1900 to 2262.
-const ALL_TIME_MS: (i64, i64) = (-2_208_988_800_000, 9_223_372_036_000);
+/// The earliest time that an event can have, in Unix milliseconds: the year 1900.
+const EARLIEST_MS: i64 = -2_208_988_800_000;
+/// The latest time that an event can have, in Unix milliseconds: the year 2262.
+const LATEST_MS: i64 = 9_223_372_036_000;
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-    let (keeper, query, mut about) = (&shared.keeper, request.query, String::new());
+    let keeper = &shared.keeper;
+    let query = request.query;
+    let mut about = String::new();
     let question = match (request.method, request.path) {
-        ("GET", ["devices"]) => Question::Devices(selection(query, false)?),
-        ("GET", ["series"]) => Question::Series(selection(query, true)?),
-        ("GET", ["events"]) => Question::Events(selection(query, true)?),
+        ("GET", ["devices"]) => Question::Devices(selection(query)?),
+        ("GET", ["series"]) => Question::Series(device_selection(query)?),
+        ("GET", ["events"]) => Question::Events(device_selection(query)?),
         ("GET", ["export"]) => return export(&shared.exports, query),
         ("GET", ["exports", id]) => {
             let progress =
@@ -69,7 +73,9 @@ fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silenc
     {
         return Err(invalid("a pattern or the reason has more than 256 bytes; shorten it"));
     }
-    let (id, rule, reason) = (random::hex16(), request.rule.clone(), request.reason.clone());
+    let id = random::hex16();
+    let rule = request.rule.clone();
+    let reason = request.reason.clone();
     Ok(Silence { id, rule, gateway, device, until_ms: now_ms + time_ms as i64, by: by.to_owned(), reason })
 }
 
@@ -85,13 +91,17 @@ fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {
     }
 }
 
-fn selection(query: &Query, needs_device: bool) -> Result<Selection, Problem> {
+fn device_selection(query: &Query) -> Result<Selection, Problem> {
+    if query.get("device").is_none() {
+        return Err(Problem::bad_request("the parameter device is missing; /v1/devices lists the devices"));
+    }
+    selection(query)
+}
+
+fn selection(query: &Query) -> Result<Selection, Problem> {
     let offset = query.get("offset").unwrap_or("0");
     let offset =
         offset.parse().map_err(|_| Problem::bad_request(format!("invalid offset {offset:?}; use a number from 0")))?;
-    if needs_device && query.get("device").is_none() {
-        return Err(Problem::bad_request("the parameter device is missing; /v1/devices lists the devices"));
-    }
     let [from_ms, to_ms] = time_range(query)?.map(|time| time.map(Timestamp::unix_ms));
     let [gateway, device, name] = ["gateway", "device", "name"].map(|name| query.get(name).map(str::to_owned));
     Ok(Selection {
@@ -116,8 +126,8 @@ fn export(exports: &Exports, query: &Query) -> Result<Response, Problem> {
         return Err(Problem::bad_request("ndjson has whole events, so it cannot select series; use csv or parquet"));
     }
     let [from, to] = time_range(query)?;
-    let (from, to) =
-        (from.unwrap_or(Timestamp::from_unix_ms(ALL_TIME_MS.0)), to.unwrap_or(Timestamp::from_unix_ms(ALL_TIME_MS.1)));
+    let from = from.unwrap_or(Timestamp::from_unix_ms(EARLIEST_MS));
+    let to = to.unwrap_or(Timestamp::from_unix_ms(LATEST_MS));
     let Export { id, body } = exports
         .start(Plan { filter: stream::filter(query)?, series, from, to, format })
         .map_err(|error| Problem::unavailable(error.to_string()))?;

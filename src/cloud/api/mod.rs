@@ -110,13 +110,13 @@ pub(super) struct ApiContext {
 /// The sources of the API's connections.
 #[derive(Debug)]
 pub struct Listener {
-    own: BoundListener,
+    bound: BoundListener,
     broker_port: Option<mpsc::UnboundedReceiver<SharedConnection>>,
 }
 
 impl Listener {
     pub fn local_addr(&self) -> SocketAddr {
-        self.own.local_addr()
+        self.bound.local_addr()
     }
 
     /// Returns a queue for connections from the embedded broker's TLS port. They may only join and renew credentials.
@@ -129,11 +129,11 @@ impl Listener {
 
 /// Binds the API's address early, so that a port in use is reported before any slow startup work.
 pub fn bind(config: &Http) -> Result<Listener, BindError> {
-    Ok(Listener { own: BoundListener::bind("HTTP", "http.listen", config.listen)?, broker_port: None })
+    Ok(Listener { bound: BoundListener::bind("HTTP", "http.listen", config.listen)?, broker_port: None })
 }
 
 /// Serves requests on `listener` until the task group stops.
-pub(super) fn serve(Listener { own: listener, broker_port }: Listener, shared: ApiContext) {
+pub(super) fn serve(Listener { bound: listener, broker_port }: Listener, shared: ApiContext) {
     let group = shared.tasks.clone();
     if let Some(connections) = broker_port {
         group.spawn("cloud api on the broker's port", serve_broker_port(connections, shared.clone()));
@@ -246,7 +246,8 @@ fn routes(
     let upgrade = warp::ext::optional::<OnUpgrade>();
     let answered = head.and(upgrade).and(warp::body::stream()).then(
         move |method: Method, path: warp::path::FullPath, query: String, headers: HeaderMap, upgrade, body| {
-            let (shared, held) = (shared.clone(), slot.clone());
+            let shared = shared.clone();
+            let held = slot.clone();
             async move {
                 let request = Request { method, path, query, headers, peer, upgrade, slot: held };
                 let answer = respond(shared, request, body).await;
@@ -442,7 +443,8 @@ fn ready(shared: &ApiContext, request: &Request) -> Result<warp::reply::Response
         return Err(Problem::unavailable("not every lane is being stored; send a viewer's token to see the reason"));
     }
     let reasons = status.lanes.iter().filter(|lane| !lane.ready).map(|lane| {
-        let problems: Vec<_> = lane.problems.iter().map(|(part, p)| format!("{part}: {}", p.text)).collect();
+        let problems: Vec<_> =
+            lane.problems.iter().map(|(part, problem)| format!("{part}: {}", problem.text)).collect();
         let reason = if problems.is_empty() { "connecting".to_owned() } else { problems.join("; ") };
         format!("lane {} in sink {}: {reason}", lane.lane, lane.sink)
     });
@@ -456,10 +458,10 @@ fn metrics_text(shared: &ApiContext) -> Result<warp::reply::Response, Problem> {
 }
 
 fn lane_exists(shared: &ApiContext, lane: Option<&str>) -> Result<(), Problem> {
-    let known = |name: &str| shared.monitors.iter().any(|board| &**board.lane() == name);
+    let known = |name: &str| shared.monitors.iter().any(|monitor| &**monitor.lane() == name);
     match lane {
         Some(name) if !known(name) => {
-            let mut lanes: Vec<_> = shared.monitors.iter().map(|board| board.lane().to_string()).collect();
+            let mut lanes: Vec<_> = shared.monitors.iter().map(|monitor| monitor.lane().to_string()).collect();
             lanes.sort();
             lanes.dedup();
             Err(Problem::not_found(format!("unknown lane {name:?}; the lanes are {}", lanes.join(", "))))

@@ -40,7 +40,8 @@ pub async fn handle(models: &Models, request: &AuthorizedRequest<'_>, body: &[u8
 
 async fn assign(models: &Models, name: &str, request: &AssignRequest, by: &str) -> Result<Response, Problem> {
     let model = models.resolve_version(name, request.version, request.mode)?;
-    let (version, mode) = (model.version, model.mode);
+    let version = model.version;
+    let mode = model.mode;
     let given = models.control().assign_model(model, request, by).await?;
     let answer = AssignResult {
         name: name.to_owned(),
@@ -55,7 +56,9 @@ async fn assign(models: &Models, name: &str, request: &AssignRequest, by: &str) 
 
 async fn roll_out(models: &Models, name: &str, request: ModelRolloutRequest, by: &str) -> Result<Response, Problem> {
     let model = models.resolve_version(name, request.version, request.mode)?;
-    let (version, mode, control) = (model.version, model.mode.text(), models.control());
+    let version = model.version;
+    let mode = model.mode.text();
+    let control = models.control();
     let request = request.into_request(model);
     let (is_new, warnings) = control.create(&request, by).await?;
     let answer = CreatedRollout { rollout: control.rollout(&request.id, usize::MAX), warnings };

@@ -51,15 +51,16 @@ impl OperatorLog {
     /// Starts the background tasks that write the operator log to its Pulsar topic and read it back. They run until
     /// `tasks` stops.
     pub fn start(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
-        let (cluster, topic) = (Cluster::of(&config.pulsar)?, names::operator_log_topic(&config.pulsar.tenant));
+        let cluster = Cluster::of(&config.pulsar)?;
+        let topic = names::operator_log_topic(&config.pulsar.tenant);
         let stop = tasks.stopping();
         let (writer, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), stop.clone());
-        let this = Self(Arc::new(Inner { writer, clock: clock.clone(), cache: Mutex::default() }));
-        let reader = this.clone();
+        let log = Self(Arc::new(Inner { writer, clock: clock.clone(), cache: Mutex::default() }));
+        let reader = log.clone();
         tasks.spawn_contained("operator log writer", work);
         let reads = tail(cluster, topic, stop.clone(), move |event| reader.handle(event));
         tasks.spawn_contained("operator log reader", reads);
-        Ok(this)
+        Ok(log)
     }
 
     fn cache(&self) -> MutexGuard<'_, EntryCache> {
@@ -77,19 +78,22 @@ impl OperatorLog {
                     cache.lines.pop_front();
                 }
             }
-            TopicEvent::CaughtUp => (cache.is_read, cache.problem) = (true, None),
+            TopicEvent::CaughtUp => {
+                cache.is_read = true;
+                cache.problem = None;
+            }
             TopicEvent::Rewound => *cache = EntryCache::default(),
-            TopicEvent::Problem(why) => cache.problem = Some(why),
+            TopicEvent::Problem(reason) => cache.problem = Some(reason),
         }
     }
 
     /// Appends `request` and its result to the operator log.
     pub(super) async fn write(&self, request: &Request, by: &str, answer: &Result<Response, Problem>) {
-        let (status, what) = match answer {
+        let (status, details) = match answer {
             Ok(response) => {
                 (response.status(), response.extensions().get::<RequestSummary>().map_or("", |about| &about.0))
             }
-            Err(problem) => problem.parts(),
+            Err(problem) => (problem.status(), problem.detail()),
         };
         let cut = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
         let line = OperatorLogEntry {
@@ -98,17 +102,27 @@ impl OperatorLog {
             from: request.peer.from,
             request: cut(&format!("{} {}", request.method, request.path.as_str())),
             status: status.as_u16(),
-            what: cut(what),
+            what: cut(details),
         };
-        tracing::info!(by, from = %line.from, request = line.request, status = line.status, what = line.what, "an operator requested a change");
+        tracing::info!(
+            by,
+            from = %line.from,
+            request = line.request,
+            status = line.status,
+            what = line.what,
+            "an operator requested a change"
+        );
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(&line).unwrap_or_default().into();
         let message = OutgoingMessage { key: "request".to_owned(), properties: Vec::new(), payload };
         match tokio::time::timeout(WRITE_MAX, self.0.writer.write(message)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::error!(%error, "cannot record an operator's request in the operator log in Pulsar; it is recorded only in this \
-                     process's log")
+                tracing::error!(
+                    %error,
+                    "cannot record an operator's request in the operator log in Pulsar; it is recorded only in this \
+                     process's log"
+                );
             }
             Err(_) => tracing::error!(
                 "timed out recording an operator's request in the operator log in Pulsar; it might be recorded only \
@@ -121,8 +135,8 @@ impl OperatorLog {
     pub(super) fn newest(&self, limit: usize) -> Result<OperatorLogView, Problem> {
         let cache = self.cache();
         if !cache.is_read {
-            let why = cache.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
-            return Err(Problem::unavailable(format!("the operator log is not available: {why}")));
+            let reason = cache.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
+            return Err(Problem::unavailable(format!("the operator log is not available: {reason}")));
         }
         let items = cache.lines.iter().rev().take(limit).cloned().collect();
         let truncated = cache.lines.len() >= LINES_MAX;

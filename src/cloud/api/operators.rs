@@ -2,6 +2,7 @@
 //! such file.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -55,7 +56,7 @@ pub struct PresentedCredentials<'r> {
     pub claimed: Option<&'r str>,
 }
 
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum AuthError {
     #[error(
         "this request needs a token; send the header \"authorization: Bearer …\" with a token from \
@@ -66,10 +67,36 @@ pub enum AuthError {
     UnknownToken,
     #[error("the client certificate matches no operator in control.operators_file; ask your administrator for access")]
     UnknownCertificate,
-    #[error("control.operators_file is not set, so this request requires the local token: {0}")]
-    NotLocal(String),
-    #[error("cannot use control.operators_file: {0}; no operator can log in until the file is fixed")]
-    File(String),
+    #[error("control.operators_file is not set, so this request requires the local token: {hint}")]
+    NotLocal { hint: String },
+    #[error("cannot use control.operators_file: {}: {error}; {FILE_CONSEQUENCE}", path.display())]
+    File { path: PathBuf, error: FileError },
+}
+
+pub const FILE_CONSEQUENCE: &str = "no operator can log in until the file is fixed";
+
+/// What is wrong with the operators file. Each text continues a sentence about the file.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    #[error("cannot be read: {0}")]
+    Io(#[from] io::Error),
+    #[error("exceeds the size limit of {FILE_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error(
+        "cannot be read: {}; write lines such as anna = \"<SHA-256 of the token>\", or ben = {{ role = \"viewer\", \
+         token = \"…\" }}",
+        .0.message()
+    )]
+    Syntax(Box<toml::de::Error>),
+    #[error("contains the invalid operator name {name:?}; use only letters, digits and -_.@+")]
+    Name { name: String },
+    #[error(
+        "has an invalid hash for operator {name}: write the 64 hexadecimal digits from printf %s TOKEN | sha256sum, or \
+         from openssl x509 -in FILE -noout -fingerprint -sha256"
+    )]
+    Hash { name: String },
+    #[error("has neither a token nor a certificate for operator {name}, so {name} cannot log in")]
+    NoCredential { name: String },
 }
 
 /// Returns the operator who owns the presented token or certificate.
@@ -87,7 +114,7 @@ pub fn authenticate(operators: &Operators, credentials: PresentedCredentials<'_>
             let name = credentials.claimed.filter(|name| is_name(name)).unwrap_or("somebody");
             return Ok(Operator { name: format!("{name} (unverified)"), role: Role::Admin });
         }
-        Operators::Local(local) => return Err(AuthError::NotLocal(local.hint())),
+        Operators::Local(local) => return Err(AuthError::NotLocal { hint: local.hint() }),
     };
     // A token takes precedence over the connection's certificate.
     let (hash, unknown) = match (token, credentials.certificate) {
@@ -95,13 +122,13 @@ pub fn authenticate(operators: &Operators, credentials: PresentedCredentials<'_>
         (None, Some(certificate)) => (certificate, AuthError::UnknownCertificate),
         (None, None) => return Err(AuthError::NoToken),
     };
-    let known = read(path).map_err(|why| AuthError::File(format!("{}: {why}", path.display())))?;
+    let known = read(path).map_err(|error| AuthError::File { path: path.clone(), error })?;
     // Compare all entries, so that timing does not reveal the position of the match.
     let mut found = None;
-    for KnownOperator { operator, token: of_token, certificate } in known {
-        let of = if token.is_some() { of_token } else { certificate };
-        if of.is_some_and(|of| of.ct_eq(&hash).into()) {
-            found = Some(operator);
+    for entry in known {
+        let expected = if token.is_some() { entry.token } else { entry.certificate };
+        if expected.is_some_and(|expected| expected.ct_eq(&hash).into()) {
+            found = Some(entry.operator);
         }
     }
     found.ok_or(unknown)
@@ -135,42 +162,33 @@ struct KnownOperator {
     certificate: Option<[u8; 32]>,
 }
 
-fn read(path: &Path) -> Result<Vec<KnownOperator>, String> {
-    let text = files::read_text_prefix(path, FILE_BYTES_MAX + 1).map_err(|e| format!("cannot be read: {e}"))?;
+fn read(path: &Path) -> Result<Vec<KnownOperator>, FileError> {
+    let text = files::read_text_prefix(path, FILE_BYTES_MAX + 1)?;
     if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("exceeds the size limit of {FILE_BYTES_MAX} bytes"));
+        return Err(FileError::TooLarge);
     }
-    let lines: BTreeMap<String, OperatorEntry> = toml::from_str(&text).map_err(|e| {
-        format!(
-            "cannot be read: {}; write lines such as anna = \"<SHA-256 of the token>\", or ben = {{ role = \"viewer\", token = \"…\" }}",
-            e.message()
-        )
-    })?;
-    lines.into_iter().map(parse_entry).collect()
+    let entries: BTreeMap<String, OperatorEntry> =
+        toml::from_str(&text).map_err(|error| FileError::Syntax(Box::new(error)))?;
+    entries.into_iter().map(|(name, entry)| parse_entry(name, entry)).collect()
 }
 
-fn parse_entry((name, line): (String, OperatorEntry)) -> Result<KnownOperator, String> {
+fn parse_entry(name: String, entry: OperatorEntry) -> Result<KnownOperator, FileError> {
     if !is_name(&name) {
-        return Err(format!("contains the invalid operator name {name:?}; use only letters, digits and -_.@+"));
+        return Err(FileError::Name { name });
     }
-    let OperatorTable { role, token, certificate } = match line {
+    let OperatorTable { role, token, certificate } = match entry {
         OperatorEntry::Token(token) => OperatorTable { role: Role::Admin, token: Some(token), certificate: None },
-        OperatorEntry::Whole(whole) => whole,
+        OperatorEntry::Whole(table) => table,
     };
-    let hash = |text: Option<String>| match text {
-        None => Ok(None),
+    let parse_hash = |text: String| {
         // Also accept the colon-separated format that openssl prints.
-        Some(text) => match parse_hex::<32>(&text.trim().replace(':', "").to_ascii_lowercase()) {
-            Some(hash) => Ok(Some(hash)),
-            None => Err(format!(
-                "has an invalid hash for operator {name}: write the 64 hexadecimal digits from printf %s TOKEN | \
-                 sha256sum, or from openssl x509 -in FILE -noout -fingerprint -sha256"
-            )),
-        },
+        let digits = text.trim().replace(':', "").to_ascii_lowercase();
+        parse_hex::<32>(&digits).ok_or_else(|| FileError::Hash { name: name.clone() })
     };
-    let (token, certificate) = (hash(token)?, hash(certificate)?);
+    let token = token.map(parse_hash).transpose()?;
+    let certificate = certificate.map(parse_hash).transpose()?;
     if token.is_none() && certificate.is_none() {
-        return Err(format!("has neither a token nor a certificate for operator {name}, so {name} cannot log in"));
+        return Err(FileError::NoCredential { name });
     }
     Ok(KnownOperator { operator: Operator { name, role }, token, certificate })
 }
@@ -188,12 +206,12 @@ mod tests {
         let ask = |authorization, claimed| {
             authenticate(&operators, PresentedCredentials { claimed, authorization, certificate: Some([1; 32]) })
         };
-        let named = |name: &str| Ok(Operator { name: format!("{name} (unverified)"), role: Role::Admin });
-        assert_eq!(ask(Some(&right), Some("anna")), named("anna"));
-        assert_eq!(ask(Some(&right), None), named("somebody"));
-        assert_eq!(ask(Some(&right), Some("a\nb")), named("somebody"));
+        let named = |name: &str| Operator { name: format!("{name} (unverified)"), role: Role::Admin };
+        assert_eq!(ask(Some(&right), Some("anna")).unwrap(), named("anna"));
+        assert_eq!(ask(Some(&right), None).unwrap(), named("somebody"));
+        assert_eq!(ask(Some(&right), Some("a\nb")).unwrap(), named("somebody"));
         for wrong in [None, Some("Bearer x"), Some("Bearer "), Some(&*token)] {
-            let Err(AuthError::NotLocal(hint)) = ask(wrong, Some("anna")) else { panic!("{wrong:?}") };
+            let Err(AuthError::NotLocal { hint }) = ask(wrong, Some("anna")) else { panic!("{wrong:?}") };
             assert!(hint.contains(dir.path().to_str().unwrap()), "{hint}");
         }
     }
@@ -210,7 +228,7 @@ mod tests {
         let operators = Operators::File(path.clone());
         let ask = |shown| authenticate(&operators, shown);
         let with = |token| ask(PresentedCredentials { authorization: token, claimed: Some("eve"), certificate: None });
-        let cannot_read = |asked, words: &str| matches!(asked, Err(AuthError::File(why)) if why.contains(words));
+        let cannot_read = |asked, words: &str| matches!(asked, Err(error @ AuthError::File { .. }) if error.to_string().contains(words));
         assert!(cannot_read(with(Some("Bearer t")), "cannot be read"));
         let (first, second, colons) = (hash_of("t1"), hash_of("t2").to_uppercase(), ["AB"; 32].join(":"));
         let file = format!(
@@ -218,20 +236,20 @@ mod tests {
              carl = {{ role = \"operator\", certificate = \"{colons}\" }}\n"
         );
         std::fs::write(&path, file).unwrap();
-        let known = |name: &str, role| Ok(Operator { name: name.to_owned(), role });
-        assert_eq!(with(Some("Bearer t1")), known("anna", Role::Admin));
-        assert_eq!(with(Some("Bearer t2")), known("ben", Role::Viewer));
-        assert_eq!(with(Some("bearer t2")), known("ben", Role::Viewer));
-        assert_eq!(with(Some("Bearer t3")), Err(AuthError::UnknownToken));
+        let known = |name: &str, role| Operator { name: name.to_owned(), role };
+        assert_eq!(with(Some("Bearer t1")).unwrap(), known("anna", Role::Admin));
+        assert_eq!(with(Some("Bearer t2")).unwrap(), known("ben", Role::Viewer));
+        assert_eq!(with(Some("bearer t2")).unwrap(), known("ben", Role::Viewer));
+        assert!(matches!(with(Some("Bearer t3")), Err(AuthError::UnknownToken)));
         for none in [None, Some(""), Some("Bearer "), Some("Basic t1")] {
-            assert_eq!(with(none), Err(AuthError::NoToken));
+            assert!(matches!(with(none), Err(AuthError::NoToken)));
         }
         let certificate = |byte, authorization| {
             ask(PresentedCredentials { certificate: Some([byte; 32]), authorization, claimed: None })
         };
-        assert_eq!(certificate(0xab, None), known("carl", Role::Operator));
-        assert_eq!(certificate(0xab, Some("Bearer t2")), known("ben", Role::Viewer), "what is sent wins");
-        assert_eq!(certificate(1, None), Err(AuthError::UnknownCertificate));
+        assert_eq!(certificate(0xab, None).unwrap(), known("carl", Role::Operator));
+        assert_eq!(certificate(0xab, Some("Bearer t2")).unwrap(), known("ben", Role::Viewer), "what is sent wins");
+        assert!(matches!(certificate(1, None), Err(AuthError::UnknownCertificate)));
         for (text, words) in [
             ("anna = \"x\"", "64 hexadecimal"),
             ("anna = 1", "cannot be read"),

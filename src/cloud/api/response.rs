@@ -86,8 +86,12 @@ impl Problem {
         Self { retry_after, limit: Some(limit), ..Self::new(StatusCode::TOO_MANY_REQUESTS, detail) }
     }
 
-    pub fn parts(&self) -> (StatusCode, &str) {
-        (self.status, &self.detail)
+    pub fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    pub fn detail(&self) -> &str {
+        &self.detail
     }
 
     pub fn response(self) -> Response {
@@ -152,7 +156,8 @@ impl Query {
                 let decoded = percent_decode_str(&spaced).decode_utf8().map(|text| text.into_owned());
                 decoded.map_err(|_| Problem::bad_request(format!("{part:?} in the query string is not valid UTF-8")))
             };
-            let (name, value) = (decode(name)?, decode(value)?);
+            let name = decode(name)?;
+            let value = decode(value)?;
             if query.get(&name).is_some() {
                 return Err(Problem::bad_request(format!("duplicate query parameter {name:?}")));
             }

@@ -144,13 +144,13 @@ pub static ROUTES: &[Route] = &[
 
 impl Route {
     fn matches(&self, path: &[String]) -> bool {
-        let own = self.path.split('/').skip(1);
-        let segment_matches = |(own, given): (&str, &String)| match own {
+        let template = self.path.split('/').skip(1);
+        let segment_matches = |(pattern, given): (&str, &String)| match pattern {
             "{action}" => self.actions.contains(&given.as_str()),
-            own if own.starts_with('{') => !given.is_empty(),
-            own => own == given,
+            placeholder if placeholder.starts_with('{') => !given.is_empty(),
+            literal => literal == given,
         };
-        own.clone().count() == path.len() && own.zip(path).all(segment_matches)
+        template.clone().count() == path.len() && template.zip(path).all(segment_matches)
     }
 }
 

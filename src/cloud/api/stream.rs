@@ -90,7 +90,8 @@ pub fn subscribe(
 ) -> Result<Response, Problem> {
     let query = authorized.query;
     lane_exists(shared, query.get("lane"))?;
-    let (filter, after) = (filter(query)?, resume_position(query, &request.headers)?);
+    let filter = filter(query)?;
+    let after = resume_position(query, &request.headers)?;
     let join = |wire| {
         let mut feed = shared.live.subscribe(wire, filter, after).map_err(full)?;
         feed.peer = Some(request.peer.from.to_canonical());

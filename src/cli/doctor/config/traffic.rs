@@ -52,9 +52,10 @@ fn month_bytes(config: &EdgeConfig, rate: f64) -> f64 {
     let batches = rate / (1.0 + (rate * linger).floor()).min(uplink.batch_events as f64);
     let (first, further) = batch_bytes(uplink.compression);
     let first = first + if config.joined.is_some() { TAG_BYTES } else { 0.0 };
-    let (interval, heartbeat) = match rate > 0.0 {
-        true => (uplink.heartbeat_interval.min(uplink.progress_interval), HEARTBEAT_BYTES + PROGRESS_BYTES),
-        false => (uplink.heartbeat_interval, HEARTBEAT_BYTES),
+    let (interval, heartbeat) = if rate > 0.0 {
+        (uplink.heartbeat_interval.min(uplink.progress_interval), HEARTBEAT_BYTES + PROGRESS_BYTES)
+    } else {
+        (uplink.heartbeat_interval, HEARTBEAT_BYTES)
     };
     let heartbeats = 1.0 / (interval.as_secs_f64() * HEARTBEAT_SHARE);
     // All lanes share one connection, which is pinged only in the gaps between other messages.

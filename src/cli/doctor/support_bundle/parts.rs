@@ -149,8 +149,8 @@ pub fn edge_secrets(config: &EdgeConfig) -> Vec<String> {
 }
 
 fn cloud(config: &CloudConfig) -> ProcessInfo {
-    let (mut data, mut secrets) =
-        (Vec::new(), secret(config.pulsar.token.as_ref(), config.pulsar.token_file.as_deref()));
+    let mut data = Vec::new();
+    let mut secrets = secret(config.pulsar.token.as_ref(), config.pulsar.token_file.as_deref());
     secrets.extend(secret(None, config.trace.token_file.as_deref()));
     secrets.extend(read_secret(&config.models.dir.join(local_token::FILE)));
     for sink in &config.sinks {

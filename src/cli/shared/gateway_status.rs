@@ -1,0 +1,134 @@
+//! The parts of a gateway's `/v1/status` that commands read. [pure]
+//!
+//! These are not the gateway's own types. After an upgrade, the installed program asks a gateway of another version, so
+//! every field may be missing. A test compares their names with the gateway's OpenAPI document.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use tidegate_common::observe::refusals::RefusalSummary;
+
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+#[serde(default)]
+pub struct GatewayStatus {
+    pub gateway: Option<String>,
+    pub incarnation: Option<String>,
+    pub version: String,
+    pub uptime_seconds: u64,
+    /// `None` if the response is not a status, such as an error that asks for a token.
+    pub lanes: Option<Vec<Lane>>,
+    pub wear: Option<Wear>,
+    pub membership: Membership,
+    pub refused: Option<Vec<RefusalSummary>>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+#[serde(default)]
+pub struct Lane {
+    pub name: String,
+    pub last_seq: u64,
+    pub confirmed_seq: u64,
+    pub backlog_events: u64,
+    pub backlog_bytes: u64,
+    pub disk_bytes: u64,
+    pub largest_devices: Vec<DeviceDiskUsage>,
+    pub dead_letters: u64,
+    /// Why the lane rejects new events.
+    pub refusing: Option<String>,
+    /// Numbers of lost events, by reason.
+    pub lost: BTreeMap<String, u64>,
+    pub link: Link,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+#[serde(default)]
+pub struct DeviceDiskUsage {
+    pub name: String,
+    pub disk_bytes: u64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+#[serde(default)]
+pub struct Link {
+    pub state: LinkState,
+    pub last_error: Option<String>,
+    pub paused_by: String,
+    pub warning: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+#[serde(rename_all = "kebab-case")]
+pub enum LinkState {
+    Off,
+    Connecting,
+    Up,
+    Down,
+    Held,
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl LinkState {
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Connecting => "connecting",
+            Self::Up => "up",
+            Self::Down => "down",
+            Self::Held => "held",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+#[serde(default)]
+pub struct Wear {
+    pub written_bytes_per_day: Option<u64>,
+    pub disk_written_bytes_per_day: Option<u64>,
+    /// Written bytes per byte of events.
+    pub amplification: Option<f64>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+#[serde(default)]
+pub struct Membership {
+    /// ID of the gateway key.
+    pub key: Option<String>,
+    pub problem: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn commands_read_only_status_fields_that_the_gateway_has() {
+        let document: Value = serde_json::from_str(include_str!("../../edge/ingest/http/openapi.json")).unwrap();
+        for (schema, read) in [
+            ("Status", json!(GatewayStatus::default())),
+            ("LaneStatus", json!(Lane::default())),
+            ("DeviceDiskUsage", json!(DeviceDiskUsage::default())),
+            ("LinkStatus", json!(Link::default())),
+            ("Wear", json!(Wear::default())),
+            ("MembershipStatus", json!(Membership::default())),
+        ] {
+            let written = &document["components"]["schemas"][schema]["properties"];
+            for field in read.as_object().unwrap().keys() {
+                assert!(written.get(field).is_some(), "{schema} has no field {field}");
+            }
+        }
+    }
+}
