@@ -80,7 +80,7 @@ pub fn gather(target: &Target, log: LogSource<'_>) -> Bundle {
             });
             let page = |path| {
                 let page = known.cloud.as_ref().map_or_else(|| local_process::get(known.listen, path), |c| c.get(path));
-                page.unwrap_or_else(|e| e + "\n")
+                page.unwrap_or_else(|error| format!("{error}\n"))
             };
             parts.push(part("configuration.txt", "settings that differ from the defaults", known.configuration));
             parts.push(part("status.json", "status of the running process", page("/v1/status")));
