@@ -27,7 +27,8 @@ impl Diagnostics for OwnDiagnostics {
         let mut report = doctor::examine(&self.target());
         let redactor = support_bundle::redactor(running);
         for finding in &mut report.findings {
-            (finding.what, finding.remedy) = (redactor.redact(&finding.what), redactor.redact(&finding.remedy));
+            finding.what = redactor.redact(&finding.what);
+            finding.remedy = redactor.redact(&finding.remedy);
         }
         Ok(report.json().into_bytes())
     }

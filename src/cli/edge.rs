@@ -31,7 +31,8 @@ To accept devices from the network:
   tidegate keys server --name gw.plant.example --ip 192.168.1.5 --dir tls
   tidegate devices add press-7 --file devices.toml
 
-Every key of a [section] can also be set as an environment variable, such as TIDEGATE_GATEWAY_ID or TIDEGATE_UPLINK_TOKEN.
+Every key of a [section] can also be set as an environment variable, such as TIDEGATE_GATEWAY_ID or
+TIDEGATE_UPLINK_TOKEN.
 
 Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
 

@@ -319,7 +319,10 @@ mod tests {
     use tidegate_common::security::local_token;
     use tidegate_common::sys::tasks;
 
-    const EVENT: &str = r#"{"gateway":"press-7","run":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#;
+    const EVENT: &str = concat!(
+        r#"{"gateway":"press-7","run":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","#,
+        r#""subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#
+    );
 
     fn args(cloud: &str) -> TailArgs {
         TailArgs {
@@ -376,7 +379,8 @@ mod tests {
     #[test]
     fn tail_reconnects_and_resumes_until_its_output_closes() {
         let first = format!(
-            ": listening\n\ndata: {EVENT}\nid: a-1\n\nevent: lagged\ndata: {{\"skipped\":5}}\nid: a-6\n\ndata: {EVENT}\n\n"
+            ": listening\n\ndata: {EVENT}\nid: a-1\n\nevent: lagged\ndata: {{\"skipped\":5}}\nid: a-6\n\n\
+             data: {EVENT}\n\n"
         );
         let second = format!("event: lagged\ndata: {{\"skipped\":null}}\n\ndata: {EVENT}\n\ndata: {EVENT}\n\n");
         let (url, cloud) = cloud(vec![events(&first), events(&second)]);

@@ -31,8 +31,8 @@ Examples:
   tidegate broker access grant press-7 --config cloud.toml
   tidegate broker access token press-7 --config cloud.toml > press-7.token
 
-The token is signed with broker.secret_file. Put it into the gateway's uplink.token_file. It allows only what was granted
-to its role, so \"tidegate broker access revoke\" makes it useless.";
+The token is signed with broker.secret_file. Put it into the gateway's uplink.token_file. It allows only what was
+granted to its role, so \"tidegate broker access revoke\" makes it useless.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]

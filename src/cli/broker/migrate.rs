@@ -32,10 +32,10 @@ Stop \"tidegate cloud\" or \"tidegate standalone\" first. Gateways keep running,
   tidegate broker migrate --to pulsar://pulsar.example:6650 --config cloud.toml
   tidegate broker migrate --to pulsar+ssl://pulsar.example --token-file token --ca-file ca.pem
 
-The command provisions the target. It copies rollouts, documents, keys, models, reports, pending commands, and the events
-that a sink has not stored yet. Then it names the other topics with unread messages, and prints what to change on the cloud
-and the gateways. Once the copy has begun, the embedded broker no longer starts. If the command is interrupted, run it
-again. See docs/how-to/migrate.md.
+The command provisions the target. It copies rollouts, documents, keys, models, reports, pending commands, and the
+events that a sink has not stored yet. Then it names the other topics with unread messages, and prints what to change on
+the cloud and the gateways. Once the copy has begun, the embedded broker no longer starts. If the command is
+interrupted, run it again. See docs/how-to/migrate.md.
 
 Exit codes: 0 migrated; 64 the configuration or the target must be fixed first; 75 temporary failure (run it again).";
 

@@ -29,8 +29,8 @@ with each other and sets up replication.
   tidegate broker provision --config cloud.toml --gateways 20000
 
 With more than 1,000 gateways, it adds namespaces and partitions, and names the broker settings that are too low. Later
-runs keep that size. If the broker matches wildcards, all joined gateways share one permission on the lanes, so a revoked
-one can send until its token expires. The cloud sets those events aside. See docs/how-to/large-fleets.md.
+runs keep that size. If the broker matches wildcards, all joined gateways share one permission on the lanes, so a
+revoked one can send until its token expires. The cloud sets those events aside. See docs/how-to/large-fleets.md.
 
 Exit codes: 0 fully provisioned; 64 the configuration, token or cluster must be fixed first; 75 the cluster is
 unreachable, or a step failed temporarily (try again).";
@@ -47,7 +47,8 @@ pub struct ProvisionArgs {
     #[arg(long)]
     pub dry_run: bool,
     /// Retry for this long while clusters are unreachable or starting, for scripts that have just started them
-    #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=WAIT_SECONDS_MAX))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=WAIT_SECONDS_MAX))]
     pub wait: u64,
 }
 
@@ -82,12 +83,13 @@ pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> R
         return Err(e.into());
     }
     let seconds = started.elapsed().as_secs_f64();
-    match (args.dry_run, summary.steps) {
-        (_, 0) => writeln!(out, "nothing to do: Pulsar is fully provisioned ({seconds:.1} s)")?,
-        (true, n) => writeln!(out, "{} to do; --dry-run: nothing was changed", pluralize(n, "step"))?,
-        (false, n) => {
-            writeln!(out, "done: {} in {seconds:.1} s; a second check found nothing left to do", pluralize(n, "step"))?
-        }
+    let steps = pluralize(summary.steps, "step");
+    if summary.steps == 0 {
+        writeln!(out, "nothing to do: Pulsar is fully provisioned ({seconds:.1} s)")?;
+    } else if args.dry_run {
+        writeln!(out, "{steps} to do; --dry-run: nothing was changed")?;
+    } else {
+        writeln!(out, "done: {steps} in {seconds:.1} s; a second check found nothing left to do")?;
     }
     Ok(())
 }

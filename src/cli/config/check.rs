@@ -13,10 +13,10 @@ use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
 pub(super) const AFTER: &str = "\
 A document is the part of a gateway's configuration (edge.toml) that can be pushed: everything except the gateway's
-identity ([gateway]), its listen addresses, what documents may do ([downlink]), its tenant and the log format. A key in the
-document replaces the local value; each array of tables, such as [[lane]], is replaced as a whole. Settings that need
-a restart, such as [commands] and [tls], must match the local configuration. Other files, and other addresses for a local
-token or password, need downlink.allowed_files or downlink.allowed_servers on the gateway.
+identity ([gateway]), its listen addresses, what documents may do ([downlink]), its tenant and the log format. A key in
+the document replaces the local value; each array of tables, such as [[lane]], is replaced as a whole. Settings that
+need a restart, such as [commands] and [tls], must match the local configuration. Other files, and other addresses for a
+local token or password, need downlink.allowed_files or downlink.allowed_servers on the gateway.
 
 Without --config, the document is validated as in the cloud, which cannot see the gateway's files. With --config, it is
 applied to that local configuration and validated as on the gateway.
@@ -95,20 +95,20 @@ pub(super) fn check_no_restart(
     // A document cannot set `[gateway]` or `[downlink]`, so exclude them from the comparison.
     let new = EdgeConfig { gateway: base.gateway.clone(), downlink: base.downlink.clone(), ..overlaid.config.clone() };
     let keys = Changes::between(&base, &new).needs_restart.join("; ");
-    match (keys.is_empty(), local_file) {
-        (true, _) => Ok(()),
-        (false, Some(_)) => Err(CliError::usage(format!(
+    if keys.is_empty() {
+        return Ok(());
+    }
+    if local_file.is_some() {
+        return Err(CliError::usage(format!(
             "{name}: this gateway would reject the document, because these changes need a restart and cannot go on \
              trial: {keys}"
-        ))),
-        (false, None) => {
-            eprintln!(
-                "warning: these settings need a restart, so a gateway rejects the document unless its local \
-                 configuration matches: {keys}"
-            );
-            Ok(())
-        }
+        )));
     }
+    eprintln!(
+        "warning: these settings need a restart, so a gateway rejects the document unless its local \
+         configuration matches: {keys}"
+    );
+    Ok(())
 }
 
 /// Evaluates all `--policy` files, and fails with every reason for denial.

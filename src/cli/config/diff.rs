@@ -13,8 +13,8 @@ pub(super) const AFTER: &str = "\
   tidegate config diff new.toml --config edge.toml            shows what changes on a gateway
   tidegate config diff old.toml new.toml --config edge.toml   compares both as applied there
 
-Values are compared by meaning, so 8388608 equals \"8MiB\". Secrets are not shown. Files may be signed, but signatures are
-not checked; use \"tidegate config verify\" for that.
+Values are compared by meaning, so 8388608 equals \"8MiB\". Secrets are not shown. Files may be signed, but signatures
+are not checked; use \"tidegate config verify\" for that.
 
 Exit codes: 0 success, whether or not there are differences; 64 a file is invalid.";
 

@@ -31,8 +31,8 @@ order of their names) and its own (--gateway). A later layer replaces single key
 only its own layer. \"${NAME}\" in a string is the gateway's label NAME; list its allowed values in
 [document.variables].
 
-With --gateway, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%, 10%,
-50% and 100% that soak for ten minutes each. If more than 5% fail, the rollout is aborted and every gateway that
+With --gateway, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%,
+10%, 50% and 100% that soak for ten minutes each. If more than 5% fail, the rollout is aborted and every gateway that
 received the document is reverted, including healthy ones; \"--failures-share 100%\" lets those keep it. Gateways that
 join the group later receive it too.
 

@@ -17,8 +17,8 @@ use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::Sha256Digest;
 
 pub(super) const AFTER: &str = "\
-A rollback changes one layer: the fleet's (--all), the group's (--group) or the gateway's own (--gateway). A gateway that
-never had that layer takes back its last change instead.
+A rollback changes one layer: the fleet's (--all), the group's (--group) or the gateway's own (--gateway). A gateway
+that never had that layer takes back its last change instead.
 
 Without --to, each gateway returns to the last document that it ran successfully before the current one, ignoring
 aborted rollouts. If that differs between gateways, one rollout per document starts, all at the same time. With --group

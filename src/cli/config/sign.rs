@@ -16,7 +16,8 @@ use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 
 pub(super) const AFTER: &str = "\
 The document is validated first and is not signed if it has errors. --version and --expires are added to its [document]
-section, which the signature covers. It is the fleet layer unless that section has group = \"NAME\" or gateways = [\"NAME\"].
+section, which the signature covers. It is the fleet layer unless that section has group = \"NAME\" or gateways =
+[\"NAME\"].
 
 Signing an already signed file adds a signature, so the file stays valid if either key is revoked.
 

@@ -307,7 +307,9 @@ name = \"gate\"
                     }
                     if let Ok(new) = text.remove(&device.name) {
                         let read = parse("f", &new).unwrap();
-                        let others = |all: &[Device]| all.iter().filter(|d| d.name != device.name).cloned().collect::<Vec<_>>();
+                        let others = |all: &[Device]| -> Vec<Device> {
+                            all.iter().filter(|other| other.name != device.name).cloned().collect()
+                        };
                         prop_assert_eq!(others(&read), others(text.devices()));
                         prop_assert!(read.iter().any(|d| d.name == device.name && d.disabled));
                     }

@@ -61,7 +61,8 @@ pub struct ReadArgs {
     #[arg(conflicts_with_all = ["gateway", "group"])]
     baud: u32,
     /// Parity of the serial port
-    #[arg(long, default_value = "none", value_parser = one_of(Parity::NAMES), conflicts_with_all = ["gateway", "group"])]
+    #[arg(long, default_value = "none", value_parser = one_of(Parity::NAMES))]
+    #[arg(conflicts_with_all = ["gateway", "group"])]
     parity: Parity,
     /// Stop bits of the serial port
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]

@@ -132,7 +132,8 @@ fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> 
             only_files: false,
             out: String::new(),
             err: format!(
-                "{name}: cannot tell from the sections whether this is an edge or a cloud configuration; add --edge or --cloud\n"
+                "{name}: cannot tell from the sections whether this is an edge or a cloud configuration; \
+                 add --edge or --cloud\n"
             ),
         },
         Err(errors) => reject(name, &errors),
@@ -242,7 +243,8 @@ mod tests {
     #[test]
     fn check_command_summarizes_valid_configuration() {
         let env = Env::of([("TIDEGATE_UPLINK_TOKEN", "s3cret"), ("TIDEGATE_HTTP_LISTN", "x")]).on_host("press-7");
-        let text = "[uplink]\npulsar = [\"pulsar://127.0.0.1\"]\n[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"rest\"";
+        let text = "[uplink]\npulsar = [\"pulsar://127.0.0.1\"]\n\
+                    [[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"rest\"";
         let (ok, out, err) = on(text, None, &env);
         assert!(ok);
         let (out, estimate) = out.split_once("  on the link per month, about: ").unwrap();

@@ -115,8 +115,10 @@ mod tests {
         assert_eq!(
             list(&findings),
             "ok      clock          right\n\
-             ERROR   pulsar         no way: lost\n                       why: events wait\n                       do: check it\n\
-             warning pulsar         no way out\n                       why: events wait\n                       do: ask\n\
+             ERROR   pulsar         no way: lost\n                       why: events wait\n                       \
+             do: check it\n\
+             warning pulsar         no way out\n                       why: events wait\n                       \
+             do: ask\n\
              1 error, 1 warning.\n"
         );
         assert_eq!(list(&findings[..1]).lines().last(), Some("No problems found."));

@@ -188,7 +188,14 @@ mod tests {
 
     #[test]
     fn doctor_reports_gateway_status_per_lane() {
-        let lane = |link: Value, refusing: Value| json!({ "name": "a", "backlog_events": 7, "refusing": refusing, "link": link });
+        let lane = |link: Value, refusing: Value| {
+            json!({
+                "name": "a",
+                "backlog_events": 7,
+                "refusing": refusing,
+                "link": link,
+            })
+        };
         let said = |lane: Value| {
             let page = json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane] }).to_string();
             status_findings(&read(&page).unwrap(), Some(42))

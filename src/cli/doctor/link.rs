@@ -122,8 +122,8 @@ impl PulsarEndpoint {
                 let what = format!(
                     "{topic} has no partitions: it does not exist, or was not created by tidegate broker provision"
                 );
-                let why = "Pulsar may discard events sent to this topic, because provisioning sets up its retention and \
-                     the cloud's subscription";
+                let why = "Pulsar may discard events sent to this topic, because provisioning sets up its retention \
+                     and the cloud's subscription";
                 return vec![Finding::warning("topics", what, why, missing)];
             }
             Ok(_) => {}

@@ -18,8 +18,8 @@ pub const AFTER: &str = "\
   tidegate gateways list --health
   tidegate gateways show press-7
 
-STATE is \"ok\" when the gateway runs its assigned documents and models, and reports no problem. \"local\" means the local
-configuration without a pushed document.
+STATE is \"ok\" when the gateway runs its assigned documents and models, and reports no problem. \"local\" means the
+local configuration without a pushed document.
 
 Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";
 

@@ -40,7 +40,8 @@ pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> S
     };
     format!(
         "# Written by \"tidegate init\". Tidegate's config/cloud.toml explains every key.\n\
-         # {CONFIG_DIR} is the directory of this file. After a change, \"tidegate doctor config\" says whether gateways\n\
+         # {CONFIG_DIR} is the directory of this file. After a change, \"tidegate doctor config\" says whether \
+         gateways\n\
          # need a new trust bundle.\n\n\
          [pulsar]\ntenant = {tenant}\n{broker}\n\
          [http]\nlisten = \"{api}\"\nanonymous_view = false\n\n\

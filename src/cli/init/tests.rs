@@ -152,8 +152,10 @@ fn trust_bundle_follows_a_migration_to_pulsar() {
     let mut config = load(dir.path());
     let ca_file = dir.path().join("cloud/server.pem");
     let ca = first_certificate(&ca_file).unwrap();
-    (config.is_embedded, config.pulsar.service) = (false, "pulsar+ssl://pulsar:6651".to_owned());
-    (config.pulsar.clusters, config.pulsar.ca_file) = (vec!["east".to_owned()], Some(ca_file));
+    config.is_embedded = false;
+    config.pulsar.service = "pulsar+ssl://pulsar:6651".to_owned();
+    config.pulsar.clusters = vec!["east".to_owned()];
+    config.pulsar.ca_file = Some(ca_file);
     assert!(bundle::problems(&config).concat().contains("does not match pulsar.service"));
     let old = bundle::load(&config).unwrap().unwrap().bundle;
     let new = bundle::next(&config, Some(&old), &Changes::default()).unwrap();

@@ -24,8 +24,8 @@ configuration directory.
   tidegate keys bundle --key root-1.key --address new.example:6651 --address new.example:8900
   tidegate keys bundle --key root-1.key --artifact-key tidegate-pub-ed25519:...
 
-Keep an old address reachable until \"tidegate gateways list\" shows that all gateways have the bundle. They keep asking the
-addresses in the last bundle of the spare root key, so sign with that key when you give an address up for good.
+Keep an old address reachable until \"tidegate gateways list\" shows that all gateways have the bundle. They keep asking
+the addresses in the last bundle of the spare root key, so sign with that key when you give an address up for good.
 
 For the first bundle of a server without \"tidegate init\", it creates the root keys as that command does.";
 

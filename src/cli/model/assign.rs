@@ -19,9 +19,9 @@ unhealthy, the gateway reverts on its own and reports that.
   tidegate model assign press-anomaly --version 6 --all --reason \"7 misses too much\"
   tidegate model assign press-anomaly --off --gateway press-9
 
-Assign a lower version to roll back. Assigning an active version ends any shadow version. \"tidegate gateways list --json\" shows
-each gateway's outcome under \"models\". Gateways in an unfinished rollout are skipped with a warning. Gateways that join
-later do not receive the version; assign it again for them.
+Assign a lower version to roll back. Assigning an active version ends any shadow version. \"tidegate gateways list
+--json\" shows each gateway's outcome under \"models\". Gateways in an unfinished rollout are skipped with a warning.
+Gateways that join later do not receive the version; assign it again for them.
 
 Exit codes: 0 assigned; 64 rejected; 75 the cloud or its broker is unreachable (try again).";
 

@@ -28,7 +28,7 @@ pub(super) fn read_file(path: &Path) -> Result<SelfTest, CliError> {
     Ok(test)
 }
 
-/// Loads an ONNX model as a gateway would, runs the manifest's self-test, and prints the result and any warnings to stderr.
+/// Loads an ONNX model as a gateway would, runs the manifest's self-test, and prints result and warnings to stderr.
 pub(super) fn run(manifest: &Manifest, file: &Path) -> Result<(), CliError> {
     if manifest.format != Format::Onnx {
         return Ok(());

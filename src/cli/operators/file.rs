@@ -23,8 +23,9 @@ Run it on the server. The change takes effect at once.
   tidegate operators add prometheus --role viewer
   tidegate operators remove anna
 
-The token is shown only once. Use it with \"tidegate operators login\", in the console, or as a bearer token. A viewer may
-read, an operator may also push and send commands, and an admin may also decide which keys and gateways are trusted.";
+The token is shown only once. Use it with \"tidegate operators login\", in the console, or as a bearer token. A viewer
+may read, an operator may also push and send commands, and an admin may also decide which keys and gateways are
+trusted.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]

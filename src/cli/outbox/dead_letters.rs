@@ -173,9 +173,14 @@ impl GatewayDeadLetters {
         let row = |letter: &DeadLetter| {
             let about = self.letters.info(letter).ok();
             json!({
-                "letter": letter.id(), "lane": letter.lane, "seq": letter.seq, "bytes": letter.bytes,
-                "retry": letter.mark == RetryMark::Requested, "reason": about.as_ref().map(|a| &a.reason),
-                "set_aside": about.as_ref().map(|a| time(a.at_ms)), "accepted": about.as_ref().map(|a| time(a.accepted_ms)),
+                "letter": letter.id(),
+                "lane": letter.lane,
+                "seq": letter.seq,
+                "bytes": letter.bytes,
+                "retry": letter.mark == RetryMark::Requested,
+                "reason": about.as_ref().map(|about| &about.reason),
+                "set_aside": about.as_ref().map(|about| time(about.at_ms)),
+                "accepted": about.as_ref().map(|about| time(about.accepted_ms)),
             })
         };
         Ok(format!("{:#}\n", self.list()?.iter().map(row).collect::<Value>()))

@@ -87,8 +87,8 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
 /// Fails unless the current user owns the data directory, because the gateway could not write files that another user
 /// creates.
 fn check_owner(data: &Path) -> Result<(), CliError> {
-    let (Ok(meta), user) = (std::fs::metadata(data), rustix::process::geteuid().as_raw()) else { return Ok(()) };
-    if meta.uid() == user {
+    let Ok(meta) = std::fs::metadata(data) else { return Ok(()) };
+    if meta.uid() == rustix::process::geteuid().as_raw() {
         return Ok(());
     }
     Err(CliError::usage(format!(

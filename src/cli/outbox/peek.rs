@@ -137,15 +137,17 @@ pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
     let (_, stopped, _service) = args.place.open_offline()?;
     let mut rows = Vec::new();
     let mut lines = Vec::new();
-    let mut shown = (String::new(), 0);
+    let mut current_lane = String::new();
+    let mut shown_of_lane = 0;
     args.filter.for_each_match(&stopped, |lane, stored, event| {
-        if shown.0 != lane {
-            shown = (lane.to_owned(), 0);
+        if current_lane != lane {
+            lane.clone_into(&mut current_lane);
+            shown_of_lane = 0;
         }
-        if shown.1 == args.limit {
+        if shown_of_lane == args.limit {
             return ControlFlow::Break(());
         }
-        shown.1 += 1;
+        shown_of_lane += 1;
         if args.json {
             lines.extend(readable_line(lane, event))
         } else {

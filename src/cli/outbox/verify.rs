@@ -79,7 +79,11 @@ fn json(lanes: &[(String, VerifyReport)], letters: usize, bad: &[String]) -> Str
             json!({ "first": damage.gap.0, "last": damage.gap.1, "events": damage.events, "reason": damage.why })
         });
         json!({
-            "name": name, "stores": found.segments, "events": found.events, "bytes": found.bytes, "lost_before": found.lost,
+            "name": name,
+            "stores": found.segments,
+            "events": found.events,
+            "bytes": found.bytes,
+            "lost_before": found.lost,
             "damaged": damaged.collect::<Value>(),
         })
     };

@@ -121,7 +121,7 @@ impl Setup {
         let env = Env::of_process().for_standalone_cloud();
         let load_cloud = || CloudConfig::load(Some(&cloud_file), &env).map_err(config_error);
         let (mut cloud, mut warnings) = load_cloud()?;
-        match signing_keys::add_if_missing((&edge, &edge_file), (&cloud, &cloud_file)) {
+        match signing_keys::add_if_missing(&edge, &edge_file, &cloud, &cloud_file) {
             Ok(true) => (cloud, warnings) = load_cloud()?,
             Ok(false) => {}
             // Events flow without these keys.
@@ -256,7 +256,8 @@ fn first_edge_toml() -> String {
 fn first_cloud_toml(edge: &EdgeConfig) -> String {
     let lanes: String = edge.lanes.iter().flat_map(|lane| ["[[lane]]\nname = \"", &lane.name, "\"\n\n"]).collect();
     format!(
-        "# The broker, storage and console of \"tidegate standalone\". Tidegate's config/cloud.toml explains every key.\n\n\
+        "# The broker, storage and console of \"tidegate standalone\". Tidegate's config/cloud.toml \
+         explains every key.\n\n\
          [pulsar]\nservice = \"embedded\"\n\n\
          [broker]\n#listen = \"127.0.0.1:6650\"\ndir = \"{CONFIG_DIR}/broker\"\n\
          secret_file = \"{CONFIG_DIR}/{SECRET_FILE}\"\n\n\

@@ -1,7 +1,7 @@
-//! Gives a standalone its own signing keys and trust bundle, so that pushes, models and commands work without any setup.
+//! Gives a standalone its own signing keys and trust bundle, so that pushes, models and commands need no setup.
 //!
-//! A standalone starts unattended, so it has nobody to give a passphrase or a spare root key to. It saves both root keys
-//! as they are, and has no release key. `tidegate keys rotate` replaces them by keys like those of `tidegate init`.
+//! A standalone starts unattended, so it has nobody to give a passphrase or a spare root key to. It saves both root
+//! keys as they are, and has no release key. `tidegate keys rotate` replaces them by keys like `tidegate init` makes.
 
 use std::fs;
 use std::path::Path;
@@ -21,8 +21,10 @@ const JOIN_SECRET: &str = "join.secret";
 /// Creates the keys and the first trust bundle, and names them in `cloud_file`, unless the operator has set up keys or
 /// another broker. Returns whether that file has changed. It is written last, so an interrupted run is repeated.
 pub fn add_if_missing(
-    (edge, edge_file): (&EdgeConfig, &Path),
-    (cloud, cloud_file): (&CloudConfig, &Path),
+    edge: &EdgeConfig,
+    edge_file: &Path,
+    cloud: &CloudConfig,
+    cloud_file: &Path,
 ) -> Result<bool, CliError> {
     let controller = cloud_file.with_file_name(CONTROLLER_KEY);
     let offline = cloud_file.with_file_name(OFFLINE_DIR);

@@ -79,8 +79,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a whole connection on the embedded broker's port, which serves one exchange with a gateway.
 const BROKER_PORT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Maximum size of the read buffer, and so of a request's head, on the embedded broker's port. Hyper's default would let
-/// the strangers on a full port take 1.6 GB.
+/// Maximum size of the read buffer, and so of a request's head, on the embedded broker's port. Hyper's default would
+/// let the strangers on a full port take 1.6 GB.
 const BROKER_PORT_BUFFER_BYTES: usize = 16 << 10;
 
 const OPENAPI: &str = include_str!("openapi.json");

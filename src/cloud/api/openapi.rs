@@ -22,34 +22,85 @@ use tidegate_fleet::join::{Greeting, JoinReply};
 
 /// Returns the description of every route.
 fn operations() -> Vec<Operation> {
-    [event_operations(), gateway_operations(), rollout_operations()].into_iter().flatten().collect()
+    [event_operations(), operator_operations(), gateway_operations(), rollout_operations()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
-/// The process, its events and its operators.
+/// The process and its events.
 fn event_operations() -> Vec<Operation> {
     vec![
         Operation::new("GET /healthz", "Checks that the process is alive").returns::<status::Health>(200),
-        Operation::new("GET /readyz", "Checks that every lane is being written to its sinks").returns::<status::Health>(200).fails(503),
+        Operation::new("GET /readyz", "Checks that every lane is being written to its sinks")
+            .returns::<status::Health>(200)
+            .fails(503),
         Operation::new("GET /openapi.json", "Returns this OpenAPI document").returns_media(200, "application/json"),
-        Operation::new("GET /metrics", "Returns the Prometheus metrics").returns_media(200, "application/openmetrics-text"),
+        Operation::new("GET /metrics", "Returns the Prometheus metrics")
+            .returns_media(200, "application/openmetrics-text"),
         Operation::new("GET /v1/status", "Returns the status of this process").returns::<status::Status>(200),
-        Operation::new("GET /v1/audit", "Returns one sink's delivery audit per stream. With a limit, lists the streams that miss the most events").returns::<audit::AuditResponse>(200).fails(404),
-        Operation::new("POST /v1/audit/accept", "Accepts the missing and unchecked events of a gateway's streams. A gateway that ends in * is a prefix").takes::<audit::ActionRequest>().returns::<audit::ActionResult>(200).fails(404),
-        Operation::new("POST /v1/audit/close", "Removes a gateway's streams from the audit, until they get a new event. A gateway that ends in * is a prefix").takes::<audit::ActionRequest>().returns::<audit::ActionResult>(200).fails(404),
-        Operation::new("GET /v1/stream", "Streams live events over Server-Sent Events or WebSocket").returns_media(200, "text/event-stream").upgrades().fails(404),
-        Operation::new("GET /v1/devices", "Lists the devices by name, with their first series").returns::<history::DevicePage>(200).fails(404),
-        Operation::new("GET /v1/series", "Returns a device's series between two times in RFC 3339").returns::<history::Chart>(200).fails(404),
-        Operation::new("GET /v1/events", "Returns a device's last stored events between two times").returns::<history::EventPage>(200).fails(404),
-        Operation::new("GET /v1/export", "Streams the stored events between two times as csv, parquet or ndjson").returns_media(200, "*/*"),
-        Operation::new("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is").returns::<exports::Progress>(200),
-        Operation::new("GET /v1/alerts", "Lists the alerts, silences, rules and receivers").returns::<alerts::AlertsView>(200).fails(404),
-        Operation::new("POST /v1/alerts/test", "Sends a sample to every receiver").returns::<List<alerts::ReceiverView>>(200),
-        Operation::new("POST /v1/alerts/silences", "Keeps matching alerts from being sent").takes::<alerts::SilenceRequest>().returns::<alerts::Silence>(200),
+        Operation::new(
+            "GET /v1/audit",
+            "Returns one sink's delivery audit per stream. With a limit, \
+             lists the streams that miss the most events",
+        )
+        .returns::<audit::AuditResponse>(200)
+        .fails(404),
+        Operation::new(
+            "POST /v1/audit/accept",
+            "Accepts the missing and unchecked events of a gateway's streams. \
+             A gateway that ends in * is a prefix",
+        )
+        .takes::<audit::ActionRequest>()
+        .returns::<audit::ActionResult>(200)
+        .fails(404),
+        Operation::new(
+            "POST /v1/audit/close",
+            "Removes a gateway's streams from the audit, until they get a new event. \
+             A gateway that ends in * is a prefix",
+        )
+        .takes::<audit::ActionRequest>()
+        .returns::<audit::ActionResult>(200)
+        .fails(404),
+        Operation::new("GET /v1/stream", "Streams live events over Server-Sent Events or WebSocket")
+            .returns_media(200, "text/event-stream")
+            .upgrades()
+            .fails(404),
+        Operation::new("GET /v1/devices", "Lists the devices by name, with their first series")
+            .returns::<history::DevicePage>(200)
+            .fails(404),
+        Operation::new("GET /v1/series", "Returns a device's series between two times in RFC 3339")
+            .returns::<history::Chart>(200)
+            .fails(404),
+        Operation::new("GET /v1/events", "Returns a device's last stored events between two times")
+            .returns::<history::EventPage>(200)
+            .fails(404),
+        Operation::new("GET /v1/export", "Streams the stored events between two times as csv, parquet or ndjson")
+            .returns_media(200, "*/*"),
+        Operation::new("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is")
+            .returns::<exports::Progress>(200),
+    ]
+}
+
+/// Alerts, operators and their logs.
+fn operator_operations() -> Vec<Operation> {
+    vec![
+        Operation::new("GET /v1/alerts", "Lists the alerts, silences, rules and receivers")
+            .returns::<alerts::AlertsView>(200)
+            .fails(404),
+        Operation::new("POST /v1/alerts/test", "Sends a sample to every receiver")
+            .returns::<List<alerts::ReceiverView>>(200),
+        Operation::new("POST /v1/alerts/silences", "Keeps matching alerts from being sent")
+            .takes::<alerts::SilenceRequest>()
+            .returns::<alerts::Silence>(200),
         Operation::new("DELETE /v1/alerts/silences/{silence}", "Ends a silence").returns::<alerts::Silence>(200),
-        Operation::new("GET /v1/operator", "Returns the operator who owns this request's token or certificate").returns::<operators::Operator>(200),
-        Operation::new("GET /v1/operator-log", "Lists who requested which change and its result, newest first").returns::<operators::OperatorLogView>(200),
-        Operation::new("GET /v1/rollout-log", "Lists the events of the rollout log, newest first").returns::<rollouts::RolloutLogView>(200),
-]
+        Operation::new("GET /v1/operator", "Returns the operator who owns this request's token or certificate")
+            .returns::<operators::Operator>(200),
+        Operation::new("GET /v1/operator-log", "Lists who requested which change and its result, newest first")
+            .returns::<operators::OperatorLogView>(200),
+        Operation::new("GET /v1/rollout-log", "Lists the events of the rollout log, newest first")
+            .returns::<rollouts::RolloutLogView>(200),
+    ]
 }
 
 /// Gateways, and how they join.
@@ -270,7 +321,13 @@ fn schemas(operations: &[Operation]) -> Map<String, Value> {
         requests.extend(operation.request.iter().filter_map(Content::add_schema));
         responses.extend(operation.responses.iter().filter_map(|(_, content)| content.add_schema()));
     }
-    openapi::schemas(&requests, &responses)
+    let schemas = openapi::schemas(&requests, &responses);
+    // Of two types with the same name, the second gets a number, and references by name would lead to the first.
+    for name in schemas.keys() {
+        let is_numbered = name.strip_suffix('2').is_some_and(|first| schemas.contains_key(first));
+        assert!(!is_numbered, "two types share a schema name, so one became {name}; rename it");
+    }
+    schemas
 }
 
 /// Example values for path parameters.

@@ -228,7 +228,10 @@ mod tests {
         let operators = Operators::File(path.clone());
         let ask = |shown| authenticate(&operators, shown);
         let with = |token| ask(PresentedCredentials { authorization: token, claimed: Some("eve"), certificate: None });
-        let cannot_read = |asked, words: &str| matches!(asked, Err(error @ AuthError::File { .. }) if error.to_string().contains(words));
+        let cannot_read = |asked, words: &str| match asked {
+            Err(error @ AuthError::File { .. }) => error.to_string().contains(words),
+            _ => false,
+        };
         assert!(cannot_read(with(Some("Bearer t")), "cannot be read"));
         let (first, second, colons) = (hash_of("t1"), hash_of("t2").to_uppercase(), ["AB"; 32].join(":"));
         let file = format!(

@@ -28,7 +28,11 @@ const PATTERNS: [(&str, &str); 8] = [
     (r"\$(argon2[a-z]*|scrypt|pbkdf2[a-z0-9-]*|2[aby])\$[^\s\x22']+", REMOVED),
     // Values assigned to secret-sounding names: token = "…", "password":"…", --api-key …, secret: …
     (
-        r#"(?i)((?:password|passwd|passphrase|secret|token|api[_-]?key|access[_-]?key|private[_-]?key|credentials?|token_sha256)["']?\s*[=:]\s*\[?\s*|--(?:password|token|secret|api-key)[= ])("[^"\n]*"|'[^'\n]*'|[^\s,;"'\]}]+)"#,
+        concat!(
+            r#"(?i)((?:password|passwd|passphrase|secret|token|api[_-]?key|access[_-]?key|private[_-]?key|"#,
+            r#"credentials?|token_sha256)["']?\s*[=:]\s*\[?\s*|--(?:password|token|secret|api-key)[= ])"#,
+            r#"("[^"\n]*"|'[^'\n]*'|[^\s,;"'\]}]+)"#,
+        ),
         "${1}(removed)",
     ),
 ];
