@@ -49,3 +49,25 @@ pub struct ProblemDocument {
     /// The cause and the remedy.
     pub detail: String,
 }
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+
+    fn assert_default_reads_back<T: Default + Serialize + DeserializeOwned>() {
+        let written = serde_json::to_string(&T::default()).unwrap();
+        let read: T = serde_json::from_str(&written).unwrap();
+        assert_eq!(serde_json::to_string(&read).unwrap(), written);
+    }
+
+    #[test]
+    fn responses_without_their_optional_fields_read_back() {
+        assert_default_reads_back::<audit::AuditResponse>();
+        assert_default_reads_back::<audit::StreamView>();
+        assert_default_reads_back::<gateways::GatewayView>();
+        assert_default_reads_back::<members::UnknownKeyList>();
+        assert_default_reads_back::<rollouts::RolloutView>();
+    }
+}

@@ -59,22 +59,18 @@ pub fn certificate(key: &str, file: &Path, clock: &Clock) -> Vec<Finding> {
         let remedy = "put the gateway's certificate first, followed by its issuer, and so on";
         findings.push(Finding::warning(name, what, "some devices cannot verify the chain", remedy));
     }
-    findings.push(match (expiry.validity_error(now_s), expiry.urgency(now_s)) {
-        (Some(problem), _) => {
-            let what = problem.split("; ").next().unwrap_or_default().to_owned();
-            Finding::error(
-                name,
-                format!("{key}: {what}"),
-                "peers that verify the certificate refuse the connection",
-                renew,
-            )
-        }
-        (None, 0) => Finding::ok(name, format!("{key} {path}: {} days left", expiry.days_left(now_s))),
-        (None, _) => {
-            let what = format!("{key} {path} expires in {} days", expiry.days_left(now_s));
-            Finding::warning(name, what, "connections will be refused after it expires", renew)
-        }
-    });
+    let days_left = expiry.days_left(now_s);
+    let finding = if let Some(problem) = expiry.validity_error(now_s) {
+        let cause = problem.split("; ").next().unwrap_or_default();
+        let why = "peers that verify the certificate refuse the connection";
+        Finding::error(name, format!("{key}: {cause}"), why, renew)
+    } else if expiry.urgency(now_s) == 0 {
+        Finding::ok(name, format!("{key} {path}: {days_left} days left"))
+    } else {
+        let what = format!("{key} {path} expires in {days_left} days");
+        Finding::warning(name, what, "connections will be refused after it expires", renew)
+    };
+    findings.push(finding);
     findings
 }
 

@@ -156,11 +156,11 @@ impl PulsarEndpoint {
 
 /// Resolves the host and opens a TCP connection. Returns the IP address.
 async fn reach_directly(address: &Address) -> Result<String, LinkError> {
-    let nameless = |reason: String| LinkError::Dns { host: address.host.clone(), reason };
+    let dns_error = |reason: String| LinkError::Dns { host: address.host.clone(), reason };
     let looked_up = timeout(STEP_MAX, lookup_host((address.host.as_str(), address.port))).await;
     let found: Vec<_> = match looked_up {
-        Err(_) => return Err(nameless("the DNS server does not respond".to_owned())),
-        Ok(found) => found.map_err(|e| nameless(e.to_string()))?.collect(),
+        Err(_) => return Err(dns_error("the DNS server does not respond".to_owned())),
+        Ok(found) => found.map_err(|e| dns_error(e.to_string()))?.collect(),
     };
     let connect = timeout(STEP_MAX, TcpStream::connect(found.as_slice())).await;
     connect
