@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::refusal::Refusal;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud;
-use tidegate_pulsar::token::SigningKey;
+use tidegate_pulsar::token::{SigningKey, TokenKeyError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
@@ -21,9 +21,9 @@ pub enum TokenError {
          the output of `head -c 32 /dev/urandom`",
         path.display()
     )]
-    Secret { path: PathBuf, reason: String },
+    Secret { path: PathBuf, reason: TokenKeyError },
     #[error("{0}")]
-    Signing(String),
+    Signing(TokenKeyError),
 }
 
 #[derive(Deserialize)]
@@ -64,6 +64,18 @@ pub struct Authenticator {
     clock: Clock,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum LoginError {
+    #[error("the token is malformed or signed with another key")]
+    Invalid,
+    #[error("the token is not valid yet")]
+    NotYetValid,
+    #[error("the token has expired")]
+    Expired,
+    #[error("the broker requires a token")]
+    Missing,
+}
+
 impl Authenticator {
     pub fn new(settings: &cloud::Broker, clock: &Clock) -> Result<Self, TokenError> {
         let secret = settings.secret_file.as_deref().map(read_secret).transpose()?;
@@ -82,7 +94,7 @@ impl Authenticator {
             Some(token) => self.verify(key, token),
             None => {
                 let role = certificate.and_then(common_name).or_else(|| self.anonymous_role.clone());
-                role.map(|role| Identity { role, valid_for: None }).ok_or("the broker requires a token")
+                role.map(|role| Identity { role, valid_for: None }).ok_or(LoginError::Missing)
             }
         };
         identity.map_err(|reason| {
@@ -90,20 +102,20 @@ impl Authenticator {
         })
     }
 
-    fn verify(&self, key: &DecodingKey, token: &[u8]) -> Result<Identity, &'static str> {
-        const INVALID: &str = "the token is malformed or signed with another key";
+    fn verify(&self, key: &DecodingKey, token: &[u8]) -> Result<Identity, LoginError> {
         let mut validation = Validation::new(Algorithm::HS256);
         validation.required_spec_claims.clear();
         // The library would read the system clock.
-        (validation.validate_exp, validation.validate_aud) = (false, false);
-        let token = std::str::from_utf8(token).map_err(|_| INVALID)?;
-        let claims = jsonwebtoken::decode::<Claims>(token, key, &validation).map_err(|_| INVALID)?.claims;
+        validation.validate_exp = false;
+        validation.validate_aud = false;
+        let token = std::str::from_utf8(token).map_err(|_| LoginError::Invalid)?;
+        let claims = jsonwebtoken::decode::<Claims>(token, key, &validation).map_err(|_| LoginError::Invalid)?.claims;
         let now = Duration::from_millis(u64::try_from(self.clock.credential_ms()).unwrap_or(0));
         if claims.nbf.is_some_and(|nbf| now.as_secs() < nbf) {
-            return Err("the token is not valid yet");
+            return Err(LoginError::NotYetValid);
         }
         match claims.exp.map(|exp| Duration::from_secs(exp).saturating_sub(now)) {
-            Some(Duration::ZERO) => Err("the token has expired"),
+            Some(Duration::ZERO) => Err(LoginError::Expired),
             valid_for => Ok(Identity { role: claims.sub, valid_for }),
         }
     }

@@ -71,7 +71,8 @@ impl Broker {
             files::sync_dir(&dir).map_err(failed)?;
         }
         let saved_ledger = catalog.get::<u64>(&Kind::NextLedger.of(""));
-        let next_ledger = segments.values().flatten().map(|s| s.ledger + 1).fold(saved_ledger.unwrap_or(1), u64::max);
+        let after_segments = segments.values().flatten().map(|segment| segment.ledger + 1).max();
+        let next_ledger = saved_ledger.unwrap_or(1).max(after_segments.unwrap_or(0));
         let used = segments.values().flatten().map(|segment| segment.bytes).sum();
         let store = Store {
             catalog,
@@ -243,15 +244,20 @@ impl Broker {
         let mut subscriptions = Vec::new();
         for partition in self.find_in(topics, name).unwrap_or_default() {
             let state = partition.lock();
-            subscriptions
-                .extend(state.subscriptions.iter().filter(|(_, s)| s.is_durable).map(|(name, _)| name.clone()));
+            let durable = state.subscriptions.iter().filter(|(_, subscriber)| subscriber.is_durable);
+            subscriptions.extend(durable.map(|(name, _)| name.clone()));
         }
         let missing: Vec<_> =
             (0..count).map(|i| name.partition(i)).filter(|p| !topics.contains_key(p.path())).collect();
-        missing.iter().try_for_each(|partition| TopicName::parse(partition.path()).map(drop))?;
+        for partition in &missing {
+            // The suffix of a partition may make the name too long.
+            TopicName::parse(partition.path())?;
+        }
         self.add(topics, missing.clone(), vec![Kind::Partitions.of(name.path()).set(&count)])?;
         for partition in missing.iter().filter_map(|partition| topics.get(partition.path())) {
-            subscriptions.iter().try_for_each(|name| partition.create_subscription(name, 0).map(drop))?;
+            for subscription in &subscriptions {
+                partition.create_subscription(subscription, 0)?;
+            }
         }
         Ok(())
     }
@@ -291,19 +297,22 @@ impl Broker {
     }
 
     fn policies(&self, name: &TopicName) -> Policies {
-        // If damage has cost the namespace's row, the safe choice is to keep everything.
-        let (deduplicates, retention) = self.namespace(name).map_or((true, Some(limits(-1))), |namespace| {
-            (namespace.deduplication == Some(true), namespace.retention_policies)
-        });
-        let own_max = self.store.catalog.get::<usize>(&Kind::MessageMax.of(name.base())).filter(|max| *max > 0);
+        let (deduplicates, retention) = match self.namespace(name) {
+            Ok(namespace) => (namespace.deduplication == Some(true), namespace.retention_policies),
+            // If damage has cost the namespace's row, the safe choice is to keep everything.
+            Err(_) => (true, Some(limits(-1))),
+        };
+        let topic_max = self.store.catalog.get::<usize>(&Kind::MessageMax.of(name.base())).filter(|max| *max > 0);
         let chunk_max = self.settings.message_max as usize + PADDING_BYTES;
-        let message_max = own_max.unwrap_or(usize::MAX).min(chunk_max);
+        let message_max = topic_max.unwrap_or(usize::MAX).min(chunk_max);
         Policies { deduplicates, retention: retention.unwrap_or(limits(0)), message_max, chunk_max }
     }
 
     /// Applies changed policies to the topics whose paths start with `prefix`.
     pub fn apply_policies(&self, prefix: &str) {
-        self.topics(prefix).iter().for_each(|topic| topic.set_policies(self.policies(&topic.name)));
+        for topic in self.topics(prefix) {
+            topic.set_policies(self.policies(&topic.name));
+        }
     }
 
     /// Closes the producers and consumers that have lost their permission on topics whose paths start with `prefix`.
@@ -340,18 +349,18 @@ impl Broker {
     /// Fails if the producer `name` is not for `role`. With another gateway's name, a role could raise its sequence ID,
     /// and the broker would drop that gateway's events as duplicates.
     pub fn authorize_producer(&self, role: &str, topic: &TopicName, name: &str) -> Result<(), Refusal> {
-        let is_joined = |gateway: &&str| self.store.catalog.has_grants_under(&names::gateway_role(gateway, ""));
-        let reason = match (names::gateway_of_role(role), name.split_once('.').map(|(gateway, _)| gateway)) {
-            _ if self.is_admin(role, topic.path()) => None,
-            (Some(own), gateway) => (gateway != Some(own)).then(|| format!("does not start with \"{own}.\"")),
-            (None, gateway) => {
-                gateway.filter(is_joined).map(|gateway| format!("belongs to the joined gateway {gateway}"))
-            }
+        let is_joined = |gateway: &str| self.store.catalog.has_grants_under(&names::gateway_role(gateway, ""));
+        if self.is_admin(role, topic.path()) {
+            return Ok(());
+        }
+        let named_gateway = name.split_once('.').map(|(gateway, _)| gateway);
+        let reason = match (names::gateway_of_role(role), named_gateway) {
+            (Some(gateway), _) if named_gateway != Some(gateway) => format!("does not start with \"{gateway}.\""),
+            (None, Some(gateway)) if is_joined(gateway) => format!("belongs to the joined gateway {gateway}"),
+            _ => return Ok(()),
         };
-        reason.map_or(Ok(()), |reason| {
-            let message = format!("the role {role} is not authorized to use the producer name {name}, which {reason}");
-            Err(Refusal::new(ServerError::AuthorizationError, message))
-        })
+        let message = format!("the role {role} is not authorized to use the producer name {name}, which {reason}");
+        Err(Refusal::new(ServerError::AuthorizationError, message))
     }
 
     /// Returns whether `role` has one of `actions` on the namespace or topic `path` itself.

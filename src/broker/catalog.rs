@@ -58,6 +58,7 @@ pub enum Kind {
     Usage,
 }
 
+/// The kind, owner and item of a row. The journal stores them as a JSON array.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Key(Kind, String, String);
 
@@ -75,6 +76,17 @@ impl Kind {
 pub type Change = (Key, Option<Box<RawValue>>);
 
 impl Key {
+    fn kind(&self) -> Kind {
+        self.0
+    }
+
+    fn owner(&self) -> &str {
+        &self.1
+    }
+
+    fn item(&self) -> &str {
+        &self.2
+    }
     pub fn set(self, value: &impl Serialize) -> Change {
         (self, serde_json::value::to_raw_value(value).ok())
     }
@@ -84,7 +96,7 @@ impl Key {
     }
 
     fn bytes(&self, value: &RawValue) -> u64 {
-        (ROW_BYTES + self.1.len() + self.2.len() + value.get().len()) as u64
+        (ROW_BYTES + self.owner().len() + self.item().len() + value.get().len()) as u64
     }
 }
 
@@ -101,16 +113,22 @@ impl Table {
         for (key, value) in changes {
             let old = self.rows.remove(key);
             self.bytes -= old.as_ref().map_or(0, |old| key.bytes(old));
-            if key.0 == Kind::Grant {
-                let [before, after] =
-                    [&old, value].map(|row| usize::from(row.as_ref().is_some_and(|r| r.get() != "[]")));
-                let count = self.grants.remove(&key.2).unwrap_or(0) + after - before;
-                self.grants.extend((count > 0).then(|| (key.2.clone(), count)));
+            if key.kind() == Kind::Grant {
+                self.count_grant(key.item(), old.as_deref(), value.as_deref());
             }
             if let Some(value) = value {
                 self.bytes += key.bytes(value);
                 self.rows.insert(key.clone(), value.clone());
             }
+        }
+    }
+
+    /// Updates the number of grants of `role` for a row that changes from `old` to `new`.
+    fn count_grant(&mut self, role: &str, old: Option<&RawValue>, new: Option<&RawValue>) {
+        let permits = |row: Option<&RawValue>| usize::from(row.is_some_and(|actions| actions.get() != "[]"));
+        let count = self.grants.remove(role).unwrap_or(0) + permits(new) - permits(old);
+        if count > 0 {
+            self.grants.insert(role.to_owned(), count);
         }
     }
 }
@@ -133,7 +151,8 @@ impl JournaledState for Table {
     }
 
     fn live_records(&self, from: Option<&Key>, bytes_max: usize) -> (Vec<Vec<Change>>, Option<Key>) {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         for (key, value) in self.rows.range((from.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)) {
             records.push(vec![(key.clone(), Some(value.clone()))]);
             bytes += key.bytes(value);
@@ -156,8 +175,11 @@ pub enum CatalogError {
     UnknownRecord { dir: PathBuf, reason: serde_json::Error },
 }
 
-/// The table, and the bytes that each role has added to it since the start.
-pub struct Catalog(PersistentState<Table>, Mutex<HashMap<String, u64>>);
+pub struct Catalog {
+    table: PersistentState<Table>,
+    /// The bytes that each role has added to the table since the start.
+    added_by_role: Mutex<HashMap<String, u64>>,
+}
 
 impl Catalog {
     /// Reads the journal in `dir`, and locks it against other processes. Blocks.
@@ -166,54 +188,52 @@ impl Catalog {
         let mut unknown = None;
         let metrics = JournalMetricsFamily::new(&Metrics::default()).of("broker");
         // Twice the limit, because changes to existing rows are never refused.
-        let journal =
-            Journal::open(
-                dir,
-                persisted::settings(true, 2 * BYTES_MAX),
-                metrics,
-                |record| match serde_json::from_slice::<Vec<Change>>(record) {
-                    Ok(changes) => table.apply(&changes),
-                    Err(reason) => unknown = Some(reason),
-                },
-            )?;
+        let settings = persisted::settings(true, 2 * BYTES_MAX);
+        let replay = |record: &[u8]| match serde_json::from_slice::<Vec<Change>>(record) {
+            Ok(changes) => table.apply(&changes),
+            Err(reason) => unknown = Some(reason),
+        };
+        let journal = Journal::open(dir, settings, metrics, replay)?;
         // The next compaction would drop a record that was skipped.
         if let Some(reason) = unknown {
             return Err(CatalogError::UnknownRecord { dir: dir.to_owned(), reason });
         }
         let timeline = RunningTimeline::resume(&TimelineState::default(), clock);
-        Ok(Self(PersistentState::new(table, journal, timeline), Mutex::default()))
+        Ok(Self { table: PersistentState::new(table, journal, timeline), added_by_role: Mutex::default() })
     }
 
     pub fn get<T: DeserializeOwned>(&self, key: &Key) -> Option<T> {
-        serde_json::from_str(self.0.lock().rows.get(key)?.get()).ok()
+        serde_json::from_str(self.table.lock().rows.get(key)?.get()).ok()
     }
 
     pub fn contains(&self, key: &Key) -> bool {
-        self.0.lock().rows.contains_key(key)
+        self.table.lock().rows.contains_key(key)
     }
 
     /// Returns whether `role` has a permission on any namespace or topic.
     pub fn has_grants(&self, role: &str) -> bool {
-        self.0.lock().grants.contains_key(role)
+        self.table.lock().grants.contains_key(role)
     }
 
     /// Like [`Self::has_grants`], for any role that starts with `prefix`.
     pub fn has_grants_under(&self, prefix: &str) -> bool {
-        self.0.lock().grants.range(prefix.to_owned()..).next().is_some_and(|(role, _)| role.starts_with(prefix))
+        self.table.lock().grants.range(prefix.to_owned()..).next().is_some_and(|(role, _)| role.starts_with(prefix))
     }
 
     /// Returns the items of `owner` with their values.
     pub fn items<T: DeserializeOwned>(&self, kind: Kind, owner: &str) -> Vec<(String, T)> {
-        let table = self.0.lock();
-        let rows = table.rows.range(kind.of(owner)..).take_while(|(key, _)| key.0 == kind && key.1 == owner);
-        rows.filter_map(|(key, value)| Some((key.2.clone(), serde_json::from_str(value.get()).ok()?))).collect()
+        let table = self.table.lock();
+        let rows = table.rows.range(kind.of(owner)..).take_while(|(key, _)| key.kind() == kind && key.owner() == owner);
+        rows.filter_map(|(key, value)| Some((key.item().to_owned(), serde_json::from_str(value.get()).ok()?))).collect()
     }
 
     /// Returns the owners whose names start with `prefix`.
     pub fn owners(&self, kind: Kind, prefix: &str) -> Vec<String> {
-        let table = self.0.lock();
+        let table = self.table.lock();
         let keys = table.rows.range(kind.of(prefix)..).map(|(key, _)| key);
-        keys.take_while(|key| key.0 == kind && key.1.starts_with(prefix)).map(|key| key.1.clone()).collect()
+        keys.take_while(|key| key.kind() == kind && key.owner().starts_with(prefix))
+            .map(|key| key.owner().to_owned())
+            .collect()
     }
 
     /// Returns the changes that remove all rows of `owner` of these kinds.
@@ -228,12 +248,15 @@ impl Catalog {
     /// Applies `changes` at once. A crash keeps all or none of them, and [`Self::settle`] makes them durable.
     pub fn change(&self, changes: Vec<Change>) {
         // If the append fails, the journal is later rewritten from memory. Until then, `settle` returns an error.
-        let _ = self.0.change(|table, _| (table.apply(&changes), vec![changes]));
+        let _ = self.table.change(|table, _| {
+            table.apply(&changes);
+            ((), vec![changes])
+        });
     }
 
     /// Like [`Self::change`], for changes that add rows.
     pub fn create(&self, changes: Vec<Change>) -> Result<(), Refusal> {
-        if self.0.lock().bytes > BYTES_MAX {
+        if self.table.lock().bytes > BYTES_MAX {
             return Err(Refusal::not_allowed(format!(
                 "topics, subscriptions and schemas have reached the broker's limit of {} MiB; delete unused ones",
                 BYTES_MAX >> 20
@@ -245,8 +268,8 @@ impl Catalog {
 
     /// Counts a new row with a name or schema of `bytes` against the share of `role`. Fails if that is used up.
     pub fn charge(&self, role: &str, bytes: usize) -> Result<(), Refusal> {
-        let total = self.0.lock().bytes;
-        let mut roles = lock(&self.1);
+        let total = self.table.lock().bytes;
+        let mut roles = lock(&self.added_by_role);
         let added = roles.entry(role.to_owned()).or_default();
         // Deletions are not counted by role, but no role holds more than the total.
         let held = total.min(*added) + (CHARGE_BYTES + bytes) as u64;
@@ -263,25 +286,25 @@ impl Catalog {
 
     /// Returns whether usage and the gaps between acknowledgments may be saved. They must not fill the journal.
     pub fn has_room_for_details(&self) -> bool {
-        self.0.lock().bytes < BYTES_MAX / 4 * 3
+        self.table.lock().bytes < BYTES_MAX / 4 * 3
     }
 
     /// Waits until all changes so far are on disk.
     pub async fn settle(&self) -> Result<(), Refusal> {
-        let settled = self.0.read_durable::<(), Box<dyn std::error::Error + Send + Sync>>(|_, _| ());
+        let settled = self.table.read_durable::<(), Box<dyn std::error::Error + Send + Sync>>(|_, _| ());
         settled.await.map_err(Refusal::disk)
     }
 
     /// Compacts the journal whenever that is due, which also repairs it after a disk error.
     pub async fn maintain(&self) {
-        while self.0.journal().compaction_due().await {
-            if let Err(reason) = self.0.compact().await {
+        while self.table.journal().compaction_due().await {
+            if let Err(reason) = self.table.compact().await {
                 tracing::debug!(%reason, "cannot compact the broker's catalog");
             }
         }
     }
 
     pub async fn close(&self) {
-        self.0.close("the broker").await;
+        self.table.close("the broker").await;
     }
 }

@@ -42,7 +42,8 @@ impl Cursor {
         }
         while let Some((&from, &to)) = self.ranges.range(..=end).next_back().filter(|(_, to)| **to >= start) {
             self.ranges.remove(&from);
-            (start, end) = (start.min(from), end.max(to));
+            start = start.min(from);
+            end = end.max(to);
         }
         if start <= self.floor {
             self.floor = end;
@@ -73,7 +74,9 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn broker_cursor_yields_correct_backlog_after_acknowledgments_in_any_order(acks in proptest::collection::vec((0_u64..40, 0_u64..5), 0..30)) {
+        fn broker_cursor_yields_correct_backlog_after_acknowledgments_in_any_order(
+            acks in proptest::collection::vec((0_u64..40, 0_u64..5), 0..30)
+        ) {
             let (mut cursor, mut is_acknowledged) = (Cursor::at(0), [false; 50]);
             for (start, length) in acks {
                 cursor.acknowledge(start..start + length);

@@ -95,15 +95,19 @@ impl Dedup {
 
     /// Encodes the state of the entries on disk. An empty name introduces the owner of the names that follow.
     pub fn snapshot(&self) -> Vec<u8> {
-        let (mut out, mut owner) = (FieldWriter::default(), Owner::default());
+        let mut out = FieldWriter::default();
+        let mut owner = Owner::default();
         let mut put = |name: &str, numbers: [u64; 2]| {
             out.text(name);
-            numbers.into_iter().for_each(|number| out.u64(number));
+            for number in numbers {
+                out.u64(number);
+            }
         };
         let mut names: Vec<_> = self.stored.iter().collect();
         names.sort_unstable_by_key(|(_, stored)| stored.owner);
         for (name, stored) in names {
-            if std::mem::replace(&mut owner, stored.owner) != owner {
+            if stored.owner != owner {
+                owner = stored.owner;
                 put("", [owner, 0]);
             }
             put(name, [stored.highest, stored.offset]);
@@ -112,7 +116,8 @@ impl Dedup {
     }
 
     pub fn restore(&mut self, snapshot: &[u8]) {
-        let (mut fields, mut owner) = (FieldReader(snapshot), None);
+        let mut fields = FieldReader(snapshot);
+        let mut owner = None;
         while let (Some(name), Some(number), Some(offset)) = (fields.text(), fields.u64(), fields.u64()) {
             match name {
                 "" => owner = Some(number),

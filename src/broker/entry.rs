@@ -1,5 +1,5 @@
-//! An entry (a message, a batch or a chunk), and the few fields of its metadata that the broker needs. The entry's bytes
-//! are stored and delivered as the producer sent them. [pure]
+//! An entry (a message, a batch or a chunk), and the few fields of its metadata that the broker needs. The entry's
+//! bytes are stored and delivered as the producer sent them. [pure]
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -71,7 +71,11 @@ impl Metadata {
         let (size, rest) = split_checksum(entry).1.split_first_chunk()?;
         let mut fields = rest.get(..u32::from_be_bytes(*size) as usize)?;
         let mut metadata = Self::default();
-        let (mut producer, mut sequence, mut key, mut is_base64, mut ordering_key) = (None, 0, None, false, None);
+        let mut producer = None;
+        let mut sequence = 0;
+        let mut key = None;
+        let mut is_base64 = false;
+        let mut ordering_key = None;
         while !fields.is_empty() {
             // The numbers are those of `MessageMetadata` in PulsarApi.proto. Casts truncate as protobuf does.
             match next_field(&mut fields)? {

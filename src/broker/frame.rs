@@ -43,19 +43,33 @@ pub struct Request {
     pub payload: Bytes,
 }
 
+/// The reason why a client's frame cannot be handled. It ends the connection.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error("the frame is malformed")]
+    Malformed,
+    #[error("a command has {bytes} bytes, the limit is {COMMAND_BYTES_MAX}")]
+    TooLarge { bytes: usize },
+    #[error(transparent)]
+    Protobuf(#[from] prost::DecodeError),
+    #[error("the command {0} is not supported")]
+    Unsupported(i32),
+}
+
 impl Request {
     /// Splits a whole frame, which starts with its size.
-    pub fn parse(mut frame: Bytes) -> Result<Self, String> {
-        let malformed = || "the frame is malformed".to_owned();
-        frame.try_get_u32().map_err(|_| malformed())?;
+    pub fn parse(mut frame: Bytes) -> Result<Self, RequestError> {
+        frame.try_get_u32().map_err(|_| RequestError::Malformed)?;
         let size = frame.try_get_u32().ok().map(|size| size as usize).filter(|size| *size <= frame.len());
-        let base = frame.split_to(size.ok_or_else(malformed)?);
+        let base = frame.split_to(size.ok_or(RequestError::Malformed)?);
         if base.len() > COMMAND_BYTES_MAX {
-            return Err(format!("a command has {} bytes, the limit is {COMMAND_BYTES_MAX}", base.len()));
+            return Err(RequestError::TooLarge { bytes: base.len() });
         }
-        let (mut rest, mut kind, mut command) = (&base[..], 0, Bytes::new());
+        let mut rest = &base[..];
+        let mut kind = 0;
+        let mut command = Bytes::new();
         while !rest.is_empty() {
-            match next_field(&mut rest).ok_or_else(malformed)? {
+            match next_field(&mut rest).ok_or(RequestError::Malformed)? {
                 (1, Field::Number(number)) => kind = number as i32,
                 (_, Field::Bytes(bytes)) => command = base.slice_ref(bytes),
                 _ => {}
@@ -64,8 +78,8 @@ impl Request {
         Ok(Self { kind, command, payload: frame })
     }
 
-    pub fn decode<M: Message + Default>(&self) -> Result<M, String> {
-        M::decode(&self.command[..]).map_err(|e| e.to_string())
+    pub fn decode<M: Message + Default>(&self) -> Result<M, RequestError> {
+        Ok(M::decode(&self.command[..])?)
     }
 }
 

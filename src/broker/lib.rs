@@ -103,7 +103,8 @@ pub async fn start_even_if_migrated(config: &CloudConfig, clock: &Clock) -> Resu
 async fn open(config: &CloudConfig, clock: &Clock, shared: Option<SharedPort>) -> Result<RunningBroker, AppError> {
     let listeners = Listeners::bind(&config.broker, clock)?;
     let (address, tls_address) = listeners.addresses();
-    let (settings, clock) = (config.broker.clone(), clock.clone());
+    let settings = config.broker.clone();
+    let clock = clock.clone();
     let cluster = config.pulsar.clusters.first().cloned().unwrap_or_default();
     let opening = tokio::task::spawn_blocking(move || Broker::open(settings, cluster, clock));
     let broker = Arc::new(opening.await.map_err(unavailable)??);

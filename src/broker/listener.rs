@@ -116,10 +116,12 @@ impl Listeners {
             tls.watch(tasks, &Metrics::default()).map_err(unavailable)?;
         }
         let reserved = connections / RESERVED_ONE_IN;
-        let (capacity, mut ports) = (Capacity { shared: connections - reserved, reserved }, Vec::new());
+        let capacity = Capacity { shared: connections - reserved, reserved };
+        let mut ports = Vec::new();
         let secure = self.secure.map(|(listener, tls)| ("tls_listen", listener, Some(tls), shared));
         for (key, listener, tls, shared) in secure.into_iter().chain([("listen", self.plain, None, None)]) {
-            let (port, group) = (Arc::new(Port { broker: broker.clone(), tls, shared, capacity }), tasks.clone());
+            let port = Arc::new(Port { broker: broker.clone(), tls, shared, capacity });
+            let group = tasks.clone();
             let limit = ConnectionLimit::without_shares(connections);
             ports.push(PortUsage { key, capacity, limit: limit.clone() });
             tasks.spawn("broker listener", async move {
@@ -165,7 +167,8 @@ impl Port {
     ) -> io::Result<()> {
         // A consumer may stop reading for as long as it likes. The keep-alive finds dead clients.
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(None);
-        let (local, is_tls) = (stream.local_addr()?, self.tls.is_some());
+        let local = stream.local_addr()?;
+        let is_tls = self.tls.is_some();
         let mut client =
             Client { address, local, is_tls, certificate: None, permit, stranger, capacity: self.capacity };
         let stream: Box<dyn Io> = match &self.tls {

@@ -21,15 +21,20 @@ const RETENTION_EVERY: Duration = Duration::from_secs(5);
 const RECLAIM_PAUSE: Duration = Duration::from_millis(10);
 
 pub fn start(broker: &Arc<Broker>, tasks: &Tasks) {
-    let (a, b, c) = (broker.clone(), broker.clone(), broker.clone());
-    spawn(tasks, "broker catalog", async move { a.store.catalog.maintain().await });
-    spawn(tasks, "broker retention", async move { retain(&b).await });
-    spawn(tasks, "broker cursors", async move {
-        loop {
-            c.tick();
-            tokio::time::sleep(TICK).await;
-        }
-    });
+    spawn(tasks, "broker catalog", maintain_catalog(broker.clone()));
+    spawn(tasks, "broker retention", retain(broker.clone()));
+    spawn(tasks, "broker cursors", save_cursors(broker.clone()));
+}
+
+async fn maintain_catalog(broker: Arc<Broker>) {
+    broker.store.catalog.maintain().await;
+}
+
+async fn save_cursors(broker: Arc<Broker>) {
+    loop {
+        broker.tick();
+        tokio::time::sleep(TICK).await;
+    }
 }
 
 fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
@@ -41,11 +46,13 @@ fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Sen
 }
 
 /// Deletes files. Errors are logged where they occur, and the next round tries again.
-async fn retain(broker: &Broker) {
-    let (store, log, mut last_trim) = (&broker.store, LogThrottle::default(), Instant::now());
+async fn retain(broker: Arc<Broker>) {
+    let store = &broker.store;
+    let log = LogThrottle::default();
+    let mut last_trim = Instant::now();
     loop {
         let _ = tokio::time::timeout(TICK, store.space.pressure.notified()).await;
-        empty_trash(broker).await;
+        empty_trash(&broker).await;
         let dir = store.dir.clone();
         if let Ok(free) = store.readers.run(move || files::free_bytes(&dir)).await {
             store.space.set_free(free);
@@ -56,7 +63,7 @@ async fn retain(broker: &Broker) {
             }
             last_trim = Instant::now();
         }
-        while store.space.is_short() && reclaim(broker).await {
+        while store.space.is_short() && reclaim(&broker).await {
             if log.should_log("") {
                 tracing::warn!(
                     "the broker is short of disk space and deletes acknowledged messages early, so replays reach \
@@ -84,7 +91,8 @@ async fn reclaim(broker: &Broker) -> bool {
 
 /// Removes the files of deleted topics, once their deletion is durable.
 async fn empty_trash(broker: &Broker) {
-    let (store, topics) = (&broker.store, lock(&broker.trash).clone());
+    let store = &broker.store;
+    let topics = lock(&broker.trash).clone();
     if topics.is_empty() || store.catalog.settle().await.is_err() {
         return;
     }
@@ -95,7 +103,10 @@ async fn empty_trash(broker: &Broker) {
                 store.catalog.change(vec![Kind::Trash.of(&id.to_string()).remove()]);
                 lock(&broker.trash).retain(|topic| topic.id != id);
             }
-            Err(e) => drop(store.disk_error("delete", &e)),
+            Err(error) => {
+                // This logs the error. No client waits for the refusal.
+                store.disk_error("delete", &error);
+            }
         }
     }
 }

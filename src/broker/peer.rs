@@ -134,7 +134,8 @@ impl Peer {
     }
 
     async fn responds(&self) -> bool {
-        let (pong, reads) = (self.pong.notified(), self.reads.load(SeqCst));
+        let pong = self.pong.notified();
+        let reads = self.reads.load(SeqCst);
         self.send(Type::Ping, &CommandPing {});
         let answer = tokio::time::timeout(PROBE_TIMEOUT, self.closed.run_until_cancelled(pong)).await;
         // On a slow link, the pong can be stuck behind the client's messages.

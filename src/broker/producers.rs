@@ -102,8 +102,9 @@ impl<L> Producers<L> {
         removed
     }
 
-    pub fn remove_if(&mut self, goes: impl Fn(&Producer<L>) -> bool) -> Vec<Producer<L>> {
-        let keys: Vec<u64> = self.iter().filter(|producer| goes(producer)).map(|producer| producer.key).collect();
+    pub fn remove_if(&mut self, should_remove: impl Fn(&Producer<L>) -> bool) -> Vec<Producer<L>> {
+        let keys: Vec<u64> =
+            self.iter().filter(|producer| should_remove(producer)).map(|producer| producer.key).collect();
         keys.into_iter().filter_map(|key| self.remove(key)).collect()
     }
 }

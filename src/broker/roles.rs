@@ -72,7 +72,10 @@ pub struct Account {
 }
 
 /// One connection, producer or consumer of a role, until it is dropped.
-pub struct Permit(Arc<Account>, Resource);
+pub struct Permit {
+    account: Arc<Account>,
+    resource: Resource,
+}
 
 impl Roles {
     pub fn account(&self, role: &str) -> Arc<Account> {
@@ -89,9 +92,9 @@ impl Roles {
     }
 
     /// Closes all connections of the roles that match the predicate.
-    pub fn disconnect(&self, goes: impl Fn(&str) -> bool) {
+    pub fn disconnect(&self, should_close: impl Fn(&str) -> bool) {
         let accounts: Vec<_> = lock(&self.accounts).values().cloned().collect();
-        for account in accounts.iter().filter(|account| goes(&account.role)) {
+        for account in accounts.iter().filter(|account| should_close(&account.role)) {
             std::mem::take(&mut *lock(&account.close)).cancel();
         }
     }
@@ -145,14 +148,14 @@ impl Account {
 
     fn acquire(self: &Arc<Self>, resource: Resource, free: impl FnOnce(u64) -> u64) -> Result<Permit, Refusal> {
         let [held, total] = [&self.held, &*self.totals].map(|counts| counts[resource as usize].fetch_add(1, Relaxed));
-        let permit = Permit(self.clone(), resource);
+        let permit = Permit { account: self.clone(), resource };
         let weight = if names::gateway_of_role(&self.role).is_some() { GATEWAY_WEIGHT } else { 1 };
         if SHARE.allows((held + 1) * weight, free(total + 1)) {
             return Ok(permit);
         }
         refusals::report(Limit::BrokerRoleClients, &self.role);
-        let what = format!("{resource:?}").to_lowercase();
-        let message = format!("the role {} has used its share of the broker's {what}", self.role);
+        let resources = format!("{resource:?}").to_lowercase();
+        let message = format!("the role {} has used its share of the broker's {resources}", self.role);
         Err(Refusal::new(ServerError::TooManyRequests, message))
     }
 
@@ -168,8 +171,8 @@ impl Account {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        for counts in [&self.0.held, &*self.0.totals] {
-            counts[self.1 as usize].fetch_sub(1, Relaxed);
+        for counts in [&self.account.held, &*self.account.totals] {
+            counts[self.resource as usize].fetch_sub(1, Relaxed);
         }
     }
 }
@@ -197,14 +200,18 @@ pub struct Usage {
 
 impl Usage {
     pub fn add(&mut self, account: &Arc<Account>, bytes: u64) {
-        self.roles.entry(account.owner).or_insert_with(|| (account.clone(), 0)).1 += bytes;
+        let (_, held) = self.roles.entry(account.owner).or_insert_with(|| (account.clone(), 0));
+        *held += bytes;
         self.is_dirty = true;
         account.bytes[self.stage as usize].fetch_add(bytes, Relaxed);
     }
 
     pub fn set_stage(&mut self, stage: Stage) {
         let before = std::mem::replace(&mut self.stage, stage);
-        for (account, bytes) in self.roles.values().filter(|_| before != stage) {
+        if before == stage {
+            return;
+        }
+        for (account, bytes) in self.roles.values() {
             account.bytes[before as usize].fetch_sub(*bytes, Relaxed);
             account.bytes[stage as usize].fetch_add(*bytes, Relaxed);
         }

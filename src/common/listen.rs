@@ -112,7 +112,8 @@ impl BoundListener {
         mut connection: impl FnMut(TcpStream, SocketAddr, ConnectionPermit),
     ) -> io::Result<()> {
         let socket = TcpListener::from_std(self.socket)?;
-        let (work, mut backoff) = (WatchedWork::new(format!("accepting {}", self.protocol)), AcceptBackoff::default());
+        let work = WatchedWork::new(format!("accepting {}", self.protocol));
+        let mut backoff = AcceptBackoff::default();
         let next = || async {
             // Acquire the permit first, so that a connection that cannot be served stays in the kernel's backlog.
             let free = tokio::select! {
@@ -261,7 +262,8 @@ impl AcceptBackoff {
         self.suppressed += 1;
         if self.logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
             tracing::warn!(reason = %e, times = self.suppressed, "cannot accept {protocol} connections; retrying");
-            (self.logged, self.suppressed) = (Some(Instant::now()), 0);
+            self.logged = Some(Instant::now());
+            self.suppressed = 0;
         }
         // Out of descriptors or memory (EMFILE, ENFILE, ENOBUFS, ENOMEM). The connection stays in the backlog, so
         // without a delay `accept` would fail in a busy loop.

@@ -199,7 +199,8 @@ impl FrameDecoder {
 
     /// Decodes the next received bytes in place, moving their unmasked payload to the front of `bytes`.
     pub fn feed(&mut self, bytes: &mut [u8]) -> Result<DecodedInput, WebSocketError> {
-        let (mut fed, mut at) = (DecodedInput::default(), 0);
+        let mut fed = DecodedInput::default();
+        let mut at = 0;
         while at < bytes.len() {
             match self.state {
                 DecoderState::Header(have) => {
@@ -290,9 +291,10 @@ impl FrameDecoder {
             opcode::TEXT if !self.accepts_text => Err(WebSocketError::Text),
             opcode::CONTINUATION | opcode::TEXT | opcode::BINARY => Ok(()),
             opcode::CLOSE | opcode::PING | opcode::PONG => {
-                match first & FIN == 0 || usize::from(second & !MASKED) > CONTROL_BYTES_MAX {
-                    true => fault("the control frame is fragmented or longer than 125 bytes"),
-                    false => Ok(()),
+                if first & FIN == 0 || usize::from(second & !MASKED) > CONTROL_BYTES_MAX {
+                    fault("the control frame is fragmented or longer than 125 bytes")
+                } else {
+                    Ok(())
                 }
             }
             _ => fault("the opcode is reserved"),

@@ -332,8 +332,9 @@ fn agent_context(
     link.0.report_denials_to(edge.uplink.links().clone());
     let inference = edge.inference.clone();
     let publisher = Arc::new(edge.broker.clone());
-    let link_use = (edge.uplink.links().clone(), edge.uplink.counter(LinkUser::Control));
-    let membership = Membership::start(&edge.tasks, &source.local, edge.outbox.clone(), link_use, own_cloud, metrics);
+    let (links, traffic) = (edge.uplink.links().clone(), edge.uplink.counter(LinkUser::Control));
+    let membership =
+        Membership::start(&edge.tasks, &source.local, edge.outbox.clone(), links, traffic, own_cloud, metrics);
     AgentContext {
         tasks: edge.tasks.clone(),
         edge,

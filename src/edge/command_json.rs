@@ -47,9 +47,10 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Rejec
         Rejection::new(RejectionKind::MalformedBody, detail)
     })?;
     let wrong = |text: String| Rejection::new(RejectionKind::BadRequest, text);
-    check_name(&document.name).map_err(wrong)?;
-    document.id.as_deref().map_or(Ok(()), check_id).map_err(wrong)?;
-    document.datacontenttype.as_deref().map_or(Ok(()), check_content_type).map_err(wrong)?;
+    let invalid_name = |error: tidegate_fleet::names::NameError| wrong(error.to_string());
+    check_name(&document.name).map_err(invalid_name)?;
+    document.id.as_deref().map_or(Ok(()), check_id).map_err(invalid_name)?;
+    document.datacontenttype.as_deref().map_or(Ok(()), check_content_type).map_err(invalid_name)?;
     let expires_in = match document.expires_in.as_deref().map(parse_duration) {
         None => None,
         Some(Ok(time)) if time > Duration::ZERO => Some(time),

@@ -51,7 +51,9 @@ pub struct ChunkedFile {
 /// Reads `file` to the end and splits it into chunks, with at most two chunks in memory. Fails on a read error or if
 /// the file exceeds [`MODEL_BYTES_MAX`].
 pub fn split(file: impl Read, sizes: ChunkSizes) -> io::Result<ChunkedFile> {
-    let (mut chunks, mut size, mut whole) = (Vec::new(), 0_u64, Hasher::default());
+    let mut chunks = Vec::new();
+    let mut size = 0_u64;
+    let mut whole = Hasher::default();
     for found in StreamCDC::new(file.take(MODEL_BYTES_MAX + 1), sizes.min, sizes.avg, sizes.max) {
         let data = found?.data;
         let too_long = || io::Error::other("a chunk exceeds the maximum chunk size");

@@ -47,7 +47,7 @@ impl PackLayout {
         piece_bytes_max: usize,
     ) -> Result<Self, DeltaError> {
         let manifest = signed.manifest();
-        if (file.size, file.hash) != (manifest.size, manifest.blake3) {
+        if file.size != manifest.size || file.hash != manifest.blake3 {
             return Err(DeltaError::FileMismatch { found: file.size, hash: file.hash });
         }
         let earlier = |index: &&&ChunkIndex| index.name == manifest.name && index.version < manifest.version;
@@ -83,7 +83,8 @@ impl PackLayout {
                 pieces: u32::try_from(pieces.len()).unwrap_or(u32::MAX), // at most CHUNKS_MAX
             };
         }
-        let (name, version) = (manifest.name.clone(), manifest.version);
+        let name = manifest.name.clone();
+        let version = manifest.version;
         let index = ChunkIndex { name, version, size: file.size, blake3: file.hash, packs, entries };
         Ok(Self { index, pieces, heads })
     }

@@ -70,6 +70,17 @@ pub enum GateResult {
     Failed(String),
 }
 
+/// The reason why gates do not suit a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum GatesError {
+    #[error("gates apply only to model rollouts, not to configuration rollouts")]
+    NotAModel,
+    #[error("gates do not apply to a rollout that removes a model version")]
+    ModelRemoved,
+    #[error("the disagreement gate applies only to shadow versions; roll the version out as a shadow first")]
+    NotAShadow,
+}
+
 impl Gates {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -81,14 +92,12 @@ impl Gates {
 
     /// Checks that these quality limits suit the kind of rollout. For example, a configuration rollout (`mode` is
     /// `None`) cannot have any.
-    pub fn check(&self, mode: Option<Mode>) -> Result<(), &'static str> {
+    pub fn check(&self, mode: Option<Mode>) -> Result<(), GatesError> {
         match mode {
             _ if self.is_empty() => Ok(()),
-            None => Err("gates apply only to model rollouts, not to configuration rollouts"),
-            Some(Mode::Off) => Err("gates do not apply to a rollout that removes a model version"),
-            Some(Mode::Active) if self.disagreed_share_max_ppm.is_some() => {
-                Err("the disagreement gate applies only to shadow versions; roll the version out as a shadow first")
-            }
+            None => Err(GatesError::NotAModel),
+            Some(Mode::Off) => Err(GatesError::ModelRemoved),
+            Some(Mode::Active) if self.disagreed_share_max_ppm.is_some() => Err(GatesError::NotAShadow),
             Some(_) => Ok(()),
         }
     }
@@ -98,42 +107,52 @@ impl Gates {
         self.events_min.unwrap_or(if is_scored { EVENTS_MIN } else { 0 })
     }
 
-    pub fn evaluate(&self, m: &Measurements) -> GateResult {
-        let (min, attempted) = (self.events_min(), m.scored.saturating_add(m.failed));
-        if let Some(max) = self.backlog_growth_max_bytes.filter(|max| m.backlog_growth > *max) {
+    pub fn evaluate(&self, measured: &Measurements) -> GateResult {
+        let min = self.events_min();
+        let attempted = measured.scored.saturating_add(measured.failed);
+        if let Some(max) = self.backlog_growth_max_bytes.filter(|max| measured.backlog_growth > *max) {
             return GateResult::Failed(format!(
                 "backlog: grew by {} bytes, the gate is {}",
-                thousands(m.backlog_growth),
+                thousands(measured.backlog_growth),
                 thousands(max)
             ));
         }
         let shares = [
-            ("errors", "events", m.failed, attempted, self.errors_share_max_ppm),
-            ("alarms", "events", m.alarms, m.scored, self.alarms_share_max_ppm),
-            ("disagreement", "events scored by both", m.disagreed, m.compared, self.disagreed_share_max_ppm),
+            ("errors", "events", measured.failed, attempted, self.errors_share_max_ppm),
+            ("alarms", "events", measured.alarms, measured.scored, self.alarms_share_max_ppm),
+            (
+                "disagreement",
+                "events scored by both",
+                measured.disagreed,
+                measured.compared,
+                self.disagreed_share_max_ppm,
+            ),
         ];
-        for (what, of, count, all, max) in shares {
+        for (gate, unit, count, all, max) in shares {
             let Some(max) = max else { continue };
             if u128::from(count) * u128::from(ALL_PPM) > u128::from(max) * u128::from(all.max(min)) {
-                let (share, max) = (percent(count, all), percent(max.into(), ALL_PPM.into()));
+                let share = percent(count, all);
+                let max = percent(max.into(), ALL_PPM.into());
                 return GateResult::Failed(format!(
-                    "{what}: {share} % of {} {of}, the gate is {max} %",
+                    "{gate}: {share} % of {} {unit}, the gate is {max} %",
                     thousands(all)
                 ));
             }
         }
-        if let Some(max) = self.held_mean_max_us.filter(|_| attempted > 0 && attempted >= min)
-            && u128::from(m.held_us) > u128::from(max) * u128::from(attempted)
+        if let Some(max) = self.held_mean_max_us
+            && attempted > 0
+            && attempted >= min
+            && u128::from(measured.held_us) > u128::from(max) * u128::from(attempted)
         {
             return GateResult::Failed(format!(
                 "latency: events waited {} µs on average over {} events, the gate is {} µs",
-                thousands(m.held_us / attempted),
+                thousands(measured.held_us / attempted),
                 thousands(attempted),
                 thousands(max)
             ));
         }
-        let is_compared = self.disagreed_share_max_ppm.is_none() || m.compared >= min;
-        if m.scored >= min && is_compared { GateResult::Passed } else { GateResult::Pending }
+        let is_compared = self.disagreed_share_max_ppm.is_none() || measured.compared >= min;
+        if measured.scored >= min && is_compared { GateResult::Passed } else { GateResult::Pending }
     }
 }
 
@@ -211,7 +230,11 @@ mod tests {
         }
 
         #[test]
-        fn failed_rollout_gate_still_fails_when_measurements_get_worse(gates in gates(), m in counts(), more in 0..1_000_u64) {
+        fn failed_rollout_gate_still_fails_when_measurements_get_worse(
+            gates in gates(),
+            m in counts(),
+            more in 0..1_000_u64
+        ) {
             let worse = [
                 Measurements { alarms: m.alarms.saturating_add(more).min(m.scored), ..m },
                 Measurements { disagreed: m.disagreed.saturating_add(more).min(m.compared), ..m },

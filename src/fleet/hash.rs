@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::syntax_error::SyntaxError;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 
 pub const HASH_BYTES: usize = 32;
@@ -54,10 +55,10 @@ impl fmt::Debug for Hash {
 }
 
 impl TryFrom<String> for Hash {
-    type Error = &'static str;
+    type Error = SyntaxError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        parse_hex(&text).map(Self).ok_or("a BLAKE3 hash must have 64 hexadecimal digits")
+        parse_hex(&text).map(Self).ok_or(SyntaxError::Blake3Hash)
     }
 }
 

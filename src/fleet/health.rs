@@ -109,8 +109,12 @@ impl Health {
             bound(summary, TEXT_BYTES_MAX / 4);
             bound(detail, TEXT_BYTES_MAX);
         }
-        self.link_error.iter_mut().for_each(|error| bound(error, TEXT_BYTES_MAX));
-        self.bundle.iter_mut().for_each(|version| bound(version, VERSION_BYTES_MAX));
+        if let Some(error) = &mut self.link_error {
+            bound(error, TEXT_BYTES_MAX);
+        }
+        if let Some(version) = &mut self.bundle {
+            bound(version, VERSION_BYTES_MAX);
+        }
         self.device_lists = self.device_lists.into_iter().take(DEVICE_LISTS_MAX).collect();
         self
     }

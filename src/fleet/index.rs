@@ -150,14 +150,18 @@ impl ChunkIndex {
 
     /// Checks that the name, version, size and hash match the manifest.
     pub fn check_manifest(&self, manifest: &Manifest) -> Result<(), IndexError> {
-        let other = |what| Err(IndexError::ManifestMismatch(what));
-        match self {
-            _ if self.name != manifest.name => other("name"),
-            _ if self.version != manifest.version => other("version"),
-            _ if self.size != manifest.size => other("size"),
-            _ if self.blake3 != manifest.blake3 => other("hash"),
-            _ => Ok(()),
+        let checks = [
+            ("name", self.name == manifest.name),
+            ("version", self.version == manifest.version),
+            ("size", self.size == manifest.size),
+            ("hash", self.blake3 == manifest.blake3),
+        ];
+        for (field, is_equal) in checks {
+            if !is_equal {
+                return Err(IndexError::ManifestMismatch(field));
+            }
         }
+        Ok(())
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -176,7 +180,8 @@ impl ChunkIndex {
             to.extend_from_slice(&pack.heads.to_le_bytes());
             to.extend_from_slice(&pack.pieces.to_le_bytes());
         }
-        to.extend_from_slice(&u32::try_from(self.entries.len()).unwrap_or(u32::MAX).to_le_bytes()); // at most CHUNKS_MAX
+        // at most CHUNKS_MAX
+        to.extend_from_slice(&u32::try_from(self.entries.len()).unwrap_or(u32::MAX).to_le_bytes());
         for entry in &self.entries {
             to.extend_from_slice(entry.hash.bytes());
             to.extend_from_slice(&entry.length.to_le_bytes());
@@ -203,7 +208,10 @@ impl ChunkIndex {
         }
         let name = from.u8().and_then(|length| from.take(length.into())).ok_or(IndexError::Damaged)?;
         let name = std::str::from_utf8(name).ok().and_then(ModelName::parse).ok_or(IndexError::InvalidField("name"))?;
-        let read = read(name, &mut from).filter(|_| from.0.is_empty()).ok_or(IndexError::Damaged)?;
+        let read = read(name, &mut from).ok_or(IndexError::Damaged)?;
+        if !from.0.is_empty() {
+            return Err(IndexError::Damaged);
+        }
         read.check()?;
         Ok(read)
     }
@@ -220,12 +228,13 @@ impl ChunkIndex {
             fits((1..=HEADS_MAX).contains(&pack.heads), "pack header message count")?;
             fits(pack.pieces as usize <= CHUNKS_MAX, "pack piece count")?;
         }
-        let (mut size, mut lengths) = (0, HashMap::with_capacity(self.entries.len()));
+        let mut size = 0;
+        let mut locations = HashMap::with_capacity(self.entries.len());
         for entry in &self.entries {
             fits((1..=ChunkSizes::STANDARD.max).contains(&(entry.length as usize)), "chunk length")?;
             fits(self.pack_of(entry).is_some_and(|pack| entry.piece < pack.pieces), "chunk location")?;
-            let one = (entry.length, entry.pack, entry.piece);
-            fits(*lengths.entry(entry.hash).or_insert(one) == one, "duplicate chunk entry")?;
+            let location = (entry.length, entry.pack, entry.piece);
+            fits(*locations.entry(entry.hash).or_insert(location) == location, "duplicate chunk entry")?;
             size += u64::from(entry.length);
         }
         fits(size == self.size, "size")
@@ -236,7 +245,9 @@ impl ChunkIndex {
 /// count cannot exhaust memory.
 fn read(name: ModelName, from: &mut FieldReader<'_>) -> Option<ChunkIndex> {
     let holds = |from: &FieldReader<'_>, count: usize, bytes| count.checked_mul(bytes).filter(|n| *n <= from.0.len());
-    let (version, size, blake3) = (from.u64()?, from.u64()?, Hash::from_bytes(from.array()?));
+    let version = from.u64()?;
+    let size = from.u64()?;
+    let blake3 = Hash::from_bytes(from.array()?);
     let packs = usize::from(from.u16()?);
     holds(from, packs, PACK_BYTES)?;
     let pack =

@@ -1,5 +1,5 @@
-//! Formats that gateways, the cloud and its operators exchange: documents, assignments, reports, models with their packs, and
-//! rollout plans.
+//! Formats that gateways, the cloud and its operators exchange: documents, assignments, reports, models with their
+//! packs, and rollout plans.
 
 pub mod artifact;
 pub mod assignment_number;
@@ -19,3 +19,4 @@ pub mod reason;
 pub mod release;
 pub mod report;
 pub mod self_test;
+pub mod syntax_error;

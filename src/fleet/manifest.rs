@@ -97,6 +97,26 @@ pub enum ManifestError {
     Malformed { why: String },
 }
 
+/// The reason why a manifest is invalid, as a sentence fragment that follows "the model manifest".
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum ManifestFieldError {
+    #[error("has the {field} {version}, expected 1 to {VERSION_MAX}")]
+    Version { field: &'static str, version: u64 },
+    #[error("has the size {size}, expected 1 to {MODEL_BYTES_MAX} bytes")]
+    Size { size: u64 },
+    #[error("has {entries} metadata entries, but the limit is {METADATA_MAX}")]
+    TooMuchMetadata { entries: usize },
+    #[error(
+        "has metadata with a control character, a key over {METADATA_KEY_BYTES_MAX} bytes or a value over \
+         {METADATA_VALUE_BYTES_MAX} bytes"
+    )]
+    MetadataText,
+    #[error("has a self-test, which only the format onnx can have")]
+    SelfTestWithoutOnnx,
+    #[error("has a self-test that {0}")]
+    SelfTest(#[from] crate::self_test::SelfTestError),
+}
+
 impl ManifestError {
     /// Returns a machine-readable error code. The codes match those of [`crate::artifact::Rejection`].
     pub fn code(&self) -> &'static str {
@@ -113,38 +133,36 @@ impl ManifestError {
 
 impl Manifest {
     /// Validates all fields of the model manifest against their limits.
-    ///
-    /// The error is a sentence fragment, such as "has the version 0, …", to be appended to "the model manifest".
-    pub fn check(&self) -> Result<(), String> {
-        let version = |what: &str, version: u64| match (1..=VERSION_MAX).contains(&version) {
-            true => Ok(()),
-            false => Err(format!("has the {what} {version}, expected 1 to {VERSION_MAX}")),
-        };
-        version("version", self.version)?;
-        self.parent.map_or(Ok(()), |parent| version("parent", parent))?;
+    pub fn check(&self) -> Result<(), ManifestFieldError> {
+        for (field, version) in [("version", Some(self.version)), ("parent", self.parent)] {
+            if let Some(version) = version
+                && !(1..=VERSION_MAX).contains(&version)
+            {
+                return Err(ManifestFieldError::Version { field, version });
+            }
+        }
         if !(1..=MODEL_BYTES_MAX).contains(&self.size) {
-            return Err(format!("has the size {}, expected 1 to {MODEL_BYTES_MAX} bytes", self.size));
+            return Err(ManifestFieldError::Size { size: self.size });
         }
         if self.metadata.len() > METADATA_MAX {
-            return Err(format!("has {} metadata entries, but the limit is {METADATA_MAX}", self.metadata.len()));
+            return Err(ManifestFieldError::TooMuchMetadata { entries: self.metadata.len() });
         }
         let fits = |text: &str, max| text.len() <= max && !text.chars().any(char::is_control);
-        let fit = |(k, v): (&String, &String)| fits(k, METADATA_KEY_BYTES_MAX) && fits(v, METADATA_VALUE_BYTES_MAX);
-        if !self.metadata.iter().all(fit) {
-            return Err(format!(
-                "has metadata with a control character, a key over {METADATA_KEY_BYTES_MAX} bytes or a value over \
-                 {METADATA_VALUE_BYTES_MAX} bytes"
-            ));
+        let entry_fits = |(key, value): (&String, &String)| {
+            fits(key, METADATA_KEY_BYTES_MAX) && fits(value, METADATA_VALUE_BYTES_MAX)
+        };
+        if !self.metadata.iter().all(entry_fits) {
+            return Err(ManifestFieldError::MetadataText);
         }
         match (&self.self_test, self.format) {
             (None, _) => Ok(()),
-            (Some(test), Format::Onnx) => test.check().map_err(|why| format!("has a self-test that {why}")),
-            (Some(_), Format::Opaque) => Err("has a self-test, which only the format onnx can have".to_owned()),
+            (Some(test), Format::Onnx) => Ok(test.check()?),
+            (Some(_), Format::Opaque) => Err(ManifestFieldError::SelfTestWithoutOnnx),
         }
     }
 
     pub fn sign(&self, key: &SecretKey) -> Result<Envelope, ManifestError> {
-        self.check().map_err(|why| ManifestError::Malformed { why })?;
+        self.check().map_err(|error| ManifestError::Malformed { why: error.to_string() })?;
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(self).unwrap_or_default();
         if payload.len() > MANIFEST_BYTES_MAX {
@@ -164,7 +182,7 @@ impl Manifest {
         let malformed = |why| ManifestError::Malformed { why };
         let read: Self =
             json::read(payload, MANIFEST_BYTES_MAX).map_err(|e| malformed(format!("cannot be parsed: {e}")))?;
-        read.check().map_err(malformed)?;
+        read.check().map_err(|error| malformed(error.to_string()))?;
         Ok(read)
     }
 }
@@ -232,7 +250,7 @@ fn signer(envelope: &Envelope, trust: &TrustStore, role: Role) -> Result<KeyId, 
     let signed = envelope.signed_bytes();
     let mut failure = ManifestError::Unsigned;
     for signature in envelope.signatures() {
-        let this = match trust.try_keys(&signed, signature, role) {
+        let error = match trust.try_keys(&signed, signature, role) {
             Ok(key) => return Ok(key),
             Err(failures) => match failures.last().copied() {
                 Some(Failure::Revoked(key)) => ManifestError::RevokedKey { key },
@@ -243,8 +261,8 @@ fn signer(envelope: &Envelope, trust: &TrustStore, role: Role) -> Result<KeyId, 
                 }
             },
         };
-        if rank(&this) > rank(&failure) {
-            failure = this;
+        if rank(&error) > rank(&failure) {
+            failure = error;
         }
     }
     Err(failure)

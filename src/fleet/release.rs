@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::artifact::{Sha256Digest, json};
 use crate::hash::Hash;
+use crate::syntax_error::SyntaxError;
 
 /// The model whose versions describe releases. Its version numbers give the order of publication.
 pub const NAME: &str = "tidegate";
@@ -53,10 +54,10 @@ impl Version {
         Self::parse(env!("CARGO_PKG_VERSION")).unwrap_or(Self([0; 3]))
     }
 
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, SyntaxError> {
         let numbers: Option<Vec<u32>> = text.split('.').map(|number| number.parse().ok()).collect();
         let numbers = numbers.and_then(|numbers| numbers.try_into().ok());
-        numbers.map(Self).ok_or_else(|| "expected a version such as 0.3.1".to_owned())
+        numbers.map(Self).ok_or(SyntaxError::Version)
     }
 }
 
@@ -68,9 +69,9 @@ impl std::fmt::Display for Version {
 }
 
 impl TryFrom<String> for Version {
-    type Error = String;
+    type Error = SyntaxError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, SyntaxError> {
         Self::parse(&text)
     }
 }
@@ -115,24 +116,32 @@ pub struct ProgramFile {
     pub digest: Sha256Digest,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReleaseError {
+    #[error("the release cannot be read: {0}; publish it again")]
+    Unreadable(#[from] json::JsonError),
+    #[error(
+        "version {version} is older than the running {running}; to go back, run \"tidegate release rollout {version} \
+         --rollback\" with the release key"
+    )]
+    Older { version: Version, running: Version },
+}
+
 impl Release {
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        json::read(bytes, RELEASE_BYTES_MAX).map_err(|e| format!("the release cannot be read: {e}; publish it again"))
+    pub fn parse(bytes: &[u8]) -> Result<Self, ReleaseError> {
+        Ok(json::read(bytes, RELEASE_BYTES_MAX)?)
     }
 
     /// Checks that a gateway with the version `running` may switch to this release.
     ///
     /// `number` is its place in the order of publication, and `number_max` the highest that the gateway has committed.
     /// A permission to go back therefore works only once.
-    pub fn check_follows(&self, running: Version, number: u64, number_max: u64) -> Result<(), String> {
+    pub fn check_follows(&self, running: Version, number: u64, number_max: u64) -> Result<(), ReleaseError> {
         let may_go_back = number > number_max && self.rollback_from.is_some_and(|from| running <= from);
-        match self.version >= running || may_go_back {
-            true => Ok(()),
-            false => Err(format!(
-                "version {0} is older than the running {running}; to go back, run \"tidegate release rollout {0} \
-                 --rollback\" with the release key",
-                self.version
-            )),
+        if self.version >= running || may_go_back {
+            Ok(())
+        } else {
+            Err(ReleaseError::Older { version: self.version, running })
         }
     }
 }
@@ -149,9 +158,10 @@ impl Program {
         decoder.window_log_max(WINDOW_LOG_MAX)?;
         let mut program = Vec::new();
         decoder.take(self.size.min(PROGRAM_BYTES_MAX) + 1).read_to_end(&mut program)?;
-        match Hash::of(&program) == self.blake3 {
-            true => Ok(program),
-            false => Err(io::Error::new(io::ErrorKind::InvalidData, "the program differs from the signed one")),
+        if Hash::of(&program) == self.blake3 {
+            Ok(program)
+        } else {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "the program differs from the signed one"))
         }
     }
 }
@@ -181,7 +191,7 @@ mod tests {
     fn older_release_needs_a_new_permission_to_go_back() {
         let plain = Release { version: version("0.3.9"), rollback_from: None, programs: Vec::new() };
         assert!(plain.check_follows(version("0.3.2"), 1, 5).is_ok());
-        assert!(plain.check_follows(version("0.3.10"), 9, 5).unwrap_err().contains("--rollback"));
+        assert!(plain.check_follows(version("0.3.10"), 9, 5).unwrap_err().to_string().contains("--rollback"));
         let back = Release { rollback_from: Some(version("0.4.0")), ..plain };
         assert!(back.check_follows(version("0.4.0"), 6, 5).is_ok());
         assert!(back.check_follows(version("0.4.0"), 6, 6).is_err(), "used before");

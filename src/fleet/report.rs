@@ -107,7 +107,8 @@ impl<'m> UnverifiedReport<'m> {
     /// Splits a message into report and signature. Returns `None` if the signature line is missing or malformed.
     pub fn parse(message: &'m [u8]) -> Option<Self> {
         let end = message.iter().position(|byte| *byte == b'\n')?;
-        let (report, proof) = (message.get(..end)?, message.get(end + 1..)?);
+        let report = message.get(..end)?;
+        let proof = message.get(end + 1..)?;
         let ReportSignature { key, sig } = serde_json::from_slice(proof).ok()?;
         Some(Self { report, key, signature: STANDARD.decode(sig).ok()? })
     }
@@ -255,7 +256,8 @@ impl LaneProgress {
     /// Adds what [`Self::since`] has left out, from an `earlier` report with the same newest run. That one may come
     /// from another copy of the disk, so its higher numbers are not lost.
     pub fn complete_from(&mut self, earlier: Self) {
-        let is_news = |run: &RunProgress| !self.runs.iter().any(|own| own.id == run.id && own.last >= run.last);
+        let is_news =
+            |run: &RunProgress| !self.runs.iter().any(|reported| reported.id == run.id && reported.last >= run.last);
         let mut runs: Vec<RunProgress> = earlier.runs.into_iter().filter(is_news).collect();
         runs.drain(..runs.len().saturating_sub(RUNS_MAX));
         self.runs.splice(..0, runs);

@@ -78,6 +78,29 @@ pub struct Mismatch {
     pub has_gap: bool,
 }
 
+/// The reason why a self-test is invalid, as a sentence fragment that follows "the self-test".
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum SelfTestError {
+    #[error("has {rows} rows, expected 1 to {ROWS_MAX}")]
+    RowCount { rows: usize },
+    #[error("has input rows that are empty or differ in length")]
+    RowLengths,
+    #[error("names {fields} fields for rows of {width} values")]
+    FieldCount { fields: usize, width: usize },
+    #[error("has {outputs} outputs, expected 1 to {OUTPUTS_MAX}")]
+    OutputCount { outputs: usize },
+    #[error("has an output name over {OUTPUT_NAME_BYTES_MAX} bytes")]
+    OutputNameTooLong,
+    #[error("has {answers} answers in output {name:?} for {rows} rows")]
+    AnswerCount { answers: usize, name: String, rows: usize },
+    #[error("has answers in output {name:?} that are empty or differ in length")]
+    AnswerLengths { name: String },
+    #[error("has a number outside the range of a 32-bit float")]
+    NotFinite,
+    #[error("has the tolerance {tolerance}, expected 0 to {TOLERANCE_MAX}")]
+    Tolerance { tolerance: f32 },
+}
+
 impl Number {
     fn value(self) -> f32 {
         match self {
@@ -97,40 +120,40 @@ impl Answer {
 }
 
 impl SelfTest {
-    /// Validates the shape and the limits. The error is a sentence fragment that follows "the self-test".
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates the shape and the limits.
+    pub fn check(&self) -> Result<(), SelfTestError> {
         let (rows, width) = (self.inputs.len(), self.width());
         if !(1..=ROWS_MAX).contains(&rows) {
-            return Err(format!("has {rows} rows, expected 1 to {ROWS_MAX}"));
+            return Err(SelfTestError::RowCount { rows });
         }
         if width == 0 || self.inputs.iter().any(|row| row.len() != width) {
-            return Err("has input rows that are empty or differ in length".to_owned());
+            return Err(SelfTestError::RowLengths);
         }
         if !self.fields.is_empty() && self.fields.len() != width {
-            return Err(format!("names {} fields for rows of {width} values", self.fields.len()));
+            return Err(SelfTestError::FieldCount { fields: self.fields.len(), width });
         }
         if !(1..=OUTPUTS_MAX).contains(&self.outputs.len()) {
-            return Err(format!("has {} outputs, expected 1 to {OUTPUTS_MAX}", self.outputs.len()));
+            return Err(SelfTestError::OutputCount { outputs: self.outputs.len() });
         }
         for (name, answers) in &self.outputs {
             if name.len() > OUTPUT_NAME_BYTES_MAX {
-                return Err(format!("has an output name over {OUTPUT_NAME_BYTES_MAX} bytes"));
+                return Err(SelfTestError::OutputNameTooLong);
             }
             if answers.len() != rows {
-                return Err(format!("has {} answers in output {name:?} for {rows} rows", answers.len()));
+                return Err(SelfTestError::AnswerCount { answers: answers.len(), name: name.clone(), rows });
             }
             let columns = answers.first().map_or(0, |answer| answer.columns().len());
             if columns == 0 || answers.iter().any(|answer| answer.columns().len() != columns) {
-                return Err(format!("has answers in output {name:?} that are empty or differ in length"));
+                return Err(SelfTestError::AnswerLengths { name: name.clone() });
             }
         }
         let answers = self.outputs.values().flatten().flat_map(Answer::columns);
         let numbers = self.inputs.iter().flatten().flatten().chain(answers).map(|number| number.value());
         if !numbers.chain(self.missing).all(f32::is_finite) {
-            return Err("has a number outside the range of a 32-bit float".to_owned());
+            return Err(SelfTestError::NotFinite);
         }
         match self.tolerance.filter(|tolerance| !(0.0..=TOLERANCE_MAX).contains(tolerance)) {
-            Some(tolerance) => Err(format!("has the tolerance {tolerance}, expected 0 to {TOLERANCE_MAX}")),
+            Some(tolerance) => Err(SelfTestError::Tolerance { tolerance }),
             None => Ok(()),
         }
     }
@@ -169,9 +192,9 @@ impl SelfTest {
     /// ignored.
     pub fn misplaced_field<'p>(&self, pointers: &'p [String]) -> Option<(&'p str, usize, usize)> {
         pointers.iter().enumerate().find_map(|(column, pointer)| {
-            let is_it = |name: &String| name.trim_start_matches('/') == pointer.trim_start_matches('/');
-            let trained = self.fields.iter().position(is_it)?;
-            (!self.fields.get(column).is_some_and(is_it)).then_some((pointer.as_str(), column, trained))
+            let is_same_field = |name: &String| name.trim_start_matches('/') == pointer.trim_start_matches('/');
+            let trained = self.fields.iter().position(is_same_field)?;
+            (!self.fields.get(column).is_some_and(is_same_field)).then_some((pointer.as_str(), column, trained))
         })
     }
 }
@@ -208,7 +231,7 @@ mod tests {
             ("tolerance", json!(1), "tolerance 1,"),
             ("tolerance", json!(-0.5), "tolerance -0.5,"),
         ] {
-            let why = with(key, value).check().unwrap_err();
+            let why = with(key, value).check().unwrap_err().to_string();
             assert!(why.contains(words), "{why}");
         }
     }

@@ -111,7 +111,8 @@ fn level_equals(level: &str, name: &str, text: &str) -> bool {
     }
 }
 
-/// Returns `true` if the pattern starts with a wildcard and the topic is reserved. A pattern must name `$SYS` to match it.
+/// Returns `true` if the pattern starts with a wildcard and the topic is reserved. A pattern must name `$SYS` to match
+/// it.
 fn hides_reserved(pattern: &str, topic: &str) -> bool {
     pattern.starts_with(['#', '+']) && is_reserved(topic)
 }
@@ -335,7 +336,11 @@ mod tests {
 
         /// If a filter is allowed, every topic that it matches is.
         #[test]
-        fn mqtt_filter_permitted_for_subscription_matches_only_permitted_topics(pattern in filter(), asked in filter(), topic in topic()) {
+        fn mqtt_filter_permitted_for_subscription_matches_only_permitted_topics(
+            pattern in filter(),
+            asked in filter(),
+            topic in topic()
+        ) {
             let asked = asked.replace("{device}", "b");
             if covers(&pattern, "d", &asked) && standard(&asked, &topic) {
                 prop_assert!(matches(&pattern, "d", &topic), "{} covers {} but not {}", pattern, asked, topic);
@@ -365,7 +370,10 @@ mod tests {
         }
 
         #[test]
-        fn event_subject_permission_patterns_match_like_reference_glob_implementation(pattern in "[ab*]{0,6}", subject in "[ab]{0,8}") {
+        fn event_subject_permission_patterns_match_like_reference_glob_implementation(
+            pattern in "[ab*]{0,6}",
+            subject in "[ab]{0,8}"
+        ) {
             let expected = glob_reference(pattern.as_bytes(), subject.as_bytes());
             prop_assert_eq!(subject_matches(&pattern, "d", &subject), expected, "{} {}", pattern, subject);
         }

@@ -11,7 +11,7 @@ use ureq::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header
 use ureq::{Agent, Body};
 
 use super::admin_error::{AdminError, status_error, transport};
-use super::credentials::{Credentials, CredentialsError};
+use super::credentials::{Credentials, CredentialsError, TokenTextError};
 use tidegate_common::security::tls;
 
 /// Timeout for connecting, including TLS. Even a broker on another continent responds within a second.
@@ -196,7 +196,8 @@ impl AdminResponse {
     fn read(url: &str, response: Response<Body>) -> Result<Self, ureq::Error> {
         let status = response.status();
         let text = |name| response.headers().get(name).and_then(|v: &HeaderValue| v.to_str().ok()).map(str::to_owned);
-        let (location, date) = (text(header::LOCATION), text(header::DATE));
+        let location = text(header::LOCATION);
+        let date = text(header::DATE);
         let body = response.into_body().into_with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
         Ok(Self { url: url.to_owned(), status, location: location.filter(|_| status.is_redirection()), date, body })
     }
@@ -250,10 +251,10 @@ fn follow(from: &str, to: &str) -> Result<String, AdminError> {
 fn authorization(credentials: &Credentials) -> Result<Option<HeaderValue>, CredentialsError> {
     let Some(token) = credentials.token_blocking()? else { return Ok(None) };
     if token.reveal().len() > TOKEN_BYTES_MAX {
-        return Err(credentials.invalid_token("it exceeds 7 KiB, the limit of Pulsar's web server"));
+        return Err(credentials.invalid_token(TokenTextError::TooLargeForHttp));
     }
     let mut value = HeaderValue::from_str(&format!("Bearer {}", token.reveal()))
-        .map_err(|_| credentials.invalid_token("it contains invalid characters"))?;
+        .map_err(|_| credentials.invalid_token(TokenTextError::InvalidCharacter))?;
     value.set_sensitive(true);
     Ok(Some(value))
 }

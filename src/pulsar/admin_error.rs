@@ -96,11 +96,13 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
         ),
         ureq::Error::Io(e) => (
             e.to_string(),
-            "if this port speaks TLS, write https:// in `admin`; if it is the service port (6650), write the web port (8080)",
+            "if this port speaks TLS, write https:// in `admin`; if it is the service port (6650), write the web \
+             port (8080)",
         ),
         ureq::Error::Protocol(e) => (
             format!("not an HTTP response ({e})"),
-            "if this port speaks TLS, write https:// in `admin`; if it is the service port (6650), write the web port (8080)",
+            "if this port speaks TLS, write https:// in `admin`; if it is the service port (6650), write the web \
+             port (8080)",
         ),
         e => (e.to_string(), "check `admin`"),
     };

@@ -33,9 +33,9 @@ pub enum CredentialsError {
     #[error("cannot read the token file {}: {reason}", path.display())]
     Read { path: PathBuf, reason: io::Error },
     #[error("the token file {} does not contain a valid token: {reason}", path.display())]
-    Content { path: PathBuf, reason: &'static str },
+    Content { path: PathBuf, reason: TokenTextError },
     #[error("the configured token is invalid: {reason}")]
-    Configured { reason: &'static str },
+    Configured { reason: TokenTextError },
 }
 
 impl CredentialsError {
@@ -87,7 +87,7 @@ impl Credentials {
         }
     }
 
-    pub(super) fn invalid_token(&self, reason: &'static str) -> CredentialsError {
+    pub(super) fn invalid_token(&self, reason: TokenTextError) -> CredentialsError {
         match self {
             Self::File(path) => CredentialsError::Content { path: path.clone(), reason },
             Self::None | Self::Token(_) => CredentialsError::Configured { reason },
@@ -130,16 +130,31 @@ fn read_blocking(path: &Path) -> io::Result<Vec<u8>> {
     files::read_prefix(path, TOKEN_BYTES_MAX + 1)
 }
 
+/// The reason why a text is not a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenTextError {
+    #[error("it exceeds 7 KiB, the limit of Pulsar's web server")]
+    TooLargeForHttp,
+    #[error("it contains invalid characters")]
+    InvalidCharacter,
+    #[error("it exceeds 64 KiB")]
+    TooLarge,
+    #[error("it is empty")]
+    Empty,
+    #[error("it has more than one word")]
+    SeveralWords,
+}
+
 /// Validates a token: a single word of visible ASCII, so that it fits both an HTTP header and a protocol frame.
-fn parse(content: &[u8]) -> Result<Secret, &'static str> {
+fn parse(content: &[u8]) -> Result<Secret, TokenTextError> {
     if content.len() as u64 > TOKEN_BYTES_MAX {
-        return Err("it exceeds 64 KiB");
+        return Err(TokenTextError::TooLarge);
     }
-    let invalid = "it contains invalid characters";
-    match std::str::from_utf8(content).map_err(|_| invalid)?.trim() {
-        "" => Err("it is empty"),
-        token if token.contains(char::is_whitespace) => Err("it has more than one word"),
-        token if !token.bytes().all(|b| b.is_ascii_graphic()) => Err(invalid),
+
+    match std::str::from_utf8(content).map_err(|_| TokenTextError::InvalidCharacter)?.trim() {
+        "" => Err(TokenTextError::Empty),
+        token if token.contains(char::is_whitespace) => Err(TokenTextError::SeveralWords),
+        token if !token.bytes().all(|b| b.is_ascii_graphic()) => Err(TokenTextError::InvalidCharacter),
         token => Ok(Secret::new(token)),
     }
 }
@@ -149,13 +164,14 @@ mod tests {
     use super::*;
 
     /// Reads the token both asynchronously and blocking, and asserts that the results match.
-    async fn both(credentials: &Credentials) -> Result<String, String> {
-        let text = |r: Result<Option<Secret>, CredentialsError>| {
-            r.map(|token| token.unwrap().reveal().to_owned()).map_err(|e| e.to_string())
+    async fn both(credentials: &Credentials) -> Result<String, CredentialsError> {
+        let waited = credentials.token().await;
+        let text = |result: &Result<Option<Secret>, CredentialsError>| match result {
+            Ok(token) => token.as_ref().unwrap().reveal().to_owned(),
+            Err(error) => format!("error: {error}"),
         };
-        let waited = text(credentials.token().await);
-        assert_eq!(waited, text(credentials.token_blocking()));
-        waited
+        assert_eq!(text(&waited), text(&credentials.token_blocking()));
+        waited.map(|token| token.unwrap().reveal().to_owned())
     }
 
     #[tokio::test]
@@ -163,7 +179,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         let credentials = Credentials::File(path.clone());
-        assert!(both(&credentials).await.unwrap_err().contains("token: No such file"));
+        assert!(both(&credentials).await.unwrap_err().to_string().contains("token: No such file"));
         for token in ["one", "two"] {
             std::fs::write(&path, format!("{token}\n")).unwrap();
             assert_eq!(both(&credentials).await.unwrap(), token);
@@ -184,15 +200,18 @@ mod tests {
             (long.as_str(), "64 KiB"),
         ] {
             std::fs::write(&path, content).unwrap();
-            let error = both(&Credentials::File(path.clone())).await.unwrap_err();
+            let error = both(&Credentials::File(path.clone())).await.unwrap_err().to_string();
             assert!(error.contains(why) && error.contains(path.to_str().unwrap()), "{error}");
             assert!(!error.contains("sec") && !error.contains("ret"), "{error}");
-            let error = both(&Credentials::Token(Secret::new(content))).await.unwrap_err();
+            let error = both(&Credentials::Token(Secret::new(content))).await.unwrap_err().to_string();
             assert!(error.contains(why) && !error.contains("ret"), "{error}");
         }
         std::fs::write(&path, b"\xff\xfe").unwrap();
-        assert!(both(&Credentials::File(path)).await.unwrap_err().contains("characters"));
-        assert!(both(&Credentials::File("/dev/zero".into())).await.unwrap_err().contains("64 KiB"), "has no end");
+        assert!(both(&Credentials::File(path)).await.unwrap_err().to_string().contains("characters"));
+        assert!(
+            both(&Credentials::File("/dev/zero".into())).await.unwrap_err().to_string().contains("64 KiB"),
+            "has no end"
+        );
         assert_eq!(both(&Credentials::Token(Secret::new("secret\n"))).await.unwrap(), "secret");
     }
 

@@ -67,7 +67,8 @@ struct Client {
 
 /// Checks the topics to which gateways produce, normally with one small request for each. Blocks.
 pub fn find(admin: &Admin, config: &CloudConfig) -> Result<Vec<LockedTopic>, AdminError> {
-    let (tenant, mut topics) = (&config.pulsar.tenant, BTreeMap::new());
+    let tenant = &config.pulsar.tenant;
+    let mut topics = BTreeMap::new();
     for lane in &config.lanes {
         let request = format!("partitioned-stats?perPartition=true&{SUMS_ONLY}");
         topics.extend(stats(admin, &names::lane_topic(tenant, &lane.name), &request)?.partitions);

@@ -23,6 +23,27 @@ const FILE_BYTES_MAX: u64 = 8 << 10;
 
 pub struct SigningKey(Algorithm);
 
+#[derive(Debug, thiserror::Error)]
+pub enum TokenKeyError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("it has no unencrypted private key")]
+    NoKeyInPem,
+    #[error("it is not a private key")]
+    NoKeyInDer,
+    #[error(
+        "it is neither an RSA key of 2048 to 4096 bits, nor a P-256 or P-384 key in PKCS#8 that includes its public \
+         key; convert it, or use join.token_command"
+    )]
+    Unsupported,
+    #[error("it has only {bytes} bytes")]
+    TooShort { bytes: usize },
+    #[error("it has more than 8 KiB")]
+    TooLarge,
+    #[error("cannot sign a token with {algorithm}")]
+    Signing { algorithm: &'static str },
+}
+
 enum Algorithm {
     Hmac(hmac::Key),
     Rsa(RsaKeyPair),
@@ -32,27 +53,30 @@ enum Algorithm {
 
 impl SigningKey {
     /// Reads a private key for RS256, ES256 or ES384 in PEM or DER. Any other file is a secret for HS256.
-    pub fn read(path: &Path) -> Result<Self, String> {
+    pub fn read(path: &Path) -> Result<Self, TokenKeyError> {
         let bytes = read_secret(path)?;
-        let key = match bytes.windows(10).any(|text| text == b"-----BEGIN") {
-            true => PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| "it has no unencrypted private key")?,
-            false if is_der(&bytes) => PrivateKeyDer::try_from(&bytes[..]).map_err(|_| "it is not a private key")?,
-            false => return Ok(Self::of_secret(&bytes)),
+        let is_pem = bytes.windows(10).any(|text| text == b"-----BEGIN");
+        let key = if is_pem {
+            PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| TokenKeyError::NoKeyInPem)?
+        } else if is_der(&bytes) {
+            PrivateKeyDer::try_from(&bytes[..]).map_err(|_| TokenKeyError::NoKeyInDer)?
+        } else {
+            return Ok(Self::of_secret(&bytes));
         };
-        let (der, random) = (key.secret_der(), SystemRandom::new());
+        let der = key.secret_der();
+        let random = SystemRandom::new();
         let ecdsa = |(curve, name)| Some(Algorithm::Ecdsa(EcdsaKeyPair::from_pkcs8(curve, der, &random).ok()?, name));
         let curves = [
             (&signature::ECDSA_P256_SHA256_FIXED_SIGNING, "ES256"),
             (&signature::ECDSA_P384_SHA384_FIXED_SIGNING, "ES384"),
         ];
         let rsa = RsaKeyPair::from_pkcs8(der).or_else(|_| RsaKeyPair::from_der(der)).ok().map(Algorithm::Rsa);
-        let unsupported = "it is neither an RSA key of 2048 to 4096 bits, nor a P-256 or P-384 key in PKCS#8 that \
-                           includes its public key; convert it, or use join.token_command";
-        Ok(Self(rsa.or_else(|| curves.into_iter().find_map(ecdsa)).ok_or(unsupported)?))
+
+        Ok(Self(rsa.or_else(|| curves.into_iter().find_map(ecdsa)).ok_or(TokenKeyError::Unsupported)?))
     }
 
     /// Reads a secret for HS256.
-    pub fn read_secret(path: &Path) -> Result<Self, String> {
+    pub fn read_secret(path: &Path) -> Result<Self, TokenKeyError> {
         Ok(Self::of_secret(&read_secret(path)?))
     }
 
@@ -70,7 +94,7 @@ impl SigningKey {
     }
 
     /// Returns a token for `role`. `expires` is a time since 1970; without it, the token never expires.
-    pub fn sign(&self, role: &str, expires: Option<Duration>) -> Result<String, String> {
+    pub fn sign(&self, role: &str, expires: Option<Duration>) -> Result<String, TokenKeyError> {
         let algorithm = match &self.0 {
             Algorithm::Hmac(_) => "HS256",
             Algorithm::Rsa(_) => "RS256",
@@ -82,7 +106,8 @@ impl SigningKey {
         }
         let signed =
             [json!({ "alg": algorithm }), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-        let (message, random) = (signed.as_bytes(), SystemRandom::new());
+        let message = signed.as_bytes();
+        let random = SystemRandom::new();
         let signature = match &self.0 {
             Algorithm::Hmac(key) => Ok(hmac::sign(key, message).as_ref().to_vec()),
             Algorithm::Rsa(key) => {
@@ -91,17 +116,17 @@ impl SigningKey {
             }
             Algorithm::Ecdsa(key, _) => key.sign(&random, message).map(|bytes| bytes.as_ref().to_vec()),
         };
-        let signature = signature.map_err(|_| format!("cannot sign a token with {algorithm}"))?;
+        let signature = signature.map_err(|_| TokenKeyError::Signing { algorithm })?;
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 }
 
 /// Reads a file of at least 32 bytes. All of them count, as with Pulsar's `tokenSecretKey=file://…`.
-pub fn read_secret(path: &Path) -> Result<Vec<u8>, String> {
-    match files::read_at_most(path, FILE_BYTES_MAX).map_err(|e| e.to_string())? {
+pub fn read_secret(path: &Path) -> Result<Vec<u8>, TokenKeyError> {
+    match files::read_at_most(path, FILE_BYTES_MAX)? {
         Some(secret) if secret.len() >= SECRET_BYTES_MIN => Ok(secret),
-        Some(secret) => Err(format!("it has only {} bytes", secret.len())),
-        None => Err("it has more than 8 KiB".to_owned()),
+        Some(secret) => Err(TokenKeyError::TooShort { bytes: secret.len() }),
+        None => Err(TokenKeyError::TooLarge),
     }
 }
 

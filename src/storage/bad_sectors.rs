@@ -83,7 +83,8 @@ pub fn read_retrying(file: &File, path: &Path, buffer: &mut [u8], offset: u64) -
             Ok(outcome.unreadable.len() < before.len())
         })?;
         if !has_recovered {
-            let (offset, pages) = (outcome.unreadable[0].start, outcome.unreadable.len());
+            let offset = outcome.unreadable[0].start;
+            let pages = outcome.unreadable.len();
             tracing::error!(path = %path.display(), offset, pages, "the disk has unreadable sectors; skipping them");
             break;
         }

@@ -18,8 +18,8 @@ use crate::journal::{AppendError, Journal, JournalError, Position, Settings};
 /// A full copy of the state must fit comfortably into a third of the limit.
 pub const DISK_FACTOR: u64 = 6;
 
-/// Minimum and maximum size of a journal segment, in bytes.
-const SEGMENT_BYTES: (u64, u64) = (64 << 10, 4 << 20);
+const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+const SEGMENT_BYTES_MAX: u64 = 4 << 20;
 
 /// Bytes that a compaction writes per step. Kept small because each step holds the state's lock.
 const COMPACTION_STEP_BYTES: usize = 256 << 10;
@@ -71,9 +71,17 @@ pub struct ChangeOutcome<T, R> {
     pub position: Result<Position, AppendError>,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum CompactionError {
+    #[error(transparent)]
+    Append(#[from] AppendError),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+}
+
 /// Returns the journal settings for a state of up to `bytes_max` bytes.
 pub fn settings(durable: bool, bytes_max: u64) -> Settings {
-    let segment_bytes_max = (bytes_max / 4).clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1);
+    let segment_bytes_max = (bytes_max / 4).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
     let total_bytes_max = bytes_max.saturating_mul(DISK_FACTOR).max(segment_bytes_max * DISK_FACTOR);
     Settings { durable, segment_bytes_max, total_bytes_max, ..Settings::default() }
 }
@@ -137,10 +145,10 @@ impl<S: JournaledState> PersistentState<S> {
     }
 
     /// Rewrites all live records if the journal is due for compaction.
-    pub async fn compact(&self) -> Result<(), String> {
+    pub async fn compact(&self) -> Result<(), CompactionError> {
         let alive = self.lock().live_bytes();
         let Some(compaction) = self.journal.compact(alive) else { return Ok(()) };
-        let text = |e: AppendError| e.to_string();
+
         let mut cursor = None;
         loop {
             {
@@ -148,7 +156,7 @@ impl<S: JournaledState> PersistentState<S> {
                 let state = self.lock();
                 let (records, next) = state.live_records(cursor.as_ref(), COMPACTION_STEP_BYTES);
                 let bytes: Vec<_> = records.iter().map(S::encode).collect();
-                compaction.append(&bytes).map_err(text)?;
+                compaction.append(&bytes)?;
                 cursor = next;
             }
             if cursor.is_none() {
@@ -158,10 +166,10 @@ impl<S: JournaledState> PersistentState<S> {
             tokio::task::yield_now().await;
         }
         if let Some(sample) = self.timeline.sample_after(0) {
-            compaction.append(&[S::encode(&S::time_record(sample))]).map_err(text)?;
+            compaction.append(&[S::encode(&S::time_record(sample))])?;
         }
-        let done = compaction.finish().map_err(text)?;
-        self.journal.durable(done).await.map_err(|e| e.to_string())
+        let done = compaction.finish()?;
+        Ok(self.journal.durable(done).await?)
     }
 
     /// Closes the journal and waits up to [`CLOSE_MAX`] for it to reach the disk. `what` names the state in log

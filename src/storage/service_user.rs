@@ -87,7 +87,8 @@ fn foreign_link(path: &Path) -> Option<Metadata> {
 /// Returns the first link on `path` that is not root's, or else the last entry that exists.
 fn deciding_entry(path: &Path, links_left: usize) -> Option<Metadata> {
     let whole = std::path::absolute(path).ok()?;
-    let (mut place, mut last) = (PathBuf::new(), None);
+    let mut place = PathBuf::new();
+    let mut last = None;
     for component in whole.components() {
         let parent = place.clone();
         place.push(component);

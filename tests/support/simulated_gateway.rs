@@ -15,6 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tidegate_commands::{Commands, EventStore, EventStoreError, Publisher, Retained};
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::BoxError;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Downlink;
@@ -313,15 +314,15 @@ impl Reconfigurable for Devices {
 struct NoBroker;
 
 impl Publisher for NoBroker {
-    fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), String>> {
+    fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn retain(&self, _: Retained) -> Result<(), String> {
+    fn retain(&self, _: Retained) -> Result<(), BoxError> {
         Ok(())
     }
 
-    fn clear(&self, _: String) -> BoxFuture<'_, Result<(), String>> {
+    fn clear(&self, _: String) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 }

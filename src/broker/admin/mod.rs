@@ -31,11 +31,18 @@ use tidegate_common::security::cross_site::{Audience, RequestSource};
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// An error response with an optional `reason`. As in Pulsar, an unknown path or an invalid token gets none.
-pub struct AdminError(StatusCode, Option<String>);
+pub struct AdminError {
+    status: StatusCode,
+    reason: Option<String>,
+}
 
 impl AdminError {
     fn new(status: StatusCode, reason: impl ToString) -> Self {
-        Self(status, Some(reason.to_string()))
+        Self { status, reason: Some(reason.to_string()) }
+    }
+
+    fn without_reason(status: StatusCode) -> Self {
+        Self { status, reason: None }
     }
 
     fn missing(what: &str) -> Self {
@@ -60,7 +67,7 @@ impl From<Refusal> for AdminError {
             }
             _ => StatusCode::PRECONDITION_FAILED,
         };
-        Self(status, Some(message))
+        Self::new(status, message)
     }
 }
 
@@ -98,9 +105,8 @@ pub async fn serve(broker: &Broker, stream: Box<dyn Io>, client: &Client) -> io:
             Ok(Value::Null) => (StatusCode::NO_CONTENT, String::new()),
             Ok(Value::String(text)) => (StatusCode::OK, text),
             Ok(value) => (StatusCode::OK, value.to_string()),
-            Err(AdminError(status, reason)) => {
-                (status, reason.map(|r| json!({ "reason": r }).to_string()).unwrap_or_default())
-            }
+            Err(AdminError { status, reason: Some(reason) }) => (status, json!({ "reason": reason }).to_string()),
+            Err(AdminError { status, reason: None }) => (status, String::new()),
         };
         let mut response = Response::new(Full::new(Bytes::from(body)));
         *response.status_mut() = status;
@@ -122,17 +128,19 @@ fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
 
 async fn handle(broker: &Broker, client: &Client, role: Option<&str>, request: Request<Incoming>) -> Outcome {
     let (head, body) = request.into_parts();
-    let path = head.uri.path().strip_prefix("/admin/v2/").ok_or(AdminError(StatusCode::NOT_FOUND, None))?;
+    let path = head.uri.path().strip_prefix("/admin/v2/").ok_or(AdminError::without_reason(StatusCode::NOT_FOUND))?;
     let parts: Vec<_> =
         path.trim_end_matches('/').split('/').map(|p| percent_decode_str(p).decode_utf8_lossy()).collect();
     let parts: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
-    authorize(broker, client, role.ok_or(AdminError(StatusCode::UNAUTHORIZED, None))?, &head, &parts)?;
+    let role = role.ok_or(AdminError::without_reason(StatusCode::UNAUTHORIZED))?;
+    authorize(broker, client, role, &head, &parts)?;
     let body = tokio::time::timeout(HANDSHAKE_TIMEOUT, Limited::new(body, REQUEST_BYTES_MAX).collect()).await;
-    let Ok(Ok(body)) = body.map(|body| body.map(|body| body.to_bytes())) else {
+    let Ok(Ok(body)) = body else {
         let reason =
             format!("the body must have at most {REQUEST_BYTES_MAX} bytes and arrive within {HANDSHAKE_TIMEOUT:?}");
         return Err(AdminError::new(StatusCode::BAD_REQUEST, reason));
     };
+    let body = body.to_bytes();
     let call = Call { broker, method: head.method.as_str(), query: head.uri.query().unwrap_or_default(), body: &body };
     let outcome = route(&call, &parts).await;
     // Sync even after "already exists": an earlier request may have made the change, but failed to save it.
@@ -150,12 +158,12 @@ fn authorize(
     head: &hyper::http::request::Parts,
     path: &[&str],
 ) -> Result<(), AdminError> {
-    let (method, headers) = (&head.method, &head.headers);
+    let method = &head.method;
+    let headers = &head.headers;
     let source = RequestSource { method, headers, peer: client.address.ip(), is_encrypted: client.is_tls };
-    let checked = match bearer(headers).filter(|_| broker.authenticator.is_enabled()) {
-        Some(_) => source.check_authenticated(),
-        None => source.check_anonymous(Audience::Operators, &[]),
-    };
+    let has_token = broker.authenticator.is_enabled() && bearer(headers).is_some();
+    let checked =
+        if has_token { source.check_authenticated() } else { source.check_anonymous(Audience::Operators, &[]) };
     checked.map_err(|_| {
         AdminError::new(StatusCode::FORBIDDEN, "a web page may have sent this request; use an IP address or a token")
     })?;
@@ -164,8 +172,11 @@ fn authorize(
         ["clusters"] | ["brokers", "version" | "health"] => true,
         _ => broker.is_superuser(role),
     };
-    let reason = || format!("Unauthorized: the role [{role}] is not in broker.superusers");
-    if is_allowed { Ok(()) } else { Err(AdminError::new(StatusCode::UNAUTHORIZED, reason())) }
+    if !is_allowed {
+        let reason = format!("Unauthorized: the role [{role}] is not in broker.superusers");
+        return Err(AdminError::new(StatusCode::UNAUTHORIZED, reason));
+    }
+    Ok(())
 }
 
 async fn route(call: &Call<'_>, path: &[&str]) -> Outcome {

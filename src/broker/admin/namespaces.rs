@@ -28,7 +28,8 @@ const POLICIES: [(&str, &str); 5] = [
 static EDITING: Mutex<()> = Mutex::new(());
 
 pub(super) fn tenants(call: &Call<'_>, path: &[&str]) -> Outcome {
-    let (catalog, _editing) = (&call.broker.store.catalog, lock(&EDITING));
+    let catalog = &call.broker.store.catalog;
+    let _editing = lock(&EDITING);
     let name = match (call.method, path) {
         ("GET", []) => return Ok(json!(catalog.owners(Kind::Tenant, ""))),
         (_, [name]) => check_name(name)?,
@@ -56,7 +57,8 @@ pub(super) fn tenants(call: &Call<'_>, path: &[&str]) -> Outcome {
 }
 
 pub(super) fn namespaces(call: &Call<'_>, path: &[&str]) -> Outcome {
-    let (catalog, _editing) = (&call.broker.store.catalog, lock(&EDITING));
+    let catalog = &call.broker.store.catalog;
+    let _editing = lock(&EDITING);
     let [tenant, rest @ ..] = path else { return call.unknown() };
     if !catalog.contains(&Kind::Tenant.of(tenant)) {
         return Err(AdminError::missing("Tenant"));
@@ -66,7 +68,8 @@ pub(super) fn namespaces(call: &Call<'_>, path: &[&str]) -> Outcome {
         (_, [namespace, rest @ ..]) => (format!("{tenant}/{}", check_name(namespace)?), rest),
         _ => return call.unknown(),
     };
-    let (key, prefix) = (Kind::Namespace.of(&name), format!("{name}/"));
+    let key = Kind::Namespace.of(&name);
+    let prefix = format!("{name}/");
     let Some(mut policies) = catalog.get::<Map<String, Value>>(&key) else {
         return match (call.method, rest) {
             ("PUT", []) => save(call, &name, call.json::<Option<_>>()?.unwrap_or_default()),
@@ -100,9 +103,8 @@ fn save(call: &Call<'_>, name: &str, mut policies: Map<String, Value>) -> Outcom
     if known.auto_topics.is_some_and(|auto| auto.allowed && auto.kind.as_deref() == Some("partitioned")) {
         return Err(AdminError::unsupported("the automatic creation of partitioned topics"));
     }
-    if known
-        .retention_policies
-        .is_some_and(|r| r.minutes.min(r.megabytes) < -1 || (r.minutes == 0) != (r.megabytes == 0))
+    if let Some(retention) = known.retention_policies
+        && (retention.minutes.min(retention.megabytes) < -1 || (retention.minutes == 0) != (retention.megabytes == 0))
     {
         return Err(Refusal::not_allowed("retention time and size must both be 0, or both be positive or -1").into());
     }
@@ -142,9 +144,10 @@ pub(super) fn permissions(call: &Call<'_>, paths: &[&str], role: &[&str]) -> Out
 }
 
 fn check_clusters(call: &Call<'_>, clusters: &[String]) -> Result<(), AdminError> {
-    match clusters.iter().all(|cluster| *cluster == call.broker.cluster) {
-        true => Ok(()),
-        false => Err(AdminError::unsupported(&format!("clusters other than its own, {:?}", call.broker.cluster))),
+    if clusters.iter().all(|cluster| *cluster == call.broker.cluster) {
+        Ok(())
+    } else {
+        Err(AdminError::unsupported(&format!("clusters other than its own, {:?}", call.broker.cluster)))
     }
 }
 

@@ -12,16 +12,17 @@ pub(super) fn stats(topics: &[Arc<Topic>]) -> Value {
     let mut all = json!({ "publishers": [], "subscriptions": {}, "replication": {} });
     for topic in topics {
         let state = topic.lock();
-        add(&mut all["msgInCounter"], state.received.0);
-        add(&mut all["bytesInCounter"], state.received.1);
-        add(&mut all["msgOutCounter"], state.sent.0);
-        add(&mut all["bytesOutCounter"], state.sent.1);
+        add(&mut all["msgInCounter"], state.received.messages);
+        add(&mut all["bytesInCounter"], state.received.bytes);
+        add(&mut all["msgOutCounter"], state.sent.messages);
+        add(&mut all["bytesOutCounter"], state.sent.bytes);
         add(&mut all["storageSize"], state.log.bytes());
         let publishers =
             state.producers.iter().map(|p| json!({ "producerName": *p.name, "address": p.link.peer.address }));
         append(&mut all["publishers"], publishers);
         for (name, subscriber) in &state.subscriptions {
-            let (stats, subscription) = (&mut all["subscriptions"][name], &subscriber.subscription);
+            let stats = &mut all["subscriptions"][name];
+            let subscription = &subscriber.subscription;
             add(&mut stats["msgBacklog"], subscription.cursor().backlog(state.log.end));
             stats["type"] = json!(subscription.kind().as_str_name());
             stats["isDurable"] = json!(subscriber.is_durable);

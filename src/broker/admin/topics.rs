@@ -14,7 +14,9 @@ use crate::refusal::Refusal;
 use crate::topic::{Start, Topic, Trim};
 
 pub(super) async fn route(call: &Call<'_>, tenant: &str, namespace: &str, path: &[&str]) -> Outcome {
-    let (broker, catalog, namespace) = (call.broker, &call.broker.store.catalog, format!("{tenant}/{namespace}"));
+    let broker = call.broker;
+    let catalog = &call.broker.store.catalog;
+    let namespace = format!("{tenant}/{namespace}");
     if !catalog.contains(&Kind::Namespace.of(&namespace)) {
         return Err(AdminError::missing("Namespace"));
     }
@@ -50,7 +52,8 @@ pub(super) async fn route(call: &Call<'_>, tenant: &str, namespace: &str, path: 
 }
 
 async fn existing(call: &Call<'_>, name: &TopicName, topics: &[Arc<Topic>], path: &[&str]) -> Outcome {
-    let (broker, catalog) = (call.broker, &call.broker.store.catalog);
+    let broker = call.broker;
+    let catalog = &call.broker.store.catalog;
     match (call.method, path, topics) {
         ("GET", ["partitions"], _) => return Ok(json!({ "partitions": broker.partitions(name).unwrap_or(0) })),
         ("GET", ["stats" | "partitioned-stats"], _) => return Ok(stats::stats(topics)),
@@ -81,8 +84,9 @@ async fn existing(call: &Call<'_>, name: &TopicName, topics: &[Arc<Topic>], path
         }
         ("DELETE", ["truncate"], _) => {
             for topic in topics {
-                let names = subscriptions(std::slice::from_ref(topic));
-                names.iter().try_for_each(|subscription| topic.skip_all(subscription))?;
+                for subscription in subscriptions(std::slice::from_ref(topic)) {
+                    topic.skip_all(&subscription)?;
+                }
                 // Counted beforehand, because producers may keep adding segments.
                 let segments = topic.lock().log.segments.len();
                 for _ in 0..segments {
@@ -123,7 +127,8 @@ fn position(call: &Call<'_>) -> Result<Start, AdminError> {
     match (body.as_str(), body["ledgerId"].as_i64(), body["entryId"].as_i64()) {
         (Some("earliest"), ..) => Ok(Start::Earliest),
         (_, Some(ledger), Some(entry)) => {
-            let (ledger_id, entry_id) = (ledger.cast_unsigned(), entry.cast_unsigned());
+            let ledger_id = ledger.cast_unsigned();
+            let entry_id = entry.cast_unsigned();
             Ok(Start::Id(MessageIdData { ledger_id, entry_id, ..MessageIdData::default() }))
         }
         _ if body.is_null() || body == "latest" => Ok(Start::Latest),

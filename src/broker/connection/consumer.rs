@@ -13,7 +13,7 @@ use pulsar::message::proto::{
     command_subscribe::{InitialPosition, SubType},
 };
 
-use super::session::{Later, Session, Slot};
+use super::session::{Later, Session};
 use crate::frame;
 use crate::log::Log;
 use crate::name::check_length;
@@ -31,20 +31,30 @@ const ACK_WORDS_MAX: usize = 1024;
 
 impl Session<'_> {
     pub(super) fn subscribe(&self, command: CommandSubscribe) -> Later<'_> {
-        let (id, key) = (command.consumer_id, self.broker.next_key());
-        self.consumers.remove(id).into_iter().for_each(Slot::leave_as_consumer);
+        let id = command.consumer_id;
+        let key = self.broker.next_key();
+        if let Some(slot) = self.consumers.remove(id) {
+            slot.leave_as_consumer();
+        }
         let reserved = check_length("subscription", &command.subscription)
             .and_then(|()| self.consumers.reserve(id, key, &command.subscription));
         self.respond_later(command.request_id, async move {
             reserved?;
             let joined = self.join_as_consumer(&command, key).await;
-            joined.inspect_err(|_| self.consumers.abandon(id, key).into_iter().for_each(Slot::leave_as_consumer))
+            if joined.is_err()
+                && let Some(slot) = self.consumers.abandon(id, key)
+            {
+                slot.leave_as_consumer();
+            }
+            joined
         })
     }
 
     async fn join_as_consumer(&self, command: &CommandSubscribe, key: u64) -> Result<Bytes, Refusal> {
         check_length("consumer", command.consumer_name())?;
-        let (id, name, hashes) = (command.consumer_id, &command.subscription, sticky_hashes(command)?);
+        let id = command.consumer_id;
+        let name = &command.subscription;
+        let hashes = sticky_hashes(command)?;
         let topic = self.authorize(&command.topic, &[Action::Consume])?;
         let permit = self.peer.account.as_ref().map(Account::consume).transpose()?.map(Arc::new);
         let topic = self.broker.open_topic(&self.peer.role, &topic, command.force_topic_creation()).await?;
@@ -68,7 +78,7 @@ impl Session<'_> {
         // The permission may have been revoked during a wait.
         self.broker.authorize(&self.peer.role, &topic.name, &[Action::Consume])?;
         self.consumers.update(id, key, |slot| slot.topic = Some(topic.clone()))?;
-        let is_new = topic.subscribe(name, (command.sub_type(), command.durable()), offset, consumer)?;
+        let is_new = topic.subscribe(name, command.sub_type(), command.durable(), offset, consumer)?;
         // Existing subscriptions must work while the catalog cannot be written, because they free the disk.
         if command.durable()
             && let Err(refusal) = topic.settle().await
@@ -97,23 +107,35 @@ impl Session<'_> {
         }
     }
 
+    /// Returns the topic, the subscription and the key of the consumer `id`.
     fn consumer(&self, id: u64) -> Result<(Arc<Topic>, Arc<str>, u64), Refusal> {
         let slot = self.consumers.get(id).ok_or_else(no_consumer)?;
         Ok((slot.topic.ok_or_else(no_consumer)?, slot.subscription, slot.key))
     }
 
+    /// Like [`Self::consumer`], but fails if the topic has closed the consumer.
+    fn subscribed_consumer(&self, id: u64) -> Result<(Arc<Topic>, Arc<str>, u64), Refusal> {
+        self.with_subscription(id, |_, _, _| ())?;
+        self.consumer(id)
+    }
+
     /// Runs `work` with the subscription, the log and the key of the consumer `id`.
-    fn with<T>(&self, id: u64, work: impl FnOnce(&mut Subscription<Link>, &Log, u64) -> T) -> Result<T, Refusal> {
+    fn with_subscription<T>(
+        &self,
+        id: u64,
+        work: impl FnOnce(&mut Subscription<Link>, &Log, u64) -> T,
+    ) -> Result<T, Refusal> {
         let (topic, name, key) = self.consumer(id)?;
         topic.with_consumer(&name, key, |subscription, log| work(subscription, log, key))
     }
 
     pub(super) fn flow(&self, CommandFlow { consumer_id, message_permits }: CommandFlow) {
-        let _ = self.with(consumer_id, |subscription, _, key| subscription.add_permits(key, message_permits));
+        let _ =
+            self.with_subscription(consumer_id, |subscription, _, key| subscription.add_permits(key, message_permits));
     }
 
     pub(super) fn redeliver(&self, command: &CommandRedeliverUnacknowledgedMessages) {
-        let _ = self.with(command.consumer_id, |subscription, log, key| {
+        let _ = self.with_subscription(command.consumer_id, |subscription, log, key| {
             let offsets: Vec<_> = command.message_ids.iter().filter_map(|id| log.offset(id)).collect();
             let selection = (!command.message_ids.is_empty()).then_some(&offsets[..]);
             subscription.redeliver(key, selection, command.consumer_epoch);
@@ -123,7 +145,8 @@ impl Session<'_> {
     /// Applies an acknowledgment. If the client asks for a receipt, that is sent once the cursor is on disk.
     pub(super) fn acknowledge(&self, ack: &CommandAck) -> Later<'_> {
         let consumer_id = ack.consumer_id;
-        let applied = self.with(consumer_id, |subscription, log, _| apply_ack(subscription, log, ack)).flatten();
+        let applied =
+            self.with_subscription(consumer_id, |subscription, log, _| apply_ack(subscription, log, ack)).flatten();
         let request_id = ack.request_id?;
         self.respond_later(request_id, async move {
             let saved = async {
@@ -144,7 +167,7 @@ impl Session<'_> {
     }
 
     pub(super) fn seek(&self, seek: CommandSeek) -> Later<'_> {
-        let consumer = self.with(seek.consumer_id, |_, _, _| ()).and_then(|()| self.consumer(seek.consumer_id));
+        let consumer = self.subscribed_consumer(seek.consumer_id);
         self.respond_later(seek.request_id, async move {
             let (topic, name, _) = consumer?;
             let start = seek.message_id.map(Start::Id).or(seek.message_publish_time.map(Start::Time));
@@ -156,8 +179,7 @@ impl Session<'_> {
     }
 
     pub(super) fn unsubscribe(&self, CommandUnsubscribe { consumer_id, request_id }: CommandUnsubscribe) -> Later<'_> {
-        let removed = self.with(consumer_id, |_, _, _| ()).and_then(|()| {
-            let (topic, name, key) = self.consumer(consumer_id)?;
+        let removed = self.subscribed_consumer(consumer_id).and_then(|(topic, name, key)| {
             topic.unsubscribe(&name, Some(key))?;
             self.consumers.remove(consumer_id);
             Ok(topic)
@@ -166,12 +188,14 @@ impl Session<'_> {
     }
 
     pub(super) fn close_consumer(&self, CommandCloseConsumer { consumer_id, request_id }: CommandCloseConsumer) {
-        self.consumers.remove(consumer_id).into_iter().for_each(Slot::leave_as_consumer);
+        if let Some(slot) = self.consumers.remove(consumer_id) {
+            slot.leave_as_consumer();
+        }
         self.peer.send_frame(&frame::success(request_id));
     }
 
     pub(super) fn last_message(&self, CommandGetLastMessageId { consumer_id, request_id }: CommandGetLastMessageId) {
-        let response = self.with(consumer_id, |subscription, log, key| {
+        let response = self.with_subscription(consumer_id, |subscription, log, key| {
             let link = &subscription.consumer(key).ok_or_else(no_consumer)?.link;
             let last = log.last.filter(|last| log.range().contains(&last.offset));
             let batch_index = Some(last.and_then(|last| last.batch).map_or(-1, |messages| messages - 1));
@@ -187,7 +211,7 @@ impl Session<'_> {
     }
 
     pub(super) fn consumer_stats(&self, CommandConsumerStats { request_id, consumer_id }: CommandConsumerStats) {
-        let stats = self.with(consumer_id, |subscription, log, key| {
+        let stats = self.with_subscription(consumer_id, |subscription, log, key| {
             let consumer = subscription.consumer(key);
             CommandConsumerStatsResponse {
                 consumer_name: consumer.map(|consumer| consumer.name.clone()),
@@ -220,7 +244,7 @@ fn apply_ack(subscription: &mut Subscription<Link>, log: &Log, ack: &CommandAck)
         // For a partly read batch, clients acknowledge the previous entry. At the start of a ledger, its ID is -1.
         let before =
             offset.or_else(|| log.offset(&MessageIdData { entry_id: id.entry_id.wrapping_add(1), ..id.clone() }));
-        if let Some(end) = before.filter(|_| is_cumulative) {
+        if is_cumulative && let Some(end) = before {
             subscription.acknowledge(0..end);
         }
         if let Some(offset) = offset {
@@ -232,8 +256,10 @@ fn apply_ack(subscription: &mut Subscription<Link>, log: &Log, ack: &CommandAck)
 
 /// Returns the hash ranges of a sticky `Key_Shared` consumer, and none for any other.
 fn sticky_hashes(command: &CommandSubscribe) -> Result<Vec<RangeInclusive<i32>>, Refusal> {
-    let meta = command.key_shared_meta.as_ref().filter(|_| command.sub_type() == SubType::KeyShared);
-    let Some(meta) = meta.filter(|meta| meta.key_shared_mode() == KeySharedMode::Sticky) else { return Ok(Vec::new()) };
+    let Some(meta) = &command.key_shared_meta else { return Ok(Vec::new()) };
+    if command.sub_type() != SubType::KeyShared || meta.key_shared_mode() != KeySharedMode::Sticky {
+        return Ok(Vec::new());
+    }
     let ranges: Vec<_> = meta.hash_ranges.iter().map(|range| range.start..=range.end).collect();
     if !(1..=HASH_RANGES_MAX).contains(&ranges.len()) || ranges.iter().any(RangeInclusive::is_empty) {
         let message = format!("a sticky consumer needs 1 to {HASH_RANGES_MAX} hash ranges, none of them empty");

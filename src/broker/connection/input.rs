@@ -50,9 +50,12 @@ impl<'b> Input<'b> {
     /// Reads more bytes, after [`Self::next`] has returned `None`. Cancel-safe.
     pub async fn read(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         let size = frame::size(&self.buffer).unwrap_or(0);
-        if let Some(share) = self.share.as_ref().filter(|_| size > READ_BYTES_MAX && self.reserved.is_none()) {
-            let own = share.clone().acquire_many_owned(size as u32).await.ok(); // `next` has checked the size
-            self.reserved = own.zip(self.memory.acquire_many(size as u32).await.ok());
+        if size > READ_BYTES_MAX
+            && self.reserved.is_none()
+            && let Some(share) = &self.share
+        {
+            let of_role = share.clone().acquire_many_owned(size as u32).await.ok(); // `next` has checked the size
+            self.reserved = of_role.zip(self.memory.acquire_many(size as u32).await.ok());
         }
         let missing = size.saturating_sub(self.buffer.len());
         if self.buffer.capacity() - self.buffer.len() < missing.max(1) {

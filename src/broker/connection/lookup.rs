@@ -45,7 +45,8 @@ impl Session<'_> {
         response.proxy_through_service_url = Some(advertised.is_none());
         let url = advertised.unwrap_or_else(|| format!("{scheme}{}", self.client.local));
         response.broker_service_url_tls = self.client.is_tls.then(|| url.clone());
-        (response.broker_service_url, response.authoritative) = (Some(url), Some(true));
+        response.broker_service_url = Some(url);
+        response.authoritative = Some(true);
         response.set_response(LookupType::Connect);
         self.peer.send(Type::LookupResponse, &response);
     }
@@ -54,8 +55,9 @@ impl Session<'_> {
     pub(super) fn partitions(&self, request: &PartitionsRequest) {
         let partitions = self.authorize(&request.topic, ANY_ACTION).and_then(|name| {
             match self.broker.find(&name) {
+                Ok(_) => {}
                 Err(_) if request.may_create() => self.broker.check_auto_creation(&name)?,
-                found => drop(found?),
+                Err(refusal) => return Err(refusal),
             }
             Ok(self.broker.partitions(&name).unwrap_or(0))
         });
@@ -71,14 +73,17 @@ impl Session<'_> {
 
     /// Lists all topics of a namespace. The client applies its pattern, because the response says it is unfiltered.
     pub(super) fn list_topics(&self, request: &CommandGetTopicsOfNamespace) {
-        let (role, namespace, request_id) = (&self.peer.role, &request.namespace, request.request_id);
+        let role = &self.peer.role;
+        let namespace = &request.namespace;
+        let request_id = request.request_id;
         if !self.broker.is_admin(role, namespace) && !self.broker.is_granted(role, namespace, &[Action::Consume]) {
             let message = format!("the role {role} is not authorized to list the topics of this namespace");
             return self.respond(request_id, Err(Refusal::new(ServerError::AuthorizationError, message)));
         }
-        let topics = self.broker.topics(&format!("{namespace}/")).into_iter();
-        let topics =
-            topics.filter(|_| request.mode() != Mode::NonPersistent).map(|topic| topic.name.to_string()).collect();
+        let topics = match request.mode() {
+            Mode::NonPersistent => Vec::new(),
+            _ => self.broker.topics(&format!("{namespace}/")).iter().map(|topic| topic.name.to_string()).collect(),
+        };
         let response = CommandGetTopicsOfNamespaceResponse { request_id, topics, ..Default::default() };
         self.peer.send(Type::GetTopicsOfNamespaceResponse, &response);
     }
@@ -91,7 +96,10 @@ impl Session<'_> {
         });
         let mut response = CommandGetSchemaResponse { request_id: request.request_id, ..Default::default() };
         match found {
-            Ok((version, schema)) => (response.schema_version, response.schema) = (Some(version), Some(schema)),
+            Ok((version, schema)) => {
+                response.schema_version = Some(version);
+                response.schema = Some(schema);
+            }
             Err(refusal) => (response.error_code, response.error_message) = refusal.into_fields(),
         }
         self.peer.send(Type::GetSchemaResponse, &response);

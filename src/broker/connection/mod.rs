@@ -6,7 +6,6 @@ mod consumer;
 mod input;
 mod lookup;
 mod newer;
-mod producer;
 mod session;
 
 use std::convert::Infallible;
@@ -173,11 +172,13 @@ async fn read(
     mut login: Login,
     client_pings_after: Duration,
 ) -> io::Result<()> {
-    let (peer, settings) = (&session.peer, &session.broker.settings);
+    let peer = &session.peer;
+    let settings = &session.broker.settings;
     let frame_max = settings.message_max as usize + PADDING_BYTES + COMMAND_BYTES_MAX;
     let ping_after = client_pings_after + settings.keep_alive;
     let silence_max = ping_after + settings.keep_alive;
-    let (mut keep_alive, mut requests) = (KeepAlive::new(Instant::now()), FuturesUnordered::new());
+    let mut keep_alive = KeepAlive::new(Instant::now());
+    let mut requests = FuturesUnordered::new();
     let mut waiting_bytes = 0;
     loop {
         // The output only reaches this size if the client does not read its responses.
@@ -201,8 +202,13 @@ async fn read(
                 }
             }
         }
-        let deadlines = [login.expires, (!needs_bytes).then(|| Instant::now() + PAUSE)];
-        let deadline = deadlines.into_iter().flatten().fold(keep_alive.deadline(ping_after, silence_max), Instant::min);
+        let mut deadline = keep_alive.deadline(ping_after, silence_max);
+        if let Some(expires) = login.expires {
+            deadline = deadline.min(expires);
+        }
+        if !needs_bytes {
+            deadline = deadline.min(Instant::now() + PAUSE);
+        }
         tokio::select! {
             biased;
             Some(bytes) = requests.next() => {
@@ -261,7 +267,8 @@ impl Login {
         if self.is_challenged || !self.can_refresh {
             return Err(io::Error::other("the client's token has expired"));
         }
-        (self.expires, self.is_challenged) = (Some(Instant::now() + REFRESH_TIMEOUT), true);
+        self.expires = Some(Instant::now() + REFRESH_TIMEOUT);
+        self.is_challenged = true;
         let refresh = AuthData { auth_method_name: Some("token".into()), auth_data: Some(b"PulsarAuthRefresh".into()) };
         let challenge = CommandAuthChallenge {
             server_version: Some(VERSION.to_owned()),
@@ -280,7 +287,8 @@ impl Login {
         if identity.role != *session.peer.role {
             return Err(io::Error::other("the client's new token has another role"));
         }
-        (self.expires, self.is_challenged) = (expiry(&identity), false);
+        self.expires = expiry(&identity);
+        self.is_challenged = false;
         Ok(())
     }
 }

@@ -1,24 +1,32 @@
-//! Routes the commands of an authenticated client, and keeps track of its producers and consumers.
+//! Routes the commands of an authenticated client, keeps track of its producers and consumers, and handles the commands
+//! of producers.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use pulsar::message::proto::{CommandCloseProducer, CommandProducer, CommandSend, ProducerAccessMode};
 use pulsar::message::proto::{
     CommandNewTxn, CommandNewTxnResponse, CommandPong, CommandTcClientConnectRequest, CommandTcClientConnectResponse,
     ServerError, base_command::Type,
 };
 
 use crate::broker::Broker;
+use crate::frame::RequestError;
 use crate::frame::{self, Request};
 use crate::listener::Client;
-use crate::name::TopicName;
-use crate::peer::Peer;
+use crate::name::{TopicName, check_length};
+use crate::peer::{Link, Peer};
+use crate::producers::Producer;
 use crate::refusal::Refusal;
+use crate::roles::Account;
 use crate::store::lock;
-use crate::topic::{Action, Topic};
+use crate::topic::{Action, Start, Topic};
+use tidegate_common::sys::random;
+use tidegate_pulsar::names;
 
 /// Maximum number of producers, and of consumers, on one connection.
 const SLOTS_MAX: usize = 10_000;
@@ -81,7 +89,7 @@ impl Slots {
 
     /// Removes the slot of a request that has failed.
     pub fn abandon(&self, id: u64, key: u64) -> Option<Slot> {
-        self.get(id).filter(|slot| slot.key == key).and_then(|_| self.remove(id))
+        if self.get(id)?.key == key { self.remove(id) } else { None }
     }
 }
 
@@ -91,8 +99,8 @@ impl<'c> Session<'c> {
     }
 
     /// Handles any command but those of the read loop. An error closes the connection.
-    pub fn handle(&self, request: &Request) -> Result<Later<'_>, String> {
-        let unknown = || format!("the command {} is not supported", request.kind);
+    pub fn handle(&self, request: &Request) -> Result<Later<'_>, RequestError> {
+        let unknown = || RequestError::Unsupported(request.kind);
         match Type::try_from(request.kind).map_err(|_| unknown())? {
             Type::Producer => return Ok(self.open_producer(request.decode()?)),
             Type::Subscribe => return Ok(self.subscribe(request.decode()?)),
@@ -158,6 +166,115 @@ impl<'c> Session<'c> {
             let _ = slot.topic.map(|topic| topic.with_consumer(&slot.subscription, slot.key, |_, _| ()));
         }
     }
+
+    pub(super) fn open_producer(&self, command: CommandProducer) -> Later<'_> {
+        let id = command.producer_id;
+        let key = self.broker.next_key();
+        // A client repeats the request after a timeout, and after the broker has closed the producer.
+        if let Some(slot) = self.producers.remove(id) {
+            slot.leave_as_producer();
+        }
+        let reserved = self.producers.reserve(id, key, "");
+        self.respond_later(command.request_id, async move {
+            reserved?;
+            let opened = self.join_as_producer(&command, key).await;
+            if opened.is_err()
+                && let Some(slot) = self.producers.abandon(id, key)
+            {
+                slot.leave_as_producer();
+            }
+            opened
+        })
+    }
+
+    async fn join_as_producer(&self, command: &CommandProducer, key: u64) -> Result<Bytes, Refusal> {
+        let name: Arc<str> = match command.producer_name() {
+            // Random, because deduplication remembers the names of earlier runs.
+            "" => {
+                let gateway =
+                    names::gateway_of_role(&self.peer.role).map(|gateway| format!("{gateway}.")).unwrap_or_default();
+                format!("{gateway}{}-{}", self.broker.cluster, random::hex16()).into()
+            }
+            name => name.into(),
+        };
+        check_length("producer", &name)?;
+        let topic = self.authorize(&command.topic, &[Action::Produce])?;
+        self.broker.authorize_producer(&self.peer.role, &topic, &name)?;
+        let permit = self.peer.account.as_ref().map(Account::produce).transpose()?.map(Arc::new);
+        // Pulsar has no such check. Without it, any gateway could lock all others out of a lane.
+        if command.producer_access_mode() != ProducerAccessMode::Shared {
+            self.broker.authorize(&self.peer.role, &topic, &[Action::Consume]).map_err(|refusal| {
+                Refusal::new(refusal.code, format!("{}, which exclusive access requires", refusal.message))
+            })?;
+        }
+        let topic = self.broker.open_topic(&self.peer.role, &topic, true).await?;
+        let schema_version = self.register_schema(&topic.name, command.schema.as_ref()).await?;
+        self.create_initial_subscription(&topic, command.initial_subscription_name()).await?;
+        // If the disk is full, report that instead of the catalog's error.
+        topic.settle().await.map_err(|e| self.broker.store.space.check_for_producer(0).err().unwrap_or(e))?;
+        let holder = topic.lock().producers.named(&name).map(|producer| producer.link.peer.clone());
+        if let Some(holder) = holder.filter(|holder| !Arc::ptr_eq(holder, &self.peer)) {
+            holder.close_if_dead(&self.peer).await;
+        }
+        let id = command.producer_id;
+        let mode = command.producer_access_mode();
+        let link = Link { peer: self.peer.clone(), id, partition: topic.name.index(), permit };
+        let producer = Producer { key, name, link };
+        let mut is_waiting = false;
+        loop {
+            let vacancy = topic.vacancy.notified();
+            // The permission may have been revoked during a wait.
+            self.broker.authorize(&self.peer.role, &topic.name, &[Action::Produce])?;
+            self.producers.update(id, key, |slot| slot.topic = Some(topic.clone()))?;
+            let mut success = topic.open_producer(producer.clone(), mode, command.topic_epoch)?;
+            success.request_id = command.request_id;
+            success.schema_version = Some(schema_version.clone());
+            if success.producer_ready() {
+                if mode != ProducerAccessMode::Shared {
+                    topic.settle().await?;
+                }
+                self.producers.update(id, key, |slot| slot.is_open = true)?;
+                return Ok(frame::encode(Type::ProducerSuccess, &success));
+            }
+            if !std::mem::replace(&mut is_waiting, true) {
+                self.peer.send(Type::ProducerSuccess, &success);
+            }
+            vacancy.await;
+        }
+    }
+
+    /// Creates the subscription that a client's dead letter policy asks for.
+    async fn create_initial_subscription(&self, topic: &Topic, name: &str) -> Result<(), Refusal> {
+        if !name.is_empty() {
+            self.broker.authorize(&self.peer.role, &topic.name, &[Action::Consume])?;
+            check_length("subscription", name)?;
+            self.charge_subscription(topic, name)?;
+            topic.create_subscription(name, topic.resolve(Start::Earliest).await?)?;
+        }
+        Ok(())
+    }
+
+    /// Passes an entry to its topic. Waits while the broker's memory for unconfirmed entries is used up.
+    pub(super) async fn send(&self, request: Request) -> io::Result<()> {
+        let send: CommandSend = request.decode().map_err(io::Error::other)?;
+        let Some(Slot { key, topic: Some(topic), is_open: true, .. }) = self.producers.get(send.producer_id) else {
+            return Ok(());
+        };
+        let bytes = (request.payload.len() + ENTRY_OVERHEAD_BYTES) as u32; // bounded by the frame's size
+        let memory = self.broker.publish_memory.clone().acquire_many_owned(bytes).await.map_err(io::Error::other)?;
+        topic.publish(key, send, request.payload, memory);
+        Ok(())
+    }
+
+    pub(super) fn close_producer(&self, CommandCloseProducer { producer_id, request_id }: CommandCloseProducer) {
+        let success = frame::success(request_id);
+        match self.producers.remove(producer_id) {
+            Some(Slot { key, topic: Some(topic), .. }) => {
+                topic.remove_producer(key, Some((self.peer.clone(), success)))
+            }
+            _ => self.peer.send_frame(&success),
+        }
+    }
 }
 
 impl Slot {
@@ -181,3 +298,6 @@ impl Drop for Session<'_> {
         self.consumers.all().into_iter().for_each(Slot::leave_as_consumer);
     }
 }
+
+/// Memory that a queued entry takes besides its own bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 512;

@@ -65,7 +65,9 @@ impl Head {
 
 pub fn crc(parts: &[&[u8]]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    parts.iter().for_each(|part| hasher.update(part));
+    for part in parts.iter() {
+        hasher.update(part);
+    }
     hasher.finalize()
 }
 
@@ -78,7 +80,8 @@ pub fn put_sequence(out: &mut FieldWriter, sequence: Option<Sequence<'_>>) {
 
 pub fn split_body(body: &Bytes) -> Option<(Option<Sequence<'_>>, Bytes)> {
     let mut fields = FieldReader(body);
-    let (producer, highest) = (fields.text()?, fields.u64()?);
+    let producer = fields.text()?;
+    let highest = fields.u64()?;
     Some(((!producer.is_empty()).then_some((producer, highest)), body.slice_ref(fields.0)))
 }
 

@@ -22,17 +22,20 @@ pub struct Recovered {
 }
 
 pub fn recover(segments: &[Segment]) -> io::Result<Recovered> {
-    let (mut all, mut end) = (Recovered::default(), None);
+    let mut all = Recovered::default();
+    let mut next_base = None;
     for segment in segments.iter().rev() {
-        let found = match end.replace(segment.base) {
+        let found = match next_base {
             Some(end) => scan(segment, end)?.0,
             None => scan_last(segment)?,
         };
+        next_base = Some(segment.base);
         if all.snapshot_ledger.is_none() {
             all.dedup.inherit(found.dedup);
             all.snapshot_ledger = found.snapshot_ledger;
         }
-        (all.last, all.end) = (all.last.or(found.last), all.end.max(found.end));
+        all.last = all.last.or(found.last);
+        all.end = all.end.max(found.end);
         if all.snapshot_ledger.is_some() && all.last.is_some() {
             break;
         }
@@ -52,7 +55,8 @@ fn scan_last(segment: &Segment) -> io::Result<Recovered> {
 
 /// Reads the entries below `end`. Also returns the first offset behind a gap in the last commit, if it has one.
 fn scan(segment: &Segment, end: Offset) -> io::Result<(Recovered, Option<Offset>)> {
-    let (mut found, mut records) = (Recovered::default(), segment.records(0)?);
+    let mut found = Recovered::default();
+    let mut records = segment.records(0)?;
     let mut torn: Option<(u64, Offset)> = None;
     while let Some(record) = records.next()? {
         if record.head.entry == SNAPSHOT {
@@ -61,7 +65,8 @@ fn scan(segment: &Segment, end: Offset) -> io::Result<(Recovered, Option<Offset>
             continue;
         }
         if record.head.is_marker() {
-            (found.end, torn) = (end.min(segment.base + u64::from(record.head.entry)), None);
+            found.end = end.min(segment.base + u64::from(record.head.entry));
+            torn = None;
             continue;
         }
         let Some(entry) = segment.entry(&record).filter(|entry| entry.offset < end) else { break };
@@ -72,7 +77,8 @@ fn scan(segment: &Segment, end: Offset) -> io::Result<(Recovered, Option<Offset>
         if let Some((Some((producer, highest)), _)) = record::split_body(&record.body) {
             found.dedup.store(producer, highest, entry.offset, None);
         }
-        (found.last, found.end) = (Some(LastEntry::of(&entry)), entry.offset + 1);
+        found.last = Some(LastEntry::of(&entry));
+        found.end = entry.offset + 1;
     }
     Ok((found, torn.map(|(_, offset)| offset)))
 }

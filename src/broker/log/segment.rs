@@ -59,7 +59,9 @@ impl Segment {
             let modified_ms = u64::try_from(metadata.mtime()).unwrap_or(0).saturating_mul(1000);
             topics.entry(segment.topic).or_default().push(Self { bytes: metadata.len(), modified_ms, ..segment });
         }
-        topics.values_mut().for_each(|segments| segments.sort_by_key(|segment| segment.ledger));
+        for segments in topics.values_mut() {
+            segments.sort_by_key(|segment| segment.ledger);
+        }
         Ok(topics)
     }
 
@@ -81,7 +83,9 @@ impl Segment {
         first: Offset,
         entries: &[(Option<Sequence<'_>>, &[u8])],
     ) -> io::Result<u64> {
-        let (mut heads, mut parts, mut position) = (FieldWriter::default(), Vec::new(), self.bytes);
+        let mut heads = FieldWriter::default();
+        let mut parts = Vec::new();
+        let mut position = self.bytes;
         let numbered = ((first - self.base) as u32..).zip(entries.iter().copied());
         for (entry, (sequence, bytes)) in snapshot.map(|bytes| (SNAPSHOT, (None, bytes))).into_iter().chain(numbered) {
             let start = heads.0.len();
@@ -91,7 +95,8 @@ impl Segment {
             }
             let (head, prefix) = heads.0[start..].split_at_mut(HEAD_BYTES);
             // A segment is far smaller than 4 GiB.
-            let (length, settled) = ((prefix.len() + bytes.len()) as u32, self.bytes as u32);
+            let length = (prefix.len() + bytes.len()) as u32;
+            let settled = self.bytes as u32;
             let body_crc = record::crc(&[prefix, bytes]);
             head.copy_from_slice(&Head { length, entry, settled, body_crc }.encode(self.salt(), position));
             parts.push((start..heads.0.len(), bytes));
@@ -135,7 +140,8 @@ impl Segment {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Window::new(from..end, Vec::new())),
             records => records?,
         };
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         while let Some(record) = records.next()? {
             let offset = self.base + u64::from(record.head.entry);
             if record.head.entry == SNAPSHOT || offset < from {
@@ -172,7 +178,7 @@ impl Segment {
         let path = self.path();
         let file = File::open(&path)?;
         let size = file.metadata()?.len().min(self.bytes);
-        Ok(Records { segment: self, path, file, size, position, block: (0, Bytes::new()) })
+        Ok(Records { segment: self, path, file, size, position, block: Bytes::new(), block_start: 0 })
     }
 }
 
@@ -203,7 +209,9 @@ pub struct Records<'s> {
     size: u64,
     position: u64,
     /// The bytes read last, and their position.
-    block: (u64, Bytes),
+    block: Bytes,
+    /// The position of `block` in the file.
+    block_start: u64,
 }
 
 impl Records<'_> {
@@ -229,14 +237,15 @@ impl Records<'_> {
         if position + length > self.size {
             return Ok(None);
         }
-        if position < self.block.0 || position + length > self.block.0 + self.block.1.len() as u64 {
+        if position < self.block_start || position + length > self.block_start + self.block.len() as u64 {
             let mut block = vec![0; (length + HEAD_BYTES as u64).max(BLOCK_BYTES).min(self.size - position) as usize];
             if bad_sectors::read_retrying(&self.file, &self.path, &mut block, position)?.len < block.len() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            self.block = (position, block.into());
+            self.block = block.into();
+            self.block_start = position;
         }
-        let start = (position - self.block.0) as usize;
-        Ok(Some(self.block.1.slice(start..start + length as usize)))
+        let start = (position - self.block_start) as usize;
+        Ok(Some(self.block.slice(start..start + length as usize)))
     }
 }

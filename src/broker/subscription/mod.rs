@@ -56,6 +56,13 @@ pub struct Consumer<L> {
     pub link: L,
 }
 
+/// An amount of traffic.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Volume {
+    pub messages: u64,
+    pub bytes: u64,
+}
+
 #[derive(Debug)]
 pub struct Subscription<L> {
     cursor: Cursor,
@@ -77,7 +84,7 @@ pub struct Subscription<L> {
     /// Whether the cursor has changed since it was saved.
     pub is_dirty: bool,
     /// Messages and bytes sent since the caller reset these counts.
-    pub sent: (u64, u64),
+    pub sent: Volume,
 }
 
 impl<L: Outlet> Subscription<L> {
@@ -95,7 +102,7 @@ impl<L: Outlet> Subscription<L> {
             shared: SharedDelivery::default(),
             partial: BTreeMap::new(),
             is_dirty: false,
-            sent: (0, 0),
+            sent: Volume::default(),
         }
     }
 
@@ -153,7 +160,8 @@ impl<L: Outlet> Subscription<L> {
         let consumer = self.consumers.remove(index);
         self.elect();
         if self.consumers.is_empty() {
-            (self.read, self.window) = (self.cursor.floor(), Window::default());
+            self.read = self.cursor.floor();
+            self.window = Window::default();
             self.shared.forget_deliveries();
         }
         Some(consumer)
@@ -173,7 +181,8 @@ impl<L: Outlet> Subscription<L> {
         }
         let is_handover = self.active.is_some_and(|previous| self.consumer(previous).is_some());
         self.pause_ticks = if is_handover { HANDOVER_TICKS } else { 0 };
-        (self.active, self.read) = (active, self.cursor.floor());
+        self.active = active;
+        self.read = self.cursor.floor();
         if self.kind == SubType::Failover {
             self.consumers.iter().for_each(|consumer| consumer.link.set_active(Some(consumer.key) == active));
         }
@@ -235,7 +244,8 @@ impl<L: Outlet> Subscription<L> {
 
     /// Takes the entries that [`Self::dispatch`] asked for.
     pub fn fill(&mut self, window: Window) {
-        (self.window, self.is_moving) = (window, true);
+        self.window = window;
+        self.is_moving = true;
     }
 
     /// Ends failover pauses, and frees the memory of an idle subscription. Call it about twice a second.
@@ -251,9 +261,10 @@ impl<L: Outlet> Subscription<L> {
     /// Returns the offset from which entries must be read from disk to continue.
     pub fn dispatch(&mut self, stored: Range<Offset>, now_ms: u64) -> Option<Offset> {
         self.acknowledge(0..stored.start);
-        let wanted = match self.is_shared() {
-            true => self.dispatch_shared(stored.end, now_ms),
-            false => self.dispatch_to_active(stored.end),
+        let wanted = if self.is_shared() {
+            self.dispatch_shared(stored.end, now_ms)
+        } else {
+            self.dispatch_to_active(stored.end)
         };
         self.window.release(|offset| offset < self.read && !self.shared.is_waiting(offset));
         wanted.err()
@@ -295,7 +306,8 @@ impl<L: Outlet> Subscription<L> {
         let consumer = &mut self.consumers[index];
         consumer.permits -= messages;
         consumer.link.deliver(entry, redeliveries, unacknowledged, consumer.epoch);
-        self.sent = (self.sent.0 + messages.cast_unsigned(), self.sent.1 + entry.bytes.len() as u64);
+        self.sent.messages += messages.cast_unsigned();
+        self.sent.bytes += entry.bytes.len() as u64;
         self.is_moving = true;
     }
 }

@@ -63,7 +63,8 @@ impl<L: Outlet> Subscription<L> {
                 self.shared.waiting.insert(offset, route);
             }
         }
-        let (mut blocked, mut from) = (HashSet::new(), 0);
+        let mut blocked = HashSet::new();
+        let mut from = 0;
         while let Some((&offset, &route)) = self.shared.waiting.range(from..).next() {
             if !self.consumers.iter().any(Consumer::is_ready) {
                 return Ok(());
@@ -106,7 +107,7 @@ impl<L: Outlet> Subscription<L> {
             return None;
         }
         let holder = self.shared.holders.get(&hash).map(|(key, _)| *key);
-        let key = holder.filter(|_| is_continuation).or_else(|| self.owner(hash));
+        let key = if is_continuation && holder.is_some() { holder } else { self.owner(hash) };
         let is_free = holder.is_none() || holder == key;
         let index = self.consumers.iter().position(|c| is_free && Some(c.key) == key && c.is_ready());
         if index.is_none() {
@@ -130,14 +131,18 @@ impl<L: Outlet> Subscription<L> {
         self.shared.waiting.remove(&entry.offset);
         self.shared.delivered.insert(entry.offset, (key, route));
         if let Some(route) = route {
-            self.shared.holders.entry(route.hash).or_insert((key, 0)).1 += 1;
+            let (_, count) = self.shared.holders.entry(route.hash).or_insert((key, 0));
+            *count += 1;
         }
         self.send(index, entry, self.shared.redeliveries.get(&entry.offset).copied().unwrap_or(0));
     }
 
     /// Makes all or some of a consumer's unacknowledged entries wait again, and adds `count` to their redeliveries.
     pub(super) fn take_back(&mut self, key: u64, offsets: Option<&[Offset]>, count: u32) {
-        let offsets = offsets.map_or_else(|| self.shared.delivered.keys().copied().collect(), <[Offset]>::to_vec);
+        let offsets = match offsets {
+            Some(offsets) => offsets.to_vec(),
+            None => self.shared.delivered.keys().copied().collect(),
+        };
         for offset in offsets {
             let Some(&(_, route)) = self.shared.delivered.get(&offset).filter(|(to, _)| *to == key) else { continue };
             self.shared.delivered.remove(&offset);
@@ -164,7 +169,9 @@ impl<L: Outlet> Subscription<L> {
         let Some(Route { hash, .. }) = route else { return };
         match self.shared.holders.get_mut(&hash) {
             Some((_, count)) if *count > 1 => *count -= 1,
-            _ => drop(self.shared.holders.remove(&hash)),
+            _ => {
+                self.shared.holders.remove(&hash);
+            }
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::name::check_length;
 use crate::peer::{Link, Peer, UNASKED};
 use crate::refusal::Refusal;
 use crate::roles::Permit;
-use crate::subscription::{Consumer, Subscription};
+use crate::subscription::{Consumer, Subscription, Volume};
 
 /// Bytes that a subscription reads from disk at a time.
 const READ_BYTES: usize = 512 << 10;
@@ -104,7 +104,8 @@ impl Topic {
     pub fn subscribe(
         &self,
         name: &str,
-        (kind, is_durable): (SubType, bool),
+        kind: SubType,
+        is_durable: bool,
         offset: Offset,
         consumer: Consumer<Link>,
     ) -> Result<bool, Refusal> {
@@ -112,7 +113,8 @@ impl Topic {
         let is_new = self.add_subscription(state, name, offset, is_durable)?;
         let subscriber = state.subscriptions.get_mut(name).ok_or_else(no_subscription)?;
         subscriber.subscription.join(kind, consumer)?;
-        (subscriber.linger_ticks, subscriber.linger_permit) = (0, None);
+        subscriber.linger_ticks = 0;
+        subscriber.linger_permit = None;
         Ok(is_new)
     }
 
@@ -120,8 +122,10 @@ impl Topic {
     pub fn exclusive_consumer(&self, name: &str) -> Option<Arc<Peer>> {
         let state = self.lock();
         let subscription = &state.subscriptions.get(name)?.subscription;
-        let consumer = subscription.consumers().first().filter(|_| subscription.kind() == SubType::Exclusive)?;
-        Some(consumer.link.peer.clone())
+        if subscription.kind() != SubType::Exclusive {
+            return None;
+        }
+        Some(subscription.consumers().first()?.link.peer.clone())
     }
 
     /// Runs `work` on the subscription of the consumer `key`, and then sends any entries that are now deliverable.
@@ -132,8 +136,9 @@ impl Topic {
         work: impl FnOnce(&mut Subscription<Link>, &Log) -> T,
     ) -> Result<T, Refusal> {
         let state = &mut *self.lock();
-        let subscriber = state.subscriptions.get_mut(name).filter(|s| s.subscription.consumer(key).is_some());
-        let result = work(&mut subscriber.ok_or_else(no_consumer)?.subscription, &state.log);
+        let subscription = &mut state.subscriptions.get_mut(name).ok_or_else(no_consumer)?.subscription;
+        subscription.consumer(key).ok_or_else(no_consumer)?;
+        let result = work(subscription, &state.log);
         self.dispatch(state, name);
         Ok(result)
     }
@@ -153,13 +158,17 @@ impl Topic {
         Some(consumer)
     }
 
-    pub(super) fn close_consumers(self: &Arc<Self>, state: &mut State, goes: impl Fn(&Link) -> bool) {
+    pub(super) fn close_consumers(self: &Arc<Self>, state: &mut State, should_close: impl Fn(&Link) -> bool) {
         let mut leaving = Vec::new();
         for (name, subscriber) in &state.subscriptions {
-            let consumers = subscriber.subscription.consumers().iter().filter(|consumer| goes(&consumer.link));
+            let consumers = subscriber.subscription.consumers().iter().filter(|consumer| should_close(&consumer.link));
             leaving.extend(consumers.map(|consumer| (name.clone(), consumer.key)));
         }
-        leaving.iter().filter_map(|(name, key)| self.leave(state, name, *key)).for_each(send_close);
+        for (name, key) in leaving {
+            if let Some(consumer) = self.leave(state, &name, key) {
+                send_close(consumer);
+            }
+        }
     }
 
     /// Deletes a subscription that has no consumer, or only the consumer `by`.
@@ -182,7 +191,7 @@ impl Topic {
         let state = &mut *self.lock_existing()?;
         let subscriber = state.subscriptions.get_mut(name).ok_or_else(no_subscription)?;
         for consumer in subscriber.subscription.seek(offset) {
-            subscriber.linger_permit = consumer.link.permit.clone().filter(|_| !subscriber.is_durable);
+            subscriber.linger_permit = if subscriber.is_durable { None } else { consumer.link.permit.clone() };
             send_close(consumer);
         }
         subscriber.linger_ticks = SEEK_TICKS;
@@ -202,7 +211,8 @@ impl Topic {
     pub fn save_cursor(&self, state: &mut State, name: &str) -> bool {
         let Some(subscriber) = state.subscriptions.get_mut(name).filter(|s| s.is_durable) else { return false };
         if std::mem::take(&mut subscriber.subscription.is_dirty) && !state.is_deleted {
-            let (catalog, cursor) = (&self.store.catalog, subscriber.subscription.cursor());
+            let catalog = &self.store.catalog;
+            let cursor = subscriber.subscription.cursor();
             let saved = if catalog.has_room_for_details() { cursor.to_save() } else { Cursor::at(cursor.floor()) };
             catalog.change(vec![self.cursor_key(name).set(&saved)]);
         }
@@ -252,14 +262,20 @@ impl Topic {
     }
 
     /// Sends the entries that are in memory, and starts a read if the consumers want more.
-    fn feed(self: &Arc<Self>, name: &str, subscriber: &mut Subscriber, log: &Log, sent: &mut (u64, u64)) {
+    fn feed(self: &Arc<Self>, name: &str, subscriber: &mut Subscriber, log: &Log, sent: &mut Volume) {
         let wanted = subscriber.subscription.dispatch(log.range(), self.store.clock.unix_ms_or_zero());
-        let (messages, bytes) = std::mem::take(&mut subscriber.subscription.sent);
-        *sent = (sent.0 + messages, sent.1 + bytes);
-        let Some(from) = wanted.filter(|_| !subscriber.is_reading) else { return };
+        let Volume { messages, bytes } = std::mem::take(&mut subscriber.subscription.sent);
+        sent.messages += messages;
+        sent.bytes += bytes;
+        if subscriber.is_reading {
+            return;
+        }
+        let Some(from) = wanted else { return };
         let Some((segment, end)) = log.locate(from) else { return };
         subscriber.is_reading = true;
-        let (topic, name, segment) = (self.clone(), name.to_owned(), segment.clone());
+        let topic = self.clone();
+        let name = name.to_owned();
+        let segment = segment.clone();
         self.store.readers.spawn(move || {
             let window = segment.read(from, end, READ_BYTES).map_err(|e| topic.store.disk_error("read", &e));
             let state = &mut *topic.lock();

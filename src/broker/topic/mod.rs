@@ -3,9 +3,9 @@
 mod consume;
 mod publish;
 mod retention;
-mod usage;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -23,10 +23,19 @@ use crate::name::TopicName;
 use crate::peer::{Link, Peer};
 use crate::producers::Producers;
 use crate::refusal::Refusal;
-use crate::roles::Usage;
+use crate::roles::{PROTECTED_MS, Stage, Usage};
 use crate::store::{Store, lock};
+use crate::subscription::Volume;
 use publish::Pending;
+use tidegate_common::sys::files;
 use tidegate_pulsar::provision::desired::Retention;
+
+/// A role's bytes in a segment are saved in steps of this fraction of a segment. Gateways with little data thus cost no
+/// rows and no writes.
+const SAVED_STEPS: u64 = 16;
+
+/// Age at which a segment is closed if retention has a time limit, so that old entries can expire (Pulsar's default).
+const OPEN_MS_MAX: u64 = 4 * 3600 * 1000;
 
 /// A topic's row in the catalog.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -77,9 +86,9 @@ pub struct State {
     pub subscriptions: BTreeMap<String, Subscriber>,
     pub is_terminated: bool,
     /// Messages and bytes received since the start.
-    pub received: (u64, u64),
+    pub received: Volume,
     /// Messages and bytes sent since the start.
-    pub sent: (u64, u64),
+    pub sent: Volume,
     policies: Policies,
     dedup: Dedup,
     /// The segments that count toward the shares of roles, by ledger.
@@ -101,11 +110,11 @@ impl Topic {
             producers: Producers::new(row.epoch),
             subscriptions,
             is_terminated: row.is_terminated,
-            received: (0, 0),
-            sent: (0, 0),
+            received: Volume::default(),
+            sent: Volume::default(),
             policies,
             dedup: Dedup::default(),
-            usage: usage::restore(&store, row.id),
+            usage: retention::restore_usage(&store, row.id),
             queue: Vec::new(),
             is_committing: false,
             needs_snapshot: false,
@@ -139,15 +148,18 @@ impl Topic {
     pub async fn load(&self) -> Result<(), Refusal> {
         let load = || async {
             let segments = self.lock().log.segments.clone();
-            let Recovered { dedup, last, end, snapshot_ledger } = match segments.is_empty() {
-                true => Recovered::default(),
-                false => self.store.readers.run(move || log::recover(&segments)).await?,
+            let Recovered { dedup, last, end, snapshot_ledger } = if segments.is_empty() {
+                Recovered::default()
+            } else {
+                self.store.readers.run(move || log::recover(&segments)).await?
             };
             let state = &mut *self.lock();
             // If damage has shortened the log, new entries must not get offsets that count as acknowledged.
             let acknowledged = state.subscriptions.values().map(|s| s.subscription.cursor().top());
             state.log.end = acknowledged.fold(state.log.end.max(end), u64::max);
-            (state.dedup, state.log.last, state.log.snapshot_ledger) = (dedup, last, snapshot_ledger.unwrap_or(0));
+            state.dedup = dedup;
+            state.log.last = last;
+            state.log.snapshot_ledger = snapshot_ledger.unwrap_or(0);
             Ok(())
         };
         self.loaded.get_or_try_init(load).await.map(drop).map_err(|e| self.store.disk_error("read", &e))
@@ -185,10 +197,10 @@ impl Topic {
     }
 
     /// Closes the producers and consumers that match the predicate. Their clients then reopen them.
-    pub fn disconnect(self: &Arc<Self>, goes: impl Fn(&Peer, Action) -> bool) {
+    pub fn disconnect(self: &Arc<Self>, should_close: impl Fn(&Peer, Action) -> bool) {
         let state = &mut *self.lock();
-        self.close_producers(state, |link| goes(&link.peer, Action::Produce));
-        self.close_consumers(state, |link| goes(&link.peer, Action::Consume));
+        self.close_producers(state, |link| should_close(&link.peer, Action::Produce));
+        self.close_consumers(state, |link| should_close(&link.peer, Action::Consume));
     }
 
     /// Disconnects all clients and ends the current ledger, as Pulsar does when a topic moves.
@@ -216,5 +228,105 @@ impl Topic {
         let mut changes = self.store.catalog.removals(&[Kind::Cursor, Kind::Usage], &id);
         changes.extend([Kind::Topic.of(self.name.path()).remove(), Kind::Trash.of(&id).set(&true)]);
         changes
+    }
+
+    /// Returns the time of the last write to the oldest segment, if that segment may be deleted.
+    pub fn trimmable(&self, reason: Trim) -> Option<u64> {
+        let state = &mut *self.lock();
+        let now_ms = self.store.clock.unix_ms_or_zero();
+        if state.policies.retention.minutes >= 0 {
+            state.log.open_since_ms.take_if(|since_ms| now_ms.saturating_sub(*since_ms) > OPEN_MS_MAX);
+        }
+        let oldest = state.log.segments.first()?;
+        state.may_trim(self, reason, now_ms).then_some(oldest.modified_ms)
+    }
+
+    /// Deletes the oldest segment if that is allowed, and returns whether it did.
+    pub async fn trim(self: &Arc<Self>, reason: Trim) -> Result<bool, Refusal> {
+        if self.trimmable(reason).is_none() {
+            return Ok(false);
+        }
+        self.load().await?;
+        let topic = self.clone();
+        self.store
+            .writers
+            .run(move || topic.delete_oldest(reason))
+            .await
+            .map_err(|e| self.store.disk_error("delete", &e))
+    }
+
+    fn delete_oldest(self: &Arc<Self>, reason: Trim) -> io::Result<bool> {
+        let now_ms = self.store.clock.unix_ms_or_zero();
+        let holds_snapshot = |state: &State| state.log.segments[0].ledger >= state.log.snapshot_ledger;
+        let mut state = self.lock();
+        // First save the deduplication state and the highest ledger ID in a newer segment.
+        let needs_snapshot = state.may_trim(self, reason, now_ms) && holds_snapshot(&state);
+        state.needs_snapshot |= needs_snapshot;
+        drop(state);
+        if needs_snapshot {
+            self.commit();
+        }
+        let _files = lock(&self.files);
+        let mut state = self.lock();
+        if !state.may_trim(self, reason, now_ms) || holds_snapshot(&state) {
+            return Ok(false);
+        }
+        let oldest = state.log.segments.remove(0);
+        drop(state);
+        files::remove_if_exists(&oldest.path())?;
+        self.store.space.count(-oldest.bytes.cast_signed());
+        Ok(true)
+    }
+
+    /// Deletes all files of a deleted topic. Blocks.
+    pub fn purge(&self) -> io::Result<()> {
+        let _files = lock(&self.files);
+        let next = || self.lock().log.segments.last().cloned();
+        while let Some(segment) = next() {
+            files::remove_if_exists(&segment.path())?;
+            self.lock().log.segments.pop();
+            self.store.space.count(-segment.bytes.cast_signed());
+        }
+        files::sync_dir(&self.store.dir)
+    }
+
+    /// Updates and saves the roles' usage. Returns the bytes that may be deleted for space.
+    pub fn recount(&self) -> u64 {
+        let state = &mut *self.lock();
+        let store = &self.store;
+        let subscribers = state.subscriptions.values().filter(|s| s.is_durable);
+        let needed = subscribers.map(|s| s.needs_from()).min().unwrap_or(u64::MAX);
+        let log = &state.log;
+        let now_ms = store.clock.unix_ms_or_zero();
+        // The end of the last segment is unknown until the topic is loaded.
+        let known_segments = log.segments.len().saturating_sub(usize::from(!self.loaded.initialized()));
+        let has_time_limit = state.policies.retention.minutes >= 0;
+        let deletable = (0..known_segments).take_while(|index| has_time_limit && log.end_of(*index) <= needed).count();
+        let unit = store.space.segment_bytes() / SAVED_STEPS;
+        let mut changes = Vec::new();
+        state.usage.retain(|ledger, usage| {
+            let stage = match log.segments.binary_search_by_key(ledger, |segment| segment.ledger) {
+                Ok(index) if index >= deletable => Some(Stage::Backlog),
+                Ok(index) if now_ms.abs_diff(log.segments[index].modified_ms) < PROTECTED_MS => Some(Stage::Recent),
+                _ => None,
+            };
+            if let Some(stage) = stage {
+                usage.set_stage(stage);
+                if !std::mem::take(&mut usage.is_dirty) {
+                    return true;
+                }
+            }
+            let rounded = stage.map(|_| usage.rounded(unit)).unwrap_or_default();
+            if rounded != usage.saved && (rounded.is_empty() || store.catalog.has_room_for_details()) {
+                let key = Kind::Usage.item(&self.id.to_string(), &ledger.to_string());
+                changes.push(if rounded.is_empty() { key.remove() } else { key.set(&rounded) });
+                usage.saved = rounded;
+            }
+            stage.is_some()
+        });
+        if !changes.is_empty() && !state.is_deleted {
+            store.catalog.change(changes);
+        }
+        log.segments[..deletable].iter().map(|segment| segment.bytes).sum()
     }
 }

@@ -67,7 +67,8 @@ impl Topic {
         if state.is_terminated {
             return Err(Refusal::new(ServerError::TopicTerminatedError, "Topic was already terminated"));
         }
-        let (peer, space) = (&producer.link.peer, &self.store.space);
+        let peer = &producer.link.peer;
+        let space = &self.store.space;
         space.check_for_producer(self.spare_bytes()).inspect_err(|_| report_full(peer))?;
         self.check_share(peer, space.segment_bytes() / 2)?;
         let last = state.dedup.last(&producer.name).filter(|_| state.policies.deduplicates);
@@ -78,7 +79,9 @@ impl Topic {
             ..CommandProducerSuccess::default()
         };
         if let Admission::Open { fenced } = state.producers.admit(producer, mode, epoch)? {
-            fenced.into_iter().for_each(|producer| self.send_close(state, producer.link));
+            for producer in fenced {
+                self.send_close(state, producer.link);
+            }
             success.producer_ready = Some(true);
             if mode != ProducerAccessMode::Shared {
                 success.topic_epoch = state.producers.epoch;
@@ -98,8 +101,8 @@ impl Topic {
         }
     }
 
-    pub(super) fn close_producers(self: &Arc<Self>, state: &mut State, goes: impl Fn(&Link) -> bool) {
-        for producer in state.producers.remove_if(|producer| goes(&producer.link)) {
+    pub(super) fn close_producers(self: &Arc<Self>, state: &mut State, should_close: impl Fn(&Link) -> bool) {
+        for producer in state.producers.remove_if(|producer| should_close(&producer.link)) {
             self.send_close(state, producer.link);
         }
         self.vacancy.notify_waiters();
@@ -125,7 +128,7 @@ impl Topic {
             }
             Ok(metadata)
         });
-        let work = metadata.and_then(|metadata| self.accept(state, (&name, &link.peer), send, metadata, bytes));
+        let work = metadata.and_then(|metadata| self.accept(state, &name, &link.peer, send, metadata, bytes));
         let is_full = work.as_ref().is_err_and(|e| e.code == ServerError::ProducerBlockedQuotaExceededError);
         let work = work.unwrap_or_else(|refusal| Work::Respond(send_error(&send, refusal)));
         self.enqueue(state, Pending { peer: link.peer.clone(), work, _memory: Some(memory) });
@@ -138,7 +141,8 @@ impl Topic {
     fn accept(
         &self,
         state: &mut State,
-        (producer, peer): (&Arc<str>, &Peer),
+        producer: &Arc<str>,
+        peer: &Peer,
         send: CommandSend,
         metadata: Metadata,
         bytes: Bytes,
@@ -149,16 +153,18 @@ impl Topic {
             return Err(Refusal::not_allowed(format!("Exceed maximum message size: {size} bytes, the limit is {max}")));
         }
         // All chunks of a message have one sequence ID, so only the last one counts.
-        let counts = state.policies.deduplicates && !metadata.is_unfinished();
-        if counts && state.dedup.is_duplicate(producer, send.sequence_id) {
+        let is_deduplicated = state.policies.deduplicates && !metadata.is_unfinished();
+        if is_deduplicated && state.dedup.is_duplicate(producer, send.sequence_id) {
             return Ok(Work::ConfirmDuplicate(send));
         }
-        let entry = NewEntry { sequence: counts.then(|| (producer.clone(), highest(&send))), metadata, bytes };
+        let entry = NewEntry { sequence: is_deduplicated.then(|| (producer.clone(), highest(&send))), metadata, bytes };
         let disk_bytes = entry.disk_bytes();
         self.check_share(peer, disk_bytes)?;
         self.store.space.reserve(disk_bytes, self.spare_bytes()).inspect_err(|_| report_full(peer))?;
-        peer.account.iter().for_each(|account| account.reserve(disk_bytes));
-        if counts {
+        if let Some(account) = &peer.account {
+            account.reserve(disk_bytes);
+        }
+        if is_deduplicated {
             state.dedup.accept(producer, highest(&send));
         }
         Ok(Work::Store(send, entry))
@@ -207,7 +213,8 @@ impl Topic {
         let entries: Vec<_> = batch.iter().filter_map(Pending::entry).map(|e| (e.sequence(), &e.bytes[..])).collect();
         let mut result = Ok(());
         if !entries.is_empty() || state.needs_snapshot {
-            let (target, first) = (self.choose_segment(&mut state), state.log.end);
+            let target = self.choose_segment(&mut state);
+            let first = state.log.end;
             drop(state);
             let written = target.and_then(|(segment, snapshot)| {
                 let written = segment.append(snapshot.as_deref(), first, &entries);
@@ -246,12 +253,15 @@ impl Topic {
     }
 
     fn record_write(&self, state: &mut State, mut segment: Segment, bytes: u64) {
-        let (log, now_ms) = (&mut state.log, self.store.clock.unix_ms_or_zero());
+        let log = &mut state.log;
+        let now_ms = self.store.clock.unix_ms_or_zero();
         self.store.space.count((bytes - segment.bytes).cast_signed());
         if log.segments.pop_if(|last| last.ledger == segment.ledger).is_none() {
-            (log.open_since_ms, log.snapshot_ledger) = (Some(now_ms), segment.ledger);
+            log.open_since_ms = Some(now_ms);
+            log.snapshot_ledger = segment.ledger;
         }
-        (segment.bytes, segment.modified_ms) = (bytes, now_ms);
+        segment.bytes = bytes;
+        segment.modified_ms = now_ms;
         log.segments.push(segment);
     }
 
@@ -287,9 +297,10 @@ impl Topic {
                             peer.account.as_ref().map(|account| account.owner),
                         );
                     }
-                    (state.log.end, state.log.last) = (offset + 1, Some(LastEntry::of(&entry)));
-                    state.received.0 += u64::from(metadata.messages().cast_unsigned());
-                    state.received.1 += entry.bytes.len() as u64;
+                    state.log.end = offset + 1;
+                    state.log.last = Some(LastEntry::of(&entry));
+                    state.received.messages += u64::from(metadata.messages().cast_unsigned());
+                    state.received.bytes += entry.bytes.len() as u64;
                     send_receipt(&peer, &send, entry.id);
                     stored.push(entry);
                 }
@@ -325,6 +336,7 @@ fn send_receipt(peer: &Peer, send: &CommandSend, (ledger_id, entry_id): (u64, u6
 }
 
 fn send_error(send: &CommandSend, Refusal { code, message }: Refusal) -> Bytes {
-    let (producer_id, sequence_id) = (send.producer_id, highest(send));
+    let producer_id = send.producer_id;
+    let sequence_id = highest(send);
     frame::encode(Type::SendError, &CommandSendError { producer_id, sequence_id, error: code as i32, message })
 }

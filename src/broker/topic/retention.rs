@@ -1,16 +1,12 @@
-//! Deletes a topic's oldest segments. A segment with an entry that a subscription has not acknowledged always stays.
+//! Decides which of a topic's oldest segments may be deleted. A segment with an entry that a subscription has not
+//! acknowledged always stays.
 
-use std::io;
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use super::{State, Topic};
-use crate::refusal::Refusal;
-use crate::roles::PROTECTED_MS;
-use crate::store::lock;
-use tidegate_common::sys::files;
-
-/// Age at which a segment is closed if retention has a time limit, so that old entries can expire (Pulsar's default).
-const OPEN_MS_MAX: u64 = 4 * 3600 * 1000;
+use crate::catalog::Kind;
+use crate::roles::{PROTECTED_MS, Usage};
+use crate::store::Store;
 
 /// Time for which a segment stays without any retention. Pulsar keeps a ledger open at least this long, so clients
 /// are used to reading recent messages that no subscription holds.
@@ -30,18 +26,19 @@ pub enum Trim {
 
 impl State {
     /// Returns whether the oldest segment of `topic` may be deleted. If it is not loaded, `true` means "maybe".
-    fn may_trim(&self, topic: &Topic, why: Trim, now_ms: u64) -> bool {
+    pub(super) fn may_trim(&self, topic: &Topic, reason: Trim, now_ms: u64) -> bool {
         let is_loaded = topic.loaded.initialized();
         let Some(oldest) = self.log.segments.first() else { return false };
-        let (end, is_last) = (self.log.end_of(0), self.log.segments.len() == 1);
-        let subscribers = self.subscriptions.values().filter(|s| s.is_durable || why == Trim::Expired);
+        let end = self.log.end_of(0);
+        let is_last = self.log.segments.len() == 1;
+        let subscribers = self.subscriptions.values().filter(|s| s.is_durable || reason == Trim::Expired);
         if (is_last && is_loaded && end == oldest.base) || subscribers.map(|s| s.needs_from()).any(|from| from < end) {
             return false;
         }
         let retention = self.policies.retention;
         let time_ms = u64::try_from(retention.minutes).ok().map(|minutes| minutes.saturating_mul(60_000));
         let bytes = u64::try_from(retention.megabytes).ok().map(|megabytes| megabytes.saturating_mul(1 << 20));
-        match why {
+        match reason {
             Trim::Expired if is_last && self.log.open_since_ms.is_some() => false,
             Trim::Expired if time_ms == Some(0) => now_ms.saturating_sub(oldest.modified_ms) >= GRACE_MS,
             Trim::Expired => {
@@ -58,59 +55,15 @@ impl State {
     }
 }
 
-impl Topic {
-    /// Returns the time of the last write to the oldest segment, if that segment may be deleted.
-    pub fn trimmable(&self, why: Trim) -> Option<u64> {
-        let (state, now_ms) = (&mut *self.lock(), self.store.clock.unix_ms_or_zero());
-        if state.policies.retention.minutes >= 0 {
-            state.log.open_since_ms.take_if(|since_ms| now_ms.saturating_sub(*since_ms) > OPEN_MS_MAX);
+/// Returns the saved usage of the topic `id`, by ledger.
+pub(super) fn restore_usage(store: &Store, id: u64) -> BTreeMap<u64, Usage> {
+    let restore = |(ledger, saved): (String, BTreeMap<String, u64>)| {
+        let mut usage = Usage::default();
+        for (role, bytes) in &saved {
+            usage.add(&store.roles.account(role), *bytes);
         }
-        let oldest = state.log.segments.first()?;
-        state.may_trim(self, why, now_ms).then_some(oldest.modified_ms)
-    }
-
-    /// Deletes the oldest segment if that is allowed, and returns whether it did.
-    pub async fn trim(self: &Arc<Self>, why: Trim) -> Result<bool, Refusal> {
-        if self.trimmable(why).is_none() {
-            return Ok(false);
-        }
-        self.load().await?;
-        let topic = self.clone();
-        self.store.writers.run(move || topic.delete_oldest(why)).await.map_err(|e| self.store.disk_error("delete", &e))
-    }
-
-    fn delete_oldest(self: &Arc<Self>, why: Trim) -> io::Result<bool> {
-        let now_ms = self.store.clock.unix_ms_or_zero();
-        let holds_snapshot = |state: &State| state.log.segments[0].ledger >= state.log.snapshot_ledger;
-        let mut state = self.lock();
-        // First save the deduplication state and the highest ledger ID in a newer segment.
-        let needs_snapshot = state.may_trim(self, why, now_ms) && holds_snapshot(&state);
-        state.needs_snapshot |= needs_snapshot;
-        drop(state);
-        if needs_snapshot {
-            self.commit();
-        }
-        let _files = lock(&self.files);
-        let mut state = self.lock();
-        if !state.may_trim(self, why, now_ms) || holds_snapshot(&state) {
-            return Ok(false);
-        }
-        let oldest = state.log.segments.remove(0);
-        drop(state);
-        files::remove_if_exists(&oldest.path())?;
-        self.store.space.count(-oldest.bytes.cast_signed());
-        Ok(true)
-    }
-
-    /// Deletes all files of a deleted topic. Blocks.
-    pub fn purge(&self) -> io::Result<()> {
-        let _files = lock(&self.files);
-        let next = || self.lock().log.segments.last().cloned();
-        while let Some(segment) = next() {
-            files::remove_if_exists(&segment.path())?;
-            self.lock().log.segments.pop();
-            self.store.space.count(-segment.bytes.cast_signed());
-        }
-        files::sync_dir(&self.store.dir)
-    }
+        usage.saved = saved;
+        Some((ledger.parse().ok()?, usage))
+    };
+    store.catalog.items(Kind::Usage, &id.to_string()).into_iter().filter_map(restore).collect()
 }

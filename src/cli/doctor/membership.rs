@@ -20,7 +20,8 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
         }
         // The gateway check reports a directory that this user cannot read.
         (Err(_), None) if run_state == RunState::Unknown => Vec::new(),
-        (_, Some(problem)) | (Err(problem), _) => vec![Finding::from_error(NAME, &problem, NOT_ADMITTED, "")],
+        (_, Some(problem)) => vec![Finding::from_error(NAME, &problem, NOT_ADMITTED, "")],
+        (Err(error), None) => vec![Finding::from_error(NAME, &error.to_string(), NOT_ADMITTED, "")],
         (Ok(None), None) => Vec::new(),
     }
 }

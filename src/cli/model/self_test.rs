@@ -24,7 +24,7 @@ pub(super) fn read_file(path: &Path) -> Result<SelfTest, CliError> {
     // Python's `json` module writes missing values as `NaN`.
     let json = repair(&json).map_or_else(|| json.to_vec(), |(repaired, _)| repaired);
     let test: SelfTest = serde_json::from_slice(&json).map_err(|e| invalid(format!("cannot be parsed: {e}")))?;
-    test.check().map_err(invalid)?;
+    test.check().map_err(|error| invalid(error.to_string()))?;
     Ok(test)
 }
 

@@ -61,7 +61,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
         }
         ["device-lists", owner] => {
             require_loaded(control, DOCUMENTS)?;
-            let owner = ListOwner::try_from((*owner).to_owned()).map_err(Problem::bad_request)?;
+            let owner = ListOwner::try_from((*owner).to_owned()).map_err(|e| Problem::bad_request(e.to_string()))?;
             let list = control.device_list(&owner);
             Ok(typed(
                 StatusCode::OK,

@@ -86,7 +86,8 @@ impl<'a> Content<'a> {
     ///
     /// Both are needed because the record does not show whether the sender or the gateway set the time.
     pub fn of_stored(event: &EventRef<'a>) -> [Self; 2] {
-        let (content_type, schema) = (event.datacontenttype.unwrap_or_default(), event.dataschema.unwrap_or_default());
+        let content_type = event.datacontenttype.unwrap_or_default();
+        let schema = event.dataschema.unwrap_or_default();
         let texts = [event.key(), event.source, event.id, event.ty, content_type, schema];
         let content = Self::new(texts, Some(event.time), event.extensions(), event.data);
         [content.clone(), Self { time: None, ..content }]

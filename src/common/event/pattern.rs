@@ -5,18 +5,22 @@
 ///
 /// Only the most recent `*` is backtracked, so no pattern causes exponential run time.
 pub fn matches(pattern: &str, text: &str) -> bool {
-    let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
-    let (mut p, mut t) = (0, 0);
+    let pattern = pattern.as_bytes();
+    let text = text.as_bytes();
+    let mut p = 0;
+    let mut t = 0;
     let mut star: Option<(usize, usize)> = None;
     while t < text.len() {
         if p < pattern.len() && pattern[p] == b'*' {
             star = Some((p, t));
             p += 1;
         } else if p < pattern.len() && pattern[p] == text[t] {
-            (p, t) = (p + 1, t + 1);
+            p += 1;
+            t += 1;
         } else if let Some((at, from)) = star {
             star = Some((at, from + 1));
-            (p, t) = (at + 1, from + 1);
+            p = at + 1;
+            t = from + 1;
         } else {
             return false;
         }
@@ -56,7 +60,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn wildcard_pattern_matching_agrees_with_reference_implementation(pattern in "[ab*]{0,6}", text in "[ab]{0,8}") {
+        fn wildcard_pattern_matching_agrees_with_reference_implementation(
+            pattern in "[ab*]{0,6}",
+            text in "[ab]{0,8}"
+        ) {
             prop_assert_eq!(matches(&pattern, &text), by_definition(pattern.as_bytes(), text.as_bytes()));
         }
     }

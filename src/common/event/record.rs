@@ -149,8 +149,12 @@ pub fn decode(bytes: &[u8]) -> Result<(EventRef<'_>, usize), RecordError> {
 
 fn read(flags: u8, mut from: FieldReader<'_>) -> Option<EventRef<'_>> {
     let time = Timestamp::from_unix_ns(from.u64()?.cast_signed());
-    let (id, source, ty) = (text(&mut from)??, text(&mut from)??, text(&mut from)??);
-    let (subject, datacontenttype, dataschema) = (text(&mut from)?, text(&mut from)?, text(&mut from)?);
+    let id = text(&mut from)??;
+    let source = text(&mut from)??;
+    let ty = text(&mut from)??;
+    let subject = text(&mut from)?;
+    let datacontenttype = text(&mut from)?;
+    let dataschema = text(&mut from)?;
     let extensions_len = from.u16()?;
     let extensions = from.take(extensions_len.into())?;
     let id_is_ours = flags & FLAG_ID_IS_OURS != 0;

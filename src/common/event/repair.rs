@@ -59,7 +59,9 @@ impl Flaw {
 
 /// Returns `json` with its flawed values replaced, and a description of the changes. Returns `None` if it has none.
 pub fn repair(json: &[u8]) -> Option<(Vec<u8>, String)> {
-    let (mut repaired, mut copied, mut flaws) = (Vec::new(), 0, std::collections::BTreeSet::new());
+    let mut repaired = Vec::new();
+    let mut copied = 0;
+    let mut flaws = std::collections::BTreeSet::new();
     scan(json, &mut |range, flaw| {
         repaired.extend_from_slice(&json[copied..range.start]);
         copied = range.end;
@@ -77,7 +79,8 @@ pub fn mask(json: &[u8]) -> Cow<'_, [u8]> {
     mask_all_but(json, None)
 }
 
-/// Like [`mask`], for a sender that can be told of an error. An unknown word stays, because it is probably a typing error.
+/// Like [`mask`], for a sender that can be told of an error. An unknown word stays, because it is probably a typing
+/// error.
 pub fn mask_known(json: &[u8]) -> Cow<'_, [u8]> {
     mask_all_but(json, Some(Flaw::BareWord))
 }
@@ -110,7 +113,9 @@ type Report<'r> = &'r mut dyn FnMut(Range<usize>, Flaw);
 
 /// Reports the flaws in order. They do not overlap.
 fn scan(json: &[u8], report: Report<'_>) {
-    let (mut at, mut depth, mut too_deep_from) = (0, 0_usize, 0);
+    let mut at = 0;
+    let mut depth = 0_usize;
+    let mut too_deep_from = 0;
     let follows = |start: usize, bytes: &[u8]| json[..start].trim_ascii_end().last().is_some_and(|b| bytes.contains(b));
     while let Some(&byte) = json.get(at) {
         let start = at;

@@ -57,7 +57,8 @@ fn check_text(text: &str) -> Result<(), TopicError> {
     if text.len() > TOPIC_BYTES_MAX {
         return Err(TopicError::TooLong(text.len()));
     }
-    let (mut levels, mut nul) = (1, false);
+    let mut levels = 1;
+    let mut nul = false;
     for byte in text.bytes() {
         levels += usize::from(byte == b'/');
         nul |= byte == 0;
@@ -204,7 +205,8 @@ pub fn covers(outer: &str, inner: &str) -> bool {
 
 /// Returns whether any topic could match both filters.
 pub fn overlap(a: &str, b: &str) -> bool {
-    let (mut a, mut b) = (a.split('/'), b.split('/'));
+    let mut a = a.split('/');
+    let mut b = b.split('/');
     loop {
         match (a.next(), b.next()) {
             // A # also matches if the other filter has no more levels.

@@ -53,7 +53,8 @@ impl TraceParent {
         if version == 0xff || !ends || [2, 35, 52].iter().any(|at| known.get(*at) != Some(&b'-')) {
             return None;
         }
-        let (trace, span) = (parse_hex(text.get(3..35)?)?, parse_hex(text.get(36..52)?)?);
+        let trace = parse_hex(text.get(3..35)?)?;
+        let span = parse_hex(text.get(36..52)?)?;
         let [flags] = parse_hex(text.get(53..55)?)?;
         let is_valid = trace != [0; 16] && span != [0; 8];
         is_valid.then_some(Self { trace, span, flags: flags & KNOWN_FLAGS })
@@ -75,7 +76,8 @@ impl TraceParent {
 
 impl fmt::Display for TraceParent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (trace, span) = (u128::from_be_bytes(self.trace), u64::from_be_bytes(self.span));
+        let trace = u128::from_be_bytes(self.trace);
+        let span = u64::from_be_bytes(self.span);
         write!(f, "00-{trace:032x}-{span:016x}-{:02x}", self.flags)
     }
 }
@@ -274,7 +276,10 @@ mod tests {
         }
 
         #[test]
-        fn trace_context_parser_never_panics_on_random_text(noise in "\\PC{0,80}|[0-9a-f-]{50,60}", state in "\\PC{0,80}") {
+        fn trace_context_parser_never_panics_on_random_text(
+            noise in "\\PC{0,80}|[0-9a-f-]{50,60}",
+            state in "\\PC{0,80}"
+        ) {
             let _ = context(&[&noise], &[&state]);
         }
     }

@@ -78,7 +78,8 @@ impl Outage {
     pub fn hurry(&mut self, now: Instant) -> bool {
         let lasted = self.lasted(now);
         if !self.is_hurried(now) && self.hurries < HURRIES_FREE + lasted.as_secs() / HURRY_EARNED_EVERY.as_secs() {
-            (self.hurries, self.hurried_until) = (self.hurries + 1, Some(now + HURRY));
+            self.hurries += 1;
+            self.hurried_until = Some(now + HURRY);
         }
         self.is_hurried(now)
     }

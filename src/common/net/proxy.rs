@@ -67,7 +67,8 @@ impl ProxyRule {
 
     /// Returns the proxy for connections to `host`, or `None` if they are direct.
     pub fn proxy_for(&self, host: &str) -> Option<&Proxy> {
-        let (proxy, host) = (self.0.as_deref()?, normalize(host));
+        let proxy = self.0.as_deref()?;
+        let host = normalize(host);
         let is_direct = (is_loopback_host(&host) && !proxy.takes_loopback)
             || proxy.no_proxy.iter().any(|entry| matches(&normalize(entry), &host));
         (!is_direct).then_some(proxy)
@@ -127,7 +128,8 @@ impl Proxy {
         }
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let (user, password) = login.map(|login| login.split_once(':').unwrap_or((login, ""))).unzip();
-        let (user, password) = (user.map(decode), Password::Text(decode(password.unwrap_or_default())));
+        let user = user.map(decode);
+        let password = Password::Text(decode(password.unwrap_or_default()));
         Ok(Self { host, port, source, user, password, no_proxy: Vec::new(), takes_loopback: false })
     }
 

@@ -118,7 +118,8 @@ struct AttemptGuard<'a> {
 impl Drop for AttemptGuard<'_> {
     fn drop(&mut self) {
         let Some(info) = self.socket.as_ref().map(tcp_info::read) else { return };
-        let (sent, received) = (u64::from(info.tcpi_segs_out), u64::from(info.tcpi_segs_in));
+        let sent = u64::from(info.tcpi_segs_out);
+        let received = u64::from(info.tcpi_segs_in);
         self.traffic.add((sent * (self.header + SYN_OPTIONS_BYTES) + received * self.header) as usize);
     }
 }
@@ -126,10 +127,13 @@ impl Drop for AttemptGuard<'_> {
 impl CountingStream {
     /// Fetches the kernel's counters, and returns the state of the connection.
     fn fetch_sample(&mut self) -> u8 {
-        let (info, sample) = (tcp_info::read(&self.stream), &mut self.sample);
+        let info = tcp_info::read(&self.stream);
+        let sample = &mut self.sample;
         let options = if info.tcpi_options & TCPI_OPT_TIMESTAMPS == 0 { 0 } else { TIMESTAMPS_BYTES };
-        (sample.at, sample.payload) = (Instant::now(), self.read + self.written);
-        (sample.per_packet, sample.segment) = (self.header + options, u64::from(info.tcpi_snd_mss).max(536));
+        sample.at = Instant::now();
+        sample.payload = self.read + self.written;
+        sample.per_packet = self.header + options;
+        sample.segment = u64::from(info.tcpi_snd_mss).max(536);
         let segments = info.tcpi_segs_out.wrapping_add(info.tcpi_segs_in);
         sample.packets += u64::from(segments.wrapping_sub(std::mem::replace(&mut sample.segments, segments)));
         // Linux before 4.2 counts no packets. Assume the handshake, and an acknowledgment for every second packet.
@@ -163,8 +167,9 @@ impl CountingStream {
     }
 
     fn record(&mut self, read: usize, written: usize) {
-        (self.read, self.written, self.calls) =
-            (self.read + read as u64, self.written + written as u64, self.calls + 1);
+        self.read += read as u64;
+        self.written += written as u64;
+        self.calls += 1;
         let unsampled = self.read + self.written - self.sample.payload;
         if unsampled >= SAMPLE_BYTES || self.sample.at.elapsed() >= SAMPLE_INTERVAL {
             self.fetch_sample();

@@ -71,7 +71,8 @@ impl Proxy {
         traffic: &ByteCounter,
         limit: Duration,
     ) -> Result<CountingStream, ProxyError> {
-        let (deadline, source) = (Instant::now() + limit, self.source);
+        let deadline = Instant::now() + limit;
+        let source = self.source;
         // A broker chooses the hosts in its lookup responses, and must not be able to add lines to the request.
         if !is_host(host) {
             return Err(of_server(format!("{host:?} is not a host name"), "check the server's address"));

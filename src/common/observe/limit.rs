@@ -151,7 +151,8 @@ limits! {
         "make the model smaller, or raise models.max_bytes";
     Models, Cloud, "model-catalog", "models in the catalog",
         "publish the file as a version of an existing model";
-    BrokerConnections, Cloud, "broker-connections", "connections to the embedded broker, where those without a login give way",
+    BrokerConnections, Cloud, "broker-connections",
+        "connections to the embedded broker, where those without a login give way",
         "close idle connections, or move to a Pulsar cluster";
     BrokerDisk, Cloud, "broker.disk_max", "disk space for the embedded broker's messages",
         "let consumers catch up, free up disk space, or raise broker.disk_max";

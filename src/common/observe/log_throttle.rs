@@ -35,7 +35,8 @@ impl LogThrottle {
         logged.retain(|known| now.duration_since(known.logged_at) < REPEAT_INTERVAL);
         if let Some(known) = logged.iter_mut().find(|known| known.line == line) {
             let had_stopped = now.duration_since(known.last_seen) >= QUIET_PERIOD;
-            (known.last_seen, known.logged_at) = (now, if had_stopped { now } else { known.logged_at });
+            known.last_seen = now;
+            known.logged_at = if had_stopped { now } else { known.logged_at };
             return had_stopped;
         }
         let has_capacity = logged.len() < LINES_MAX;

@@ -122,7 +122,8 @@ fn filter(level: &str) -> Result<Targets, LogsError> {
     directives.concat().join(",").parse().map_err(|reason| LogsError::Level { level: level.to_owned(), reason })
 }
 
-/// Replaces a directive for `tidegate::NAME` with directives for real log targets, so operators need not know the crates.
+/// Replaces a directive for `tidegate::NAME` with directives for real log targets, so operators need not know the
+/// crates.
 ///
 /// A name that is not in [`PARTS`] is a module of any crate: `tidegate::outbox` selects `tidegate_storage::outbox`.
 fn expand(directive: &str) -> Vec<String> {

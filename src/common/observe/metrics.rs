@@ -58,9 +58,10 @@ where
 
 /// Declares a group of metrics as a table of field, type, name, help text and, optionally, initial value.
 ///
-/// `struct Group { … }` creates metrics without labels; `Group::new(&Metrics)` registers them. `struct Group of Label in All { … }`
-/// creates them once per label: `All::new(&Metrics)` registers them, and `All::of(label)` returns those of one label. Metrics in
-/// `shared` have no such label; `All` and each `Group` contain them. Clones share their values.
+/// `struct Group { … }` creates metrics without labels; `Group::new(&Metrics)` registers them. `struct Group of Label
+/// in All { … }` creates them once per label: `All::new(&Metrics)` registers them, and `All::of(label)` returns those
+/// of one label. Metrics in `shared` have no such label; `All` and each `Group` contain them. Clones share their
+/// values.
 #[macro_export]
 macro_rules! metrics {
     ($(#[$about:meta])* $seen:vis struct $Name:ident {

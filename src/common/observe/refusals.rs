@@ -102,7 +102,8 @@ pub fn report_many(limit: Limit, client: &str, count: u64) {
 /// Returns a summary for each limit that has refused a client.
 pub fn summaries() -> Vec<RefusalSummary> {
     let summary = |limit: &Limit| {
-        let (tally, info) = (tally(*limit), limit.info());
+        let tally = tally(*limit);
+        let info = limit.info();
         let last = tally.last?;
         Some(RefusalSummary {
             limit: info.name.to_owned(),
@@ -119,7 +120,8 @@ pub fn summaries() -> Vec<RefusalSummary> {
 /// Exports the counts for the limits of `side`, and keeps [`FILE`] in `dir` current until `tasks` stops.
 pub fn start(tasks: &Tasks, side: Side, dir: &Path, metrics: &Metrics) {
     metrics.register(|registry| registry.register_collector(Box::new(RefusalMetrics(side))));
-    let (stopping, work) = (tasks.stopping().clone(), maintain_file(dir.join(FILE)));
+    let stopping = tasks.stopping().clone();
+    let work = maintain_file(dir.join(FILE));
     tasks.spawn_contained("refusals", async move {
         stopping.run_until_cancelled(work).await;
     });
@@ -128,7 +130,8 @@ pub fn start(tasks: &Tasks, side: Side, dir: &Path, metrics: &Metrics) {
 async fn maintain_file(path: PathBuf) {
     // Delete the file of the previous run, whose limits may have changed. If that fails, `doctor` ignores old entries.
     let _ = files::remove_if_exists(&path);
-    let (mut written, mut written_at) = ((0, 0), Instant::now());
+    let mut written = (0, 0);
+    let mut written_at = Instant::now();
     let mut reported = REPORTED.subscribe();
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
@@ -143,7 +146,8 @@ async fn maintain_file(path: PathBuf) {
             let _ = tokio::time::timeout(left, reported.changed()).await;
             continue;
         }
-        (written, written_at) = (state, Instant::now());
+        written = state;
+        written_at = Instant::now();
         let path = path.clone();
         if let Ok(Err(reason)) = tokio::task::spawn_blocking(move || write(&path, &all)).await {
             tracing::debug!(%reason, "cannot write {FILE}");
@@ -167,7 +171,8 @@ impl Collector for RefusalMetrics {
         let help = "Connections, requests and messages that were refused, delayed or dropped, by limit";
         let mut family = to.encode_descriptor("limit_refused", help, None, MetricType::Counter)?;
         for limit in Limit::ALL.iter().filter(|limit| [self.0, Side::Both].contains(&limit.info().side)) {
-            let (count, labels) = (tally(*limit).count, [("limit", limit.info().name)]);
+            let count = tally(*limit).count;
+            let labels = [("limit", limit.info().name)];
             ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
         }
         Ok(())

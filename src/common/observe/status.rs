@@ -138,8 +138,9 @@ impl Links {
         let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner).clone();
         for (lane, link) in &mut lanes {
             let Traffic { wire_bytes, wire_bytes_today, wire_bytes_month } = self.traffic(Some(lane));
-            (link.wire_bytes, link.wire_bytes_today, link.wire_bytes_month) =
-                (wire_bytes, wire_bytes_today, wire_bytes_month);
+            link.wire_bytes = wire_bytes;
+            link.wire_bytes_today = wire_bytes_today;
+            link.wire_bytes_month = wire_bytes_month;
         }
         lanes
     }

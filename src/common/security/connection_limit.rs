@@ -104,7 +104,8 @@ mod tests {
         assert_eq!(greedy.len(), 75);
         let others: Vec<ConnectionPermit> = (2..20).map(|n| enter(&places, [10, 0, 0, n]).expect("a place")).collect();
         assert!(enter(&places, [10, 0, 0, 1]).is_none());
-        drop((greedy, others));
+        drop(greedy);
+        drop(others);
         assert!(places.taken.lock().unwrap().is_empty());
         assert!(enter(&places, [10, 0, 0, 1]).is_some());
     }

@@ -1,4 +1,5 @@
-//! Keeps web pages of other sites away from the gateway and the cloud, and tells local clients from proxied ones. [pure]
+//! Keeps web pages of other sites away from the gateway and the cloud, and tells local clients from proxied
+//! ones. [pure]
 //!
 //! Any page can make a visitor's browser send requests into the visitor's network. It has two ways:
 //!
@@ -176,7 +177,8 @@ impl RequestSource<'_> {
 
     /// Returns whether the request has a header that browsers always send and programs rarely do.
     ///
-    /// A page can change the value of `Accept-Language`, and in Firefox that of `User-Agent`, but it cannot remove them.
+    /// A page can change the value of `Accept-Language`, and in Firefox that of `User-Agent`, but it cannot remove
+    /// them.
     fn has_browser_headers(&self) -> bool {
         // The `fetch` of Node.js sends `Accept-Language` too. It also sends `Sec-Fetch-Mode`, which no page can set and
         // no browser sends without `Sec-Fetch-Site`.

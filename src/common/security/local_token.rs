@@ -36,8 +36,12 @@ impl LocalToken {
     pub fn load(data_dir: &Path) -> Self {
         let path = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned()).join(FILE);
         let token = read_or_create(&path).inspect_err(|error| {
-            tracing::error!(file = %path.display(), %error, "cannot read or create the local token file; CLI commands that authenticate with it are denied until \
-                 the next restart");
+            tracing::error!(
+                file = %path.display(),
+                %error,
+                "cannot read or create the local token file; CLI commands that authenticate with it are denied until \
+                 the next restart"
+            );
         });
         Self { hash: token.ok().map(|token| sha256(token.as_bytes())), path }
     }
@@ -90,7 +94,10 @@ fn read_or_create(path: &Path) -> io::Result<String> {
     files::remove_if_exists(path)?;
     let token = to_hex(&random::bytes::<TOKEN_BYTES>());
     files::replace_private(path, format!("{token}\n").as_bytes(), MODE)?;
-    tracing::info!(file = %path.display(), "created the local token file, which authenticates CLI commands on this machine");
+    tracing::info!(
+        file = %path.display(),
+        "created the local token file, which authenticates CLI commands on this machine"
+    );
     Ok(token)
 }
 

@@ -57,7 +57,8 @@ impl LoginThrottle {
     }
 
     fn bounded(after: u32, wait_max: Duration, capacity: usize) -> Self {
-        let (records, order) = (HashMap::new(), BTreeMap::new());
+        let records = HashMap::new();
+        let order = BTreeMap::new();
         Self { after: after.max(1), wait_max, capacity, records, order, next: 0 }
     }
 

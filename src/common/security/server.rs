@@ -145,8 +145,11 @@ impl ServerTls {
     pub fn load_or_wait(config: impl Into<Tls>, clock: &Clock) -> Self {
         let config = config.into();
         Self::load(config.clone(), clock).unwrap_or_else(|error| {
-            tracing::error!(%error, "started without a certificate; TLS connections will fail until the certificate and key files \
-                 configured in [tls] are valid");
+            tracing::error!(
+                %error,
+                "started without a certificate; TLS connections will fail until the certificate and key files \
+                 configured in [tls] are valid"
+            );
             Self::with(LoadedTls::default(), config, clock)
         })
     }
@@ -270,7 +273,8 @@ impl Watcher {
         let urgency = current.expiries.iter().map(|expiry| expiry.urgency(now_s)).max().unwrap_or(0);
         if urgency > self.logged_urgency {
             for expiry in current.expiries.iter().filter(|expiry| expiry.urgency(now_s) > self.logged_urgency) {
-                let (file, days) = (expiry.file.display(), expiry.days_left(now_s));
+                let file = expiry.file.display();
+                let days = expiry.days_left(now_s);
                 tracing::warn!(%file, days_left = days, "a TLS certificate expires soon or has expired; replace it");
             }
         }

@@ -45,8 +45,8 @@ struct Stranger {
 }
 
 impl Strangers {
-    /// Counts a new connection. If its `permit` was the port's last one, another stranger makes room for the next client,
-    /// which is reported under `limit`.
+    /// Counts a new connection. If its `permit` was the port's last one, another stranger makes room for the next
+    /// client, which is reported under `limit`.
     pub fn admit(&self, peer: IpAddr, permit: &ConnectionPermit, limit: Limit) -> StrangerGuard {
         let guard = self.add(peer);
         if permit.free() == 0

@@ -143,7 +143,8 @@ fn build(authorities: &[CertificateDer<'static>], identity: Option<&Identity>) -
 /// Reads the CA certificates in `ca_file`. Fails if there are none or if rustls rejects one of them.
 pub(super) fn private_roots(path: &Path) -> Result<(Vec<CertificateDer<'static>>, RootCertStore), TlsError> {
     let failed = |reason| TlsError::Read { path: path.to_owned(), reason };
-    let (mut certificates, mut roots) = (Vec::new(), RootCertStore::empty());
+    let mut certificates = Vec::new();
+    let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(path).map_err(failed)? {
         let certificate = certificate.map_err(failed)?;
         let number = certificates.len() + 1;

@@ -119,7 +119,8 @@ impl Clock {
 
     /// Returns the times to save for the next start. A plausible wall clock replaces all but the confirmed time.
     pub fn known_time(&self) -> KnownTime {
-        let (wall_ms, past) = (self.unix_ms(), &self.1);
+        let wall_ms = self.unix_ms();
+        let past = &self.1;
         let [own_ms, estimate_ms] = [&past.own_start_ms, &past.estimate_start_ms].map(|start_ms| {
             if wall_ms >= EARLIEST_MS {
                 start_ms.store(wall_ms - past.running_ms(), Ordering::Relaxed);

@@ -86,8 +86,10 @@ async fn execute(
     command.envs(variables.iter().map(|(name, value)| (name, value)));
     let mut child = command.spawn().map_err(|reason| CommandError::Start { program: program.clone(), reason })?;
     let _group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)));
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let status = {
         let reading = async { tokio::join!(read_prefix(stdout, &mut out), read_prefix(stderr, &mut err)) };
         tokio::pin!(reading);

@@ -309,8 +309,10 @@ impl LockHolder {
 fn pid_in(locks: &str, inode: u64) -> Option<u32> {
     let mut found = locks.lines().filter_map(|line| {
         let mut words = line.split_whitespace().skip(1);
-        let (kind, mode) = (words.next()?, words.nth(1)?);
-        let (pid, file) = (words.next()?, words.next()?);
+        let kind = words.next()?;
+        let mode = words.nth(1)?;
+        let pid = words.next()?;
+        let file = words.next()?;
         let same = kind == "FLOCK" && mode == "WRITE" && file.rsplit(':').next()?.parse() == Ok(inode);
         // PID 0 stands for a process in another container.
         same.then(|| pid.parse().ok().filter(|pid| *pid > 0)).flatten()

@@ -126,7 +126,8 @@ pub fn process_written_bytes() -> Option<u64> {
 /// it.
 pub fn disk_written_bytes(path: &Path) -> Option<u64> {
     let disk = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(path).ok()?);
-    let (major, minor) = (rustix::fs::major(disk), rustix::fs::minor(disk));
+    let major = rustix::fs::major(disk);
+    let minor = rustix::fs::minor(disk);
     let stat = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
     // The count is in 512-byte sectors, regardless of the device's sector size (Documentation/block/stat.rst).
     Some(stat.split_whitespace().nth(6)?.parse::<u64>().ok()? * 512)

@@ -28,7 +28,8 @@ pub(super) fn start_with_signal(
 ) {
     let stopping = tasks.stopping().clone();
     tasks.spawn(name, async move {
-        let ((signals, received), (end, mut ended)) = (sync_channel(1), oneshot::channel());
+        let (signals, received) = sync_channel(1);
+        let (end, mut ended) = oneshot::channel();
         let runtime = Handle::current();
         let run = move || {
             let _entered = runtime.enter();

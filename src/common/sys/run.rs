@@ -99,7 +99,8 @@ pub fn installed_program() -> PathBuf {
 
 /// Returns a command that runs `program` with the arguments of this process.
 pub fn again(program: &Path) -> Command {
-    let (mut arguments, mut command) = (std::env::args_os(), Command::new(program));
+    let mut arguments = std::env::args_os();
+    let mut command = Command::new(program);
     command.arg0(arguments.next().unwrap_or_default()).args(arguments);
     command
 }

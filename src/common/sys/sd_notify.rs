@@ -23,9 +23,13 @@ const STATUS_CHARS_MAX: usize = 300;
 static MANAGER: LazyLock<Option<NotifySocket>> = LazyLock::new(|| {
     let name = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())?;
     NotifySocket::connect(&name)
-        .inspect_err(
-            |error| tracing::warn!(?name, %error, "cannot connect to NOTIFY_SOCKET; the service manager will not receive notifications"),
-        )
+        .inspect_err(|error| {
+            tracing::warn!(
+                ?name,
+                %error,
+                "cannot connect to NOTIFY_SOCKET; the service manager will not receive notifications"
+            )
+        })
         .ok()
 });
 

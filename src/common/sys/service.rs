@@ -40,7 +40,8 @@ impl Service {
         // A dedicated thread, so that a stalled runtime is detected too: each iteration of the task below is watched
         // work.
         let (stop_sender, stop_receiver) = channel();
-        let (detector, shared_status) = (watchdog.map(|within| StallDetector::new(within / 2)), status.clone());
+        let detector = watchdog.map(|within| StallDetector::new(within / 2));
+        let shared_status = status.clone();
         if let Err(error) = tasks::thread("service", move || watch(detector, &shared_status, every, &stop_receiver)) {
             tracing::error!(%error, "cannot start the thread that sends watchdog keepalives to the service manager");
         }
@@ -80,7 +81,8 @@ impl StatusLine {
 
 /// Periodically checks for stalls and notifies the service manager, until the sender of `stop` is dropped.
 fn watch(mut detector: Option<StallDetector>, line: &StatusLine, every: Duration, stop: &Receiver<Infallible>) {
-    let (mut last_line, mut was_stalled) = (line.get(), false);
+    let mut last_line = line.get();
+    let mut was_stalled = false;
     while let Err(RecvTimeoutError::Timeout) = stop.recv_timeout(every) {
         let health = detector.as_mut().map_or(Liveness::Healthy, StallDetector::check);
         line.wanted.notify_one();

@@ -26,7 +26,8 @@ pub fn escape(text: &str) -> Cow<'_, str> {
     escape_except(text, |_| None)
 }
 
-/// Like [`escape`], but keeps line breaks and tabs, and turns a carriage return into a space. Any JSON keeps its meaning.
+/// Like [`escape`], but keeps line breaks and tabs, and turns a carriage return into a space. Any JSON keeps its
+/// meaning.
 pub fn escape_lines(text: &str) -> Cow<'_, str> {
     escape_except(text, |c| match c {
         '\n' | '\t' => Some(c),
@@ -54,7 +55,8 @@ fn escape_except(text: &str, replacement: impl Fn(char) -> Option<char>) -> Cow<
     Cow::Owned(out)
 }
 
-/// Replaces each device token, join token, login token and JWT in `text` with `[token]`. Returns borrowed text if there is none.
+/// Replaces each device token, join token, login token and JWT in `text` with `[token]`. Returns borrowed text if there
+/// is none.
 pub fn mask_tokens(text: &str) -> Cow<'_, str> {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.');
     let token_start = |word: &str| {

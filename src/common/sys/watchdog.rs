@@ -127,11 +127,13 @@ impl StallDetector {
             self.disk = Some(now);
         }
         self.waits = waits;
-        let disk = self.disk.is_some_and(|at| now.saturating_duration_since(at) < self.timeout);
-        match (disk, age >= self.timeout) {
-            (true, _) => Liveness::DiskStalled(name, age),
-            (false, true) => Liveness::Stuck(name, age),
-            (false, false) => Liveness::Healthy,
+        let is_disk_stalled = self.disk.is_some_and(|at| now.saturating_duration_since(at) < self.timeout);
+        if is_disk_stalled {
+            Liveness::DiskStalled(name, age)
+        } else if age >= self.timeout {
+            Liveness::Stuck(name, age)
+        } else {
+            Liveness::Healthy
         }
     }
 }
@@ -215,15 +217,16 @@ mod tests {
     fn watchdog_recognizes_disk_sleep_in_proc_thread_status() {
         let status = |state| {
             format!(
-                "Name:\tD (x)\nState:\t{state}\nTgid:\t1\nvoluntary_ctxt_switches:\t41\nnonvoluntary_ctxt_switches:\t5\n"
+                "Name:\tD \
+                 (x)\nState:\t{state}\nTgid:\t1\nvoluntary_ctxt_switches:\t41\nnonvoluntary_ctxt_switches:\t5\n"
             )
         };
         assert_eq!(wait_of(&status("D (disk sleep)")), Some(41));
         assert_eq!(wait_of(&status("S (sleeping)")), None);
         assert_eq!(wait_of(""), None);
         // The calling thread is running, so it is not waiting for the disk.
-        let own: u32 =
+        let thread_id: u32 =
             fs::read_link("/proc/thread-self").unwrap().file_name().unwrap().to_str().unwrap().parse().unwrap();
-        assert!(!waits_for_disk().contains_key(&own));
+        assert!(!waits_for_disk().contains_key(&thread_id));
     }
 }

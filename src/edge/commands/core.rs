@@ -18,9 +18,7 @@ use super::record::CommandRecord;
 use tidegate_storage::journal::timeline::TimelineState;
 
 mod compact;
-mod published;
-mod read_only;
-mod senders;
+mod marks;
 #[cfg(test)]
 #[path = "core_tests.rs"]
 mod tests;
@@ -493,7 +491,9 @@ impl CommandQueue {
                 CommandState::Waiting(c) => (c.seq, c.name.clone(), c.digest(), c.created, c.expires),
                 CommandState::Closed(c) => (c.seq, c.name.clone(), c.digest, c.created, c.expires),
             };
-            let (device, id, outcome) = (device.clone(), id.clone(), outcome.for_storage());
+            let device = device.clone();
+            let id = id.clone();
+            let outcome = outcome.for_storage();
             let closed =
                 FinishedCommand { device, id, seq, name, digest, created, expires, outcome, closed: now, reported };
             self.remember(Arc::new(closed));

@@ -215,7 +215,8 @@ impl Commands {
 
     /// Spawns the maintenance task, which expires commands, reports their results and compacts the journal.
     pub fn start(&self, tasks: &Tasks) {
-        let (commands, stopping) = (self.clone(), tasks.stopping().clone());
+        let commands = self.clone();
+        let stopping = tasks.stopping().clone();
         tasks.spawn("commands", async move {
             maintenance::run(&commands, &stopping).await;
             Ok::<(), std::convert::Infallible>(())
@@ -226,7 +227,8 @@ impl Commands {
     /// clients can subscribe.
     pub fn publish_to(&self, tasks: &Tasks, publisher: Arc<dyn Publisher>) {
         mqtt_mirror::start(self, publisher.as_ref());
-        let (commands, stopping) = (self.clone(), tasks.stopping().clone());
+        let commands = self.clone();
+        let stopping = tasks.stopping().clone();
         tasks.spawn("commands to MQTT", async move {
             mqtt_mirror::run(&commands, publisher.as_ref(), &stopping).await;
             Ok::<(), std::convert::Infallible>(())
@@ -285,9 +287,11 @@ impl Commands {
     pub async fn waiting(&self, device: &str, after: u64, bytes_max: usize) -> Result<Vec<Arc<Command>>, CommandError> {
         self.0
             .read(|core, now| {
-                let (mut bytes, mut count) = (0, 0);
+                let mut bytes = 0;
+                let mut count = 0;
                 let fits = |c: &&Arc<Command>| {
-                    (bytes, count) = (bytes + c.payload.len(), count + 1);
+                    bytes += c.payload.len();
+                    count += 1;
                     count == 1 || bytes <= bytes_max
                 };
                 core.waiting(now, device, after).take_while(fits).cloned().collect()

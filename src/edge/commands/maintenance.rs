@@ -56,9 +56,9 @@ pub async fn run(commands: &Commands, stopping: &CancellationToken) {
                 Err(reason) => {
                     if report_at.is_none() {
                         tracing::warn!(
-                            reason,
-                            "cannot store the result events of expired or canceled commands; retrying"
-                        );
+                        %reason,
+                        "cannot store the result events of expired or canceled commands; retrying"
+                                                );
                     }
                     report_at = Some(Instant::now() + RETRY);
                 }
@@ -90,21 +90,31 @@ fn pause(commands: &Commands) -> Duration {
     left.clamp(PAUSE, longest)
 }
 
+/// The reason why the result of a command was not reported.
+#[derive(Debug, thiserror::Error)]
+enum ReportError {
+    #[error(transparent)]
+    Store(#[from] super::EventStoreError),
+    #[error(transparent)]
+    Journal(#[from] tidegate_storage::journal::AppendError),
+}
+
 /// Writes one batch of result events for expired and canceled commands to the outbox. Returns `true` if the batch was
 /// full, so more may remain.
-async fn report(commands: &Commands) -> Result<bool, String> {
+async fn report(commands: &Commands) -> Result<bool, ReportError> {
     let inner = &commands.0;
     let ends = inner.lock().unreported(REPORTS_MAX);
     // Store the events concurrently, so that they share one commit.
     let reported = join_all(ends.iter().map(|closed| report_one(inner, closed))).await;
-    reported.into_iter().collect::<Result<(), String>>()?;
+    reported.into_iter().collect::<Result<(), ReportError>>()?;
     Ok(ends.len() == REPORTS_MAX)
 }
 
-async fn report_one(inner: &Inner, closed: &FinishedCommand) -> Result<(), String> {
+async fn report_one(inner: &Inner, closed: &FinishedCommand) -> Result<(), ReportError> {
     let subject = CommandRef { device: closed.device.clone(), id: closed.id.clone(), name: closed.name.clone() };
-    inner.report(&subject, &closed.outcome).await.map_err(|e| e.to_string())?;
+    inner.report(&subject, &closed.outcome).await?;
     // Do not wait for the disk. After a crash, the result is reported again with the same event ID.
     let ((), noted) = inner.change(|core, _| ((), core.mark_reported(closed).into_iter().collect()));
-    noted.map(drop).map_err(|e| e.to_string())
+    noted?;
+    Ok(())
 }

@@ -47,7 +47,8 @@ tidegate_common::metrics! {
         configs: Gauge = "commands_configs", "Devices with a configuration";
         bytes: Gauge = "commands_used_bytes", "Bytes currently counted against commands.max_bytes";
         added: Counter = "commands_added", "Commands accepted, excluding duplicates";
-        delivered: Family<TransportLabels, Counter> = "commands_delivered", "Command deliveries to devices, including redeliveries",
+        delivered: Family<TransportLabels, Counter> = "commands_delivered",
+            "Command deliveries to devices, including redeliveries",
             family(Transport::ALL.map(Transport::label));
         ended: Family<StatusLabels, Counter> = "commands_ended", "Finished commands, by status",
             family(Status::ALL.map(|status| StatusLabels { status: status.text() }));

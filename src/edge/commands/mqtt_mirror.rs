@@ -18,6 +18,7 @@ use super::core::{CommandQueue, CommandState};
 use super::record::CommandRecord;
 use super::{Commands, Transport};
 use tidegate_common::event::Timestamp;
+use tidegate_common::sys::BoxError;
 
 /// Retry delay after a message could not be published.
 const RETRY: Duration = Duration::from_secs(1);
@@ -46,11 +47,11 @@ pub struct Retained {
 pub trait Publisher: Send + Sync + 'static {
     /// Publishes a message and replaces the topic's retained message. Returns once the persistent sessions of
     /// subscribers have it on disk.
-    fn publish(&self, message: Retained) -> BoxFuture<'_, Result<(), String>>;
+    fn publish(&self, message: Retained) -> BoxFuture<'_, Result<(), BoxError>>;
     /// Restores a retained message after a restart, without sending it to subscribers a second time.
-    fn retain(&self, message: Retained) -> Result<(), String>;
+    fn retain(&self, message: Retained) -> Result<(), BoxError>;
     /// Removes the retained message of a topic.
-    fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), String>>;
+    fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), BoxError>>;
 }
 
 /// A command or device configuration whose retained message may be out of date.
@@ -131,7 +132,7 @@ pub async fn run(commands: &Commands, publisher: &dyn Publisher, stopping: &Canc
             Ok(()) => failing = false,
             Err(reason) => {
                 if !std::mem::replace(&mut failing, true) {
-                    tracing::warn!(reason, "cannot publish commands over MQTT; retrying");
+                    tracing::warn!(%reason, "cannot publish commands over MQTT; retrying");
                 }
                 tokio::select! {
                     () = stopping.cancelled() => return,
@@ -147,10 +148,13 @@ pub async fn run(commands: &Commands, publisher: &dyn Publisher, stopping: &Canc
 ///
 /// Must run before clients can subscribe, because restored messages are not sent to existing subscribers.
 pub fn start(commands: &Commands, publisher: &dyn Publisher) {
-    let (now, topics, core) = (commands.0.queue.timeline().now(), &commands.0.topics, commands.0.lock());
+    let now = commands.0.queue.timeline().now();
+    let topics = &commands.0.topics;
+    let core = commands.0.lock();
     let mut todo = BTreeSet::new();
     for command in core.all_waiting() {
-        let (device, id) = (&command.device, &command.id);
+        let device = &command.device;
+        let id = &command.id;
         let shown =
             || command_message(command, topics.command(device, id), now, commands.to_timestamp(command.expires));
         let known = command.expires > now && core.is_published(device, id);
@@ -168,19 +172,23 @@ pub fn start(commands: &Commands, publisher: &dyn Publisher) {
 }
 
 /// Publishes `changes` in order. Items that fail are queued again, and the last error is returned.
-async fn publish_all(commands: &Commands, publisher: &dyn Publisher, changes: Vec<DirtyItem>) -> Result<(), String> {
+async fn publish_all(commands: &Commands, publisher: &dyn Publisher, changes: Vec<DirtyItem>) -> Result<(), BoxError> {
     let read_current =
         |core: &CommandQueue, _: Millis| changes.iter().map(|change| change.current(core)).collect::<Vec<_>>();
-    let shown = match commands.0.read(read_current).await {
-        Ok(current) => {
-            let each = changes.iter().zip(current);
-            join_all(each.map(|(change, current)| publish_one(commands, publisher, change, current))).await
+    let current = match commands.0.read(read_current).await {
+        Ok(current) => current,
+        Err(error) => {
+            for change in changes {
+                commands.0.mirror.add(|| change);
+            }
+            return Err(error.into());
         }
-        Err(e) => vec![Err(e.to_string()); changes.len()],
     };
+    let each = changes.iter().zip(current);
+    let results = join_all(each.map(|(change, current)| publish_one(commands, publisher, change, current))).await;
     let mut outcome = Ok(());
-    for (change, shown) in changes.into_iter().zip(shown) {
-        if let Err(reason) = shown {
+    for (change, result) in changes.into_iter().zip(results) {
+        if let Err(reason) = result {
             commands.0.mirror.add(|| change);
             outcome = Err(reason);
         }
@@ -193,11 +201,13 @@ async fn publish_one(
     publisher: &dyn Publisher,
     change: &DirtyItem,
     current: Option<MirroredItem>,
-) -> Result<(), String> {
-    let (topics, now) = (&commands.0.topics, commands.0.queue.timeline().now());
+) -> Result<(), BoxError> {
+    let topics = &commands.0.topics;
+    let now = commands.0.queue.timeline().now();
     match current {
         Some(MirroredItem::Command(command)) if command.expires > now => {
-            let (device, id) = (&command.device, &command.id);
+            let device = &command.device;
+            let id = &command.id;
             let message =
                 command_message(&command, topics.command(device, id), now, commands.to_timestamp(command.expires));
             if commands.0.lock().is_published(device, id) {

@@ -186,7 +186,8 @@ fn read(from: &mut FieldReader<'_>) -> Option<CommandRecord> {
             payload: bytes(from)?,
         })),
         ENDED => {
-            let (device, id) = (from.text()?.into(), from.text()?.into());
+            let device = from.text()?.into();
+            let id = from.text()?.into();
             let (outcome, reported) = outcome(from)?;
             CommandRecord::Ended { device, id, outcome, reported, closed: from.u64()? }
         }
@@ -225,7 +226,9 @@ fn outcome(from: &mut FieldReader<'_>) -> Option<(Outcome, bool)> {
 }
 
 fn closed(from: &mut FieldReader<'_>) -> Option<FinishedCommand> {
-    let (device, id, name) = (from.text()?.into(), from.text()?.into(), from.text()?.to_owned());
+    let device = from.text()?.into();
+    let id = from.text()?.into();
+    let name = from.text()?.to_owned();
     let (outcome, reported) = outcome(from)?;
     Some(FinishedCommand {
         device,
@@ -312,10 +315,13 @@ mod tests {
     #[test]
     fn golden_command_records_round_trip() {
         let golden = [
-            "0101050064 65762d310200633104006f70656e0a00746578742f706c61696e070000000000000001000000000000000200000000000000040000003530 2025",
+            "0101050064 \
+             65762d310200633104006f70656e0a00746578742f706c61696e070000000000000001000000000000000200000000000000040000003530 \
+             2025",
             "0102050064 65762d3102006331010007000000 22737475636b220300000000000000",
             "01030500646576 2d3102006331",
-            "01040500646576 2d310200633104006f70656e 010107000000 22737475636b22 0700000000000000 0100000000000000 0200000000000000 0300000000000000 04030201000000000000000000000000",
+            "01040500646576 2d310200633104006f70656e 010107000000 22737475636b22 0700000000000000 0100000000000000 \
+             0200000000000000 0300000000000000 04030201000000000000000000000000",
             "01050500646576 2d310000 0400000000000000 0500000000000000 020000007b7d",
             "01060500646576 2d31",
             "0107 0900000000000000 ffffffffffffffff",
@@ -334,7 +340,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn command_record_decoder_never_panics_on_random_bytes(noise in proptest::collection::vec(any::<u8>(), 0..80), kind in 0..12_u8) {
+        fn command_record_decoder_never_panics_on_random_bytes(
+            noise in proptest::collection::vec(any::<u8>(), 0..80),
+            kind in 0..12_u8
+        ) {
             let _ = CommandRecord::decode(&noise);
             let _ = CommandRecord::decode(&[&[VERSION, kind], &noise[..]].concat());
         }

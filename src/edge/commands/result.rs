@@ -23,28 +23,39 @@ struct Document<'a> {
     detail: Option<&'a RawValue>,
 }
 
+/// The reason why a device's result is invalid. The message is meant for the device.
+#[derive(Debug, thiserror::Error)]
+pub enum ResultError {
+    #[error("the result has {bytes} bytes, the limit is {ANSWER_BYTES_MAX}")]
+    TooLarge { bytes: usize },
+    #[error(
+        "the result must be {{\"status\":\"done\"|\"failed\"|\"rejected\",\"detail\":…}}, or empty for done: {reason}"
+    )]
+    Malformed { reason: String },
+    #[error("unknown status {text:?}; use \"done\", \"failed\" or \"rejected\"")]
+    UnknownStatus { text: String },
+    #[error("invalid detail: {reason}")]
+    Detail { reason: serde_json::Error },
+}
+
 /// Parses a device's response to a command. An empty payload counts as success. The error text is meant for the
 /// device's developer.
-pub fn parse(payload: &[u8]) -> Result<Outcome, String> {
+pub fn parse(payload: &[u8]) -> Result<Outcome, ResultError> {
     if payload.len() > ANSWER_BYTES_MAX {
-        return Err(format!("the result has {} bytes, the limit is {ANSWER_BYTES_MAX}", payload.len()));
+        return Err(ResultError::TooLarge { bytes: payload.len() });
     }
     if payload.iter().all(u8::is_ascii_whitespace) {
         return Ok(Outcome::plain(Status::Done));
     }
-    let document: Document<'_> = tidegate_common::json::from_slice(payload).map_err(|e| {
-        format!(
-            "the result must be {{\"status\":\"done\"|\"failed\"|\"rejected\",\"detail\":…}}, or empty for done: {e}"
-        )
-    })?;
+    let document: Document<'_> =
+        tidegate_common::json::from_slice(payload).map_err(|e| ResultError::Malformed { reason: e.to_string() })?;
     let status = match document.status.as_deref() {
         None => Status::Done,
-        Some(text) => Status::from_device(text)
-            .ok_or_else(|| format!("unknown status {text:?}; use \"done\", \"failed\" or \"rejected\""))?,
+        Some(text) => Status::from_device(text).ok_or_else(|| ResultError::UnknownStatus { text: text.to_owned() })?,
     };
     // The detail is stored verbatim, but must not be nested too deeply for later JSON parsers.
     if let Some(Err(e)) = document.detail.map(|raw| serde_json::from_str::<serde_json::Value>(raw.get())) {
-        return Err(format!("invalid detail: {e}"));
+        return Err(ResultError::Detail { reason: e });
     }
     let detail = document.detail.map_or(Bytes::new(), |raw| Bytes::copy_from_slice(raw.get().as_bytes()));
     Ok(Outcome { status, detail })
@@ -99,8 +110,8 @@ mod tests {
             assert!(read(bad).is_err(), "{bad}");
         }
         let deep = format!("{{\"detail\":{}{}}}", "[".repeat(200), "]".repeat(200));
-        assert!(read(&deep).unwrap_err().contains("recursion"));
-        assert!(parse(&vec![b' '; ANSWER_BYTES_MAX + 1]).unwrap_err().contains("65537"));
+        assert!(read(&deep).unwrap_err().to_string().contains("recursion"));
+        assert!(parse(&vec![b' '; ANSWER_BYTES_MAX + 1]).unwrap_err().to_string().contains("65537"));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::command::Status;
 use super::*;
+use tidegate_common::sys::BoxError;
 use tidegate_storage::journal::JournalMetricsFamily;
 
 /// Limit for polling a condition every 10 or 20 ms. Only a hang reaches it.
@@ -173,7 +174,8 @@ async fn command_subscriber_is_notified_only_of_commands_for_its_device() {
     assert!(tokio::time::timeout(Duration::from_millis(20), other.changed()).await.is_err(), "of its device only");
     drop(watch);
     assert_eq!(site.now().0.watchers.len(), 2);
-    drop((second, other));
+    drop(second);
+    drop(other);
     assert_eq!(site.now().0.watchers.len(), 0);
 }
 
@@ -283,7 +285,7 @@ struct FakePublisher {
 }
 
 impl Publisher for FakePublisher {
-    fn publish(&self, message: Retained) -> BoxFuture<'_, Result<(), String>> {
+    fn publish(&self, message: Retained) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
             if self.fail.swap(false, Ordering::SeqCst) {
                 return Err("full".into());
@@ -294,12 +296,12 @@ impl Publisher for FakePublisher {
         })
     }
 
-    fn retain(&self, message: Retained) -> Result<(), String> {
+    fn retain(&self, message: Retained) -> Result<(), BoxError> {
         self.retained.lock().unwrap().insert(message.topic.clone(), message);
         Ok(())
     }
 
-    fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), String>> {
+    fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
             self.retained.lock().unwrap().remove(&topic);
             Ok(())
@@ -352,18 +354,18 @@ async fn pending_command_is_retained_on_mqtt_and_cleared_when_closed() {
 struct Together(tokio::sync::Barrier);
 
 impl Publisher for Together {
-    fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), String>> {
+    fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
             self.0.wait().await;
             Ok(())
         })
     }
 
-    fn retain(&self, _: Retained) -> Result<(), String> {
+    fn retain(&self, _: Retained) -> Result<(), BoxError> {
         Ok(())
     }
 
-    fn clear(&self, _: String) -> BoxFuture<'_, Result<(), String>> {
+    fn clear(&self, _: String) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async { Ok(()) })
     }
 }

@@ -73,7 +73,8 @@ impl Topics {
 
 /// Matches the start of `topic` against `template`, and returns the device name and the remaining levels.
 fn match_template<'a>(template: &str, topic: &'a str) -> Option<(&'a str, Option<&'a str>)> {
-    let (mut device, mut rest) = (None, Some(topic));
+    let mut device = None;
+    let mut rest = Some(topic);
     for expected in template.split('/') {
         let (level, more) = rest?.split_once('/').map_or((rest?, None), |(level, more)| (level, Some(more)));
         let fits = match expected {

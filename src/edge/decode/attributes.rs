@@ -59,7 +59,8 @@ pub fn free_name(extensions: &[(String, String)], property: &str) -> String {
     if stem.is_empty() || reserved.any(|name| *name == stem) {
         stem.insert_str(0, USER_PREFIX);
     }
-    let (mut name, mut number) = (stem.clone(), 1);
+    let mut name = stem.clone();
+    let mut number = 1;
     while GATEWAY_ATTRIBUTES.contains(&name.as_str()) || extensions.iter().any(|(taken, _)| *taken == name) {
         number += 1;
         name = format!("{stem}{number}");

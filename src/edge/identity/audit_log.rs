@@ -106,7 +106,8 @@ impl AuditLog {
     /// Records a denial without blocking.
     pub fn record(&self, entry: &Entry<'_>) {
         let Some(lines) = &self.0.lines else { return };
-        let (source, device) = (entry.source.map(login_throttle::source), entry.device.map(Arc::from));
+        let source = entry.source.map(login_throttle::source);
+        let device = entry.device.map(Arc::from);
         let key = Key { reason: entry.reason, source, device };
         let now = self.0.started.elapsed();
         let written = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).record(key, now);
@@ -135,7 +136,8 @@ impl AuditLog {
     fn send(&self, lines: &mpsc::Sender<Vec<u8>>, entry: &Entry<'_>, left_out: Option<u64>) {
         let unknown = entry.unknown.map(abbreviate);
         let what = entry.what.map(text::mask_tokens);
-        let (device, what) = (entry.device.map(truncate), what.as_deref().map(truncate));
+        let device = entry.device.map(truncate);
+        let what = what.as_deref().map(truncate);
         let entry = Entry { device, unknown: unknown.as_deref(), what, ..*entry };
         let time = Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string();
         let Ok(json) = serde_json::to_string(&AuditLine { time, entry, left_out }) else { return };

@@ -95,7 +95,9 @@ impl AuditSampler {
 
     fn renew_allowance(&mut self, now: Duration) {
         if now.saturating_sub(self.lines_since) >= WINDOW {
-            (self.lines_since, self.lines, self.summaries) = (now, 0, 0);
+            self.lines_since = now;
+            self.lines = 0;
+            self.summaries = 0;
         }
     }
 }
@@ -125,7 +127,9 @@ mod tests {
 
         /// Every denial is either logged or counted, and both are bounded.
         #[test]
-        fn audit_log_either_writes_or_counts_every_access_denial(steps in proptest::collection::vec((0_u32..9000, 0_u64..200), 1..2000)) {
+        fn audit_log_either_writes_or_counts_every_access_denial(
+            steps in proptest::collection::vec((0_u32..9000, 0_u64..200), 1..2000)
+        ) {
             let mut l = AuditSampler::default();
             let (mut now, mut written, mut left_out) = (Duration::ZERO, 0, 0);
             for (who, pause) in &steps {

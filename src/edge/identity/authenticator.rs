@@ -1,12 +1,14 @@
 //! Checks a client's credentials, and returns either an identity with its permissions or the reason for the denial.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use super::audit_log::{AuditLog, Entry};
+use super::cross_site::log_cross_site;
 use super::devices_file::Role;
 use super::devices_file_guard::DevicesFileGuard;
 use super::directory::{DeviceEntry, Directory};
@@ -18,15 +20,19 @@ use super::quota::Rates;
 use super::quota_table::QuotaTable;
 use super::reload::{self, IdentityError};
 use super::secrets::{self, NoRandomness};
+use super::user_name::EMBEDDED_BYTES_MIN;
 use super::{ClientLabel, ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials, certificate};
 use tidegate_commands::Topics;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::refusals;
+use tidegate_common::security::cross_site::CrossSiteError;
 use tidegate_common::security::local_token::LocalToken;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::file_watch::ReloadTrigger;
+use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_common::sys::text::mask_tokens;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{self, IdentityMode};
 
@@ -170,8 +176,9 @@ impl Authenticator {
 
     /// Creates an authenticator for tests, which allows everything and writes no audit log.
     pub fn open() -> Self {
-        let (config, clock, counters) =
-            (EdgeConfig::default(), Clock::system(), IdentityMetrics::new(&Metrics::default()));
+        let config = EdgeConfig::default();
+        let clock = Clock::system();
+        let counters = IdentityMetrics::new(&Metrics::default());
         let open = edge::Identity { mode: Some(IdentityMode::Open), ..edge::Identity::default() };
         let state = AuthSnapshot { policy: Arc::new(IdentityPolicy::new(&open)), ..AuthSnapshot::default() };
         let (file_guard, local_token) = Default::default();
@@ -213,11 +220,10 @@ impl Authenticator {
 
     /// Returns instructions for authenticating as an operator, to include in an error message.
     pub fn operator_hint(&self) -> String {
-        match self.state().policy.accepts_local_token() {
-            true => {
-                format!("identity.mode is not set, so this requires the local token: {}", self.0.local_token.hint())
-            }
-            false => "give the credential the role operator in the devices file".to_owned(),
+        if self.state().policy.accepts_local_token() {
+            format!("identity.mode is not set, so this requires the local token: {}", self.0.local_token.hint())
+        } else {
+            "give the credential the role operator in the devices file".to_owned()
         }
     }
 
@@ -464,7 +470,8 @@ impl Authenticator {
     fn check_certificate(&self, state: &AuthSnapshot, der: &[u8]) -> Result<Principal, LoginDenied> {
         let name = certificate::name(der, state.policy.config.certificate_name, self.0.clock.credential_ms())
             .map_err(|nameless| Denied::Rejected(nameless.to_string()))?;
-        let (credential, expires_ms) = ("certificate", None);
+        let credential = "certificate";
+        let expires_ms = None;
         if let Some(listed) = state.directory.with_certificate(&name) {
             return Ok(Principal::Device { listed: listed.clone(), credential, expires_ms });
         }
@@ -477,8 +484,10 @@ impl Authenticator {
     }
 
     fn identity(&self, state: &AuthSnapshot, who: Principal, presented: &PresentedCredentials<'_>) -> Identity {
-        let (shared, policy) = (&self.0, &state.policy);
-        let (open, defaults) = (policy.open, &policy.defaults);
+        let shared = &self.0;
+        let policy = &state.policy;
+        let open = policy.open;
+        let defaults = &policy.defaults;
         let open_rights = || defaults.open.clone();
         let mut inner = Inner {
             name: Arc::from(""),
@@ -536,16 +545,74 @@ impl Authenticator {
         }
         identity
     }
+
+    /// Counts a denied HTTP request, and writes it to the audit log and the log.
+    pub fn record_cross_site(&self, peer: IpAddr, error: &CrossSiteError) {
+        let (reason, what) = match error {
+            CrossSiteError::OtherSite => ("other-site", None),
+            CrossSiteError::UnknownHost(name) => ("unknown-host", Some(name.as_str())),
+        };
+        self.record_denial_metrics(reason);
+        self.0.audit.record(&Entry { reason, source: Some(peer), device: None, unknown: None, what });
+        log_cross_site(peer, error);
+    }
+
+    /// Returns `true` if `identity.mode` is `"open"`.
+    pub fn everyone_is_operator(&self) -> bool {
+        self.state().policy.everyone_is_operator()
+    }
+
+    /// Returns `true` if `identity.mode` is not set.
+    pub fn expects_only_local_clients(&self) -> bool {
+        self.state().policy.config.mode.is_none()
+    }
+
+    /// Returns the name of the device in the devices file that has `token`.
+    pub fn token_owner(&self, token: &str) -> Option<String> {
+        self.state().directory.with_token(token.as_bytes()).map(|listed| listed.device.name.clone())
+    }
+
+    /// Returns a substitute for a client ID that contains a credential, or `None` if it contains none.
+    ///
+    /// `device` is the authenticated name, or empty. Different client IDs get different substitutes.
+    pub fn mask_client_id(
+        &self,
+        client_id: &str,
+        device: &str,
+        presented: &PresentedCredentials<'_>,
+    ) -> Option<String> {
+        let state = self.state();
+        let is_token = |text: &str| state.directory.with_token(text.as_bytes()).is_some();
+        let secret = presented.with_user_as_token(&state).given_secret().filter(|_| !device.is_empty());
+        let secret = secret
+            .and_then(|secret| std::str::from_utf8(secret).ok())
+            .filter(|secret| client_id == *secret || secret.len() >= EMBEDDED_BYTES_MIN && client_id.contains(*secret));
+        if client_id == device {
+            None
+        } else if is_token(client_id) || mask_tokens(client_id) != client_id || secret.is_some_and(is_token) {
+            Some(format!("token-{}", to_hex(&secrets::token_hash(client_id.as_bytes())[..8])))
+        } else {
+            // Do not use a hash here: anyone who reads the log could crack a weak password offline.
+            secret.map(|password| client_id.replace(password, &format!("{device}-password")))
+        }
+    }
 }
 
 /// Identifies the client from its JWT claims. Permissions come from the devices file if the device is listed there, and
 /// otherwise from the token.
 fn jwt_principal(state: &AuthSnapshot, claims: Claims) -> Principal {
-    let (credential, expires_ms) = ("jwt", Some(claims.expires_ms));
+    let credential = "jwt";
+    let expires_ms = Some(claims.expires_ms);
     match state.directory.named(&claims.name) {
         Some(listed) => Principal::Device { listed: listed.clone(), credential, expires_ms },
         None => Principal::Unlisted { name: claims.name, granted: claims.permissions, credential, expires_ms },
     }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct ChangedFiles {
+    pub devices: bool,
+    pub keys: bool,
 }
 
 impl AuthenticatorInner {
@@ -560,9 +627,9 @@ impl AuthenticatorInner {
 
     /// Revokes logins whose JWT has expired.
     ///
-    /// If `files_changed` is set, also revokes clients that have been added to the devices file since they logged in.
-    /// If `keys_changed` is set, revokes all JWT logins.
-    pub(super) fn revoke_stale(&self, files_changed: bool, keys_changed: bool) {
+    /// If the devices have changed, also revokes clients that have been added to the devices file since they logged in.
+    /// If the keys have changed, revokes all JWT logins.
+    pub(super) fn revoke_stale(&self, changed: ChangedFiles) {
         let now_ms = self.clock.credential_ms();
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut tracked = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
@@ -573,8 +640,8 @@ impl AuthenticatorInner {
                 directory.named(&entry.listed_as).is_some() || directory.with_certificate(&entry.listed_as).is_some()
             };
             let is_stale = entry.expires_ms.is_some_and(|at| now_ms >= at)
-                || (keys_changed && entry.by_token)
-                || (files_changed && inner.entry.is_none() && listed_now());
+                || (changed.keys && entry.by_token)
+                || (changed.devices && inner.entry.is_none() && listed_now());
             if is_stale {
                 inner.revocation.revoke();
             }

@@ -24,7 +24,9 @@ impl Authenticator {
     pub fn withdraw_commands(&self, tasks: &Tasks, commands: &Commands) {
         let mut changes = self.0.changes.subscribe();
         commands.withdraw(|sender| self.may_command(sender));
-        let (authenticator, commands, stopping) = (self.clone(), commands.clone(), tasks.stopping().clone());
+        let authenticator = self.clone();
+        let commands = commands.clone();
+        let stopping = tasks.stopping().clone();
         tasks.spawn("commands of revoked operators", async move {
             while let Some(Ok(())) = stopping.run_until_cancelled(changes.changed()).await {
                 commands.withdraw(|sender| authenticator.may_command(sender));
@@ -78,9 +80,9 @@ impl Authority for Authenticator {
             CurrentAccess::Denied => false,
             // The JWT is not available, so apply the configured defaults, although the token may have allowed more. An
             // absent token never grants the operator role.
-            CurrentAccess::ByToken => may_publish(owner, &state.policy.defaults.open, false, (&self.0.topics, topic)),
+            CurrentAccess::ByToken => may_publish(owner, &state.policy.defaults.open, false, &self.0.topics, topic),
             CurrentAccess::Granted(rights, is_operator) => {
-                may_publish(owner, &rights, is_operator, (&self.0.topics, topic))
+                may_publish(owner, &rights, is_operator, &self.0.topics, topic)
             }
         }
     }
@@ -120,8 +122,10 @@ enum CurrentAccess {
 impl AuthSnapshot {
     /// Looks up the current permissions of `owner`. An empty name means an anonymous client.
     fn current_access(&self, owner: &str) -> CurrentAccess {
-        let (defaults, open) = (&self.policy.defaults, self.policy.open);
-        let (listed, all_are_operators) = (self.directory.named(owner), self.policy.everyone_is_operator());
+        let defaults = &self.policy.defaults;
+        let open = self.policy.open;
+        let listed = self.directory.named(owner);
+        let all_are_operators = self.policy.everyone_is_operator();
         let is_denied = match listed {
             _ if owner.is_empty() => !open,
             Some(listed) => listed.device.disabled,
@@ -165,7 +169,7 @@ mod tests {
         gate.set(&config).unwrap();
         write(wide).unwrap();
         gate.set(&config).unwrap();
-        for (owner, own, command, is_shut_out) in [
+        for (owner, on_its_topic, command, is_shut_out) in [
             ("press", true, false, false),
             ("boss", true, true, false),
             ("out", false, false, true),
@@ -175,7 +179,7 @@ mod tests {
         ] {
             let topic = format!("devices/{owner}/x");
             let may = [gate.may_publish(owner, &topic), gate.may_publish(owner, COMMAND), gate.may_command(owner)];
-            assert_eq!(may, [own, command, command], "{owner:?}");
+            assert_eq!(may, [on_its_topic, command, command], "{owner:?}");
             assert_eq!(
                 (gate.is_still_valid(owner, COMMAND), gate.is_blocked(owner)),
                 (command, is_shut_out),

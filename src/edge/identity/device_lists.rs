@@ -50,6 +50,18 @@ pub struct ListId {
     pub digest: u32,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum DeviceListError {
+    #[error("the device list of {owner} is not for this gateway")]
+    OtherOwner { owner: String },
+    #[error(transparent)]
+    Devices(#[from] devices_file::DevicesError),
+    #[error("device list {version} of {owner} is not newer than the accepted list {accepted}")]
+    NotNewer { version: u64, owner: String, accepted: u64 },
+    #[error("cannot write {}: {source}", path.display())]
+    Write { path: PathBuf, source: std::io::Error },
+}
+
 impl DeviceLists {
     /// Reads the stored lists, with blocking I/O. The cloud sends damaged ones again.
     pub fn open(data_dir: &Path) -> Self {
@@ -65,22 +77,19 @@ impl DeviceLists {
 
     /// Makes the lists of `owners` the ones that apply, and stores `new`. Returns whether anything changed. Blocks on
     /// disk I/O.
-    pub fn update(&self, owners: &[String], new: Option<NewList>) -> Result<bool, String> {
+    pub fn update(&self, owners: &[String], new: Option<NewList>) -> Result<bool, DeviceListError> {
         let before = self.lock().clone();
         let mut lists = before.clone();
         if let Some(NewList { owner, id, devices }) = new {
             if !owners.contains(&owner) {
-                return Err(format!("the device list of {owner} is not for this gateway"));
+                return Err(DeviceListError::OtherOwner { owner });
             }
-            devices_file::parse(&owner, &devices).map_err(|e| e.to_string())?;
+            devices_file::parse(&owner, &devices)?;
             if let Some(old) = lists.get(&owner)
                 && (id.epoch, id.version) <= (old.id.epoch, old.id.version)
                 && (id, &devices) != (old.id, &old.devices)
             {
-                return Err(format!(
-                    "device list {} of {owner} is not newer than the accepted list {}",
-                    id.version, old.id.version
-                ));
+                return Err(DeviceListError::NotNewer { version: id.version, owner, accepted: old.id.version });
             }
             lists.insert(owner, StoredList { id, devices, applies: true });
         }
@@ -89,7 +98,9 @@ impl DeviceLists {
             return Ok(false);
         }
         if let Some(path) = &self.path {
-            FORMAT.write_private(path, &lists).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
+            FORMAT
+                .write_private(path, &lists)
+                .map_err(|source| DeviceListError::Write { path: path.clone(), source })?;
         }
         *self.lock() = lists;
         Ok(true)
@@ -147,15 +158,19 @@ mod tests {
     fn an_older_list_is_refused_even_after_a_restart_and_a_change_of_groups() {
         let (dir, owners) = (tempfile::tempdir().unwrap(), ["group:a".to_owned()]);
         let lists = DeviceLists::open(dir.path());
-        assert_eq!(lists.update(&owners, list("group:a", 2, &[("pump", true)])), Ok(true));
-        assert_eq!(lists.update(&[], None), Ok(true));
+        assert!(lists.update(&owners, list("group:a", 2, &[("pump", true)])).unwrap());
+        assert!(lists.update(&[], None).unwrap());
         let lists = DeviceLists::open(dir.path());
         for version in [1, 2] {
             assert!(
-                lists.update(&owners, list("group:a", version, &[("pump", false)])).unwrap_err().contains("not newer")
+                lists
+                    .update(&owners, list("group:a", version, &[("pump", false)]))
+                    .unwrap_err()
+                    .to_string()
+                    .contains("not newer")
             );
         }
-        assert_eq!(lists.update(&owners, list("group:a", 2, &[("pump", true)])), Ok(true));
+        assert!(lists.update(&owners, list("group:a", 2, &[("pump", true)])).unwrap());
         assert_eq!(lists.versions(), [("group:a".to_owned(), ListId { version: 2, ..ListId::default() })]);
     }
 

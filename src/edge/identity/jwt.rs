@@ -109,8 +109,9 @@ impl Keys {
         let pem = files::read_at_most(path, FILE_BYTES_MAX)
             .map_err(|e| failed(format!("cannot be read: {e}")))?
             .ok_or_else(|| failed("is larger than 64 KiB; expected a PEM file with public keys".to_owned()))?;
-        let keys = keys(&pem).map_err(failed)?;
-        let (issuer, audience) = (config.jwt_issuer.clone(), config.jwt_audience.clone());
+        let keys = keys(&pem).map_err(|e| failed(e.to_string()))?;
+        let issuer = config.jwt_issuer.clone();
+        let audience = config.jwt_audience.clone();
         Ok(Self { keys, pem, issuer, audience, claim: config.jwt_claim.clone() })
     }
 
@@ -208,59 +209,79 @@ fn algorithm(token: &str) -> Option<Algorithm> {
 fn signature_only(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.required_spec_claims.clear();
-    (validation.validate_exp, validation.validate_nbf, validation.validate_aud) = (false, false, false);
+    validation.validate_exp = false;
+    validation.validate_nbf = false;
+    validation.validate_aud = false;
     validation
 }
 
+/// The reason why a file has no usable keys, as a sentence fragment that follows its name.
+#[derive(Debug, thiserror::Error)]
+enum PemKeysError {
+    #[error("is not a PEM file: {reason}")]
+    NotPem { reason: rustls_pki_types::pem::Error },
+    #[error("has more than {KEYS_MAX} keys; remove the old ones")]
+    TooMany,
+    #[error("key {number} is damaged")]
+    DamagedKey { number: usize },
+    #[error("certificate {number} is damaged")]
+    DamagedCertificate { number: usize },
+    #[error(
+        "key {number} is not a public key; only the issuer may hold the private key, extract the public key with \
+         openssl pkey -pubout"
+    )]
+    NotPublic { number: usize },
+    #[error("key {number} has an unsupported type; use RSA (RS256), P-256 (ES256) or Ed25519 (EdDSA)")]
+    UnsupportedType { number: usize },
+    #[error("has no key (a PEM block \"BEGIN PUBLIC KEY\")")]
+    Empty,
+}
+
 /// Parses the public keys in a PEM file, from both key and certificate blocks.
-fn keys(pem: &[u8]) -> Result<Vec<(Algorithm, DecodingKey)>, String> {
+fn keys(pem: &[u8]) -> Result<Vec<(Algorithm, DecodingKey)>, PemKeysError> {
     let mut keys = Vec::new();
     for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(pem) {
-        let (kind, der) = section.map_err(|e| format!("is not a PEM file: {e}"))?;
+        let (kind, der) = section.map_err(|reason| PemKeysError::NotPem { reason })?;
         let number = keys.len() + 1;
         if number > KEYS_MAX {
-            return Err(format!("has more than {KEYS_MAX} keys; remove the old ones"));
+            return Err(PemKeysError::TooMany);
         }
         let key = match kind {
             SectionKind::PublicKey => {
-                let (_, key) = SubjectPublicKeyInfo::from_der(&der).map_err(|_| format!("key {number} is damaged"))?;
+                let (_, key) = SubjectPublicKeyInfo::from_der(&der).map_err(|_| PemKeysError::DamagedKey { number })?;
                 public_key(&key)
             }
             SectionKind::Certificate => {
                 let (_, certificate) = x509_parser::parse_x509_certificate(&der)
-                    .map_err(|_| format!("certificate {number} is damaged"))?;
+                    .map_err(|_| PemKeysError::DamagedCertificate { number })?;
                 public_key(certificate.public_key())
             }
-            _ => Err(
-                "is not a public key; only the issuer may hold the private key, extract the public key with openssl \
-                 pkey -pubout"
-                    .to_owned(),
-            ),
+            _ => return Err(PemKeysError::NotPublic { number }),
         };
-        keys.push(key.map_err(|e| format!("key {number} {e}"))?);
+        keys.push(key.ok_or(PemKeysError::UnsupportedType { number })?);
     }
     if keys.is_empty() {
-        return Err("has no key (a PEM block \"BEGIN PUBLIC KEY\")".to_owned());
+        return Err(PemKeysError::Empty);
     }
     Ok(keys)
 }
 
-fn public_key(key: &SubjectPublicKeyInfo<'_>) -> Result<(Algorithm, DecodingKey), String> {
+fn public_key(key: &SubjectPublicKeyInfo<'_>) -> Option<(Algorithm, DecodingKey)> {
     // The bit string already has the format that ring expects: an RSAPublicKey (RFC 8017), an EC point, or 32 raw
     // bytes.
     let bytes = key.subject_public_key.data.as_ref();
     let kind = &key.algorithm.algorithm;
     if *kind == OID_PKCS1_RSAENCRYPTION {
-        return Ok((Algorithm::RS256, DecodingKey::from_rsa_der(bytes)));
+        return Some((Algorithm::RS256, DecodingKey::from_rsa_der(bytes)));
     }
     if *kind == OID_SIG_ED25519 {
-        return Ok((Algorithm::EdDSA, DecodingKey::from_ed_der(bytes)));
+        return Some((Algorithm::EdDSA, DecodingKey::from_ed_der(bytes)));
     }
     let curve = key.algorithm.parameters.as_ref().and_then(|p| p.as_oid().ok());
     if *kind == OID_KEY_TYPE_EC_PUBLIC_KEY && curve.is_some_and(|curve| curve == OID_EC_P256) {
-        return Ok((Algorithm::ES256, DecodingKey::from_ec_der(bytes)));
+        return Some((Algorithm::ES256, DecodingKey::from_ec_der(bytes)));
     }
-    Err("has an unsupported type; use RSA (RS256), P-256 (ES256) or Ed25519 (EdDSA)".to_owned())
+    None
 }
 
 #[cfg(test)]

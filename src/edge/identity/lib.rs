@@ -1,7 +1,7 @@
 //! Authenticates and authorizes clients, with one model for HTTP, MQTT and all other protocols.
 //!
 //! ```text
-//! credentials (token, password, JWT, certificate) ─► Authenticator ─┬─► Identity: name, permissions, quotas, revocation
+//! credentials (token, password, JWT, certificate) ─► Authenticator ─┬─► Identity: name, permissions, quotas
 //!                                                                   └─► Denied ─► audit log, metrics, login throttle
 //! ```
 //!
@@ -92,7 +92,10 @@ pub enum Denied {
     /// The credentials are valid, but the device is disabled or was removed from the devices file.
     #[error("this device is disabled on this gateway")]
     Disabled,
-    #[error("too many failed attempts from this address with this user name or with wrong tokens; wait {} s", seconds(*wait))]
+    #[error(
+        "too many failed attempts from this address with this user name or with wrong tokens; wait {} s",
+        seconds(*wait)
+    )]
     LockedOut {
         /// Remaining duration of the lockout.
         wait: Duration,
@@ -262,7 +265,7 @@ impl Identity {
     /// configurations. Only clients that may speak for a device publish its command results. Only the gateway publishes
     /// on the model topics.
     pub fn may_publish(&self, topic: &str) -> bool {
-        may_publish(&self.0.name, &self.0.permissions, self.0.operator, (&self.0.topics, topic))
+        may_publish(&self.0.name, &self.0.permissions, self.0.operator, &self.0.topics, topic)
     }
 
     /// Returns `true` if the client may receive every topic that `filter` can match. `filter` must not include a
@@ -329,7 +332,7 @@ impl fmt::Display for Identity {
     }
 }
 
-fn may_publish(name: &str, permissions: &Permissions, is_operator: bool, (topics, topic): (&Topics, &str)) -> bool {
+fn may_publish(name: &str, permissions: &Permissions, is_operator: bool, topics: &Topics, topic: &str) -> bool {
     permissions.may_publish(name, topic)
         && match topics.owner(topic) {
             TopicOwner::GatewayOnly => false,

@@ -120,7 +120,9 @@ impl LoginGuard {
         };
         // Other logins with this name may have failed while this one was queued.
         self.not_locked_out(peer, name)?;
-        let (guard, stored, password) = (self.clone(), stored.map(str::to_owned), password.to_vec());
+        let guard = self.clone();
+        let stored = stored.map(str::to_owned);
+        let password = password.to_vec();
         let done = tokio::task::spawn_blocking(move || {
             let _permits = permits;
             let is_right = guard.hash(stored.as_deref(), &password);

@@ -43,15 +43,18 @@ tidegate_common::metrics! {
     pub struct IdentityMetrics {
         admitted: Family<CredentialLabel, Counter> = "identity_admitted",
             "Successful authentications by type of credential";
-        refused: Family<ReasonLabel, Counter> = "identity_refused", "Denied logins and actions by reason", family(reasons());
+        refused: Family<ReasonLabel, Counter> = "identity_refused",
+            "Denied logins and actions by reason", family(reasons());
         file_bad: Family<FileLabel, Gauge> = "identity_file_bad",
             "1 while a changed identity file is not in effect because it is invalid",
             family(["devices", "jwt-key"].map(|file| FileLabel { file }));
         pub passwords_hashed: Counter = "identity_passwords_hashed", "Passwords checked with Argon2";
-        pub audit_lost: Counter = "identity_audit_lost", "Audit log lines dropped because there were too many, or the disk was too slow or failed";
+        pub audit_lost: Counter = "identity_audit_lost",
+            "Audit log lines dropped because there were too many, or the disk was too slow or failed";
         pub devices: Gauge = "identity_devices", "Devices in the devices file";
         pub revoked: Counter = "identity_revoked", "Devices changed or removed in the devices file since startup";
-        pub addresses_failed: Gauge = "identity_addresses_failed", "Pairs of client address and user name with recent failed logins";
+        pub addresses_failed: Gauge = "identity_addresses_failed",
+            "Pairs of client address and user name with recent failed logins";
     }
 }
 

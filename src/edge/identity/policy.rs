@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::Authenticator;
 use super::directory::DeviceEntry;
 use super::jwt::GrantedPermissions;
 use super::quota::Rates;
@@ -55,18 +54,6 @@ impl IdentityPolicy {
     /// Returns `true` if the local token grants operator access, which is the case when `identity.mode` is not set.
     pub fn accepts_local_token(&self) -> bool {
         self.config.mode.is_none()
-    }
-}
-
-impl Authenticator {
-    /// Returns `true` if `identity.mode` is `"open"`.
-    pub fn everyone_is_operator(&self) -> bool {
-        self.state().policy.everyone_is_operator()
-    }
-
-    /// Returns `true` if `identity.mode` is not set.
-    pub fn expects_only_local_clients(&self) -> bool {
-        self.state().policy.config.mode.is_none()
     }
 }
 

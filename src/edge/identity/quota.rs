@@ -119,8 +119,6 @@ impl DeviceQuota {
     }
 }
 
-const NONE: (Duration, Limit) = (Duration::ZERO, Limit::TotalEvents);
-
 /// Charges `events` and `bytes` to both the device's quota and the total quota, or to neither if one is exceeded.
 pub fn admit(
     device: &mut DeviceQuota,
@@ -130,7 +128,9 @@ pub fn admit(
     bytes: u64,
 ) -> Result<(), QuotaExceeded> {
     device.refill(now);
-    let mut waits = [(device.events.wait(events), Limit::Events), (device.bytes.wait(bytes), Limit::Bytes), NONE, NONE];
+    let no_wait = (Duration::ZERO, Limit::TotalEvents);
+    let mut waits =
+        [(device.events.wait(events), Limit::Events), (device.bytes.wait(bytes), Limit::Bytes), no_wait, no_wait];
     let mut total = total;
     if let Some(total) = total.as_deref_mut() {
         total.refill(now);
@@ -225,7 +225,9 @@ mod tests {
 
         /// A clock that goes backward adds no tokens.
         #[test]
-        fn device_quota_gains_no_tokens_from_backward_clock(times in proptest::collection::vec(0_u64..1_000_000_000, 1..50)) {
+        fn device_quota_gains_no_tokens_from_backward_clock(
+            times in proptest::collection::vec(0_u64..1_000_000_000, 1..50)
+        ) {
             let mut meter = DeviceQuota::new(Rates { events: 5, bytes: 0 }, SECOND);
             let taken = times.iter().filter(|t| admit(&mut meter, None, Duration::from_nanos(**t), 1, 0).is_ok()).count();
             prop_assert!(taken <= 5);

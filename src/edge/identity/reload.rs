@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError};
 
 use serde::Serialize;
 
-use super::authenticator::{AuthSnapshot, Authenticator};
+use super::authenticator::{AuthSnapshot, Authenticator, ChangedFiles};
 use super::device_lists::{ListId, NewList};
 use super::devices_file::DevicesError;
 use super::devices_file_guard::{DevicesFileGuard, LoadedDevices};
@@ -109,10 +109,11 @@ impl Authenticator {
         }
         let trigger = if paths_changed { ReloadTrigger::Requested } else { trigger };
         // Poll both watchers unconditionally, without short-circuiting.
-        let (devices, keys) = (files.devices.is_due(trigger), files.keys.is_due(trigger));
+        let devices = files.devices.is_due(trigger);
+        let keys = files.keys.is_due(trigger);
         let devices_changed = devices && self.load_devices(&state, &mut files.devices);
         let keys_changed = keys && self.load_keys(&state, &mut files.keys);
-        self.0.revoke_stale(devices_changed, keys_changed);
+        self.0.revoke_stale(ChangedFiles { devices: devices_changed, keys: keys_changed });
     }
 
     /// Reloads the devices file. Returns `true` if a new version took effect.
@@ -120,7 +121,7 @@ impl Authenticator {
         let guard = &self.0.devices_file_guard;
         let _loading = guard.loading.lock().unwrap_or_else(PoisonError::into_inner);
         let path = snapshot.policy.config.devices_file.as_deref();
-        let read = path.map(|path| guard.load(path)).transpose().map_err(|e| e.to_string());
+        let read = path.map(|path| guard.load(path)).transpose();
         let failure = "cannot load the devices file; keeping the previous list of devices";
         let Some(loaded) = self.report_load(read, file, "devices", |errors| &mut errors.devices, failure) else {
             return false;
@@ -134,7 +135,11 @@ impl Authenticator {
     }
 
     /// Updates the device lists from the center, and disconnects the devices that they block. Blocks on disk I/O.
-    pub fn set_device_lists(&self, owners: &[String], new: Option<NewList>) -> Result<(), String> {
+    pub fn set_device_lists(
+        &self,
+        owners: &[String],
+        new: Option<NewList>,
+    ) -> Result<(), super::device_lists::DeviceListError> {
         let guard = &self.0.devices_file_guard;
         let _loading = guard.loading.lock().unwrap_or_else(PoisonError::into_inner);
         if !guard.lists.update(owners, new)? {
@@ -148,7 +153,7 @@ impl Authenticator {
             Err(_) => Some(state.directory.to_loaded()),
         };
         let is_changed = guard.lists.merge(local).is_some_and(|loaded| self.swap_devices(&state, loaded));
-        self.0.revoke_stale(is_changed, false);
+        self.0.revoke_stale(ChangedFiles { devices: is_changed, keys: false });
         Ok(())
     }
 
@@ -183,7 +188,7 @@ impl Authenticator {
     /// Reloads the JWT key file. Returns `true` if different keys took effect.
     fn load_keys(&self, snapshot: &AuthSnapshot, file: &mut FileWatcher) -> bool {
         let Some(path) = &snapshot.policy.config.jwt_key_file else { return false };
-        let read = read_keys(&snapshot.policy.config).map_err(|e| e.to_string());
+        let read = read_keys(&snapshot.policy.config);
         let failure = "cannot load the JWT key file; keeping the previous keys";
         let Some(keys) = self.report_load(read, file, "jwt-key", |errors| &mut errors.keys, failure) else {
             return false;
@@ -197,7 +202,8 @@ impl Authenticator {
         {
             return false;
         }
-        let (directory, policy) = (state.directory.clone(), state.policy.clone());
+        let directory = state.directory.clone();
+        let policy = state.policy.clone();
         *state = Arc::new(AuthSnapshot { directory, keys: keys.map(Arc::new), policy });
         tracing::info!(file = %path.display(), "reloaded the JWT key file");
         true
@@ -205,21 +211,21 @@ impl Authenticator {
 
     fn report_load<T>(
         &self,
-        read: Result<T, String>,
+        read: Result<T, impl std::fmt::Display>,
         file: &mut FileWatcher,
         label: &'static str,
         error_of: fn(&mut FileErrors) -> &mut Option<String>,
         failure: &str,
     ) -> Option<T> {
-        let error = read.as_ref().err();
-        if file.record_result(error.map(String::as_str))
-            && let Some(reason) = error
+        let error = read.as_ref().err().map(ToString::to_string);
+        if file.record_result(error.as_deref())
+            && let Some(reason) = &error
         {
             tracing::error!(%reason, "{failure}");
         }
         let mut errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
         self.0.counters.file_bad(label, error.is_some());
-        *error_of(&mut errors) = error.cloned();
+        *error_of(&mut errors) = error;
         read.ok()
     }
 }

@@ -81,25 +81,35 @@ pub fn password_hash(password: &[u8]) -> Result<String, NoRandomness> {
     Ok(hash.to_string())
 }
 
+/// The reason why a password hash is unusable, as a sentence fragment that follows its name.
+#[derive(Debug, thiserror::Error)]
+pub enum PasswordHashError {
+    #[error("is not a hash in PHC format ($argon2id$v=19$…); \"tidegate devices add\" creates one")]
+    NotPhc,
+    #[error("is not an Argon2id hash ($argon2id$…) with salt and hash; no other algorithm is supported")]
+    NotArgon2id,
+    #[error("has invalid Argon2id parameters: {reason}")]
+    Parameters { reason: argon2::password_hash::Error },
+    #[error(
+        "has the cost m={memory_kib},t={passes},p={lanes}; use at most \
+         m={MEMORY_KIB_MAX},t={PASSES_MAX},p={LANES_MAX}, so that a login cannot exhaust the gateway's memory"
+    )]
+    TooCostly { memory_kib: u32, passes: u32, lanes: u32 },
+}
+
 /// Checks that `text` is an Argon2id hash in PHC format whose cost is within the limits.
-pub fn check_password_hash(text: &str) -> Result<(), String> {
-    let hash = PasswordHash::new(text).map_err(|_| {
-        "is not a hash in PHC format ($argon2id$v=19$…); \"tidegate devices add\" creates one".to_owned()
-    })?;
+pub fn check_password_hash(text: &str) -> Result<(), PasswordHashError> {
+    let hash = PasswordHash::new(text).map_err(|_| PasswordHashError::NotPhc)?;
     if hash.algorithm.as_str() != "argon2id" || hash.hash.is_none() || hash.salt.is_none() {
-        return Err(
-            "is not an Argon2id hash ($argon2id$…) with salt and hash; no other algorithm is supported".to_owned()
-        );
+        return Err(PasswordHashError::NotArgon2id);
     }
-    let params = Params::try_from(&hash).map_err(|e| format!("has invalid Argon2id parameters: {e}"))?;
+    let params = Params::try_from(&hash).map_err(|reason| PasswordHashError::Parameters { reason })?;
     if params.m_cost() > MEMORY_KIB_MAX || params.t_cost() > PASSES_MAX || params.p_cost() > LANES_MAX {
-        return Err(format!(
-            "has the cost m={},t={},p={}; use at most m={MEMORY_KIB_MAX},t={PASSES_MAX},p={LANES_MAX}, so that a \
-             login cannot exhaust the gateway's memory",
-            params.m_cost(),
-            params.t_cost(),
-            params.p_cost()
-        ));
+        return Err(PasswordHashError::TooCostly {
+            memory_kib: params.m_cost(),
+            passes: params.t_cost(),
+            lanes: params.p_cost(),
+        });
     }
     Ok(())
 }
@@ -223,7 +233,7 @@ mod tests {
             "secret".to_owned(),
             "$argon2id$v=19$m=7168,t=5,p=1".to_owned(),
         ] {
-            let reason = check_password_hash(&wrong).unwrap_err();
+            let reason = check_password_hash(&wrong).unwrap_err().to_string();
             assert!(!reason.contains("secret"), "{reason}");
         }
     }

@@ -34,7 +34,8 @@ pub fn of(config: &EdgeConfig, devices: &[Device]) -> Vec<String> {
 fn warning(list: &str, topic: &str) -> String {
     let unchecked = match topic {
         DEFAULT_TOPIC => {
-            "add a [[mapping]] with topic = \"devices/{device}/{rest...}\", type = \"{rest}\" and verify_subject = false"
+            "add a [[mapping]] with topic = \"devices/{device}/{rest...}\", type = \"{rest}\" and verify_subject = \
+             false"
         }
         _ => "add verify_subject = false to that [[mapping]]",
     };

@@ -1,44 +1,11 @@
 //! Recognizes credentials in user names, as ThingsBoard devices send them, and in client IDs. Keeps them out of logs.
 
-use super::authenticator::{AuthSnapshot, Authenticator};
-use super::{PresentedCredentials, jwt, secrets};
-use tidegate_common::sys::hex::to_hex;
-use tidegate_common::sys::text::{TOKEN_PREFIX, mask_tokens};
+use super::authenticator::AuthSnapshot;
+use super::{PresentedCredentials, jwt};
+use tidegate_common::sys::text::TOKEN_PREFIX;
 
 /// Minimum length at which a secret is recognized as a part of a client ID. A shorter one may be there by chance.
-const EMBEDDED_BYTES_MIN: usize = 16;
-
-impl Authenticator {
-    /// Returns the name of the device in the devices file that has `token`.
-    pub fn token_owner(&self, token: &str) -> Option<String> {
-        self.state().directory.with_token(token.as_bytes()).map(|listed| listed.device.name.clone())
-    }
-
-    /// Returns a substitute for a client ID that contains a credential, or `None` if it contains none.
-    ///
-    /// `device` is the authenticated name, or empty. Different client IDs get different substitutes.
-    pub fn mask_client_id(
-        &self,
-        client_id: &str,
-        device: &str,
-        presented: &PresentedCredentials<'_>,
-    ) -> Option<String> {
-        let state = self.state();
-        let is_token = |text: &str| state.directory.with_token(text.as_bytes()).is_some();
-        let secret = presented.with_user_as_token(&state).given_secret().filter(|_| !device.is_empty());
-        let secret = secret
-            .and_then(|secret| std::str::from_utf8(secret).ok())
-            .filter(|secret| client_id == *secret || secret.len() >= EMBEDDED_BYTES_MIN && client_id.contains(*secret));
-        if client_id == device {
-            None
-        } else if is_token(client_id) || mask_tokens(client_id) != client_id || secret.is_some_and(is_token) {
-            Some(format!("token-{}", to_hex(&secrets::token_hash(client_id.as_bytes())[..8])))
-        } else {
-            // Do not use a hash here: anyone who reads the log could crack a weak password offline.
-            secret.map(|password| client_id.replace(password, &format!("{device}-password")))
-        }
-    }
-}
+pub(super) const EMBEDDED_BYTES_MIN: usize = 16;
 
 impl<'a> PresentedCredentials<'a> {
     /// Returns the bearer token or the password, unless it is empty.

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use super::dialog::{self, Surroundings};
 use super::exchange::{Connection, ContactError, InProcessCloud, TrustedConnection};
 use super::state::{Outcome, State};
-use super::store::{Store, new_key};
+use super::store::{Store, StoreError, new_key};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_config::EdgeConfig;
@@ -25,11 +25,19 @@ pub struct Contact<'a> {
     pub config: &'a EdgeConfig,
     pub hardware: &'a str,
     pub traffic: &'a ByteCounter,
-    /// Within a gateway: the signal that applies the saved settings, and the state of its lanes.
-    pub gateway: Option<(&'a Notify, &'a Links)>,
+    /// `None` for `tidegate join`.
+    pub gateway: Option<RunningGateway<'a>>,
     pub own_cloud: Option<Arc<dyn InProcessCloud>>,
     /// Whether a request was sent, which the cloud may have acted on.
     pub has_sent: bool,
+}
+
+/// The parts of a running gateway that a contact uses.
+#[derive(Clone, Copy)]
+pub struct RunningGateway<'a> {
+    /// The signal that makes the gateway apply the saved settings.
+    pub settings_changed: &'a Notify,
+    pub links: &'a Links,
 }
 
 impl Contact<'_> {
@@ -38,10 +46,13 @@ impl Contact<'_> {
         dialog::run(self, state).await
     }
 
-    /// Returns whether the lanes still tag with a secret that `generation` replaces. With a new token they would get
-    /// into the broker, and the cloud would set their events aside. The next contact brings the token.
-    fn lanes_use_other_than(&self, generation: &str) -> bool {
-        let in_use = self.gateway.map(|(_, links)| links.tag_generation().borrow().clone()).unwrap_or_default();
+    /// Returns whether the lanes still tag with a secret that `generation` replaces.
+    ///
+    /// They must not get the new token yet, because the cloud would dead-letter their events. The next contact brings
+    /// it.
+    fn lanes_use_older_secret(&self, generation: &str) -> bool {
+        let Some(gateway) = self.gateway else { return false };
+        let in_use = gateway.links.tag_generation().borrow().clone();
         !in_use.is_empty() && in_use != generation
     }
 }
@@ -68,28 +79,30 @@ impl Surroundings for Contact<'_> {
         self.has_sent = true;
         let reply = connection.send(request).await?;
         if let JoinReply::Granted(Credentials { token: Some(token), tag_generation, .. }) = &reply
-            && !self.lanes_use_other_than(tag_generation)
+            && !self.lanes_use_older_secret(tag_generation)
         {
-            let (store, token) = (self.store.clone(), token.clone());
+            let store = self.store.clone();
+            let token = token.clone();
             blocking(move || store.save_broker_token(&token)).await?;
         }
         Ok(reply)
     }
 
     async fn save(&self, state: &State) -> Result<(), ContactError> {
-        let (store, state) = (self.store.clone(), state.clone());
+        let store = self.store.clone();
+        let state = state.clone();
         Ok(blocking(move || store.save(&state)).await?)
     }
 
     async fn pause_lanes(&self) -> Result<(), ContactError> {
-        let Some((changed, links)) = self.gateway else { return Ok(()) };
-        changed.notify_one();
+        let Some(RunningGateway { settings_changed, links }) = self.gateway else { return Ok(()) };
+        settings_changed.notify_one();
         let paused = async {
             while links.snapshot().values().any(|link| link.state != LinkState::Off) {
                 sleep(PAUSE_POLL).await;
             }
         };
-        let in_trial = |_| "joining waits for a configuration's trial to end".to_owned().into();
+        let in_trial = |_| ContactError::new("joining waits for a configuration's trial to end");
         timeout(PAUSE_MAX, paused).await.map_err(in_trial)
     }
 
@@ -104,7 +117,7 @@ impl Surroundings for Contact<'_> {
 
 /// Runs disk I/O off the threads of the runtime.
 pub async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|e| Err(e.to_string()))
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    tokio::task::spawn_blocking(work).await?
 }

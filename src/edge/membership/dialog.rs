@@ -26,7 +26,7 @@ pub trait Surroundings {
 
     async fn save(&self, state: &State) -> Result<(), ContactError>;
 
-    /// Waits until the saved state has stopped the lanes. The cloud would set aside what they send after the request.
+    /// Waits until the saved state has stopped the lanes. The cloud would dead-letter their later events.
     async fn pause_lanes(&self) -> Result<(), ContactError>;
 
     fn hardware(&self) -> &str;
@@ -39,16 +39,18 @@ pub trait Surroundings {
 pub async fn run(io: &mut impl Surroundings, state: &mut State) -> Result<Outcome, ContactError> {
     let mut answered = None;
     let result = exchange(io, state, &mut answered).await;
-    let known = state.bundle_version();
-    // Without an answer, all addresses have been asked.
-    for address in answered.map(|answered| state.spare_addresses(&answered)).unwrap_or_default() {
+    let version_before = state.bundle_version();
+    // Without an answer, all addresses have been asked already.
+    let spare_addresses = answered.map(|answered| state.spare_addresses(&answered)).unwrap_or_default();
+    for address in spare_addresses {
         if let Err(error) = connect_to(io, &address, state).await {
             tracing::debug!(address, error = error.text, "cannot ask an address of the spare root");
         }
     }
-    if state.bundle_version() == known {
+    if state.bundle_version() == version_before {
         return result;
     }
+    // The spare root has signed a new bundle, which may name another server.
     exchange(io, state, &mut None).await
 }
 
@@ -68,7 +70,7 @@ async fn exchange(
         if state.was_on_its_own() {
             io.pause_lanes().await?;
         }
-        let request = state.request(challenge, io.hardware())?;
+        let request = state.request(challenge, io.hardware()).map_err(ContactError::new)?;
         let reply = io.send(connection, request).await?;
         let Some(outcome) = state.handle(reply, io.new_key()) else { continue };
         match io.save(state).await {
@@ -78,7 +80,7 @@ async fn exchange(
         }
         return Ok(outcome);
     }
-    Err("the cloud keeps asking for another request; check its log".to_owned().into())
+    Err(ContactError::new("the cloud keeps asking for another request; check its log"))
 }
 
 /// Returns a connection to the first address that works, and its challenge. The error is that of the first address.
@@ -87,17 +89,17 @@ async fn connect<S: Surroundings>(
     state: &mut State,
     answered: &mut Option<String>,
 ) -> Result<(S::TrustedConnection, String), ContactError> {
-    let mut failure = None;
+    let mut first_error = None;
     for address in state.addresses() {
         match connect_to(io, &address, state).await {
             Ok(connected) => {
                 *answered = Some(address);
                 return Ok(connected);
             }
-            Err(error) => failure = failure.or(Some(error)),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(failure.unwrap_or_else(|| "the gateway has no address of its cloud; join again".to_owned().into()))
+    Err(first_error.unwrap_or_else(|| ContactError::new("the gateway has no address of its cloud; join again")))
 }
 
 async fn connect_to<S: Surroundings>(
@@ -111,12 +113,14 @@ async fn connect_to<S: Surroundings>(
         let chain = BundleChain::decode(bundle).map_err(BundleError::from);
         match chain.and_then(|chain| offered.accept_bundles(&chain, Some(address))) {
             Ok(()) => {}
-            Err(error) if state.fleet.is_none() => return Err(ContactError::untrusted(error.to_string())),
+            Err(error) if state.fleet.is_none() => return Err(ContactError::untrusted(error)),
             Err(error) => tracing::warn!(address, %error, "rejected a trust bundle; keeping the previous one"),
         }
     }
-    let trusted = S::verify(connection, offered.trusted_cas(address).map_err(ContactError::untrusted)?);
-    // Anybody can pass on an old bundle, and the first one decides the root keys.
+    let cas = offered.trusted_cas(address).map_err(ContactError::untrusted)?;
+    let trusted = S::verify(connection, cas);
+    // Anybody can pass on an old bundle, and the first bundle decides the root keys. A gateway that has not joined
+    // therefore keeps only the bundle of a trusted server.
     if trusted.is_ok() || state.has_joined() {
         *state = offered;
     }

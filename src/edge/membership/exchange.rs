@@ -1,7 +1,8 @@
 //! The TLS connection on which a gateway gets a greeting and sends one request.
 //!
 //! The handshake proves only that the server has the key of its certificate. Whether that certificate is the cloud's
-//! is checked after the greeting, whose trust bundle may name a new CA. Only a [`TrustedConnection`] can send a request.
+//! is checked after the greeting, whose trust bundle may name a new CA. Only a [`TrustedConnection`] can send a
+//! request.
 //!
 //! A cloud on the same machine may do without TLS, and one in the same process needs no socket.
 
@@ -25,8 +26,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use super::store::StoreError;
 use tidegate_common::net::{ByteCounter, DialError};
 use tidegate_common::security::clock_skew::SkewTolerantServerVerifier;
+use tidegate_common::sys::BoxError;
 use tidegate_config::edge::Uplink;
 use tidegate_fleet::artifact::CaCertificate;
 use tidegate_fleet::artifact::bundle::{is_loopback, split_address};
@@ -46,16 +49,31 @@ pub struct ContactError {
     pub retry_after: Duration,
 }
 
-impl From<String> for ContactError {
-    fn from(text: String) -> Self {
-        Self { text, is_untrusted: false, retry_after: Duration::ZERO }
+impl ContactError {
+    pub fn new(problem: impl ToString) -> Self {
+        Self { text: problem.to_string(), is_untrusted: false, retry_after: Duration::ZERO }
+    }
+
+    pub fn untrusted(problem: impl ToString) -> Self {
+        Self { is_untrusted: true, ..Self::new(problem) }
     }
 }
 
-impl ContactError {
-    pub fn untrusted(text: String) -> Self {
-        Self { is_untrusted: true, ..text.into() }
+impl From<StoreError> for ContactError {
+    fn from(error: StoreError) -> Self {
+        Self::new(error)
     }
+}
+
+/// The reason why no CA vouches for a server's certificate.
+#[derive(Debug, thiserror::Error)]
+enum CertificateError {
+    #[error("it has none")]
+    Missing,
+    #[error(transparent)]
+    UnusableCas(BoxError),
+    #[error(transparent)]
+    Rejected(#[from] rustls::Error),
 }
 
 /// The cloud of `tidegate standalone`. Its gateway reaches it even after its address or its certificate has changed.
@@ -88,32 +106,43 @@ impl Connection {
             let text = format!("{address} is on the network, but has no CA; set up TLS there, and create a new token");
             return Err(ContactError::untrusted(text));
         }
-        let unreachable = |reason| format!("cannot connect to {address}: {reason}; check that the cloud runs there");
-        let stream = timeout(uplink.connect_timeout, TcpStream::connect(address)).await;
-        let stream = stream.map_err(|e| unreachable(e.to_string()))?.map_err(|e| unreachable(e.to_string()))?;
-        Ok(Self::Loopback(Http::over(stream, address).await.map_err(|e| unreachable(e.to_string()))?))
+        let connect = async {
+            let stream = timeout(uplink.connect_timeout, TcpStream::connect(address)).await??;
+            Ok::<_, BoxError>(Http::over(stream, address).await?)
+        };
+        match connect.await {
+            Ok(http) => Ok(Self::Loopback(http)),
+            Err(reason) => Err(ContactError::new(format!(
+                "cannot connect to {address}: {reason}; check that the cloud runs there"
+            ))),
+        }
     }
 
     /// Connects to `address` (`host:port`) with the proxy and the time limit of `uplink`.
     pub async fn open(address: &str, uplink: &Uplink, traffic: &ByteCounter) -> Result<Self, ContactError> {
-        let unreachable = |reason: String| {
-            format!("cannot connect to {address}: {reason}; check that the cloud runs there, or set uplink.proxy")
-        };
-        let (host, port) = split_address(address).ok_or_else(|| unreachable("invalid address".to_owned()))?;
-        let name = ServerName::try_from(host.to_owned()).map_err(|e| unreachable(e.to_string()))?;
-        let (limit, config) = (uplink.connect_timeout, client_config().map_err(|e| unreachable(e.to_string()))?);
+        let (host, port) = split_address(address).ok_or_else(|| unreachable(address, "invalid address"))?;
+        let name = ServerName::try_from(host.to_owned()).map_err(|e| unreachable(address, e))?;
+        let connector = TlsConnector::from(client_config().map_err(|e| unreachable(address, e))?);
+        let limit = uplink.connect_timeout;
         let connect = async {
-            let stream = uplink.pulsar_proxy_rule().dial(host, port, traffic, limit).await.map_err(|e| match e {
-                DialError::Proxy(error) => error.to_string(),
-                other => unreachable(other.to_string()),
-            })?;
-            let stream = TlsConnector::from(config).connect(name.clone(), stream).await;
-            stream.map_err(|e| format!("TLS handshake with {address} failed: {e}; check that this is the cloud's port"))
+            let stream = match uplink.pulsar_proxy_rule().dial(host, port, traffic, limit).await {
+                Ok(stream) => stream,
+                Err(DialError::Proxy(error)) => return Err(ContactError::new(error)),
+                Err(error) => return Err(unreachable(address, error)),
+            };
+            connector.connect(name.clone(), stream).await.map_err(|error| {
+                ContactError::new(format!(
+                    "TLS handshake with {address} failed: {error}; check that this is the cloud's port"
+                ))
+            })
         };
-        let stream = timeout(limit, connect).await;
-        let stream = stream.map_err(|_| unreachable(format!("no answer within {} ms", limit.as_millis())))??;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        let http = Http::over(stream, address).await.map_err(|e| unreachable(e.to_string()))?;
+        let stream = match timeout(limit, connect).await {
+            Ok(connected) => connected?,
+            Err(_) => return Err(unreachable(address, format!("no answer within {} ms", limit.as_millis()))),
+        };
+        let (_, session) = stream.get_ref();
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
+        let http = Http::over(stream, address).await.map_err(|e| unreachable(address, e))?;
         Ok(Self::Tls { http, name, chain })
     }
 
@@ -131,7 +160,7 @@ impl Connection {
     pub fn verify(self, cas: &[CaCertificate]) -> Result<TrustedConnection, ContactError> {
         let (address, verified) = match &self {
             Self::Tls { http, name, chain } => (&http.address, verify_certificate(chain, name, cas)),
-            Self::Loopback(http) if !cas.is_empty() => (&http.address, Err("it has none".to_owned())),
+            Self::Loopback(http) if !cas.is_empty() => (&http.address, Err(CertificateError::Missing)),
             Self::Loopback(_) | Self::InProcess(_) => return Ok(TrustedConnection(self)),
         };
         match verified {
@@ -144,17 +173,25 @@ impl Connection {
     }
 }
 
+fn unreachable(address: &str, reason: impl std::fmt::Display) -> ContactError {
+    ContactError::new(format!(
+        "cannot connect to {address}: {reason}; check that the cloud runs there, or set uplink.proxy"
+    ))
+}
+
 fn verify_certificate(
     chain: &[CertificateDer<'_>],
     name: &ServerName<'_>,
     cas: &[CaCertificate],
-) -> Result<(), String> {
+) -> Result<(), CertificateError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(cas.iter().map(|ca| CertificateDer::from(ca.0.as_slice())));
     let provider = Arc::new(crypto::ring::default_provider());
-    let verifier = SkewTolerantServerVerifier::new(roots, provider).map_err(|e| e.to_string())?;
-    let (own, others) = chain.split_first().ok_or("it has none")?;
-    verifier.verify_server_cert(own, others, name, &[], UnixTime::now()).map(drop).map_err(|e| e.to_string())
+    let verifier =
+        SkewTolerantServerVerifier::new(roots, provider).map_err(|e| CertificateError::UnusableCas(e.into()))?;
+    let (server, intermediates) = chain.split_first().ok_or(CertificateError::Missing)?;
+    verifier.verify_server_cert(server, intermediates, name, &[], UnixTime::now())?;
+    Ok(())
 }
 
 impl Http {
@@ -172,7 +209,7 @@ impl Http {
             sender.ready().await?;
             let (head, body) = sender.send_request(request?).await?.into_parts();
             let body = Limited::new(body, MESSAGE_BYTES_MAX).collect().await?.to_bytes();
-            Ok::<_, Box<dyn std::error::Error + Send + Sync>>((head, body))
+            Ok::<_, BoxError>((head, body))
         };
         let driven = async {
             let mut exchange = std::pin::pin!(exchange);
@@ -181,17 +218,21 @@ impl Http {
                 () = driver => exchange.await,
             }
         };
-        let lost = |reason: String| format!("{address} did not answer: {reason}; check the cloud's log");
-        let answer = timeout(REQUEST_MAX, driven).await.map_err(|_| lost("timeout".to_owned()))?;
-        let (head, body) = answer.map_err(|e| lost(e.to_string()))?;
-        serde_json::from_slice(&body).map_err(|_| {
-            let seconds = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-            let problem = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
-            let detail = problem["detail"].as_str().unwrap_or("no explanation; check that a Tidegate cloud runs there");
-            let text = format!("{address} responded with {}: {detail:.300}", head.status);
-            ContactError { retry_after: Duration::from_secs(seconds.unwrap_or(0)), ..text.into() }
-        })
+        let unanswered =
+            |reason: &str| ContactError::new(format!("{address} did not answer: {reason}; check the cloud's log"));
+        let answer = timeout(REQUEST_MAX, driven).await.map_err(|_| unanswered("timeout"))?;
+        let (head, body) = answer.map_err(|e| unanswered(&e.to_string()))?;
+        serde_json::from_slice(&body).map_err(|_| unexpected_response(address, &head, &body))
     }
+}
+
+/// Describes a response that is not the expected message, such as a problem with status 503.
+fn unexpected_response(address: &str, head: &hyper::http::response::Parts, body: &[u8]) -> ContactError {
+    let retry_after_s = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    let problem = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
+    let detail = problem["detail"].as_str().unwrap_or("no explanation; check that a Tidegate cloud runs there");
+    let text = format!("{address} responded with {}: {detail:.300}", head.status);
+    ContactError { retry_after: Duration::from_secs(retry_after_s.unwrap_or(0)), ..ContactError::new(text) }
 }
 
 impl TrustedConnection {

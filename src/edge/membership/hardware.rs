@@ -22,30 +22,55 @@ fn detect(root: &Path) -> String {
 }
 
 fn serial_number(root: &Path) -> Option<String> {
-    let cpu = read(root.join("proc/cpuinfo"));
-    let of_cpu = cpu.lines().find_map(|line| Some(line.strip_prefix("Serial")?.split_once(':')?.1.trim().to_owned()));
-    let mut found = [read(root.join("sys/firmware/devicetree/base/serial-number"))].into_iter().chain(of_cpu);
-    // Boards without a number show only zeros, or only "f".
-    found.find(|serial| serial.bytes().any(|byte| Some(byte) != serial.bytes().next()))
+    let of_board = read(root.join("sys/firmware/devicetree/base/serial-number"));
+    if is_real_serial(&of_board) {
+        return Some(of_board);
+    }
+    let cpu_info = read(root.join("proc/cpuinfo"));
+    let (_, of_cpu) = cpu_info.lines().find_map(|line| line.strip_prefix("Serial")?.split_once(':'))?;
+    let of_cpu = of_cpu.trim();
+    is_real_serial(of_cpu).then(|| of_cpu.to_owned())
 }
 
-/// Returns the permanent MAC address of the first Ethernet port, or else Wi-Fi adapter, that is no modem and not on USB.
+/// Boards without a number show only zeros, or only "f".
+fn is_real_serial(serial: &str) -> bool {
+    let first = serial.bytes().next();
+    serial.bytes().any(|byte| Some(byte) != first)
+}
+
+/// A network interface that belongs to the machine. The order of the fields is the order of preference.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BuiltInInterface {
+    is_wireless: bool,
+    device: PathBuf,
+    address: String,
+}
+
+/// Returns the MAC address of the first built-in Ethernet port, or else of the first built-in Wi-Fi adapter.
 fn built_in_address(root: &Path) -> Option<String> {
-    let describe = |interface: PathBuf| {
-        let (device, kind) = (interface.join("device").canonicalize().ok()?, read(interface.join("uevent")));
-        let is_usb = device.iter().any(|part| part.to_string_lossy().starts_with("usb"));
-        // ARPHRD_ETHER and NET_ADDR_PERM (Documentation/ABI/testing/sysfs-class-net).
-        let is_permanent = read(interface.join("type")) == "1" && read(interface.join("addr_assign_type")) == "0";
-        let address = read(interface.join("address"));
-        // A bootloader that finds no address invents a local one at each boot, and the kernel calls it permanent.
-        // A hypervisor assigns local addresses too, but keeps them.
-        let is_virtual = device.iter().any(|part| part.to_string_lossy().starts_with("virtio"));
-        let is_stable = is_permanent && (is_virtual || is_universal(&address));
-        let is_built_in = !is_usb && !kind.contains("DEVTYPE=wwan");
-        (is_stable && is_built_in).then(|| (kind.contains("DEVTYPE=wlan"), device, address))
-    };
-    let interfaces = fs::read_dir(root.join("sys/class/net")).ok()?.flatten();
-    interfaces.filter_map(|entry| describe(entry.path())).min().map(|(_, _, address)| address)
+    let entries = fs::read_dir(root.join("sys/class/net")).ok()?.flatten();
+    let preferred = entries.filter_map(|entry| built_in_interface(&entry.path())).min()?;
+    Some(preferred.address)
+}
+
+/// Returns `None` for a modem, an interface on USB, and one whose address may change.
+fn built_in_interface(dir: &Path) -> Option<BuiltInInterface> {
+    let device = dir.join("device").canonicalize().ok()?;
+    let is_on_bus = |bus: &str| device.iter().any(|part| part.to_string_lossy().starts_with(bus));
+    let kind = read(dir.join("uevent"));
+    if is_on_bus("usb") || kind.contains("DEVTYPE=wwan") {
+        return None;
+    }
+    // ARPHRD_ETHER and NET_ADDR_PERM (Documentation/ABI/testing/sysfs-class-net).
+    let is_permanent = read(dir.join("type")) == "1" && read(dir.join("addr_assign_type")) == "0";
+    let address = read(dir.join("address"));
+    // A bootloader that finds no address invents a local one at each boot, and the kernel calls it permanent.
+    // A hypervisor assigns local addresses too, but keeps them.
+    let is_stable = is_permanent && (is_on_bus("virtio") || is_universal(&address));
+    if !is_stable {
+        return None;
+    }
+    Some(BuiltInInterface { is_wireless: kind.contains("DEVTYPE=wlan"), device, address })
 }
 
 /// Returns whether a manufacturer has assigned the MAC address: its U/L bit is 0 (RFC 7042, section 2.1).

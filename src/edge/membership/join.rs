@@ -7,7 +7,7 @@ use super::contact::Contact;
 use super::exchange::ContactError;
 use super::hardware;
 use super::state::{Applicant, NameChoice, Outcome, Standing, State};
-use super::store::{self, Store, new_key};
+use super::store::{self, Store, StoreError, new_key};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::LocalConfig;
@@ -19,7 +19,7 @@ use tidegate_storage::outbox;
 /// How long the command waits for a running gateway that is in contact with the cloud.
 const LOCK_PATIENCE: Duration = Duration::from_secs(90);
 
-/// The longest `Retry-After` that the command waits for, and how often it does.
+/// The longest `Retry-After` that the command waits for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 const RETRIES_MAX: usize = 5;
 
@@ -47,7 +47,7 @@ pub enum JoinResult {
     },
 }
 
-/// Nothing was changed. The text has the problem and its remedy.
+/// A failure to join, after which nothing has changed. The text has the problem and its remedy.
 #[derive(Clone, Debug)]
 pub enum JoinError {
     Refused(String),
@@ -55,22 +55,24 @@ pub enum JoinError {
     Unavailable(String),
 }
 
-impl From<String> for JoinError {
-    fn from(text: String) -> Self {
-        Self::Unavailable(text)
+impl From<StoreError> for JoinError {
+    fn from(error: StoreError) -> Self {
+        Self::Unavailable(error.to_string())
     }
 }
 
 /// Saves `token` for the gateway's next start or reload.
-pub fn store_token(gateway: &Gateway, token: &JoinToken) -> Result<(), String> {
+pub fn store_token(gateway: &Gateway, token: &JoinToken) -> Result<(), StoreError> {
     Store::lock(&gateway.data_dir, LOCK_PATIENCE)?.save_join_token(token)
 }
 
-/// Joins with `token`, under the name in it if it has one. The gateway may be running, and must then be reloaded. Blocks
-/// its thread on disk I/O.
+/// Joins with `token`, under the name in it if it has one. The gateway may be running, and must then be reloaded.
+/// Blocks its thread on disk I/O.
 pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) -> Result<JoinResult, JoinError> {
-    let (config, traffic) = (local.config(), ByteCounter::default());
-    let (dir, hardware) = (&config.gateway.data_dir, hardware::id(&config.gateway));
+    let config = local.config();
+    let traffic = ByteCounter::default();
+    let dir = &config.gateway.data_dir;
+    let hardware = hardware::id(&config.gateway);
     let store = Arc::new(Store::lock(dir, LOCK_PATIENCE)?);
     let mut contact = Contact {
         store: &store,
@@ -91,23 +93,23 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
             return already_joined(state, token);
         }
     }
-    let (names, delivered_as) = (local.names(), outbox::delivered_as(dir));
+    let names = local.names();
+    let delivered_as = outbox::delivered_as(dir);
     let is_running = !matches!(LockHolder::of(dir), Ok(LockHolder::Nobody));
-    let is_untagged = delivered_as.is_some() && before.as_ref().is_none_or(State::delivers_untagged);
-    if is_running && is_untagged && !options.force {
+    let delivers_untagged = delivered_as.is_some() && before.as_ref().is_none_or(State::delivers_untagged);
+    if is_running && delivers_untagged && !options.force {
         return Err(JoinError::Refused(
             "the gateway is running with an uplink of its own, and the cloud would reject its events until it \
              restarts; stop it, and run this command again"
                 .to_owned(),
         ));
     }
-    let host = names.host.clone().filter(|_| !names.is_host_common);
+    let host = if names.is_host_common { None } else { names.host.clone() };
     let name = choose_name(token, &names, delivered_as.clone().or(host));
     let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, new_key: new_key() };
     let mut state = State::apply(before.clone(), token, applicant);
     contact.has_sent = false;
     let result = run(&mut contact, &mut state).await;
-    let gateway_name = state.identity.gateway.clone();
     let error = match result {
         Ok(Outcome::Refused(detail)) => JoinError::Refused(detail),
         Err(error) if !contact.has_sent && error.is_untrusted => JoinError::Refused(error.text),
@@ -116,16 +118,19 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
         Ok(_) => {
             store.publish(&state)?;
             store::remove_used_tokens(&config.gateway, &state);
-            let is_joined = state.standing == Standing::Joined;
-            return Ok(if is_joined {
-                JoinResult::Joined { gateway: gateway_name }
-            } else {
-                JoinResult::Pending { gateway: gateway_name }
-            });
+            return Ok(result_of(state));
         }
     };
-    before.map_or_else(|| store.remove_state(), |before| store.save(&before))?;
+    match before {
+        Some(before) => store.save(&before)?,
+        None => store.remove_state()?,
+    }
     Err(error)
+}
+
+fn result_of(state: State) -> JoinResult {
+    let gateway = state.identity.gateway;
+    if state.standing == Standing::Joined { JoinResult::Joined { gateway } } else { JoinResult::Pending { gateway } }
 }
 
 /// Contacts the cloud, and waits briefly for one that is busy.
@@ -153,8 +158,10 @@ fn already_joined(state: &State, token: &JoinToken) -> Result<JoinResult, JoinEr
     )))
 }
 
-/// Chooses the name. `used` is tried if neither the token nor the configuration has one.
-pub(super) fn choose_name(token: &JoinToken, names: &LocalNames, used: Option<String>) -> NameChoice {
-    let fixed = token.gateway.clone().or_else(|| names.configured.clone()).map(NameChoice::Fixed);
-    fixed.or(used.map(NameChoice::Preferred)).unwrap_or(NameChoice::Generated)
+/// Chooses the name. `preferred` is tried if neither the token nor the configuration has one.
+pub(super) fn choose_name(token: &JoinToken, names: &LocalNames, preferred: Option<String>) -> NameChoice {
+    if let Some(name) = token.gateway.as_ref().or(names.configured.as_ref()) {
+        return NameChoice::Fixed(name.clone());
+    }
+    preferred.map_or(NameChoice::Generated, NameChoice::Preferred)
 }

@@ -29,4 +29,5 @@ mod tests;
 
 pub use exchange::{ContactError, InProcessCloud};
 pub use join::{JoinError, JoinOptions, JoinResult, join, store_token};
+pub use store::StoreError;
 pub use task::{Membership, prepare, status};

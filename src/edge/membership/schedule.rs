@@ -52,12 +52,25 @@ pub struct Schedule {
     outages: Pace,
 }
 
+/// What the lanes do while the cloud does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// Events wait for the first credentials.
+    AwaitsCredentials,
+    /// At least one lane cannot deliver.
+    Down,
+    Working,
+}
+
 /// Lets fewer and fewer of a series of failures through.
 #[derive(Debug)]
 struct Pace {
     first: Duration,
+    /// The pause after the next failure that gets through. It starts at `first`, and doubles.
     wait: Duration,
+    /// The time from which a failure gets through again.
     next: Instant,
+    /// The time of the last failure.
     seen: Instant,
 }
 
@@ -92,19 +105,18 @@ impl Schedule {
         };
         self.outage.end();
         self.overdue_at = now + OVERDUE_AFTER;
-        (self.due, self.is_urgent) = (Some(now + wait - wait / 10_000 * (random % 1000) as u32), false);
+        let jitter = wait / 10_000 * (random % 1000) as u32;
+        self.due = Some(now + wait - jitter);
+        self.is_urgent = false;
     }
 
-    /// Records an attempt without an answer. `retry` is the schedule of the lanes, `is_waiting` says whether events
-    /// wait for the first credentials, and `is_down` whether a lane cannot deliver.
-    pub fn failed(
-        &mut self,
-        retry: RetrySchedule,
-        (is_waiting, is_down): (bool, bool),
-        retry_after: Duration,
-        now: Instant,
-    ) {
-        self.is_urgent = is_waiting || (self.is_urgent && is_down);
+    /// Records an attempt without an answer. `retry` is the schedule of the lanes.
+    pub fn failed(&mut self, retry: RetrySchedule, delivery: Delivery, retry_after: Duration, now: Instant) {
+        self.is_urgent = match delivery {
+            Delivery::AwaitsCredentials => true,
+            Delivery::Down => self.is_urgent,
+            Delivery::Working => false,
+        };
         let max = if self.is_urgent { retry.max.max(WAIT_MIN) } else { RELAXED_MAX };
         self.outage = self.outage.with_schedule(RetrySchedule { max, ..retry });
         self.not_before = now + retry_after.min(RELAXED_MAX);
@@ -144,25 +156,33 @@ impl Schedule {
     }
 
     pub fn network_changed(&mut self, now: Instant) {
-        if self.outage.hurry(now) {
+        if self.outage.hurry(now)
+            && let Some(due) = self.due
+        {
             // The network may work only a moment later, so the waits start short again.
-            self.due = self.due.map(|due| due.min(self.outage.failed(Failure::Unreachable, self.not_before.max(now))));
+            let retry_at = self.outage.failed(Failure::Unreachable, self.not_before.max(now));
+            self.due = Some(due.min(retry_at));
         }
     }
 
-    fn advance(&mut self, now: Instant) {
-        self.due = self.due.map(|due| due.min(self.not_before.max(now)));
+    /// Moves the next contact forward to `at`, but not before the server's `Retry-After`.
+    fn advance(&mut self, at: Instant) {
+        self.due = self.due.map(|due| due.min(self.not_before.max(at)));
     }
 }
 
 impl Pace {
     fn allows(&mut self, now: Instant) -> bool {
-        if now > std::mem::replace(&mut self.seen, now) + QUIET {
-            (self.wait, self.next) = (self.first, now);
+        let is_new_series = now > self.seen + QUIET;
+        self.seen = now;
+        if is_new_series {
+            self.wait = self.first;
+            self.next = now;
         }
         let is_due = now >= self.next;
         if is_due {
-            (self.next, self.wait) = (now + self.wait, (2 * self.wait).min(DOUBLED_MAX));
+            self.next = now + self.wait;
+            self.wait = (2 * self.wait).min(DOUBLED_MAX);
         }
         is_due
     }
@@ -182,6 +202,7 @@ mod tests {
     /// Counts the contacts on the second day, while a lane reports `failure` every five minutes.
     fn contacts(failure: Option<BrokerFailure>, answer: Option<Outcome>) -> usize {
         let start = Instant::now();
+        let delivery = if failure.is_some() { Delivery::Down } else { Delivery::Working };
         let (mut schedule, mut count) = (Schedule::new(retry(start), start), 0);
         for minute in 0..2 * 1440 {
             let now = start + minute * MINUTE;
@@ -190,7 +211,7 @@ mod tests {
                 count += usize::from(minute >= 1440);
                 match &answer {
                     Some(outcome) => schedule.answered(outcome, now, 0),
-                    None => schedule.failed(retry(start), (false, failure.is_some()), Duration::ZERO, now),
+                    None => schedule.failed(retry(start), delivery, Duration::ZERO, now),
                 }
             }
         }
@@ -215,7 +236,7 @@ mod tests {
         for outcome in [Outcome::Granted(Duration::MAX), Outcome::Pending(Duration::MAX)].into_iter().chain(refusals) {
             schedule.answered(&outcome, now, 0);
             assert!(schedule.due.unwrap() <= now + DAY, "{outcome:?}");
-            schedule.failed(retry(now), (false, false), Duration::MAX, now);
+            schedule.failed(retry(now), Delivery::Working, Duration::MAX, now);
             assert!(schedule.due.unwrap() <= now + DAY);
         }
     }
@@ -230,7 +251,7 @@ mod tests {
                 schedule.answered(&Outcome::Granted(MINUTE), now, 0);
                 answers.push(now);
             } else {
-                schedule.failed(retry(start), (false, false), Duration::ZERO, now);
+                schedule.failed(retry(start), Delivery::Working, Duration::ZERO, now);
             }
         }
         assert!((11..=13).contains(&answers.len()), "{}", answers.len());
@@ -250,7 +271,7 @@ mod tests {
         let mut second_day = 0;
         while let Some(now) = schedule.due.filter(|due| *due < start + 2 * DAY) {
             second_day += usize::from(now >= start + DAY);
-            schedule.failed(retry(start), (false, false), Duration::ZERO, now + MINUTE);
+            schedule.failed(retry(start), Delivery::Working, Duration::ZERO, now + MINUTE);
         }
         assert_eq!((second_day, schedule.awaits_network()), (24, false));
     }
@@ -262,7 +283,7 @@ mod tests {
         schedule.answered(&Outcome::Granted(Duration::MAX), now, 999);
         schedule.broker_failed(BrokerFailure::Denied, now);
         assert_eq!(schedule.due, Some(now));
-        schedule.failed(retry(now), (false, true), 2 * MINUTE, now);
+        schedule.failed(retry(now), Delivery::Down, 2 * MINUTE, now);
         schedule.broker_failed(BrokerFailure::Denied, now + MINUTE);
         assert_eq!(schedule.due, Some(now + 2 * MINUTE));
     }

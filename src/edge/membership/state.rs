@@ -13,6 +13,7 @@ use tidegate_config::edge::{RETRY_MIN_MAX, Uplink};
 use tidegate_config::joined::{Joined, LocalNames};
 use tidegate_config::{gateway_name, to_gateway_name};
 use tidegate_fleet::artifact::chain::ChainVerdict;
+use tidegate_fleet::artifact::keys::KeyError;
 use tidegate_fleet::artifact::{
     BundleChain, CaCertificate, PublicKey, Rejection, SecretKey, Sha256Digest, TrustBundle,
 };
@@ -160,6 +161,8 @@ pub enum BundleError {
     Rejected(#[from] Rejection),
     #[error("the gateway has no root key; join again")]
     NoRoot,
+    #[error("{0} sent no trust bundle; check the server")]
+    NotSent(String),
     #[error("the trust bundle is unusable: {0}")]
     Unusable(String),
 }
@@ -169,23 +172,30 @@ impl State {
     /// because the cloud may have registered it.
     pub fn apply(before: Option<Self>, token: &JoinToken, applicant: Applicant<'_>) -> Self {
         let Applicant { name, names, hardware, delivered_as, new_key } = applicant;
-        let (key, has_asked) =
-            before.as_ref().and_then(|before| before.reusable_key(hardware)).unwrap_or((new_key, false));
-        let delivered_as =
-            before.as_ref().map_or(delivered_as, |before| before.application.as_ref()?.delivered_as.clone());
-        let (host, hardware) = (names.host.clone().unwrap_or_else(|| "edge".to_owned()), hardware.to_owned());
-        let application = Application { token: token.reveal(), hardware, name, host, has_asked, delivered_as };
+        let reusable_key = before.as_ref().and_then(|before| before.reusable_key(hardware));
+        let (key, has_asked) = reusable_key.unwrap_or((new_key, false));
+        // The outbox knows the name only for the first token. A gateway that has joined once was not on its own.
+        let delivered_as = match &before {
+            Some(before) => before.application.as_ref().and_then(|application| application.delivered_as.clone()),
+            None => delivered_as,
+        };
+        let application = Application {
+            token: token.reveal(),
+            hardware: hardware.to_owned(),
+            name,
+            host: names.host.clone().unwrap_or_else(|| "edge".to_owned()),
+            has_asked,
+            delivered_as,
+        };
         // The earlier key may be revoked, so its tag secret is dropped. The outbox gives its events the new name.
         let (mut tokens, fleet) = before.map(|before| (before.tokens, before.fleet)).unwrap_or_default();
         tokens.retain(|digest| *digest != token.secret.digest());
         tokens.push(token.secret.digest());
         tokens.drain(..tokens.len().saturating_sub(TOKENS_MAX));
-        let fleet =
-            fleet.filter(|fleet| fleet.bundle.root_keys.iter().any(|root| Fingerprint::of_key(root) == token.root));
-        let (identity, standing) = (application.identity(key), Standing::Joining);
+        let fleet = fleet.filter(|fleet| fleet.has_root(token.root));
         Self {
-            identity,
-            standing,
+            identity: application.identity(key),
+            standing: Standing::Joining,
             application: Some(application),
             successor: None,
             predecessors: Vec::new(),
@@ -197,6 +207,7 @@ impl State {
         }
     }
 
+    /// Returns the key of an application that may go on, and whether a request has named it.
     fn reusable_key(&self, hardware: &str) -> Option<(String, bool)> {
         let application = self.application.as_ref().filter(|application| application.is_for(hardware))?;
         let is_revoked = matches!(self.standing, Standing::Refused { reason: JoinRefusal::Revoked, .. });
@@ -205,17 +216,23 @@ impl State {
 
     /// Replaces a key that has not joined yet if it was made on another machine.
     pub fn move_to(&mut self, hardware: &str, new_key: String) {
-        let Some(application) = self.application.as_mut().filter(|_| !hardware.is_empty()) else { return };
+        let Some(application) = &mut self.application else { return };
+        if hardware.is_empty() {
+            return;
+        }
         if !application.is_for(hardware) {
             application.has_asked = false;
-            (self.identity, self.successor, self.standing) = (application.identity(new_key), None, Standing::Joining);
+            self.identity = application.identity(new_key);
+            self.successor = None;
+            self.standing = Standing::Joining;
         }
         hardware.clone_into(&mut application.hardware);
     }
 
     /// Returns whether the gateway has delivered on its own, still has that name, and has never joined.
     pub fn was_on_its_own(&self) -> bool {
-        self.application.as_ref().is_some_and(|own| own.delivered_as.as_ref() == Some(&self.identity.gateway))
+        let Some(application) = &self.application else { return false };
+        application.delivered_as.as_ref() == Some(&self.identity.gateway)
     }
 
     /// Returns whether the gateway delivers as it did before it got a token. That ends with a request, because the
@@ -226,7 +243,9 @@ impl State {
 
     /// Records that a request is about to be sent.
     pub fn ask(&mut self) {
-        self.application.iter_mut().for_each(|application| application.has_asked = true);
+        if let Some(application) = &mut self.application {
+            application.has_asked = true;
+        }
     }
 
     /// Returns whether the gateway got credentials since its last token.
@@ -253,10 +272,13 @@ impl State {
 
     /// Returns the addresses of the cloud in the order in which they are tried.
     pub fn addresses(&self) -> Vec<String> {
-        let lists =
-            self.fleet.iter().flat_map(|own| [&own.bundle.addresses, &own.bundle.spare_addresses, &own.fallbacks]);
-        let known = lists.flatten().cloned();
-        without_repeats(self.token().map(|token| token.address).into_iter().chain(known))
+        let mut addresses = Vec::from_iter(self.token().map(|token| token.address));
+        if let Some(Fleet { bundle, fallbacks }) = &self.fleet {
+            for list in [&bundle.addresses, &bundle.spare_addresses, fallbacks] {
+                addresses.extend_from_slice(list);
+            }
+        }
+        without_repeats(addresses.into_iter())
     }
 
     /// Returns where to ask for a bundle of the spare root after `answered` has answered. That server may belong to a
@@ -283,17 +305,17 @@ impl State {
             let mut fallbacks = without_repeats(earlier.filter(|address| !bundle.addresses.contains(address)));
             fallbacks.truncate(FALLBACKS_MAX);
             let fleet = Fleet { bundle, fallbacks };
-            Joined { gateway: self.identity.gateway.clone(), ..fleet.settings() }
-                .check()
-                .map_err(|error| BundleError::Unusable(error.to_string()))?;
+            let settings = Joined { gateway: self.identity.gateway.clone(), ..fleet.settings() };
+            settings.check().map_err(|problem| BundleError::Unusable(problem.to_string()))?;
             self.fleet = Some(fleet);
         }
-        rejection.map_or(Ok(()), |why| Err(why.into()))
+        rejection.map_or(Ok(()), |rejection| Err(rejection.into()))
     }
 
     /// Returns `false` if the token, or else the trust bundle, is from a cloud without TLS.
     pub fn expects_tls(&self) -> bool {
-        self.token().map(|token| token.ca).or_else(|| self.ca()) != Some(Fingerprint::NO_CA)
+        let ca = self.token().map(|token| token.ca).or_else(|| self.ca());
+        ca != Some(Fingerprint::NO_CA)
     }
 
     fn ca(&self) -> Option<Fingerprint> {
@@ -301,9 +323,11 @@ impl State {
     }
 
     /// Returns the CAs that may vouch for the server at `address`.
-    pub fn trusted_cas(&self, address: &str) -> Result<&[CaCertificate], String> {
-        let fleet = self.fleet.as_ref().ok_or_else(|| format!("{address} sent no trust bundle; check the server"))?;
-        self.token().map_or(Ok(()), |token| token.check_ca(&fleet.bundle)).map_err(|e| e.to_string())?;
+    pub fn trusted_cas(&self, address: &str) -> Result<&[CaCertificate], BundleError> {
+        let fleet = self.fleet.as_ref().ok_or_else(|| BundleError::NotSent(address.to_owned()))?;
+        if let Some(token) = self.token() {
+            token.check_ca(&fleet.bundle)?;
+        }
         Ok(&fleet.bundle.cas)
     }
 
@@ -322,20 +346,24 @@ impl State {
     }
 
     /// Returns the signed body of the next request.
-    pub fn request(&self, challenge: String, hardware: &str) -> Result<String, String> {
+    pub fn request(&self, challenge: String, hardware: &str) -> Result<String, KeyError> {
         let identity = self.asker();
         let secret = match &self.successor {
             Some((_, secret)) => Some(secret.clone()),
             None => self.token().map(|token| token.secret),
         };
-        let key = SecretKey::from_pem(identity.key.as_bytes()).map_err(|e| e.to_string())?;
-        let (gateway, receipt) = (identity.gateway.clone(), identity.grant.as_ref().map(|grant| grant.receipt.clone()));
-        let hardware = hardware.to_owned();
-        let cas = self.fleet.iter().flat_map(|fleet| &fleet.bundle.cas).map(CaCertificate::fingerprint).collect();
-        let tag_generation = self.lanes_generation.clone();
-        let public = key.public().clone();
-        Ok(JoinRequest { challenge, key: public, gateway, hardware, secret, receipt, cas, tag_generation }
-            .signed_by(&key))
+        let key = SecretKey::from_pem(identity.key.as_bytes())?;
+        let request = JoinRequest {
+            challenge,
+            key: key.public().clone(),
+            gateway: identity.gateway.clone(),
+            hardware: hardware.to_owned(),
+            secret,
+            receipt: identity.grant.as_ref().map(|grant| grant.receipt.clone()),
+            cas: self.fleet.iter().flat_map(|fleet| &fleet.bundle.cas).map(CaCertificate::fingerprint).collect(),
+            tag_generation: self.lanes_generation.clone(),
+        };
+        Ok(request.signed_by(&key))
     }
 
     /// Handles the reply to [`Self::request`]. Returns `None` if another request must follow at once.
@@ -388,7 +416,8 @@ impl State {
         let key = self.asker().key.clone();
         self.update_predecessors();
         // A value outside the key's range would make the configuration invalid.
-        let (min, max) = (millis(Uplink::default().retry_min), millis(RETRY_MIN_MAX));
+        let min = millis(Uplink::default().retry_min);
+        let max = millis(RETRY_MIN_MAX);
         let retry_min_ms = if retry_min_ms > min { retry_min_ms.min(max) } else { 0 };
         let grant = Some(Grant {
             tag_secret,
@@ -399,13 +428,16 @@ impl State {
             shard,
             retry_min_ms,
         });
-        (self.identity, self.standing, self.application) = (Identity { gateway, key, grant }, Standing::Joined, None);
+        self.identity = Identity { gateway, key, grant };
+        self.standing = Standing::Joined;
+        self.application = None;
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
 
     /// Records that the cloud has granted the identity that asked.
     fn update_predecessors(&mut self) {
-        let (ca, was_renamed) = (self.ca(), self.successor.take().is_some());
+        let ca = self.ca();
+        let was_renamed = self.successor.take().is_some();
         let fallback = self.fallback.take();
         self.predecessors.truncate(fallback.unwrap_or(PREDECESSORS_MAX));
         self.predecessors.retain(|predecessor| predecessor.ca == ca);
@@ -429,23 +461,23 @@ impl State {
     fn refused(&mut self, reason: JoinRefusal, detail: &str) -> Option<Outcome> {
         // After a failed rename, the old key asks again.
         let was_renamed = self.successor.take().is_some();
-        if self.fallback.is_some() || reason == JoinRefusal::UnknownKey && self.has_joined() && !was_renamed {
+        let is_key_forgotten = reason == JoinRefusal::UnknownKey && self.has_joined() && !was_renamed;
+        if self.fallback.is_some() || is_key_forgotten {
             return self.fall_back(detail);
         }
-        self.application.iter_mut().for_each(|application| application.has_asked &= was_renamed);
-        match (reason, self.application.as_mut().filter(|_| !was_renamed)) {
-            // A reason of a later release does not stop delivery.
-            (JoinRefusal::Other, _) => Some(Outcome::Refused(detail.to_owned())),
-            (JoinRefusal::NameTaken, Some(application)) if matches!(application.name, NameChoice::Preferred(_)) => {
+        if !was_renamed && let Some(application) = &mut self.application {
+            application.has_asked = false;
+            if reason == JoinRefusal::NameTaken && matches!(application.name, NameChoice::Preferred(_)) {
                 application.name = NameChoice::Generated;
                 self.identity = application.identity(self.identity.key.clone());
-                None
-            }
-            _ => {
-                self.standing = Standing::Refused { reason, detail: detail.to_owned() };
-                Some(Outcome::Refused(detail.to_owned()))
+                return None;
             }
         }
+        // A reason of a later release does not stop delivery.
+        if reason != JoinRefusal::Other {
+            self.standing = Standing::Refused { reason, detail: detail.to_owned() };
+        }
+        Some(Outcome::Refused(detail.to_owned()))
     }
 
     /// Deletes the secrets of former names for which `has_events` is false.
@@ -465,7 +497,8 @@ impl State {
 
     /// Returns what the configuration takes from this state.
     pub fn settings(&self) -> Joined {
-        let (gateway, key) = (self.identity.gateway.clone(), self.identity.key.clone());
+        let gateway = self.identity.gateway.clone();
+        let key = self.identity.key.clone();
         if self.delivers_untagged() {
             return Joined { gateway, key, is_admitted: true, ..Joined::default() };
         }
@@ -501,6 +534,8 @@ impl State {
 }
 
 impl Application {
+    /// Returns whether the key belongs to the machine with the ID `hardware`.
+    ///
     /// An empty ID matches, because a driver that loads late may hide the ID for one start. A key that was made
     /// without an ID stays if the cloud may know it.
     fn is_for(&self, hardware: &str) -> bool {
@@ -519,6 +554,9 @@ impl Application {
 }
 
 impl Fleet {
+    fn has_root(&self, root: Fingerprint) -> bool {
+        self.bundle.root_keys.iter().any(|key| Fingerprint::of_key(key) == root)
+    }
     fn settings(&self) -> Joined {
         let TrustBundle { broker, root_keys, artifact_keys, controller_keys, release_keys, revoked, .. } = &self.bundle;
         Joined {

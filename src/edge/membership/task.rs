@@ -8,13 +8,13 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::contact::{Contact, blocking};
+use super::contact::{Contact, RunningGateway, blocking};
 use super::exchange::{ContactError, InProcessCloud};
 use super::hardware;
 use super::join::choose_name;
-use super::schedule::Schedule;
+use super::schedule::{Delivery, Schedule};
 use super::state::{Applicant, BundleError, Outcome, State};
-use super::store::{self, Store, new_key};
+use super::store::{self, Store, StoreError, new_key};
 use tidegate_common::net::{self, ByteCounter, Changes, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
@@ -52,11 +52,13 @@ impl Membership {
         tasks: &Tasks,
         local: &LocalConfig,
         outbox: Outbox,
-        (links, traffic): (Links, ByteCounter),
+        links: Links,
+        traffic: ByteCounter,
         own_cloud: Option<Arc<dyn InProcessCloud>>,
         metrics: &Metrics,
     ) -> Self {
-        let (handle, stopping) = (Self::default(), tasks.stopping().clone());
+        let handle = Self::default();
+        let stopping = tasks.stopping().clone();
         let task = Task {
             local: local.clone(),
             changed: handle.changed.clone(),
@@ -72,7 +74,9 @@ impl Membership {
             log_throttle: LogThrottle::default(),
         };
         let running = task.run(handle.local.subscribe(), handle.offered.subscribe());
-        tasks.spawn_contained("membership", async move { _ = stopping.run_until_cancelled(running).await });
+        tasks.spawn_contained("membership", async move {
+            stopping.run_until_cancelled(running).await;
+        });
         handle
     }
 
@@ -113,33 +117,40 @@ pub fn prepare(local: &LocalConfig) -> bool {
 }
 
 /// Returns the status according to the files, or `None` for a gateway that has not started to join. Blocks on disk I/O.
-pub fn status(gateway: &Gateway) -> Result<Option<MembershipStatus>, String> {
+pub fn status(gateway: &Gateway) -> Result<Option<MembershipStatus>, StoreError> {
     Ok(store::load(&gateway.data_dir, false)?.map(|state| state.status(&hardware::id(gateway), None)))
 }
 
 /// Locks and loads the state, after it has taken up a new token file. Returns `None` if there is neither.
-fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
+fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, StoreError> {
     let gateway = &local.config().gateway;
-    let tokens: Vec<_> = store::join_tokens(gateway).into_iter().map(|(_, token)| token).collect();
+    let tokens: Vec<_> = store::join_tokens(gateway).into_iter().map(|file| file.token).collect();
     if tokens.is_empty() && store::load(&gateway.data_dir, false)?.is_none() {
         return Ok(None);
     }
-    let (store, hardware) = (Store::lock(&gateway.data_dir, LOCK_PATIENCE)?, hardware::id(gateway));
+    let store = Store::lock(&gateway.data_dir, LOCK_PATIENCE)?;
+    let hardware = hardware::id(gateway);
     let before = store::load(&gateway.data_dir, tokens.iter().any(Result::is_ok))?;
     let token = tokens.iter().flatten().find(|token| before.as_ref().is_none_or(|state| state.needs(token)));
     let mut state = match (token, before.clone()) {
         (Some(token), before) => {
-            let (names, delivered_as) = (local.names(), outbox::delivered_as(&gateway.data_dir));
+            let names = local.names();
+            let delivered_as = outbox::delivered_as(&gateway.data_dir);
             let name = choose_name(token, &names, delivered_as.clone());
             let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, new_key: new_key() };
             State::apply(before, token, applicant)
         }
         (None, Some(state)) => state,
-        (None, None) => return tokens.into_iter().find_map(Result::err).map_or(Ok(None), Err),
+        (None, None) => {
+            return match tokens.into_iter().find_map(Result::err) {
+                Some(unusable_token) => Err(unusable_token),
+                None => Ok(None),
+            };
+        }
     };
     state.move_to(&hardware, new_key());
     match store.save(&state) {
-        Err(error) if before.as_ref() == Some(&state) => tracing::warn!(error, "cannot repair the membership file"),
+        Err(error) if before.as_ref() == Some(&state) => tracing::warn!(%error, "cannot repair the membership file"),
         saved => saved?,
     }
     publish(&store, gateway, &state);
@@ -149,9 +160,17 @@ fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, String> {
 /// Brings the other files in line with `state`, which is on disk.
 fn publish(store: &Store, gateway: &Gateway, state: &State) {
     if let Err(error) = store.publish(state) {
-        tracing::warn!(error, "cannot write a file from joining");
+        tracing::warn!(%error, "cannot write a file from joining");
     }
     store::remove_used_tokens(gateway, state);
+}
+
+/// Saves `state` after a contact. Returns whether a token has arrived meanwhile with which the gateway should join.
+fn save_and_find_token(store: &Store, gateway: &Gateway, state: &State) -> Result<bool, StoreError> {
+    store.save(state)?;
+    publish(store, gateway, state);
+    let mut tokens = store::join_tokens(gateway).into_iter().filter_map(|file| file.token.ok());
+    Ok(tokens.any(|token| state.needs(&token)))
 }
 
 struct Task {
@@ -176,8 +195,8 @@ impl Task {
         // A power cut ends for a whole region at once. The old token usually still works.
         let config = self.local.config();
         let spread = Duration::from_millis(config.joined.as_ref().map_or(0, |joined| joined.retry_min_ms));
-        let first = Instant::now() + spread / 1000 * (random::bits() % 1000) as u32;
-        while let Ok(Ok(())) = timeout_at(first.into(), offers.changed()).await {
+        let first_contact = Instant::now() + spread / 1000 * (random::bits() % 1000) as u32;
+        while let Ok(Ok(())) = timeout_at(first_contact.into(), offers.changed()).await {
             self.accept_offered(&mut offers).await;
         }
         loop {
@@ -199,11 +218,14 @@ impl Task {
                     }
                     Ok(()) = offers.changed(), if due.is_some() => self.accept_offered(&mut offers).await,
                     Ok(()) = failures.changed(), if due.is_some() => {
-                        let failure = *failures.borrow_and_update();
-                        failure.into_iter().for_each(|failure| self.schedule.broker_failed(failure, Instant::now()));
+                        if let Some(failure) = *failures.borrow_and_update() {
+                            self.schedule.broker_failed(failure, Instant::now());
+                        }
                     }
                     Ok(()) = generations.changed(), if has_tags => self.schedule.tag_secret_replaced(Instant::now()),
-                    () = network.next(), if self.schedule.awaits_network() => self.schedule.network_changed(Instant::now()),
+                    () = network.next(), if self.schedule.awaits_network() => {
+                        self.schedule.network_changed(Instant::now());
+                    }
                     else => return,
                 }
             }
@@ -214,7 +236,10 @@ impl Task {
         let chain = BundleChain::from(offers.borrow_and_update().clone());
         let local = self.local.clone();
         let accept = move || {
-            let Some((store, mut state)) = open(&local)?.filter(|(_, state)| state.has_joined()) else { return Ok(()) };
+            let Some((store, mut state)) = open(&local)? else { return Ok(()) };
+            if !state.has_joined() {
+                return Ok(());
+            }
             match state.accept_bundles(&chain, None) {
                 // The chain arrives in pieces, oldest first.
                 Ok(()) | Err(BundleError::Rejected(Rejection::BundleOlder { .. })) => {}
@@ -225,7 +250,7 @@ impl Task {
             Ok(())
         };
         if let Err(error) = blocking(accept).await {
-            tracing::warn!(error, "cannot save a trust bundle; the cloud will send it again");
+            tracing::warn!(%error, "cannot save a trust bundle; the cloud will send it again");
         }
         self.changed.notify_one();
     }
@@ -242,7 +267,8 @@ impl Task {
         };
         // A new token or `tidegate join` may have changed the name, which must not wait for the network.
         self.changed.notify_one();
-        let (config, had_joined) = (self.local.config(), state.has_joined());
+        let config = self.local.config();
+        let had_joined = state.has_joined();
         let hardware = hardware::id(&config.gateway);
         if self.links.membership().is_none() {
             self.links.set_membership(Some(state.status(&hardware, None)));
@@ -250,33 +276,29 @@ impl Task {
         let readers = self.outbox.readers();
         state.forget_former(|name| readers.iter().any(|lane| lane.has_events_of(name)));
         state.lanes_generation = lanes_generation;
-        let gateway = Some((&*self.changed, &self.links));
+
         let mut contact = Contact {
             store: &store,
             config,
             hardware: &hardware,
             traffic: &self.traffic,
-            gateway,
+            gateway: Some(RunningGateway { settings_changed: &self.changed, links: &self.links }),
             own_cloud: self.own_cloud.clone(),
             has_sent: false,
         };
         let result = match self.traffic.available(1) {
-            Err(reason) if !self.schedule.overrides_data_limit(Instant::now()) => Err(reason.to_string().into()),
+            Err(reason) if !self.schedule.overrides_data_limit(Instant::now()) => Err(ContactError::new(reason)),
             _ => contact.run(&mut state).await,
         };
-        let (name, saved) = (config.gateway.clone(), state.clone());
-        let has_token = blocking(move || {
-            store.save(&saved)?;
-            publish(&store, &name, &saved);
-            Ok(store::join_tokens(&name).iter().any(|(_, token)| token.as_ref().is_ok_and(|token| saved.needs(token))))
-        });
-        let has_token = has_token.await.unwrap_or(false);
+        let gateway = config.gateway.clone();
+        let saved = state.clone();
+        let has_new_token = blocking(move || save_and_find_token(&store, &gateway, &saved)).await.unwrap_or(false);
         self.changed.notify_one();
         match result {
             Ok(outcome) => self.answered(&state, &outcome, had_joined),
             Err(error) => return self.failed(Some(&state), error),
         }
-        if has_token {
+        if has_new_token {
             self.schedule.due = Some(Instant::now());
         }
     }
@@ -286,10 +308,12 @@ impl Task {
         let refusal = if let Outcome::Refused(detail) = outcome { Some(detail.clone()) } else { None };
         let status = state.status(&hardware::id(&self.local.config().gateway), refusal);
         if matches!(outcome, Outcome::Granted(_)) {
-            let (gateway, before) = (&state.identity.gateway, self.links.membership().unwrap_or_default());
-            match had_joined {
-                true => tracing::info!(gateway, "renewed the credentials"),
-                false => tracing::info!(gateway, key = status.key, "joined the fleet"),
+            let gateway = &state.identity.gateway;
+            let before = self.links.membership().unwrap_or_default();
+            if had_joined {
+                tracing::info!(gateway, "renewed the credentials");
+            } else {
+                tracing::info!(gateway, key = status.key, "joined the fleet");
             }
             if status.is_clone && !before.is_clone {
                 tracing::warn!(
@@ -305,20 +329,35 @@ impl Task {
 
     fn failed(&mut self, state: Option<&State>, error: ContactError) {
         let config = self.local.config();
-        let is_waiting =
-            state.is_none_or(|state| !state.has_joined() && !state.is_refused() && !state.delivers_untagged());
-        let is_down =
-            self.links.snapshot().values().any(|link| matches!(link.state, LinkState::Down | LinkState::Connecting));
         let retry = RetrySchedule::between(config.uplink.retry_min, config.uplink.retry_max);
-        self.schedule.failed(retry, (is_waiting, is_down), error.retry_after, Instant::now());
-        let (hardware, problem) = (hardware::id(&config.gateway), Some(error.text));
-        let is_admitted = config.joined.as_ref().is_some_and(|joined| joined.is_admitted && joined.is_managed());
-        let unread = MembershipStatus { state: if is_admitted { "joined" } else { "joining" }, ..Default::default() };
-        let known = self.links.membership().unwrap_or(unread);
-        self.export(match state {
-            Some(state) => state.status(&hardware, problem),
-            None => MembershipStatus { problem, ..known },
-        });
+        let delivery = self.delivery(state);
+        self.schedule.failed(retry, delivery, error.retry_after, Instant::now());
+        let problem = Some(error.text);
+        let status = match state {
+            Some(state) => state.status(&hardware::id(&config.gateway), problem),
+            None => MembershipStatus { problem, ..self.last_known_status() },
+        };
+        self.export(status);
+    }
+
+    /// `state` is `None` if it cannot be read.
+    fn delivery(&self, state: Option<&State>) -> Delivery {
+        if state.is_none_or(|state| !state.has_joined() && !state.is_refused() && !state.delivers_untagged()) {
+            return Delivery::AwaitsCredentials;
+        }
+        let links = self.links.snapshot();
+        let is_down = links.values().any(|link| matches!(link.state, LinkState::Down | LinkState::Connecting));
+        if is_down { Delivery::Down } else { Delivery::Working }
+    }
+
+    /// Returns the status for a gateway that cannot read its state.
+    fn last_known_status(&self) -> MembershipStatus {
+        if let Some(status) = self.links.membership() {
+            return status;
+        }
+        let joined = self.local.config().joined.as_ref();
+        let is_admitted = joined.is_some_and(|joined| joined.is_admitted && joined.is_managed());
+        MembershipStatus { state: if is_admitted { "joined" } else { "joining" }, ..Default::default() }
     }
 
     fn export(&self, status: MembershipStatus) {

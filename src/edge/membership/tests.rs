@@ -252,7 +252,7 @@ fn token_of_a_replaced_root_leads_to_the_newest_bundle() {
 fn known_bundle_without_the_ca_of_a_new_token_vouches_for_nobody() {
     let token = JoinToken { ca: Fingerprint::of(b"new"), ..token(2) };
     let mut state = apply(Some(joined()), &token, NameChoice::Generated);
-    assert!(state.trusted_cas("first:443").unwrap_err().contains("does not have the CA"));
+    assert!(state.trusted_cas("first:443").unwrap_err().to_string().contains("does not have the CA"));
     let newer = TrustBundle { cas: vec![CaCertificate(b"new".to_vec())], ..bundle(2, "first:443") };
     state.accept_bundles(&signed(&newer, 1), Some("first:443")).unwrap();
     assert_eq!(state.trusted_cas("first:443").unwrap(), newer.cas);
@@ -315,7 +315,7 @@ fn start_repairs_one_damaged_file_and_otherwise_writes_nothing() {
         assert_eq!(fs::read(dir.path().join(name)).unwrap(), *content, "{name}");
     }
     FILES.iter().for_each(|name| fs::write(dir.path().join(name), "x").unwrap());
-    assert!(store::load(dir.path(), false).err().unwrap().contains("are damaged"));
+    assert!(store::load(dir.path(), false).err().unwrap().to_string().contains("are damaged"));
 }
 
 #[test]
@@ -334,11 +334,11 @@ fn renewal_is_saved_on_a_full_disk() {
 /// Anybody can fetch the real bundle and pass it on.
 #[tokio::test]
 async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
-    let [real, own] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
-    let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+    let [real, impostors] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
+    let key = PrivatePkcs8KeyDer::from(impostors.signing_key.serialize_der());
     let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    let tls = Arc::new(tls.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap());
+    let tls = Arc::new(tls.with_single_cert(vec![impostors.cert.der().clone()], key.into()).unwrap());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, ca) = (listener.local_addr().unwrap().to_string(), CaCertificate(real.cert.der().to_vec()));
     let token = JoinToken { address: address.clone(), ca: ca.fingerprint(), ..token(1) };

@@ -179,7 +179,8 @@ impl DesiredModels {
         for assigned in models {
             let same = |wanted: &&DesiredVersion| wanted.assigned == assigned && wanted.step == Step::Done;
             let stays = replaced.iter().any(|wanted| same(&wanted)) && used(&assigned);
-            let (mode, step) = (assigned.mode, if stays { Step::Done } else { Step::Fetch });
+            let mode = assigned.mode;
+            let step = if stays { Step::Done } else { Step::Fetch };
             let desired = DesiredVersion { assigned, number: at, step, starts: 0 };
             if stays {
                 self.report(&desired, success_outcome(mode), "", "");
@@ -339,8 +340,11 @@ impl DesiredModels {
         if self.reports.len() >= REPORTS_MAX {
             self.reports.pop_front();
         }
-        let ((name, version), number, seq) = (desired.version(), desired.number, self.last_report);
-        let (reason, detail) = (truncate(reason), truncate(detail));
+        let (name, version) = desired.version();
+        let number = desired.number;
+        let seq = self.last_report;
+        let reason = truncate(reason);
+        let detail = truncate(detail);
         self.reports.push_back(PendingReport { seq, number, name, version, outcome, reason, detail });
     }
 }
@@ -466,7 +470,10 @@ mod tests {
         }
 
         #[test]
-        fn saved_list_of_assigned_models_is_rejected_when_corrupted(at in any::<prop::sample::Index>(), flip in 1_u8..) {
+        fn saved_list_of_assigned_models_is_rejected_when_corrupted(
+            at in any::<prop::sample::Index>(),
+            flip in 1_u8..
+        ) {
             let mut desired = DesiredModels::default();
             desired.assign(3.into(), &[model(1, 2, 0)], |_| true);
             let mut bytes = desired.encode();

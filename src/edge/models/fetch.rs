@@ -176,7 +176,8 @@ pub struct Fetch<'b> {
 
 impl<'b> Fetch<'b> {
     pub fn new(plan: FetchPlan, budget: &'b mut TokenBucket) -> Self {
-        let (packs, bad) = (plan.packs, BTreeMap::new());
+        let packs = plan.packs;
+        let bad = BTreeMap::new();
         Self { packs, budget, ahead_max: 1, reader: None, epochs: 0, bad, from_earliest: None }
     }
 
@@ -197,7 +198,8 @@ impl<'b> Fetch<'b> {
             return FetchAction::Abandon { pack: *pack };
         }
         let Some((pack, missing)) = self.packs.first_key_value() else { return FetchAction::Done };
-        let (pack, first) = (*pack, missing.positions.first().copied().unwrap_or_default());
+        let pack = *pack;
+        let first = missing.positions.first().copied().unwrap_or_default();
         let Some(reader) = self.reader.filter(|reader| reader.pack == pack && reader.reaches(first)) else {
             return self.read(pack, first);
         };
@@ -286,10 +288,7 @@ impl<'b> Fetch<'b> {
         self.reader = Some(reader);
         let Some(missing) = self.packs.get_mut(&pack) else { return };
         let first = missing.positions.first().copied().unwrap_or_default();
-        let was_missing = match filled {
-            true => missing.positions.remove(&place),
-            false => missing.positions.contains(&place),
-        };
+        let was_missing = if filled { missing.positions.remove(&place) } else { missing.positions.contains(&place) };
         if !was_missing {
             let reader = ReaderState { skipped: reader.skipped.saturating_add(1), ..reader };
             self.reader = Some(reader);

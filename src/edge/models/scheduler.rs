@@ -75,7 +75,8 @@ impl ModelScheduler {
     /// Delays the next attempt until `not_before_ms`, for the reason `why`.
     pub fn delay(&mut self, version: &Version, not_before_ms: u64, why: String) {
         let schedule = self.versions.entry(version.clone()).or_default();
-        (schedule.not_before_ms, schedule.delay_reason) = (not_before_ms, Some(why));
+        schedule.not_before_ms = not_before_ms;
+        schedule.delay_reason = Some(why);
     }
 
     /// Resets the failure count and retry delay of a model version after a deployment step has finished.

@@ -134,11 +134,13 @@ fn verify(
     let trust = TrustStore::new(&config.downlink).map_err(|e| e.to_string())?;
     let signed = SignedManifest::verify(candidate.manifest.as_bytes(), &trust).map_err(|e| e.to_string())?;
     let (manifest, Program { number, version, blake3, .. }) = (signed.manifest(), candidate.program);
-    let release = Release::parse(candidate.release.as_bytes())?;
+    let release = Release::parse(candidate.release.as_bytes()).map_err(|e| e.to_string())?;
     let is_signed = (manifest.name.as_str(), manifest.version, manifest.blake3, release.version)
         == (release::NAME, number, Hash::of(candidate.release.as_bytes()), version);
     let committed = state.committed.filter(|own| own.is_trusted(&trust));
-    release.check_follows(committed.map_or_else(Version::own, |own| own.version), number, state.number_max)?;
+    release
+        .check_follows(committed.map_or_else(Version::own, |own| own.version), number, state.number_max)
+        .map_err(|e| e.to_string())?;
     match blake3 {
         None if is_signed && version == Version::own() => Ok(installed_program()),
         Some(hash)

@@ -46,8 +46,10 @@ pub fn decimal(value: u64) -> AsciiBuf {
 /// Formats `time` as RFC 3339, exactly like its `Display` implementation. A test compares the two.
 pub fn rfc3339(time: Timestamp) -> AsciiBuf {
     let ns = time.unix_ns();
-    let (seconds, fraction) = (ns.div_euclid(1_000_000_000), ns.rem_euclid(1_000_000_000).unsigned_abs());
-    let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400).unsigned_abs());
+    let seconds = ns.div_euclid(1_000_000_000);
+    let fraction = ns.rem_euclid(1_000_000_000).unsigned_abs();
+    let days = seconds.div_euclid(86_400);
+    let second = seconds.rem_euclid(86_400).unsigned_abs();
     let (year, month, day) = civil(days);
     let mut text = AsciiBuf::new();
     text.digits(year, 4); // a Timestamp lies in the years 1677 to 2262

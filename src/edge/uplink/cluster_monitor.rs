@@ -97,7 +97,8 @@ impl ClusterMonitor {
                 selector.record_probe(number, is_reachable, Instant::now());
             }
             if selector.current() != before {
-                let (from, to) = (&self.clusters[before].name, &self.clusters[selector.current()].name);
+                let from = &self.clusters[before].name;
+                let to = &self.clusters[selector.current()].name;
                 tracing::warn!(from, to, "switching event delivery to another Pulsar cluster");
                 at_failover = Some(links.keys().map(|lane| (lane.clone(), confirmed(lane))).collect());
                 self.current.send_replace(selector.current());
@@ -108,11 +109,13 @@ impl ClusterMonitor {
     /// Tests whether `cluster` is reachable by opening a producer on it. Its name is not the lane's, which a copy of
     /// this gateway may hold.
     async fn probe(&self, cluster: &Cluster) -> bool {
-        let (connector, topic, gateway) = (&self.connector, &*self.topic, &*self.gateway);
+        let connector = &self.connector;
+        let topic = &*self.topic;
+        let gateway = &*self.gateway;
         let name = format!("{gateway}.probe");
         for url in &cluster.urls {
-            let (allowed, to) =
-                (self.allowed.borrow().allows(url), Destination { connector, url, topic, gateway, is_bulk: false });
+            let allowed = self.allowed.borrow().allows(url);
+            let to = Destination { connector, url, topic, gateway, is_bulk: false };
             if allowed && to.last_id(&name, &mut Route::default()).await.is_ok() {
                 return true;
             }

@@ -32,7 +32,8 @@ const RESERVE_AT_START: f64 = 1.0 / 3.0;
 /// Usage is saved in advance, so that no crash leaves traffic uncounted. A crash wastes the advance, and each save
 /// wears the flash. The advance is therefore 1/8 of the traffic since the start, at most 1/100 of the limit, and at
 /// least [`ADVANCE_MIN`].
-const ADVANCE_DIVISORS: (u64, u64) = (8, 100);
+const ADVANCE_TRAFFIC_DIVISOR: u64 = 8;
+const ADVANCE_LIMIT_DIVISOR: u64 = 100;
 
 /// About the cost of one connection.
 const ADVANCE_MIN: u64 = 4 << 10;
@@ -167,7 +168,8 @@ impl DataBudget {
             let reserve = (limit / RESERVE_DIVISOR).min(reserve_max);
             Period { regular: limit - reserve - limit / MARGIN_DIVISOR, reserve, used, reason }
         };
-        let (DataLimits { per_day, per_month, .. }, used) = (&self.limits, &self.used);
+        let DataLimits { per_day, per_month, .. } = &self.limits;
+        let used = &self.used;
         [
             per_day.map(|limit| period(limit, used.day_bytes, DAY, PauseReason::DailyLimit(limit))),
             per_month.map(|limit| period(limit, used.month_bytes, MONTH, PauseReason::MonthlyLimit(limit))),
@@ -183,13 +185,16 @@ impl DataBudget {
         let step = now.saturating_duration_since(used.counted.replace(now).unwrap_or(now));
         let [day, month] = &mut used.undated;
         let hours = month.as_secs() / 3600;
-        (*day, *month) = (*day + step, *month + step);
+        *day += step;
+        *month += step;
         let is_new_hour = month.as_secs() / 3600 > hours;
         if *day >= DAY {
-            (*day, used.day_bytes) = (Duration::ZERO, 0);
+            *day = Duration::ZERO;
+            used.day_bytes = 0;
         }
         if *month >= MONTH {
-            (*month, used.month_bytes) = (Duration::ZERO, 0);
+            *month = Duration::ZERO;
+            used.month_bytes = 0;
         }
         is_new_hour
     }
@@ -204,8 +209,10 @@ impl DataBudget {
             // Setting the clock back must not reset the usage.
             used.day_bytes = if now.day > used.day { 0 } else { used.day_bytes };
             used.month_bytes = if now.month > used.month { 0 } else { used.month_bytes };
-            (used.day, used.month) = (now.day, now.month);
-            (used.undated, used.counted) = ([Duration::ZERO; 2], None);
+            used.day = now.day;
+            used.month = now.month;
+            used.undated = [Duration::ZERO; 2];
+            used.counted = None;
         }
         // The reserve is full again in a new period, and after the limit was raised.
         for (period, taken) in self.periods().iter().zip(&mut self.used.from_reserve) {
@@ -234,16 +241,18 @@ impl DataBudget {
     /// Returns the usage to save, which includes an advance. `is_last` means that only the closing of the connections
     /// will follow.
     pub fn save(&mut self, is_last: bool) -> DataUsage {
-        let (of_traffic, of_limit) = ADVANCE_DIVISORS;
         // Lanes of priority 1 may exceed a limit many times over.
         let limit = self.periods().iter().flatten().map(|period| period.used.max(period.regular)).min();
         let advance = match limit.filter(|_| self.since_start > 0) {
             None => 0,
             Some(_) if is_last => ADVANCE_MIN / 2,
-            Some(limit) => (self.since_start / of_traffic).min(limit / of_limit).max(ADVANCE_MIN),
+            Some(limit) => {
+                (self.since_start / ADVANCE_TRAFFIC_DIVISOR).min(limit / ADVANCE_LIMIT_DIVISOR).max(ADVANCE_MIN)
+            }
         };
         self.saved_until = self.since_start + advance;
-        let (mut ahead, of_control) = (self.clone(), advance.min(ADVANCE_MIN));
+        let mut ahead = self.clone();
+        let of_control = advance.min(ADVANCE_MIN);
         ahead.count(advance - of_control, None);
         ahead.count_control(of_control, None);
         ahead.used

@@ -194,11 +194,14 @@ impl<'a> DeliverySession<'a> {
         confirmed: &'a watch::Sender<Seq>,
     ) -> Self {
         let Producer { name: producer, connection, topic, .. } = producer;
-        let (broker, message_max, path) = (connection.broker.clone(), connection.message_max, connection.path);
+        let broker = connection.broker.clone();
+        let message_max = connection.message_max;
+        let path = connection.path;
         let shared_reads = (connection.shared_reads.clone(), 0);
         let (sender, broker_messages) = mpsc::channel(BROKER_MESSAGES_MAX);
         let (pipe, driver) = pump::start(connection, sender);
-        let (now, late) = (Instant::now(), core.next() <= backlog_end);
+        let now = Instant::now();
+        let late = core.next() <= backlog_end;
         let connection = BrokerConnection {
             pipe,
             broker,
@@ -255,7 +258,8 @@ impl<'a> DeliverySession<'a> {
         stop: impl Future<Output = ()>,
     ) -> SessionEnd {
         let mut stop = std::pin::pin!(stop);
-        let (mut tick, mut changes) = (std::pin::pin!(sleep_until(Instant::now().into())), Changes::default());
+        let mut tick = std::pin::pin!(sleep_until(Instant::now().into()));
+        let mut changes = Changes::default();
         let mut was_waiting = false;
         self.update_grant();
         loop {
@@ -310,7 +314,9 @@ impl<'a> DeliverySession<'a> {
             // The last grant was limited, and the link may have carried data since.
             self.update_grant();
         }
-        let (mut encoded, mut more, mut is_limited) = (0, false, false);
+        let mut encoded = 0;
+        let mut more = false;
+        let mut is_limited = false;
         let now_ms = self.lane.clock.unix_ms();
         while !(self.blocked || self.stopping || self.is_paused)
             && self.probe.is_none()
@@ -382,7 +388,8 @@ impl<'a> DeliverySession<'a> {
         if !self.label_run(seq) {
             return Ok(SendOutcome::NoCapacity);
         }
-        let (stream, run_start) = (&self.run.stream, self.run.start.as_deref());
+        let stream = &self.run.stream;
+        let run_start = self.run.start.as_deref();
         let outgoing = OutgoingEvent { seq, late, stream, run_start, event, traceparent: traceparent.as_deref() };
         self.entry.clear();
         wire::batch_entry(&mut self.entry, &outgoing);
@@ -471,14 +478,17 @@ impl<'a> DeliverySession<'a> {
 
     /// Sends the encoded events as one Pulsar message.
     fn send_batch(&mut self, batch: OpenBatch) {
-        let (lane, out) = (self.lane, &mut self.connection.out);
+        let lane = self.lane;
+        let out = &mut self.connection.out;
         let publish_time_ms = lane.clock.unix_ms_or_zero();
         let sender = Sender { producer_id: PRODUCER_ID, name: &self.producer, publish_time_ms };
-        let (before, range) = (out.len(), (self.ids.id(batch.lowest), self.ids.id(batch.highest), batch.events));
+        let before = out.len();
+        let range = (self.ids.id(batch.lowest), self.ids.id(batch.highest), batch.events);
         let gateway = &self.ids.runs().current().gateway;
         let secret = lane.tag_secrets.get(&self.run.gateway);
         self.core.written(wire::batch(out, &sender, gateway, range, &self.entries, lane.compression, secret));
-        let (now, bytes) = (Instant::now(), (out.len() - before) as u64);
+        let now = Instant::now();
+        let bytes = (out.len() - before) as u64;
         self.compression_ratio = bytes as f64 / self.entries.len().max(1) as f64;
         self.entries.clear();
         lane.metrics.sent.inc_by(batch.events as u64);
@@ -501,7 +511,8 @@ impl<'a> DeliverySession<'a> {
                 return self.handle_send_error(seq, (code, &message), error);
             }
             BrokerMessage::Closed => {
-                let (broker, topic) = (self.connection.broker.clone(), self.topic.clone());
+                let broker = self.connection.broker.clone();
+                let topic = self.topic.clone();
                 return Err(LinkError::Closed { broker, what: "producer", topic }.into());
             }
             BrokerMessage::Ping => frame::command(&mut self.connection.out, &requests::pong()),
@@ -519,7 +530,8 @@ impl<'a> DeliverySession<'a> {
     }
 
     fn receipt(&mut self, seq: Seq, duplicate: bool, now: Instant) -> Result<(), LaneError> {
-        let (before, bytes) = (self.core.outstanding_events(), self.core.outstanding_bytes());
+        let before = self.core.outstanding_events();
+        let bytes = self.core.outstanding_bytes();
         self.handle(Input::Receipt { seq, duplicate })?;
         let metrics = &self.lane.metrics;
         let confirmed = before - self.core.outstanding_events();

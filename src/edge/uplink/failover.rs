@@ -55,7 +55,8 @@ impl ClusterSelector {
     }
 
     fn switch_to(&mut self, to: usize) {
-        (self.current, self.silent_since) = (to, None);
+        self.current = to;
+        self.silent_since = None;
         self.reachable_since.fill(None);
     }
 }

@@ -58,15 +58,15 @@ const STEADY_AFTER: Duration = Duration::from_secs(10);
 const LONG_OUTAGE: Duration = Duration::from_secs(600);
 
 /// Status message shown when delivery is blocked because no configured Pulsar address is on the allowlist.
-const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has been verified to belong to \
-     the right cluster";
+const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has been verified to belong \
+         to the right cluster";
 
 /// Prefix of the status warning shown while events are redirected because of a Pulsar blue/green cluster migration.
 const MIGRATED: &str = "the configured cluster has migrated";
 
 /// Warning shown after the lane has left its producer name to another running gateway.
 const DUPLICATE_IDENTITY: &str = "duplicate identity: another machine delivers under this gateway's name, so this one continues under a new \
-     producer name and nothing is lost; `tidegate gateways list` on the server shows how to rename one of them";
+         producer name and nothing is lost; `tidegate gateways list` on the server shows how to rename one of them";
 
 /// Time for which [`DUPLICATE_IDENTITY`] is shown. After that, the cloud tells the machines apart by their reports.
 const DUPLICATE_IDENTITY_SHOWN: Duration = Duration::from_secs(300);
@@ -229,7 +229,9 @@ async fn run_session(
     lane.metrics.connects.inc();
     lane.export_deduplication(core);
     lane.set_state(LinkState::Up);
-    let (from, backlog_end, topic) = (core.next(), reader.last_durable(), producer.0.topic.clone());
+    let from = core.next();
+    let backlog_end = reader.last_durable();
+    let topic = producer.0.topic.clone();
     let up = || tracing::info!(lane = lane.name, topic, from, "link is up");
     // A flapping link is logged once per hour, and again once it is stable.
     let is_new = lane.log_throttle.should_log("link is up");
@@ -377,7 +379,8 @@ impl LaneTask {
     async fn wait_while_paused(&self, reader: &mut OutboxReader, is_retry: bool) {
         let mut changes = self.schedule.limit_changes();
         loop {
-            let (paused, next) = (self.schedule.check_not_paused().err(), reader.read_start());
+            let paused = self.schedule.check_not_paused().err();
+            let next = reader.read_start();
             let is_idle = is_retry && next > reader.last_durable();
             let used_up = || is_idle.then(|| self.schedule.check_link_not_used_up().err()).flatten();
             let Some(reason) = paused.or_else(used_up) else { return };
@@ -424,7 +427,8 @@ impl LaneTask {
     /// Reports an error in the metrics, the link status and the log.
     pub fn report_error(&self, error: &LaneError) {
         self.metrics.error(error.class());
-        let (text, now) = (error.to_string(), self.clock.unix_ms());
+        let text = error.to_string();
+        let now = self.clock.unix_ms();
         self.set_state(LinkState::Down);
         self.links.update(&self.name, |l| (l.last_error, l.last_error_ms) = (Some(text.clone()), Some(now)));
         if self.log_throttle.should_log(&text) {

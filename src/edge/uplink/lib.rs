@@ -113,7 +113,8 @@ pub struct Uplink {
 impl Uplink {
     /// Creates an idle uplink. [`Uplink::configure`] starts the lanes.
     pub fn new(links: Links, clock: Clock, metrics: &Metrics) -> Self {
-        let (schedule, allowed) = (SharedSchedule::new(clock.clone()), watch::Sender::default());
+        let schedule = SharedSchedule::new(clock.clone());
+        let allowed = watch::Sender::default();
         links.set_traffic_source(schedule.clone());
         metrics.register(|registry| registry.register_collector(Box::new(metrics::TrafficMetrics(links.clone()))));
         let metrics = metrics::UplinkMetrics::new(metrics);
@@ -165,7 +166,8 @@ impl Uplink {
             tasks.spawn("link usage", self.schedule.clone().maintain(tasks.stopping().clone()));
             self.saves_usage = true;
         }
-        let (fewer, links) = (!allowed.covers(&self.allowed.borrow()), without_limits(&config.uplink));
+        let fewer = !allowed.covers(&self.allowed.borrow());
+        let links = without_limits(&config.uplink);
         let secrets = tag_secrets(config);
         let cas = config.joined.as_ref().map(|joined| joined.broker_cas.clone()).unwrap_or_default();
         if fewer || self.config.as_ref() != Some(&links) || self.tag_secrets != secrets || self.broker_cas != cas {
@@ -176,15 +178,15 @@ impl Uplink {
                 tracing::warn!("an uplink task did not stop within {STOP_TIMEOUT:?}; it will not send any more events");
             }
             self.running.clear();
-            (self.cluster_monitor, self.token) = (None, None);
+            self.cluster_monitor = None;
+            self.token = None;
             let name = |config: &edge::Uplink, at: usize| config.clusters().get(at).map(|cluster| cluster.name.clone());
-            let (before, at) = (
-                self.config.as_ref().and_then(|now| name(now, *self.current_cluster.borrow())),
-                self.cluster_of(&links),
-            );
+            let before = self.config.as_ref().and_then(|now| name(now, *self.current_cluster.borrow()));
+            let at = self.cluster_of(&links);
             self.cluster_changed = before.is_some() && before != name(&links, at);
             self.current_cluster.send_replace(at);
-            (self.config, self.tag_secrets) = (Some(links), secrets);
+            self.config = Some(links);
+            self.tag_secrets = secrets;
             // Use a new channel, so that a task that failed to stop never learns the new addresses.
             self.allowed = watch::Sender::new(allowed);
         } else {
@@ -194,7 +196,9 @@ impl Uplink {
         self.links.set_tag_generation(generation.unwrap_or_default());
         self.lingers.configure(config);
         let readers = outbox.readers();
-        for retired in self.links.snapshot().into_keys().filter(|name| readers.iter().all(|own| own.lane() != name)) {
+        for retired in
+            self.links.snapshot().into_keys().filter(|name| readers.iter().all(|reader| reader.lane() != name))
+        {
             if let Some(part) = self.running.remove(&retired) {
                 part.stop(STOP_TIMEOUT).await;
             }
@@ -213,7 +217,8 @@ impl Uplink {
         }
         self.watch_clusters(tasks, config, outbox);
         if self.token.is_none() {
-            let (part, end) = (tasks.child(), self.metrics.token_end.clone());
+            let part = tasks.child();
+            let end = self.metrics.token_end.clone();
             let watch = token_expiry::watch(Credentials::from(&config.uplink), end, part.stopping().clone());
             part.spawn_contained("token expiry", watch);
             self.token = Some(part);
@@ -229,7 +234,8 @@ impl Uplink {
     }
 
     fn watch_clusters(&mut self, tasks: &Tasks, config: &EdgeConfig, outbox: &Outbox) {
-        let (clusters, reader) = (config.uplink.clusters(), outbox.readers().into_iter().next());
+        let clusters = config.uplink.clusters();
+        let reader = outbox.readers().into_iter().next();
         let Some(reader) = reader.filter(|_| clusters.len() > 1 && self.cluster_monitor.is_none()) else { return };
         let lane = self.lane(config, &reader, outbox.incarnation());
         let watch = cluster_monitor::ClusterMonitor {
@@ -281,7 +287,8 @@ impl Uplink {
     }
 
     fn lane(&self, config: &EdgeConfig, reader: &OutboxReader, incarnation: &str) -> lane::LaneTask {
-        let (uplink, name) = (&config.uplink, reader.lane());
+        let uplink = &config.uplink;
+        let name = reader.lane();
         let schedule = self.schedule.handle(name);
         let bytes = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
         lane::LaneTask {

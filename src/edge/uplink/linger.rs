@@ -67,15 +67,19 @@ impl Linger<'_> {
     ) -> Result<Vec<StoredEvent>, ReadError> {
         let is_backlog = from <= reader.last_durable();
         let mut events = reader.read(from, max_bytes).await?;
-        let (mut flushed, linger) = (self.lingers.0.subscribe(), self.lingers.of(self.lane));
+        let mut flushed = self.lingers.0.subscribe();
+        let linger = self.lingers.of(self.lane);
         if is_backlog || linger.is_zero() {
             return Ok(events);
         }
-        let (mut due, shown) = (std::pin::pin!(sleep(linger)), ShownCount(self));
-        let (mut counted, mut bytes) = (0, 0);
+        let mut due = std::pin::pin!(sleep(linger));
+        let shown = ShownCount(self);
+        let mut counted = 0;
+        let mut bytes = 0;
         loop {
             let new = &events[counted..];
-            (counted, bytes) = (events.len(), bytes + new.iter().map(|event| event.record.len()).sum::<usize>());
+            counted = events.len();
+            bytes += new.iter().map(|event| event.record.len()).sum::<usize>();
             if counted >= self.limits.batch_events || bytes >= self.limits.batch_bytes || new.iter().any(is_own) {
                 return Ok(events);
             }

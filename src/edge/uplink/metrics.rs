@@ -33,12 +33,15 @@ tidegate_common::metrics! {
         /// Wire bytes of the sent batches, including Pulsar's frame headers.
         pub sent_bytes: Counter = "uplink_sent_bytes", "Bytes sent to Pulsar";
         pub confirmed: Counter = "uplink_confirmed_events", "Events that Pulsar confirmed as stored";
-        pub resumed: Counter = "uplink_resumed_events", "Events resent individually because Pulsar may already have stored them";
-        pub duplicates: Counter = "uplink_duplicate_events", "Resent events that Pulsar recognized as duplicates and dropped";
+        pub resumed: Counter = "uplink_resumed_events",
+            "Events resent individually because Pulsar may already have stored them";
+        pub duplicates: Counter = "uplink_duplicate_events",
+            "Resent events that Pulsar recognized as duplicates and dropped";
         pub connects: Counter = "uplink_connects", "Successful connections to Pulsar";
         pub in_flight: Gauge = "uplink_in_flight_bytes", "Bytes sent and not yet confirmed";
         pub paused: Gauge = "uplink_paused", "1 while quiet hours or a data limit pause delivery";
-        pub duplicate_identity: Gauge = "uplink_duplicate_identity", "1 for five minutes after another gateway was found to deliver under the same identity";
+        pub duplicate_identity: Gauge = "uplink_duplicate_identity",
+            "1 for five minutes after another gateway was found to deliver under the same identity";
         /// Histogram with buckets from 0.5 ms (a local broker) to 16 s (a slow link).
         pub latency: Histogram = "uplink_receipt_seconds", "Time from sending to Pulsar's confirmation",
             Histogram::new(exponential_buckets(0.0005, 2.0, 16));

@@ -290,15 +290,18 @@ impl Resume {
         if last.is_some_and(|last| last >= self.stored) {
             self.dedup = DedupStatus::On;
         } else {
-            (self.dedup, self.stored) = (DedupStatus::Unknown, 0);
+            self.dedup = DedupStatus::Unknown;
+            self.stored = 0;
         }
     }
 
     /// Ends a session. The events in flight are sent again in the next one.
     pub fn lost(&mut self) {
         self.in_flight.clear();
-        (self.open, self.may_be_rejected) = (OpenBatch::default(), false);
-        (self.outstanding_bytes, self.outstanding_events) = (0, 0);
+        self.open = OpenBatch::default();
+        self.may_be_rejected = false;
+        self.outstanding_bytes = 0;
+        self.outstanding_events = 0;
     }
 
     /// Handles one input and appends the resulting effects to `effects`.
@@ -385,7 +388,8 @@ impl Resume {
         }
         if !duplicate && batch.bytes >= self.too_large {
             // The topic's size limit must have been raised.
-            (self.too_large, self.batch_bytes_max) = (usize::MAX, usize::MAX);
+            self.too_large = usize::MAX;
+            self.batch_bytes_max = usize::MAX;
         }
         self.stored = self.stored.max(batch.highest);
         if self.dedup == DedupStatus::Unknown {
@@ -430,7 +434,8 @@ impl Resume {
         if self.rejected.len() < REJECTED_MAX {
             self.rejected.push(refused);
         } else if let Some(newest) = self.rejected.last_mut() {
-            let (lowest, highest) = (newest.lowest.min(batch.lowest), newest.highest.max(batch.highest));
+            let lowest = newest.lowest.min(batch.lowest);
+            let highest = newest.highest.max(batch.highest);
             *newest = RejectedRange { lowest, highest, ..refused };
         }
     }

@@ -499,7 +499,10 @@ proptest! {
     }
 
     #[test]
-    fn lost_broker_deduplication_state_causes_duplicates_but_no_loss(mut steps in steps(), at in any::<prop::sample::Index>()) {
+    fn lost_broker_deduplication_state_causes_duplicates_but_no_loss(
+        mut steps in steps(),
+        at in any::<prop::sample::Index>()
+    ) {
         let at = at.index(steps.len() + 1);
         steps.insert(at, Step::Forget);
         run(steps, None)?;

@@ -49,7 +49,8 @@ impl Routes {
         }
         let route = self.routes.entry(name.to_owned()).or_default();
         if self.current != name {
-            (self.current, route.since) = (name.to_owned(), next);
+            self.current = name.to_owned();
+            route.since = next;
         }
         route
     }
@@ -77,7 +78,8 @@ impl Route {
     /// Switches to a new producer name, because a copy of this outbox uses the current one.
     /// `next` is the lane's first unconfirmed event.
     pub fn rename(&mut self, random: u64, next: Seq) {
-        (self.suffix, self.since) = (format!("~{:08x}", random as u32), next);
+        self.suffix = format!("~{:08x}", random as u32);
+        self.since = next;
     }
 
     /// Returns the first sequence number of this route that the broker lacks, or `None` if the broker cannot tell.

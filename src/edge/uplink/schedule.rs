@@ -125,7 +125,8 @@ impl Default for Schedule {
 impl Schedule {
     /// Sets the minimum share for backlogs in percent, and the link's rate limit in bytes per second.
     pub fn configure(&mut self, backlog_percent: u32, rate: Option<u64>) {
-        (self.backlog_share, self.rate) = (f64::from(backlog_percent) / 100.0, rate);
+        self.backlog_share = f64::from(backlog_percent) / 100.0;
+        self.rate = rate;
     }
 
     /// Registers a lane with the scheduler and returns the index that identifies it in later calls.
@@ -145,7 +146,9 @@ impl Schedule {
         self.lanes[lane].load.in_flight = 0;
         self.lanes[lane].pong = None;
         if self.in_flight() == 0 {
-            (self.window, self.base_rtt, self.next_reduction) = (WINDOW_INITIAL, Duration::MAX, None);
+            self.window = WINDOW_INITIAL;
+            self.base_rtt = Duration::MAX;
+            self.next_reduction = None;
             // Pongs from the previous link do not apply to the next one.
             self.lanes.iter_mut().for_each(|lane| lane.pong = None);
         }
@@ -179,10 +182,12 @@ impl Schedule {
         let others = || self.lanes.iter().enumerate().filter(|(i, l)| *i != me && taken(l) >= 1.0).map(|(_, l)| l);
         let ahead: f64 = others().filter(|l| l.rank() < mine.rank()).map(&taken).sum();
         let backlogs = self.backlog_share * window;
-        let left = match mine.load.late {
-            true => (window - ahead).max(backlogs),
-            false if others().any(|l| l.load.late) => (window - backlogs - ahead).max(0.0),
-            false => (window - ahead).max(0.0),
+        let left = if mine.load.late {
+            (window - ahead).max(backlogs)
+        } else if others().any(|l| l.load.late) {
+            (window - backlogs - ahead).max(0.0)
+        } else {
+            (window - ahead).max(0.0)
         };
         let equals: u32 = others().filter(|l| l.rank() == mine.rank()).map(|l| l.share.weight).sum();
         left * f64::from(mine.share.weight) / f64::from(mine.share.weight + equals)
@@ -200,7 +205,8 @@ impl Schedule {
         let seconds = self.last_leak.map_or(0.0, |then| now.saturating_duration_since(then).as_secs_f64());
         self.last_leak = Some(now);
         let on_link = |late| self.lanes.iter().filter(|l| l.load.late == late).map(|l| l.on_link).sum::<f64>();
-        let (live, backlogs) = (on_link(false), on_link(true));
+        let live = on_link(false);
+        let backlogs = on_link(true);
         let carried = self.rate.map_or(0.0, |rate| rate as f64 * seconds);
         let of_backlogs = (self.backlog_share * carried).max(carried - live).min(backlogs);
         let rest = |carried, all| if all > carried { 1.0 - carried / all } else { 0.0 };

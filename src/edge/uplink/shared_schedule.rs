@@ -117,7 +117,8 @@ impl SharedSchedule {
 
     /// Applies the limits in `config`.
     pub fn configure(&self, config: &EdgeConfig) {
-        let (mut state, uplink) = (self.state(), &config.uplink);
+        let mut state = self.state();
+        let uplink = &config.uplink;
         if state.file.is_none() {
             state.load_usage(&config.gateway.data_dir);
             // Without limits, the next count would refill the reserve at every start.
@@ -136,7 +137,8 @@ impl SharedSchedule {
             let lane = config.lanes.iter().find(|lane| lane.name == state.lanes[number].name).unwrap_or(&default);
             state.schedule.set_share(number, lane_share(lane));
             let of = &mut state.lanes[number];
-            (of.budget.limits, of.is_exempt) = (DataLimits::from(lane), lane.priority == 1);
+            of.budget.limits = DataLimits::from(lane);
+            of.is_exempt = lane.priority == 1;
         }
         self.changes.send_replace(());
     }
@@ -276,7 +278,9 @@ impl ScheduleState {
             return known;
         }
         let used = self.saved.remove(name).unwrap_or_default();
-        let (name, budget, counted) = (name.to_owned(), DataBudget::new(used), Counted::default());
+        let name = name.to_owned();
+        let budget = DataBudget::new(used);
+        let counted = Counted::default();
         self.lanes.push(LaneBudget { name, budget, is_exempt: false, counted, pending: 0 });
         self.schedule.add(lane_share(&edge::Lane::default()))
     }
@@ -295,7 +299,8 @@ impl ScheduleState {
 
     /// Adds the recent traffic of all users to the budgets, and returns the time to which it was counted.
     fn count(&mut self, clock: &Clock) -> Option<LocalTime> {
-        let (now, mut is_due) = (clock.local(), false);
+        let now = clock.local();
+        let mut is_due = false;
         if now.is_none() {
             for budget in self.lanes.iter_mut().map(|lane| &mut lane.budget).chain([&mut self.link]) {
                 is_due |= budget.advance_undated(Instant::now()) && budget.limits.limits_volume();
@@ -321,7 +326,8 @@ impl ScheduleState {
         if self.link.limits.is_empty() && self.lanes[number].budget.limits.is_empty() {
             return Ok(u64::MAX);
         }
-        let (now, lane) = (self.count(clock), &self.lanes[number]);
+        let now = self.count(clock);
+        let lane = &self.lanes[number];
         let of_lane = lane.budget.remaining(1, now)?;
         if lane.is_exempt {
             return Ok(of_lane);

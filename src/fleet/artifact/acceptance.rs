@@ -14,6 +14,7 @@ use super::rejection::Rejection;
 use super::trust::TrustStore;
 use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_common::event::time::Timestamp;
+use tidegate_common::sys::BoxError;
 use tidegate_config::layers::{self, LayerDocument};
 use tidegate_config::overlay::Header;
 
@@ -77,11 +78,10 @@ impl DesiredState {
     }
 
     /// Merges the documents into the one that the gateway runs. Fails if their signers do not allow that.
-    pub fn merge(&self) -> Result<String, String> {
-        let parse = |document: &Document| LayerDocument::parse("document", &document.text).map_err(|e| e.to_string());
+    pub fn merge(&self) -> Result<String, BoxError> {
+        let parse = |document: &Document| LayerDocument::parse("document", &document.text);
         let parsed = self.documents.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-        layers::merge(&parsed.iter().collect::<Vec<_>>(), &self.assignment.gateway, &self.assignment.labels)
-            .map_err(|e| e.to_string())
+        Ok(layers::merge(&parsed.iter().collect::<Vec<_>>(), &self.assignment.gateway, &self.assignment.labels)?)
     }
 }
 
@@ -117,7 +117,8 @@ pub fn verify_inbox_message(bytes: &[u8], context: &VerifyContext<'_>) -> Result
     assignment.check_applies_to(gateway, now)?;
     check_epoch(assignment.assignment_number(), trust.epoch())?;
     check_newer(assignment.assignment_number(), digest, accepted)?;
-    let (mut envelopes, mut layers) = (documents.into_iter(), Vec::new());
+    let mut envelopes = documents.into_iter();
+    let mut layers = Vec::new();
     for wanted in &assignment.documents {
         let envelope = envelopes.next().ok_or(Rejection::DocumentMissing { version: wanted.version })?;
         let found = Sha256Digest::of(envelope.unverified_payload());

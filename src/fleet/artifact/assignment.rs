@@ -73,6 +73,22 @@ pub struct Assignment {
     pub by: String,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum AssignmentError {
+    #[error("its gateway name is invalid")]
+    GatewayName,
+    #[error("its number is {number}, expected 1 to {NUMBER_MAX}")]
+    Number { number: u64 },
+    #[error("its epoch is {epoch}, expected 0 to {NUMBER_MAX}")]
+    Epoch { epoch: u64 },
+    #[error("its document version is not between 1 and {VERSION_MAX}")]
+    DocumentVersion,
+    #[error("its {field:?} field exceeds {TEXT_BYTES_MAX} bytes or contains a control character")]
+    Text { field: &'static str },
+    #[error(transparent)]
+    Models(#[from] model::ModelListError),
+}
+
 impl Assignment {
     pub fn to_envelope(&self) -> Envelope {
         // Serializing strings and numbers cannot fail.
@@ -93,32 +109,31 @@ impl Assignment {
     /// trusted.
     pub fn check_applies_to(&self, gateway: &str, now: Option<Timestamp>) -> Result<(), Rejection> {
         if self.gateway != gateway {
-            let (for_gateway, this_gateway) = (self.gateway.clone(), gateway.to_owned());
+            let for_gateway = self.gateway.clone();
+            let this_gateway = gateway.to_owned();
             return Err(Rejection::ForeignGateway { what: PayloadKind::Assignment, for_gateway, this_gateway });
         }
         Rejection::check_expiry(PayloadKind::Assignment, self.expires_at, now)
     }
 
-    fn validate(&self) -> Result<(), String> {
-        let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        if self.gateway.is_empty() || self.gateway.len() > GATEWAY_BYTES_MAX || !self.gateway.chars().all(plain) {
-            return Err("its gateway name is invalid".to_owned());
+    fn validate(&self) -> Result<(), AssignmentError> {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        if self.gateway.is_empty() || self.gateway.len() > GATEWAY_BYTES_MAX || !self.gateway.chars().all(is_plain) {
+            return Err(AssignmentError::GatewayName);
         }
         if !(1..=NUMBER_MAX).contains(&self.number) {
-            return Err(format!("its number is {}, expected 1 to {NUMBER_MAX}", self.number));
+            return Err(AssignmentError::Number { number: self.number });
         }
         if self.epoch > NUMBER_MAX {
-            return Err(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", self.epoch));
+            return Err(AssignmentError::Epoch { epoch: self.epoch });
         }
         if self.documents.iter().any(|document| !(1..=VERSION_MAX).contains(&document.version)) {
-            return Err(format!("its document version is not between 1 and {VERSION_MAX}"));
+            return Err(AssignmentError::DocumentVersion);
         }
         model::check(&self.models)?;
-        for (what, text) in [("reason", &self.reason), ("by", &self.by)] {
+        for (field, text) in [("reason", &self.reason), ("by", &self.by)] {
             if text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control) {
-                return Err(format!(
-                    "its {what:?} field exceeds {TEXT_BYTES_MAX} bytes or contains a control character"
-                ));
+                return Err(AssignmentError::Text { field });
             }
         }
         Ok(())

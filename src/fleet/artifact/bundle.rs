@@ -88,6 +88,24 @@ pub struct BrokerAccess {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaCertificate(#[serde(with = "json::base64")] pub Vec<u8>);
 
+#[derive(Debug, thiserror::Error)]
+enum BundleContentError {
+    #[error("its version is {version}, expected 1 to {VERSION_MAX}")]
+    Version { version: u64 },
+    #[error("its {list} list has {found} entries, expected 1 to {ITEMS_MAX}")]
+    RequiredListLength { list: &'static str, found: usize },
+    #[error("its cas list has {found} entries, expected {cas_min} to {ITEMS_MAX}")]
+    CaCount { found: usize, cas_min: usize },
+    #[error("its {list} list has {found} entries, the limit is {max}")]
+    ListTooLong { list: &'static str, found: usize, max: usize },
+    #[error("its epoch is {epoch}, expected 0 to {epoch_max}")]
+    Epoch { epoch: u64, epoch_max: u64 },
+    #[error("it both lists and revokes the key {key}")]
+    ListedAndRevoked { key: super::KeyId },
+    #[error("one of its addresses is not of the form host:port")]
+    Address,
+}
+
 impl TrustBundle {
     pub fn to_envelope(&self) -> Envelope {
         // Serializing strings and numbers cannot fail.
@@ -134,11 +152,11 @@ impl TrustBundle {
         self.root_keys.get(1..).unwrap_or_default()
     }
 
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), BundleContentError> {
         if !(1..=VERSION_MAX).contains(&self.version) {
-            return Err(format!("its version is {}, expected 1 to {VERSION_MAX}", self.version));
+            return Err(BundleContentError::Version { version: self.version });
         }
-        for (what, found) in [
+        for (list, found) in [
             ("addresses", self.addresses.len()),
             ("broker.pulsar", self.broker.pulsar.len()),
             ("root_keys", self.root_keys.len()),
@@ -146,32 +164,32 @@ impl TrustBundle {
             ("controller_keys", self.controller_keys.len()),
         ] {
             if !(1..=ITEMS_MAX).contains(&found) {
-                return Err(format!("its {what} list has {found} entries, expected 1 to {ITEMS_MAX}"));
+                return Err(BundleContentError::RequiredListLength { list, found });
             }
         }
         let cas_min = usize::from(!self.addresses.iter().all(|address| is_loopback(address)));
         if !(cas_min..=ITEMS_MAX).contains(&self.cas.len()) {
-            return Err(format!("its cas list has {} entries, expected {cas_min} to {ITEMS_MAX}", self.cas.len()));
+            return Err(BundleContentError::CaCount { found: self.cas.len(), cas_min });
         }
-        for (what, found, max) in [
+        for (list, found, max) in [
             ("spare_addresses", self.spare_addresses.len(), ITEMS_MAX),
             ("release_keys", self.release_keys.len(), ITEMS_MAX),
             ("revoked", self.revoked.len(), REVOKED_MAX),
             ("kept_manifests", self.kept_manifests.len(), KEPT_MAX),
         ] {
             if found > max {
-                return Err(format!("its {what} list has {found} entries, the limit is {max}"));
+                return Err(BundleContentError::ListTooLong { list, found, max });
             }
         }
         let epoch_max = self.position().min(NUMBER_MAX);
         if self.epoch > epoch_max {
-            return Err(format!("its epoch is {}, expected 0 to {epoch_max}", self.epoch));
+            return Err(BundleContentError::Epoch { epoch: self.epoch, epoch_max });
         }
         if let Some(key) = self.keys().find(|key| self.revoked.contains(key)) {
-            return Err(format!("it both lists and revokes the key {}", key.id()));
+            return Err(BundleContentError::ListedAndRevoked { key: key.id() });
         }
         if self.addresses.iter().chain(&self.spare_addresses).any(|address| split_address(address).is_none()) {
-            return Err("one of its addresses is not of the form host:port".to_owned());
+            return Err(BundleContentError::Address);
         }
         Ok(())
     }
@@ -231,7 +249,11 @@ pub fn split_address(address: &str) -> Option<(&str, u16)> {
         Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-._".contains(&c)),
     };
-    Some((ipv6.unwrap_or(host), port.parse().ok().filter(|port| is_valid && *port != 0)?))
+    let port: u16 = port.parse().ok()?;
+    if !is_valid || port == 0 {
+        return None;
+    }
+    Some((ipv6.unwrap_or(host), port))
 }
 
 /// Returns whether `host:port` has a loopback IP address. A name does not count, because it could resolve to any.

@@ -68,14 +68,14 @@ impl TrustBundle {
     pub fn numbered(mut self, signing: Signing<'_>) -> Self {
         let Signing { previous, checked, is_spare, wants_new_epoch, now_ms } = signing;
         self.version = now_ms.clamp(1, CLOCK_MS_MAX);
-        match previous.filter(|_| !is_spare) {
-            Some(previous) => {
+        match previous {
+            Some(previous) if !is_spare => {
                 self.version = self.version.max(previous.version.saturating_add(1));
                 self.spare_version = previous.spare_version;
                 self.spare_addresses.clone_from(&previous.spare_addresses);
                 self.epoch = previous.epoch;
             }
-            None => {
+            _ => {
                 self.spare_version = 0;
                 self.spare_addresses.clone_from(&self.addresses);
                 self.epoch = 0;
@@ -84,9 +84,9 @@ impl TrustBundle {
         if is_spare {
             // A thief may have chosen the versions in the file.
             let unchecked = previous.map_or(0, |previous| previous.spare_version.min(UNCHECKED_SPARE_VERSION_MAX));
-            self.spare_version = checked.map_or(0, |own| own.spare_version).max(unchecked).saturating_add(1);
+            self.spare_version = checked.map_or(0, |bundle| bundle.spare_version).max(unchecked).saturating_add(1);
         }
-        let drops_key = previous.is_some_and(|previous| previous.keys().any(|key| self.keys().all(|own| own != key)));
+        let drops_key = previous.is_some_and(|previous| previous.keys().any(|key| self.keys().all(|kept| kept != key)));
         if is_spare || wants_new_epoch || drops_key {
             self.epoch = self.position();
         }
@@ -123,7 +123,7 @@ impl TrustBundle {
             match bundle.successor(envelope) {
                 Ok(next) => bundle = next,
                 Err(_) if Self::unverified(envelope).is_ok_and(|offered| offered == bundle) => {}
-                Err(why) => rejection = Some(why),
+                Err(error) => rejection = Some(error),
             }
         }
         ChainVerdict { bundle, rejection }
@@ -193,7 +193,8 @@ impl BundleChain {
     pub fn last_signed_by(&self, roots: &[PublicKey]) -> Result<TrustBundle, Rejection> {
         let mut results = self.0.iter().rev().map(|envelope| TrustBundle::signed_by(roots, envelope));
         let newest = results.next().unwrap_or(Err(Rejection::Unsigned { what: PayloadKind::TrustBundle }));
-        newest.or_else(|why| results.find_map(Result::ok).ok_or(why))
+        // If no bundle fits, the error is that of the newest.
+        newest.or_else(|error| results.find_map(Result::ok).ok_or(error))
     }
 
     /// Returns the newest bundle, and the last of its roots from which the chain leads to it. Tokens name that root.

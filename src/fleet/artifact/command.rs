@@ -43,6 +43,18 @@ pub struct Command {
     pub by: String,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum CommandContentError {
+    #[error(transparent)]
+    Name(#[from] crate::names::NameError),
+    #[error("its payload has {bytes} bytes, the limit is {PAYLOAD_BYTES_MAX}")]
+    PayloadTooLarge { bytes: usize },
+    #[error("its expires_at is not later than its issued_at")]
+    NoLifetime,
+    #[error("its \"by\" field exceeds {TEXT_BYTES_MAX} bytes or contains a control character")]
+    Sender,
+}
+
 impl Command {
     pub fn to_envelope(&self) -> Envelope {
         // Serializing strings and numbers cannot fail.
@@ -58,7 +70,8 @@ impl Command {
     /// if `now` is `None` (clock not trusted).
     pub fn remaining_lifetime(&self, gateway: &str, now: Option<Timestamp>) -> Result<Duration, Rejection> {
         if self.gateway != gateway {
-            let (for_gateway, this_gateway) = (self.gateway.clone(), gateway.to_owned());
+            let for_gateway = self.gateway.clone();
+            let this_gateway = gateway.to_owned();
             return Err(Rejection::ForeignGateway { what: PayloadKind::Command, for_gateway, this_gateway });
         }
         Rejection::check_expiry(PayloadKind::Command, Some(self.expires_at), now)?;
@@ -68,19 +81,21 @@ impl Command {
         Ok(Duration::from_millis(u64::try_from(left_ms).unwrap_or(0)))
     }
 
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), CommandContentError> {
         check_device(&self.device)?;
         check_id(&self.id)?;
         check_name(&self.name)?;
-        self.content_type.as_deref().map_or(Ok(()), check_content_type)?;
+        if let Some(content_type) = &self.content_type {
+            check_content_type(content_type)?;
+        }
         if self.payload.len() > PAYLOAD_BYTES_MAX {
-            return Err(format!("its payload has {} bytes, the limit is {PAYLOAD_BYTES_MAX}", self.payload.len()));
+            return Err(CommandContentError::PayloadTooLarge { bytes: self.payload.len() });
         }
         if self.expires_at <= self.issued_at {
-            return Err("its expires_at is not later than its issued_at".to_owned());
+            return Err(CommandContentError::NoLifetime);
         }
         if self.by.len() > TEXT_BYTES_MAX || self.by.chars().any(char::is_control) {
-            return Err(format!("its \"by\" field exceeds {TEXT_BYTES_MAX} bytes or contains a control character"));
+            return Err(CommandContentError::Sender);
         }
         Ok(())
     }

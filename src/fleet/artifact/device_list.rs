@@ -17,6 +17,17 @@ pub enum ListOwner {
     Gateway(String),
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DeviceListError {
+    #[error("a device list belongs to group:NAME or gateway:NAME")]
+    OwnerKind,
+    /// The configuration's finding about the name of the group or gateway.
+    #[error("{reason}")]
+    OwnerName { reason: String },
+    #[error("its version is {version}, expected 1 to {VERSION_MAX}")]
+    Version { version: u64 },
+}
+
 impl std::fmt::Display for ListOwner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -27,15 +38,16 @@ impl std::fmt::Display for ListOwner {
 }
 
 impl TryFrom<String> for ListOwner {
-    type Error = String;
+    type Error = DeviceListError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, DeviceListError> {
+        let checked = |name| {
+            tidegate_config::gateway_name(name).map_err(|e| DeviceListError::OwnerName { reason: e.to_string() })
+        };
         match text.split_once(':') {
-            Some(("group", name)) => tidegate_config::gateway_name(name).map(Self::Group).map_err(|e| e.to_string()),
-            Some(("gateway", name)) => {
-                tidegate_config::gateway_name(name).map(Self::Gateway).map_err(|e| e.to_string())
-            }
-            _ => Err("a device list belongs to group:NAME or gateway:NAME".to_owned()),
+            Some(("group", name)) => checked(name).map(Self::Group),
+            Some(("gateway", name)) => checked(name).map(Self::Gateway),
+            _ => Err(DeviceListError::OwnerKind),
         }
     }
 }
@@ -113,9 +125,10 @@ impl DeviceList {
     /// Parses a list from a payload signed by an artifact key. Its devices are checked by the gateway.
     pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
         verified.parse(PayloadKind::DeviceList, DEVICE_LIST_BYTES_MAX, |list: &Self| {
-            match (1..=VERSION_MAX).contains(&list.version) {
-                true => Ok(()),
-                false => Err(format!("its version is {}, expected 1 to {VERSION_MAX}", list.version)),
+            if (1..=VERSION_MAX).contains(&list.version) {
+                Ok(())
+            } else {
+                Err(DeviceListError::Version { version: list.version })
             }
         })
     }

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::syntax_error::SyntaxError;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 
@@ -45,10 +46,10 @@ impl fmt::Debug for Sha256Digest {
 }
 
 impl TryFrom<String> for Sha256Digest {
-    type Error = &'static str;
+    type Error = SyntaxError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        Self::parse(&text).ok_or("a SHA-256 digest must have 64 hexadecimal digits")
+        Self::parse(&text).ok_or(SyntaxError::Sha256Digest)
     }
 }
 

@@ -163,17 +163,14 @@ impl Envelope {
     /// Parses an envelope from JSON without verifying its signatures.
     pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
         let wire: WireEnvelope = json::read(bytes, ENVELOPE_BYTES_MAX)?;
-        let at_most = |what, found, max| match found > max {
-            true => Err(EnvelopeError::TooMany { what, found, max }),
-            false => Ok(()),
-        };
-        at_most("bytes of payload type", wire.payload_type.len(), PAYLOAD_TYPE_MAX)?;
-        at_most("signatures", wire.signatures.len(), SIGNATURES_MAX)?;
+
+        check_limit("bytes of payload type", wire.payload_type.len(), PAYLOAD_TYPE_MAX)?;
+        check_limit("signatures", wire.signatures.len(), SIGNATURES_MAX)?;
         let payload = decode_base64(&wire.payload).ok_or(EnvelopeError::Base64("payload"))?;
-        at_most("bytes of payload", payload.len(), DOCUMENT_BYTES_MAX)?;
+        check_limit("bytes of payload", payload.len(), DOCUMENT_BYTES_MAX)?;
         let signatures = wire.signatures.into_iter().map(|signature| {
             let key_id = signature.keyid.filter(|id| !id.is_empty());
-            at_most("bytes of key id", key_id.as_ref().map_or(0, String::len), KEY_ID_TEXT_MAX)?;
+            check_limit("bytes of key id", key_id.as_ref().map_or(0, String::len), KEY_ID_TEXT_MAX)?;
             let bytes = decode_base64(&signature.sig).ok_or(EnvelopeError::Base64("signature"))?;
             let length = bytes.len();
             let bytes = bytes.try_into().map_err(|_| EnvelopeError::SignatureLength(length))?;
@@ -258,18 +255,18 @@ impl VerifiedPayload {
 
     /// Parses the JSON payload and checks it with `validate`. The payload must be of kind `what` and at most
     /// `bytes_max` bytes long.
-    pub(super) fn parse<T: DeserializeOwned>(
+    pub(super) fn parse<T: DeserializeOwned, E: fmt::Display>(
         &self,
         what: PayloadKind,
         bytes_max: usize,
-        validate: impl FnOnce(&T) -> Result<(), String>,
+        validate: impl FnOnce(&T) -> Result<(), E>,
     ) -> Result<T, Rejection> {
         let malformed = |why: String| Rejection::Malformed { what, why };
         if self.kind != what {
             return Err(malformed(format!("it is a {}", self.kind)));
         }
         let read: T = json::read(&self.payload, bytes_max).map_err(|e| malformed(e.to_string()))?;
-        validate(&read).map_err(malformed)?;
+        validate(&read).map_err(|e| malformed(e.to_string()))?;
         Ok(read)
     }
 }
@@ -287,6 +284,13 @@ pub fn pae(payload_type: &str, payload: &[u8]) -> Vec<u8> {
     let mut bytes = format!("DSSEv1 {} {payload_type} {} ", payload_type.len(), payload.len()).into_bytes();
     bytes.extend_from_slice(payload);
     bytes
+}
+
+fn check_limit(what: &'static str, found: usize, max: usize) -> Result<(), EnvelopeError> {
+    if found > max {
+        return Err(EnvelopeError::TooMany { what, found, max });
+    }
+    Ok(())
 }
 
 fn decode_base64(text: &str) -> Option<Vec<u8>> {

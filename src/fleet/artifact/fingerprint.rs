@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::keys::PublicKey;
+use crate::syntax_error::SyntaxError;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 
@@ -30,10 +31,10 @@ impl Fingerprint {
 }
 
 impl TryFrom<String> for Fingerprint {
-    type Error = &'static str;
+    type Error = SyntaxError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        parse_hex(&text).map(Self).ok_or("a fingerprint has 32 hexadecimal digits")
+        parse_hex(&text).map(Self).ok_or(SyntaxError::Fingerprint)
     }
 }
 

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::digest::Sha256Digest;
+use crate::syntax_error::SyntaxError;
 use tidegate_config::overlay::VERSION_MAX;
 
 /// Maximum number of models per gateway. Each uses disk space and adds an entry to every report.
@@ -26,14 +27,14 @@ pub struct ModelName(String);
 
 impl ModelName {
     pub fn parse(text: &str) -> Option<Self> {
-        let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-        let fits = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed);
+        let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+        let is_well_formed = (1..=NAME_BYTES_MAX).contains(&text.len())
+            && text.bytes().all(is_allowed)
+            && !text.starts_with('-')
+            && !text.ends_with('-');
         // Pulsar reserves `-partition-`, and the model store has a file named `lock` in the models directory.
-        let free = !text.starts_with('-')
-            && !text.ends_with('-')
-            && !text.split('-').any(|word| word == "partition")
-            && text != "lock";
-        (fits && free).then(|| Self(text.to_owned()))
+        let is_reserved = text.split('-').any(|word| word == "partition") || text == "lock";
+        (is_well_formed && !is_reserved).then(|| Self(text.to_owned()))
     }
 
     pub fn as_str(&self) -> &str {
@@ -54,10 +55,10 @@ impl fmt::Debug for ModelName {
 }
 
 impl TryFrom<String> for ModelName {
-    type Error = &'static str;
+    type Error = SyntaxError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        Self::parse(&text).ok_or("a model name must have 1 to 64 lower-case letters, digits or -")
+        Self::parse(&text).ok_or(SyntaxError::ModelName)
     }
 }
 
@@ -105,18 +106,29 @@ pub struct ModelAssignment {
     pub mode: Mode,
 }
 
+/// The reason why the models of an assignment are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ModelListError {
+    #[error("it has {count} models, the limit is {MODELS_MAX}")]
+    TooMany { count: usize },
+    #[error("the version of model {name} is not between 1 and {VERSION_MAX}")]
+    Version { name: ModelName },
+    #[error("it lists the model {name} twice")]
+    Duplicate { name: ModelName },
+}
+
 /// Checks the number of models, their version ranges, and that none is listed twice.
-pub fn check(models: &[ModelAssignment]) -> Result<(), String> {
+pub fn check(models: &[ModelAssignment]) -> Result<(), ModelListError> {
     if models.len() > MODELS_MAX {
-        return Err(format!("it has {} models, the limit is {MODELS_MAX}", models.len()));
+        return Err(ModelListError::TooMany { count: models.len() });
     }
     if let Some(model) = models.iter().find(|model| !(1..=VERSION_MAX).contains(&model.version)) {
-        return Err(format!("the version of model {} is not between 1 and {VERSION_MAX}", model.name));
+        return Err(ModelListError::Version { name: model.name.clone() });
     }
     // A model may appear twice only if exactly one of the entries is a shadow.
     let mut seen = BTreeSet::new();
     match models.iter().find(|model| !seen.insert((&model.name, model.mode == Mode::Shadow))) {
-        Some(twice) => Err(format!("it lists the model {} twice", twice.name)),
+        Some(twice) => Err(ModelListError::Duplicate { name: twice.name.clone() }),
         None => Ok(()),
     }
 }

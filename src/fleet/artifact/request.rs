@@ -83,6 +83,21 @@ pub enum Action {
     DeviceLists { owners: Vec<ListOwner>, list: Option<String> },
 }
 
+/// The reason why an [`Action`] is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ActionError {
+    #[error(transparent)]
+    Name(#[from] crate::names::NameError),
+    #[error("the request waits for {wait_s} s, the limit is {WAIT_S_MAX}")]
+    WaitTooLong { wait_s: u32 },
+    #[error("\"after\" is not a timestamp")]
+    AfterIsNoTime,
+    #[error("the request reads {count} addresses; read 1 to {MODBUS_COUNT_MAX}")]
+    ModbusCount { count: u16 },
+    #[error("the device is not a name or URL")]
+    ModbusDevice,
+}
+
 impl Action {
     /// Describes the action for logs.
     pub fn describe(&self) -> String {
@@ -101,25 +116,26 @@ impl Action {
     }
 
     /// Checks the names and times in the action.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), ActionError> {
         match self {
             Self::Logs { follow_s: wait_s, .. } | Self::CommandState { wait_s, .. } if *wait_s > WAIT_S_MAX => {
-                Err(format!("the request waits for {wait_s} s, the limit is {WAIT_S_MAX}"))
+                Err(ActionError::WaitTooLong { wait_s: *wait_s })
             }
             Self::Logs { after: Some(time), .. } => {
-                Timestamp::parse(time).map(drop).map_err(|_| "\"after\" is not a timestamp".to_owned())
+                Timestamp::parse(time).map(drop).map_err(|_| ActionError::AfterIsNoTime)
             }
             Self::ModbusRead { span: Span { count, .. }, .. } if !(1..=MODBUS_COUNT_MAX).contains(count) => {
-                Err(format!("the request reads {count} addresses; read 1 to {MODBUS_COUNT_MAX}"))
+                Err(ActionError::ModbusCount { count: *count })
             }
             Self::ModbusRead { device, .. }
                 if device.len() > MODBUS_DEVICE_BYTES_MAX || device.contains(char::is_control) =>
             {
-                Err("the device is not a name or URL".to_owned())
+                Err(ActionError::ModbusDevice)
             }
-            Self::Commands { device } => check_device(device),
+            Self::Commands { device } => Ok(check_device(device)?),
             Self::CommandState { device, id, .. } | Self::CancelCommand { device, id } => {
-                check_device(device).and_then(|()| check_id(id))
+                check_device(device)?;
+                Ok(check_id(id)?)
             }
             _ => Ok(()),
         }
@@ -135,13 +151,15 @@ impl GatewayRequest {
     /// Parses a request from a payload signed by a controller key, and checks that it is for `gateway`.
     pub fn of(verified: &VerifiedPayload, gateway: &str) -> Result<Self, Rejection> {
         let what = PayloadKind::Request;
-        let check = |request: &Self| check_id(&request.id).and_then(|()| request.action.check());
+        let check = |request: &Self| {
+            check_id(&request.id)?;
+            request.action.check()
+        };
         let request = verified.parse(what, DOCUMENT_BYTES_MAX, check)?;
-        match request.gateway == gateway {
-            true => Ok(request),
-            false => {
-                Err(Rejection::ForeignGateway { what, for_gateway: request.gateway, this_gateway: gateway.to_owned() })
-            }
+        if request.gateway == gateway {
+            Ok(request)
+        } else {
+            Err(Rejection::ForeignGateway { what, for_gateway: request.gateway, this_gateway: gateway.to_owned() })
         }
     }
 }

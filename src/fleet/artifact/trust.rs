@@ -116,7 +116,7 @@ impl TrustStore {
         for signature in envelope.signatures() {
             match self.check(&signed, signature, kind) {
                 Ok(signer) => return Ok(envelope.into_verified(kind, signer)),
-                Err(failure) => closest = Some(closest.map_or(failure, |worst| worst.max(failure))),
+                Err(failure) => closest = closest.max(Some(failure)),
             }
         }
         let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
@@ -135,6 +135,7 @@ impl TrustStore {
     /// Verifies a signature against each trusted key of `role` that matches its key ID. Returns the signer's ID, or one
     /// failure per key tried, in key order.
     pub(crate) fn try_keys(&self, signed: &[u8], signature: &Signature, role: Role) -> Result<KeyId, Vec<Failure>> {
+        // `Some(None)` is an ID in another format, which matches no key.
         let hint = signature.key_id.as_deref().map(|text| KeyId::parse(text).ok());
         if let Some(id) = hint.flatten().filter(|id| self.is_revoked(*id)) {
             return Err(vec![Failure::Revoked(id)]);

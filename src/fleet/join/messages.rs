@@ -131,6 +131,21 @@ pub struct Credentials {
     pub retry_min_ms: u64,
 }
 
+/// The reason why a request is invalid. It never quotes the request.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinRequestError {
+    #[error(transparent)]
+    Envelope(#[from] crate::artifact::envelope::EnvelopeError),
+    #[error(transparent)]
+    Json(#[from] json::JsonError),
+    #[error("the request is not signed by the key that it names")]
+    NotSigned,
+    #[error("the hardware ID must have at most {HARDWARE_BYTES_MAX} letters, digits, - and _")]
+    HardwareId,
+    #[error("the gateway's name must have 1 to 64 letters, digits, - and _, and no -partition-")]
+    GatewayName,
+}
+
 impl JoinRequest {
     /// Returns the body of the request. `key` must be the secret half of [`Self::key`].
     pub fn signed_by(&self, key: &SecretKey) -> String {
@@ -138,22 +153,22 @@ impl JoinRequest {
         Envelope::with_payload_type(MEDIA_TYPE, serde_json::to_vec(self).unwrap_or_default()).signed_by(key).encode()
     }
 
-    /// Parses a request, and checks that its own key has signed it. The error never quotes `body`.
-    pub fn verify(body: &[u8]) -> Result<Self, String> {
-        let envelope = Envelope::decode(body).map_err(|e| e.to_string())?;
-        let request: Self = json::read(envelope.unverified_payload(), MESSAGE_BYTES_MAX).map_err(|e| e.to_string())?;
+    /// Parses a request, and checks that its own key has signed it.
+    pub fn verify(body: &[u8]) -> Result<Self, JoinRequestError> {
+        let envelope = Envelope::decode(body)?;
+        let request: Self = json::read(envelope.unverified_payload(), MESSAGE_BYTES_MAX)?;
         let is_signed =
             matches!(envelope.signatures(), [only] if request.key.verifies(&envelope.signed_bytes(), &only.bytes));
         if envelope.payload_type() != MEDIA_TYPE || !is_signed {
-            return Err("the request is not signed by the key that it names".to_owned());
+            return Err(JoinRequestError::NotSigned);
         }
         let is_plain = |c: u8| c.is_ascii_alphanumeric() || c == b'-' || c == b'_';
         if request.hardware.len() > HARDWARE_BYTES_MAX || !request.hardware.bytes().all(is_plain) {
-            return Err(format!("the hardware ID must have at most {HARDWARE_BYTES_MAX} letters, digits, - and _"));
+            return Err(JoinRequestError::HardwareId);
         }
         match tidegate_config::gateway_name(&request.gateway) {
             Ok(gateway) if gateway == request.gateway => Ok(request),
-            _ => Err("the gateway's name must have 1 to 64 letters, digits, - and _, and no -partition-".to_owned()),
+            _ => Err(JoinRequestError::GatewayName),
         }
     }
 }

@@ -5,7 +5,7 @@
 //!   GET  /v1/join?bundle=VERSION   ─────────────────────────►
 //!        ◄── Greeting: a challenge, and the chain of trust bundles unless VERSION is the newest
 //!   verifies the bundle with a root key, and only then the TLS certificate with the bundle's CAs
-//!   POST /v1/join   JoinRequest, signed with the gateway's key ─►
+//!   POST /v1/join   JoinRequest, JoinRequestError, signed with the gateway's key ─►
 //!        ◄── JoinReply: credentials, or why not
 //! ```
 //! Joining and renewing are the same exchange. It needs no clock on the gateway, and repeating it changes nothing. The
@@ -22,7 +22,9 @@ mod token;
 mod tests;
 
 pub use crate::artifact::Fingerprint;
-pub use messages::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, MESSAGE_BYTES_MAX, PATH};
+pub use messages::{
+    Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinRequestError, MESSAGE_BYTES_MAX, PATH,
+};
 pub use secret::SharedSecret;
 pub use tag::{BatchContent, TAG_PROPERTY};
 pub use token::{JoinToken, TokenError, TokenKind};

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::artifact::Sha256Digest;
+use crate::syntax_error::SyntaxError;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 
 pub(super) const SECRET_BYTES: usize = 32;
@@ -39,10 +40,10 @@ impl SharedSecret {
 }
 
 impl TryFrom<String> for SharedSecret {
-    type Error = &'static str;
+    type Error = SyntaxError;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        parse_hex(&text).map(Self).ok_or("a secret has 64 hexadecimal digits")
+        parse_hex(&text).map(Self).ok_or(SyntaxError::Secret)
     }
 }
 

@@ -66,10 +66,17 @@ fn join_request_must_be_signed_by_the_key_that_it_names() {
         tag_generation: String::new(),
     };
     let verify = |request: &JoinRequest, signer| JoinRequest::verify(request.signed_by(&key(signer)).as_bytes());
-    assert_eq!(verify(&request, 1), Ok(request.clone()));
-    assert!(verify(&request, 2).unwrap_err().contains("not signed"));
-    assert!(verify(&JoinRequest { gateway: "a.b".into(), ..request.clone() }, 1).unwrap_err().contains("name"));
-    assert!(verify(&JoinRequest { hardware: "\n".into(), ..request.clone() }, 1).unwrap_err().contains("hardware"));
+    assert_eq!(verify(&request, 1).unwrap(), request);
+    assert!(verify(&request, 2).unwrap_err().to_string().contains("not signed"));
+    assert!(
+        verify(&JoinRequest { gateway: "a.b".into(), ..request.clone() }, 1).unwrap_err().to_string().contains("name")
+    );
+    assert!(
+        verify(&JoinRequest { hardware: "\n".into(), ..request.clone() }, 1)
+            .unwrap_err()
+            .to_string()
+            .contains("hardware")
+    );
     let other_type = Envelope::with_payload_type("other", serde_json::to_vec(&request).unwrap()).signed_by(&key(1));
     assert!(JoinRequest::verify(other_type.encode().as_bytes()).is_err());
     assert!(!format!("{request:?}").contains("0707"));

@@ -69,8 +69,10 @@ impl JoinToken {
 
     fn decode(text: &str, kind: TokenKind) -> Option<Self> {
         let (data, place) = text.split_once('@')?;
-        let (address, gateway) =
-            place.split_once('/').map_or((place, None), |(address, gateway)| (address, Some(gateway)));
+        let (address, gateway) = match place.split_once('/') {
+            Some((address, gateway)) => (address, Some(gateway)),
+            None => (place, None),
+        };
         split_address(address)?;
         let data = URL_SAFE_NO_PAD.decode(data).ok()?;
         let (ca, data) = data.split_first_chunk()?;
@@ -87,8 +89,10 @@ impl JoinToken {
 
     /// Returns the token as text, including its secret.
     pub fn reveal(&self) -> String {
-        let place =
-            self.gateway.as_ref().map_or_else(|| self.address.clone(), |gateway| format!("{}/{gateway}", self.address));
+        let place = match &self.gateway {
+            Some(gateway) => format!("{}/{gateway}", self.address),
+            None => self.address.clone(),
+        };
         let mut data = [&self.ca.0[..], &self.root.0, &self.secret.0].concat();
         data.extend(crc32fast::hash(&[&data, place.as_bytes()].concat()).to_be_bytes());
         format!("{}{}@{place}", self.kind.prefix(), URL_SAFE_NO_PAD.encode(data))
@@ -105,7 +109,8 @@ impl JoinToken {
         let root = keys.find(|key| Fingerprint::of_key(key) == self.root);
         let root = root.ok_or_else(|| TokenError::WrongRoot(self.address.clone()))?;
         let bundle = chain.last_signed_by(&[root])?.follow(chain).bundle;
-        self.check_ca(&bundle).map(|()| bundle)
+        self.check_ca(&bundle)?;
+        Ok(bundle)
     }
 
     /// Fails if `bundle` does not list the token's CA. It is then older than the token, and its CAs may be stolen.

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::Broker;
 use super::outgoing::{self, OutgoingDelivery};
 use super::record::{BrokerRecord, MessageId, QueuedDelivery, SessionId};
+use super::retained::RetainedStore;
 use super::session::ClientSession;
+use super::sessions::Sessions;
 use super::table::Slot;
 use crate::packet::QoS;
 
@@ -38,39 +39,48 @@ impl Default for Position {
     }
 }
 
-impl Broker {
-    /// Estimates the total size of the records that [`Self::compact`] produces, erring on the high side.
-    pub fn live_bytes(&self) -> usize {
+/// The state that the journal must be able to restore.
+pub(super) struct LiveState<'a> {
+    pub sessions: &'a Sessions,
+    pub retained: &'a RetainedStore,
+}
+
+impl LiveState<'_> {
+    pub(super) fn live_bytes(&self) -> usize {
         let queue = |session: &ClientSession| if session.persistent { session.outgoing.bytes } else { 0 };
-        let sessions = self.sessions.from(0).filter(|(_, session)| session.is_on_disk());
-        sessions.map(|(_, session)| state_bytes(session) + queue(session)).sum::<usize>() + self.retained.bytes()
+        let sessions = self.sessions.table.from(0).filter(|(_, session)| session.is_on_disk());
+        sessions.map(|(_, session)| state_bytes(session) + queue(session)).sum::<usize>()
+            + self.retained.messages.bytes()
     }
 
-    /// Compacts the journal incrementally: returns about `max_bytes` of records that restate the broker's current
-    /// state, and a cursor for the next call.
-    ///
-    /// The cursor is `None` when compaction is finished. Other records may be written between batches. Once all batches
-    /// are on disk, records from before the first batch may be dropped, oldest first.
-    pub fn compact(&self, cursor: CompactionCursor, max_bytes: usize) -> (Vec<BrokerRecord>, Option<CompactionCursor>) {
-        let (mut records, mut bytes, mut position) = (Vec::new(), 0, cursor.0);
+    pub(super) fn compact(
+        &self,
+        cursor: CompactionCursor,
+        max_bytes: usize,
+    ) -> (Vec<BrokerRecord>, Option<CompactionCursor>) {
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut position = cursor.0;
         while bytes < max_bytes {
             let left = max_bytes - bytes;
             let next = match position {
-                Position::Session(slot) => match self.sessions.from(slot).find(|(_, s)| s.is_on_disk()) {
+                Position::Session(slot) => match self.sessions.table.from(slot).find(|(_, s)| s.is_on_disk()) {
                     Some((slot, session)) => compact_session(slot, session, left, &mut records, &mut bytes),
                     None => Position::Retained(None),
                 },
-                Position::Queue { slot, session, after } => match self.sessions.get(slot) {
+                Position::Queue { slot, session, after } => match self.sessions.table.get(slot) {
                     Some(s) if s.id == session && s.persistent => {
                         compact_queue(slot, s, after, left, &mut records, &mut bytes)
                     }
                     _ => Position::Session(slot),
                 },
                 Position::Retained(after) => {
-                    let Some(retained) = self.retained.after(after.as_deref()).find(|kept| kept.durable) else {
+                    let Some(retained) = self.retained.messages.after(after.as_deref()).find(|kept| kept.durable)
+                    else {
                         return (records, None);
                     };
-                    let (topic, message) = (retained.message.topic.clone(), Some(retained.message.clone()));
+                    let topic = retained.message.topic.clone();
+                    let message = Some(retained.message.clone());
                     bytes += outgoing::bytes(&retained.message);
                     records.push(BrokerRecord::Retained { topic: topic.clone(), message });
                     Position::Retained(Some(topic))
@@ -143,7 +153,8 @@ fn compact_queue(
             return Position::Queue { slot, session: session.id, after: last };
         }
         let to = vec![delivery_record(session, delivery)];
-        let (id, message) = (delivery.id, delivery.message.clone());
+        let id = delivery.id;
+        let message = delivery.message.clone();
         records.push(BrokerRecord::Queued { id, message, to, received: None, moved: None });
         size += RECORD_BYTES + delivery.bytes();
         last = delivery.id;

@@ -16,6 +16,12 @@ use crate::topic::Filter;
 use tidegate_common::event::topic;
 use tidegate_common::observe::limit::Limit;
 
+/// The reason code of a failing CONNACK, and its explanation for the log.
+struct ConnectRefusal {
+    reason: ReasonCode,
+    detail: &'static str,
+}
+
 impl Broker {
     /// Handles CONNECT on a new connection. The reply is a CONNACK, after which the connection is either established or
     /// closed.
@@ -27,9 +33,11 @@ impl Broker {
         identity: ClientIdentity,
     ) -> BrokerEffects {
         let mut effects = BrokerEffects::default();
-        self.run_timers(now, &mut effects);
+        self.lifecycle().run_timers(now, &mut effects);
         let version = connect.version;
-        if let Err((reason, why)) = self.accept_connect(now, connection, connect, identity, &mut effects) {
+        if let Err(ConnectRefusal { reason, detail }) =
+            self.accept_connect(now, connection, connect, identity, &mut effects)
+        {
             let reason = match (reason, version) {
                 // MQTT 3.1.1 has no such code. Use return code 3, server unavailable.
                 (ReasonCode::QUOTA_EXCEEDED, Version::V311) => ReasonCode::SERVER_UNAVAILABLE,
@@ -40,7 +48,7 @@ impl Broker {
                 (reason, _) => reason,
             };
             effects.replies.push(Packet::Connack(Box::new(Connack::with_reason(reason))));
-            effects.close = Some((reason, why));
+            effects.close = Some((reason, detail));
         }
         effects
     }
@@ -52,38 +60,43 @@ impl Broker {
         connect: Connect,
         identity: ClientIdentity,
         effects: &mut BrokerEffects,
-    ) -> Result<(), (ReasonCode, &'static str)> {
+    ) -> Result<(), ConnectRefusal> {
         self.last_started = None;
-        if self.connections.contains_key(&id) {
-            return Err((ReasonCode::PROTOCOL_ERROR, "second CONNECT"));
+        if self.sessions.connections.contains_key(&id) {
+            return Err(ConnectRefusal { reason: ReasonCode::PROTOCOL_ERROR, detail: "second CONNECT" });
         }
         check(&connect, &identity, effects).inspect_err(|_| {
             if has_oversized_field(&connect) {
-                self.overruns.add(Limit::MqttFields, &connect.client_id.as_str().into());
+                self.sessions.overruns.add(Limit::MqttFields, &connect.client_id.as_str().into());
             }
         })?;
         let (client_id, assigned) = self.client_id(&connect, id, &identity.owner);
-        let known = self.slot_of_client(&identity.owner, &client_id);
+        let known = self.sessions.slot_of_client(&identity.owner, &client_id);
         // The same client ID from before the client had a credential. Anyone could have used that session, so it ends.
-        let anonymous_slot = if identity.owner.is_empty() { None } else { self.slot_of_client("", &client_id) };
-        if known.or(anonymous_slot).is_none() && !self.has_session_capacity(&identity.owner) {
-            self.overruns.add(Limit::MqttSessions, &client_id.as_str().into());
-            return Err((ReasonCode::QUOTA_EXCEEDED, "the session limit is reached"));
+        let anonymous_slot =
+            if identity.owner.is_empty() { None } else { self.sessions.slot_of_client("", &client_id) };
+        if known.or(anonymous_slot).is_none() && !self.sessions.has_session_capacity(&identity.owner) {
+            self.sessions.overruns.add(Limit::MqttSessions, &client_id.as_str().into());
+            return Err(ConnectRefusal { reason: ReasonCode::QUOTA_EXCEEDED, detail: "the session limit is reached" });
         }
         let mut will = connect.will.as_ref().map(will);
         if let Some(will) = &mut will {
             will.rules = Some(identity.rules.clone());
         }
-        if !self.may_start_session(known, connect.clean_start, (&client_id, &identity.owner), will.as_deref()) {
-            self.log_limit_for_client(now, client_id.as_str().into(), LimitKind::Session, "", effects);
-            return Err((ReasonCode::QUOTA_EXCEEDED, "not enough memory for the session or its will"));
+        if !self.sessions.may_start_session(known, connect.clean_start, (&client_id, &identity.owner), will.as_deref())
+        {
+            self.sessions.log_limit_for_client(now, client_id.as_str().into(), LimitKind::Session, "", effects);
+            return Err(ConnectRefusal {
+                reason: ReasonCode::QUOTA_EXCEEDED,
+                detail: "not enough memory for the session or its will",
+            });
         }
         if let Some(slot) = anonymous_slot {
             self.take_over(now, slot, true, effects);
         }
         let resumed = known.and_then(|slot| self.take_over(now, slot, connect.clean_start, effects));
         let requested_expiry_s = connect.session_expiry_s.unwrap_or(0);
-        let expiry_s = requested_expiry_s.min(self.limits.session_expiry_max_s);
+        let expiry_s = requested_expiry_s.min(self.sessions.limits.session_expiry_max_s);
         let connection = self.new_connection(id, &connect, identity.rules);
         let slot = match resumed {
             Some(slot) => {
@@ -91,18 +104,18 @@ impl Broker {
                 slot
             }
             None => {
-                self.evict_session_if_full(now, &identity.owner, effects);
+                self.lifecycle().evict_session_if_full(now, &identity.owner, effects);
                 let slot =
                     self.start_session(client_id.as_str().into(), identity.owner, connection, expiry_s, will, effects)?;
                 self.last_started = Some(slot);
                 slot
             }
         };
-        if effects.records.is_empty() && self.ended.contains(now, &client_id) {
+        if effects.records.is_empty() && self.endings.ended.contains(now, &client_id) {
             effects.records.push(BrokerRecord::Time(now));
         }
-        self.connections.insert(id, slot);
-        if let Some(session) = self.sessions.get_mut(slot) {
+        self.sessions.connections.insert(id, slot);
+        if let Some(session) = self.sessions.table.get_mut(slot) {
             session.bridge = connect.bridge;
         }
         let mut connack = Connack::with_reason(ReasonCode::SUCCESS);
@@ -112,7 +125,7 @@ impl Broker {
         }
         effects.replies.push(Packet::Connack(Box::new(connack)));
         if let Some(session) =
-            self.sessions.get_mut(slot).filter(|s| s.outgoing.len() > 0 || !s.retained_deliveries.is_empty())
+            self.sessions.table.get_mut(slot).filter(|s| s.outgoing.len() > 0 || !s.retained_deliveries.is_empty())
         {
             wake(session, effects);
         }
@@ -121,13 +134,13 @@ impl Broker {
 
     /// Returns the existing connection that a new CONNECT with this client ID and identity would take over.
     pub fn connection_of(&self, client_id: &str, owner: &str) -> Option<ConnectionId> {
-        let session = self.slot_of_client(owner, client_id).and_then(|slot| self.sessions.get(slot))?;
+        let session = self.sessions.slot_of_client(owner, client_id).and_then(|slot| self.sessions.table.get(slot))?;
         session.connection.as_ref().map(|connection| connection.id)
     }
 
     /// Returns `true` if the connection is still attached to its session.
     pub fn is_connected(&self, connection: ConnectionId) -> bool {
-        self.connections.contains_key(&connection)
+        self.sessions.connections.contains_key(&connection)
     }
 
     /// Returns the client ID, and whether the broker assigned it.
@@ -136,8 +149,8 @@ impl Broker {
             return (connect.client_id.clone(), false);
         }
         loop {
-            let name = format!("auto-{:x}-{:x}", self.new_session_id(), id.0);
-            if self.slot_of_client(owner, &name).is_none() {
+            let name = format!("auto-{:x}-{:x}", self.sessions.new_session_id(), id.0);
+            if self.sessions.slot_of_client(owner, &name).is_none() {
                 return (name, true);
             }
         }
@@ -146,18 +159,18 @@ impl Broker {
     /// Closes the existing connection of a session [MQTT-3.1.4-3], and ends the session on a clean start. Returns the
     /// session if it can be resumed.
     fn take_over(&mut self, now: Millis, slot: Slot, clean_start: bool, effects: &mut BrokerEffects) -> Option<Slot> {
-        let session = self.sessions.get(slot)?;
+        let session = self.sessions.table.get(slot)?;
         let id = session.id;
         if let Some(connection) = &session.connection {
             if !connection.closing {
                 effects.kick.push((connection.id, ReasonCode::SESSION_TAKEN_OVER));
             }
-            self.detach(now, slot, true, effects);
+            self.lifecycle().detach(now, slot, true, effects);
         }
         // The session is gone if it was not persistent.
-        self.by_id.get(&id)?;
+        self.sessions.by_id.get(&id)?;
         if clean_start {
-            self.end_session(now, slot, effects);
+            self.lifecycle().end_session(now, slot, effects);
             return None;
         }
         Some(slot)
@@ -174,13 +187,13 @@ impl Broker {
             version: connect.version,
             rules,
             requested_expiry_s: connect.session_expiry_s.unwrap_or(0),
-            quota: self.limits.receive_max,
+            quota: self.sessions.limits.receive_max,
             window: usize::from(connect.receive_maximum.get().min(WINDOW_MAX)),
             max_packet: connect.maximum_packet_size.map_or(usize::MAX, |max| max as usize),
             aliases_in: Vec::new(),
             alias_bytes: 0,
             aliases_out: Vec::new(),
-            aliases_out_max: connect.topic_alias_maximum.min(self.limits.topic_alias_max).min(ALIASES_OUT_MAX),
+            aliases_out_max: connect.topic_alias_maximum.min(self.sessions.limits.topic_alias_max).min(ALIASES_OUT_MAX),
             has_alias_capacity: false,
             unreliable: Queue::default(),
             awake: false,
@@ -198,18 +211,18 @@ impl Broker {
         will: Option<Box<Will>>,
         effects: &mut BrokerEffects,
     ) {
-        let Some(session) = self.sessions.get_mut(slot) else { return };
-        reschedule(&mut self.timers, Timer::Session(session.id), session.expires_at.take(), None);
+        let Some(session) = self.sessions.table.get_mut(slot) else { return };
+        reschedule(&mut self.sessions.timers, Timer::Session(session.id), session.expires_at.take(), None);
         session.expiry_s = expiry_s;
-        self.set_offline_since(slot, None);
-        let Some(session) = self.sessions.get_mut(slot) else { return };
+        self.sessions.set_offline_since(slot, None);
+        let Some(session) = self.sessions.table.get_mut(slot) else { return };
         let rules = connection.rules.clone();
         session.connection = Some(connection);
         let id = session.id;
         effects.records.push(if expiry_s == 0 {
             // The session now ends with this connection or a restart, so nothing of it is needed on disk.
             session.persistent = false;
-            self.ended.add(now, &session.client_id);
+            self.endings.ended.add(now, &session.client_id);
             BrokerRecord::SessionEnded { session: id }
         } else {
             BrokerRecord::SessionExpiry { session: id, expires_at: None, expiry_s }
@@ -218,15 +231,15 @@ impl Broker {
         let denied: Vec<_> = session.subscriptions.iter().filter(|(f, _)| denied(f)).map(|(f, _)| f.clone()).collect();
         let has_lost_permissions = !denied.is_empty();
         for filter in denied {
-            self.remove_subscription(slot, &filter, effects);
+            self.sessions.remove_subscription(slot, &filter, effects);
             effects.denied.push(DeniedOperation::Subscribe(filter.into()));
         }
         if has_lost_permissions {
-            self.remove_denied_messages(now, slot, &*rules, effects);
+            self.router().remove_denied_messages(now, slot, &*rules, effects);
         }
-        self.update_usage(slot);
+        self.sessions.update_usage(slot);
         // The previous connection's will must not be published anymore [MQTT-3.1.3-9].
-        self.set_will(slot, will, effects);
+        self.sessions.set_will(slot, will, effects);
     }
 
     fn start_session(
@@ -237,8 +250,8 @@ impl Broker {
         expiry_s: u32,
         will: Option<Box<Will>>,
         effects: &mut BrokerEffects,
-    ) -> Result<Slot, (ReasonCode, &'static str)> {
-        let id = self.new_session_id();
+    ) -> Result<Slot, ConnectRefusal> {
+        let id = self.sessions.new_session_id();
         let session = Box::new(ClientSession {
             id,
             client_id,
@@ -254,12 +267,14 @@ impl Broker {
         } else if session.is_on_disk() {
             effects.background_records.push(BrokerRecord::Session(Box::new(session.state())));
         }
-        self.insert_session(session).ok_or((ReasonCode::QUOTA_EXCEEDED, "the session table is full"))
+        self.sessions
+            .insert_session(session)
+            .ok_or(ConnectRefusal { reason: ReasonCode::QUOTA_EXCEEDED, detail: "the session table is full" })
     }
 
     /// Adds the broker's limits to a CONNACK (MQTT 5.0 §3.2.2.3).
     fn announce(&self, connect: &Connect, expiry_s: u32, assigned: Option<String>, connack: &mut Connack) {
-        let limits = &self.limits;
+        let limits = &self.sessions.limits;
         connack.session_expiry_s = (connect.session_expiry_s.unwrap_or(0) != expiry_s).then_some(expiry_s);
         connack.receive_maximum = Some(limits.receive_max);
         connack.maximum_packet_size = Some(limits.max_packet);
@@ -273,33 +288,44 @@ impl Broker {
 }
 
 /// Validates a CONNECT packet, including whether the identity may publish its will.
-fn check(
-    connect: &Connect,
-    identity: &ClientIdentity,
-    effects: &mut BrokerEffects,
-) -> Result<(), (ReasonCode, &'static str)> {
+fn check(connect: &Connect, identity: &ClientIdentity, effects: &mut BrokerEffects) -> Result<(), ConnectRefusal> {
     if connect.authentication_method.is_some() {
-        return Err((ReasonCode::BAD_AUTHENTICATION_METHOD, "enhanced authentication is not supported"));
+        return Err(ConnectRefusal {
+            reason: ReasonCode::BAD_AUTHENTICATION_METHOD,
+            detail: "enhanced authentication is not supported",
+        });
     }
     if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
-        return Err((ReasonCode::CLIENT_ID_NOT_VALID, "client id too long"));
+        return Err(ConnectRefusal { reason: ReasonCode::CLIENT_ID_NOT_VALID, detail: "client id too long" });
     }
     if connect.client_id.is_empty() && !connect.clean_start && connect.version == Version::V311 {
-        return Err((ReasonCode::CLIENT_ID_NOT_VALID, "a persistent session requires a client id")); // [MQTT-3.1.3-8]
+        return Err(ConnectRefusal {
+            reason: ReasonCode::CLIENT_ID_NOT_VALID,
+            detail: "a persistent session requires a client id",
+        }); // [MQTT-3.1.3-8]
     }
     match &connect.will {
         Some(will) if topic::is_reserved(&will.message.topic) => {
             effects.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
-            Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic that is reserved for the gateway"))
+            Err(ConnectRefusal {
+                reason: ReasonCode::TOPIC_NAME_INVALID,
+                detail: "will on a topic that is reserved for the gateway",
+            })
         }
-        Some(will) if topic::check_name(&will.message.topic).is_err() => {
-            Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic with too many levels"))
-        }
+        Some(will) if topic::check_name(&will.message.topic).is_err() => Err(ConnectRefusal {
+            reason: ReasonCode::TOPIC_NAME_INVALID,
+            detail: "will on a topic with too many levels",
+        }),
         Some(will) if !identity.rules.may_publish(&will.message.topic) => {
             effects.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
-            Err((ReasonCode::NOT_AUTHORIZED, "will on a topic that the client may not publish to"))
+            Err(ConnectRefusal {
+                reason: ReasonCode::NOT_AUTHORIZED,
+                detail: "will on a topic that the client may not publish to",
+            })
         }
-        Some(sent) if will(sent).bytes > WILL_BYTES_MAX => Err((ReasonCode::PACKET_TOO_LARGE, "the will is too large")),
+        Some(sent) if will(sent).bytes > WILL_BYTES_MAX => {
+            Err(ConnectRefusal { reason: ReasonCode::PACKET_TOO_LARGE, detail: "the will is too large" })
+        }
         _ => Ok(()),
     }
 }

@@ -2,9 +2,6 @@
 
 use std::sync::Arc;
 
-use super::Broker;
-use super::session::ClientSession;
-
 /// A snapshot of the broker's gauges, and its counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
@@ -67,32 +64,4 @@ pub struct Client {
     pub connected: bool,
     /// Number of QoS 1 and 2 messages queued for the client.
     pub queued: usize,
-}
-
-impl Broker {
-    /// Returns the status of up to `max` clients that have a session, whether connected or offline.
-    pub fn clients(&self, max: usize) -> Vec<Client> {
-        let client = |session: &ClientSession| Client {
-            name: if session.owner.is_empty() { session.client_id.clone() } else { session.owner.clone() },
-            connected: session.offline_since.is_none(),
-            queued: session.outgoing.len(),
-        };
-        self.sessions.from(0).take(max).map(|(_, session)| client(session)).collect()
-    }
-
-    pub fn counts(&self) -> Counts {
-        Counts {
-            connections: self.connections.len(),
-            sessions: self.sessions.len(),
-            subscriptions: self.subscriptions.len(),
-            shared_subscriptions: self.subscriptions.shared_len(),
-            retained: self.retained.len(),
-            retained_bytes: self.retained.bytes(),
-            queued: self.queue_budget.messages,
-            queued_bytes: self.queue_budget.bytes,
-            queue_budget_bytes: self.queue_budget.charge,
-            session_state_bytes: self.queue_budget.state_bytes,
-            ..self.counts
-        }
-    }
 }

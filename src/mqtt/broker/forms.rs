@@ -35,7 +35,9 @@ const _: () = assert!(TOPIC_LEVELS_MAX <= u128::BITS as usize);
 
 impl Form {
     fn of(filter: Filter<'_>) -> Self {
-        let (mut plus, mut before_hash, mut levels) = (0, None, 0);
+        let mut plus = 0;
+        let mut before_hash = None;
+        let mut levels = 0;
         for level in filter.pattern().split('/') {
             match level {
                 "+" => plus |= 1 << levels,

@@ -2,18 +2,31 @@
 //!
 //! Each method takes an input and the current time, updates the state, and returns [`BrokerEffects`]. The caller
 //! performs them: it writes records, replies once they are durable, and wakes or closes connections. No method blocks.
+//!
+//! The state has two owners, `Sessions` and `RetainedStore`. Each job borrows the parts that it needs, and calls only
+//! the jobs below it:
+//!
+//! ```text
+//! Broker                     CONNECT, SUBSCRIBE, and the entry points of all others
+//! Lifecycle                  closed connections, expiry, eviction, wills
+//! PublishHandler, Sender     messages from a client, and to a client
+//! Router                     finds the subscribers of a message
+//! Restorer, LiveState        read and write the journal's records
+//! ```
 
+mod access;
 mod compact;
 mod connect;
 mod counts;
 mod delivered_unstored;
+mod effects;
 mod end;
 mod forms;
 mod inbound;
 mod outbound;
 mod outgoing;
 mod overruns;
-mod packets;
+
 mod publish;
 mod queue_budget;
 mod recent_ends;
@@ -25,6 +38,7 @@ mod route;
 mod session;
 mod session_memory;
 mod session_owners;
+mod sessions;
 mod shared_subscriptions;
 mod subscribe;
 mod table;
@@ -33,25 +47,31 @@ mod will;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+pub use access::{Authority, ClientIdentity, TopicPermissions};
 pub use compact::CompactionCursor;
+use compact::LiveState;
 pub use counts::{Client, Counts};
 use delivered_unstored::DeliveredUnstored;
+pub use effects::{
+    BrokerEffects, DeniedOperation, EventId, LastWill, Notice, PublishOutcome, RefusedPublish, StoreFailure,
+    WithheldWill,
+};
+use end::{Endings, Lifecycle};
+use outbound::Sender;
 pub use overruns::Overrun;
-use overruns::Overruns;
-use queue_budget::QueueBudget;
-use recent_ends::RecentlyEndedSessions;
-use record::{AppMessage, BrokerRecord, MessageId, Millis, SessionId};
-use retained::{RetainedMessage, RetainedUsage};
-use route::Target;
-use session::{ClientSession, SubscriptionOptions};
+use publish::{PublishHandler, Unstored};
+use record::{AppMessage, BrokerRecord, Millis, SessionId};
+use restore::Restorer;
+use retained::RetainedStore;
+use route::Router;
+use session::ClientSession;
 pub use session_memory::{LimitKind, MemoryLimit};
-use session_owners::SessionOwners;
+use sessions::Sessions;
 use table::Slot;
-use table::Table;
 
-use super::packet::{Packet, PacketId, QoS, ReasonCode};
-use super::topic::retained::Retained;
-use super::topic::subscriptions::Subscriptions;
+use super::packet::{Disconnect, Packet, PacketId, Publish, QoS, ReasonCode};
+
+use tidegate_common::event::topic;
 
 /// Maximum number of QoS 1 and 2 messages in flight to one client, even if its receive maximum is higher (MQTT 5.0
 /// §4.9).
@@ -99,54 +119,6 @@ const NOTICE_INTERVAL_MS: Millis = 60_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnectionId(pub u64);
 
-/// The topics that a client's identity may publish and subscribe to.
-pub trait TopicPermissions: Send + Sync + std::fmt::Debug {
-    fn may_publish(&self, topic: &str) -> bool;
-    /// Returns `true` if the client may receive every topic that `filter` can match.
-    ///
-    /// `filter` has no `$share/group/` prefix. Topics in [`Limits::deny_subscribe`] are ignored, because the broker
-    /// never delivers them.
-    fn may_subscribe(&self, filter: &str) -> bool;
-    /// Returns `true` if the client may join the shared subscription `$share/group/filter`.
-    fn may_join(&self, _group: &str, filter: &str) -> bool {
-        self.may_subscribe(filter)
-    }
-    /// Returns `true` if the client may receive the topics of `filter`, as a member of `group` if there is one.
-    fn may_receive(&self, group: Option<&str>, filter: &str) -> bool {
-        group.map_or_else(|| self.may_subscribe(filter), |group| self.may_join(group, filter))
-    }
-    /// Returns `false` once the client's credential has been changed, disabled or removed, or has expired.
-    fn is_current(&self) -> bool {
-        true
-    }
-}
-
-/// Looks up the current permissions of an identity by name, for wills and messages that take effect after their client
-/// is gone.
-pub trait Authority: Send + Sync + std::fmt::Debug {
-    /// Returns `true` if `owner` may publish to `topic`. An empty owner is anonymous.
-    fn may_publish(&self, owner: &str, topic: &str) -> bool;
-    /// Returns `true` if a stored message that `owner` published on `topic` may still be delivered, since permissions
-    /// may have changed in the meantime.
-    fn is_still_valid(&self, owner: &str, topic: &str) -> bool;
-    /// Returns `true` if `owner` would be denied a connection now.
-    fn is_blocked(&self, owner: &str) -> bool;
-    /// Returns `true` if `owner` may still be a member of the shared subscription `$share/group/filter`.
-    fn may_join(&self, owner: &str, _group: &str, _filter: &str) -> bool {
-        !self.is_blocked(owner)
-    }
-    /// Returns `true` if `topic` carries commands or configuration for devices, which only operators may publish.
-    fn is_operator_topic(&self, topic: &str) -> bool;
-}
-
-/// The authenticated identity of a connection, with its permissions.
-#[derive(Clone, Debug)]
-pub struct ClientIdentity {
-    /// Name of the identity, empty if anonymous. Client IDs and sessions are scoped per identity.
-    pub owner: Arc<str>,
-    pub rules: Arc<dyn TopicPermissions>,
-}
-
 /// The broker's limits, mostly from the `[mqtt]` configuration section.
 #[derive(Clone, Debug)]
 pub struct Limits {
@@ -182,190 +154,6 @@ pub enum Source {
     Bridge,
 }
 
-/// The I/O that the caller must perform after a call into the broker, such as writing journal records, sending packets
-/// and closing connections.
-///
-/// In order: append `records` to the journal, send `replies` once the records are durable (immediately if there are
-/// none), then `wake`, `kick` and `close`.
-///
-/// The caller must append records in the order the broker produced them, across all connections. It must also send each
-/// connection's replies in order, even if a later reply has no records to wait for.
-#[derive(Debug, Default)]
-pub struct BrokerEffects {
-    /// Journal records that must be durable before the replies are sent.
-    pub records: Vec<BrokerRecord>,
-    /// Journal records that need not be on disk before the replies are sent.
-    ///
-    /// They are appended after `records`. If the journal is full, only session ends are appended, and compaction
-    /// rewrites the rest.
-    pub background_records: Vec<BrokerRecord>,
-    /// Packets to send on this connection, in order.
-    pub replies: Vec<Packet>,
-    /// Connections that now have packets to fetch with [`Broker::next_packets`].
-    pub wake: Vec<ConnectionId>,
-    /// Other connections to close, each with the reason code for an MQTT 5.0 DISCONNECT.
-    pub kick: Vec<(ConnectionId, ReasonCode)>,
-    /// Will messages published during this call. The caller forwards them to Pulsar like any other message whose topic
-    /// is configured for forwarding.
-    pub published: Vec<LastWill>,
-    /// Actions that this connection was denied, for the audit log.
-    pub denied: Vec<DeniedOperation>,
-    /// Messages of this connection that were dropped because of their topic, for the log and the metrics.
-    pub refused: Vec<RefusedPublish>,
-    /// Wills that were suppressed because their owner lost permission.
-    pub withheld: Vec<WithheldWill>,
-    /// Conditions to log for the operator.
-    pub notices: Vec<Notice>,
-    /// Size in bytes of the next outgoing message, if it was too large for the limit passed to
-    /// [`Broker::next_packets`].
-    pub needed_bytes: Option<usize>,
-    /// Whether the caller must poll this connection again after a delay, because its output is paused until the queues
-    /// shrink.
-    pub poll_later: bool,
-    /// Reason strings for negative acknowledgments, by packet ID.
-    pub reason_strings: Vec<(PacketId, &'static str)>,
-    /// Requests that this connection be closed after the replies, followed by a call to [`Broker::closed`].
-    ///
-    /// MQTT 5.0 clients get a DISCONNECT with this reason. None is sent in 3.1.1, or after a failing CONNACK
-    /// [MQTT-3.14.0-1].
-    pub close: Option<(ReasonCode, &'static str)>,
-}
-
-/// A condition that the caller should log for the operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice {
-    /// Messages were dropped from the largest client queue, because the memory limit shared by all queues was reached.
-    Evicted {
-        client_id: Arc<str>,
-        /// Number of messages evicted since the last notice for this client.
-        messages: u64,
-    },
-    /// A client's request was rejected because a limit was reached.
-    Limited {
-        what: LimitKind,
-        /// The topic or filter of the request, or empty if it has none.
-        name: String,
-        client_id: Arc<str>,
-    },
-    /// The longest-offline session was deleted, because the session limit or the limit on overlapping subscriptions was
-    /// reached.
-    SessionEnded {
-        client_id: Arc<str>,
-        /// Name of the session's identity, empty if anonymous.
-        owner: Arc<str>,
-        /// Number of sessions evicted since the last such notice.
-        sessions: u64,
-    },
-    /// A session expired while messages were queued for it.
-    SessionExpired {
-        client_id: Arc<str>,
-        /// Number of queued messages that were dropped.
-        messages: u64,
-    },
-    /// The memory limit shared by the message queues of all sessions is nearly reached.
-    NearlyFull {
-        /// Bytes of queued messages that currently count toward the limit.
-        bytes: usize,
-        /// The limit, `mqtt.max_total_bytes`.
-        bytes_max: usize,
-    },
-}
-
-/// A published will message and the client it belonged to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LastWill {
-    pub message: Arc<AppMessage>,
-    pub client_id: Arc<str>,
-    /// Name of the client's identity, empty if anonymous.
-    pub owner: Arc<str>,
-    /// Memory used by the message, in bytes.
-    pub bytes: usize,
-}
-
-/// A will that was suppressed because its owner may no longer publish to the topic.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WithheldWill {
-    /// Name of the client's identity, empty if anonymous.
-    pub owner: Arc<str>,
-    pub client_id: Arc<str>,
-    pub topic: Arc<str>,
-}
-
-/// A message that was dropped because of its topic. An MQTT 3.1.1 client gets a normal acknowledgment for it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RefusedPublish {
-    pub topic: Arc<str>,
-    pub qos: QoS,
-    /// The cause and the remedy, for the operator.
-    pub why: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DeniedOperation {
-    /// The client may not publish to this topic, directly or as a will.
-    Publish(Arc<str>),
-    /// The client may not subscribe to this filter, or keep an existing subscription to it.
-    Subscribe(String),
-    /// A subscription to this filter was rejected because a limit was reached.
-    Limited(String),
-}
-
-/// The result of handling a PUBLISH, which tells the caller whether to store the message.
-#[derive(Debug)]
-pub enum PublishOutcome {
-    /// A new message, which the caller must store in the outbox if its topic is configured for forwarding to Pulsar.
-    ///
-    /// For QoS 1 and 2, the caller then waits for the journal records and calls [`Broker::stored`], even if the message
-    /// stays local. Local subscribers already have QoS 0 and 1 messages. They get QoS 2 messages in `stored`.
-    New {
-        /// The message, with its topic alias resolved.
-        message: Arc<AppMessage>,
-        /// The ID that prevents a QoS 2 message from being stored twice if it is retransmitted after a crash. Set only
-        /// for persistent sessions.
-        ///
-        /// The intent record must be written (not synced) before the outbox append.
-        name: Option<EventId>,
-    },
-    /// The caller has nothing to store, because the message was rejected or is a QoS 2 duplicate. The broker generates
-    /// the acknowledgment itself.
-    ///
-    /// The reply is in the effects, or follows after earlier ones.
-    Answered,
-    /// A retransmission of a QoS 2 message that is still being stored. One reply covers both packets.
-    Pending,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreFailure {
-    /// The reason code for MQTT 5.0 clients.
-    pub reason: ReasonCode,
-    /// Whether a retry cannot succeed, for example because the message is invalid, too large or not authorized.
-    ///
-    /// An MQTT 3.1.1 client gets an acknowledgment anyway, or it would resend the message endlessly and block its
-    /// queue.
-    pub is_permanent: bool,
-    /// Whether an earlier transmission of this message might already be on disk. Set if the failure occurred before the
-    /// duplicate check.
-    pub may_be_stored: bool,
-}
-
-impl StoreFailure {
-    pub fn permanent(reason: ReasonCode) -> Self {
-        Self { reason, is_permanent: true, may_be_stored: false }
-    }
-
-    pub fn transient(reason: ReasonCode) -> Self {
-        Self { reason, is_permanent: false, may_be_stored: false }
-    }
-}
-
-/// An ID that is never reused, given to an incoming QoS 2 message so that a retransmission is not stored twice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct EventId {
-    pub session: record::SessionId,
-    pub number: u64,
-}
-
 /// The key of a session: identity name and client ID.
 ///
 /// The client ID names the session (MQTT 5.0 §3.1.3.1), and a second connection with it closes the first (§3.1.4). The
@@ -379,42 +167,12 @@ type ClientName = (Arc<str>, Arc<str>);
 /// earlier one.
 #[derive(Debug)]
 pub struct Broker {
-    limits: Limits,
-    authority: Arc<dyn Authority>,
-    sessions: Table<ClientSession>,
-    connections: HashMap<ConnectionId, Slot>,
-    /// Closed connections whose messages the caller is still storing.
-    closing: HashMap<ConnectionId, ClosingConnection>,
-    clients: HashMap<ClientName, Slot>,
-    by_id: HashMap<SessionId, Slot>,
-    subscriptions: Subscriptions<Slot, SubscriptionOptions>,
-    retained: Retained<RetainedMessage>,
-    /// The number and size of the retained messages published under each credential, used to enforce per-credential
-    /// limits.
-    retained_by: HashMap<Arc<str>, RetainedUsage>,
-    timers: BTreeSet<(Millis, Timer)>,
-    ended: RecentlyEndedSessions,
-    delivered_unstored: DeliveredUnstored,
+    sessions: Sessions,
+    retained: RetainedStore,
+    unstored: Unstored,
+    endings: Endings,
+    /// The session that the last CONNECT has started, if it did not resume one.
     last_started: Option<Slot>,
-    next_session: SessionId,
-    next_event_number: u64,
-    next_message: MessageId,
-    next_turn: u64,
-    queue_budget: QueueBudget,
-    /// When each kind of limit was last logged as reached, for rate-limiting those log messages.
-    limits_logged_at: [Option<Millis>; LimitKind::COUNT],
-    overruns: Overruns,
-    counts: Counts,
-    owners: SessionOwners,
-    /// Number of sessions evicted since evictions were last logged, to be included in the next rate-limited log
-    /// message.
-    unlogged_evictions: u64,
-    evictions_logged_at: Option<Millis>,
-    expiry_logged_at: Option<Millis>,
-    /// Set by [`Broker::stop`] when the gateway shuts down.
-    stopping: bool,
-    /// Scratch buffer for routing, reused to avoid an allocation per message.
-    targets: Vec<Target>,
     /// A preallocated empty string, reused as the topic name of outgoing PUBLISH packets that carry only a topic alias.
     no_topic: Arc<str>,
 }
@@ -442,34 +200,15 @@ impl Broker {
     /// Both session IDs and QoS 2 deduplication IDs are derived from it.
     pub fn new(limits: Limits, first: SessionId, authority: Arc<dyn Authority>) -> Self {
         Self {
-            limits,
-            authority,
-            sessions: Table::default(),
-            connections: HashMap::new(),
-            closing: HashMap::new(),
-            clients: HashMap::new(),
-            by_id: HashMap::new(),
-            subscriptions: Subscriptions::new(),
-            retained: Retained::new(),
-            retained_by: HashMap::new(),
-            timers: BTreeSet::new(),
-            ended: RecentlyEndedSessions::default(),
-            delivered_unstored: DeliveredUnstored::default(),
+            sessions: Sessions::new(limits, first, authority),
+            retained: RetainedStore::new(),
+            unstored: Unstored {
+                closing: HashMap::new(),
+                delivered: DeliveredUnstored::default(),
+                next_event_number: first,
+            },
+            endings: Endings::default(),
             last_started: None,
-            next_session: first,
-            next_event_number: first,
-            next_message: 1,
-            next_turn: 1,
-            queue_budget: QueueBudget::default(),
-            limits_logged_at: [None; LimitKind::COUNT],
-            overruns: Overruns::default(),
-            counts: Counts::default(),
-            owners: SessionOwners::default(),
-            unlogged_evictions: 0,
-            evictions_logged_at: None,
-            expiry_logged_at: None,
-            stopping: false,
-            targets: Vec::new(),
             no_topic: Arc::from(""),
         }
     }
@@ -480,71 +219,366 @@ impl Broker {
     /// A client that respects the announced limits must not be disconnected for it (MQTT 5.0 §3.2.2.3). Existing state
     /// above a lowered limit is not evicted.
     pub fn set_limits(&mut self, limits: Limits) {
-        let Limits { receive_max, max_packet, topic_alias_max, max_total_bytes, max_retained_bytes, .. } = self.limits;
-        self.limits =
+        let Limits { receive_max, max_packet, topic_alias_max, max_total_bytes, max_retained_bytes, .. } =
+            self.sessions.limits;
+        self.sessions.limits =
             Limits { receive_max, max_packet, topic_alias_max, max_total_bytes, max_retained_bytes, ..limits };
-    }
-
-    /// Returns the session of a connection, unless the connection is closing or closed.
-    fn slot_of(&self, connection: ConnectionId) -> Option<Slot> {
-        let slot = *self.connections.get(&connection)?;
-        let open = self.sessions.get(slot)?.connection.as_ref().is_some_and(|c| !c.closing);
-        open.then_some(slot)
     }
 
     /// Returns the number of messages from this connection that await an acknowledgment.
     pub fn unanswered(&self, connection: ConnectionId) -> usize {
-        let session = self.slot_of(connection).and_then(|slot| self.sessions.get(slot));
+        let session = self.sessions.slot_of(connection).and_then(|slot| self.sessions.table.get(slot));
         session.map_or(0, |session| session.inbound.unanswered())
     }
 
-    fn slot_of_client(&self, owner: &str, client_id: &str) -> Option<Slot> {
-        let name: ClientName = (owner.into(), client_id.into());
-        self.clients.get(&name).copied()
-    }
-
     pub fn has_persistent_session(&self, client_id: &str, owner: &str) -> bool {
-        let session = self.slot_of_client(owner, client_id).and_then(|slot| self.sessions.get(slot));
+        let session = self.sessions.slot_of_client(owner, client_id).and_then(|slot| self.sessions.table.get(slot));
         session.is_some_and(|session| session.persistent)
     }
 
     /// Returns `true` if the journal holds anything whose expiry depends on how long the gateway has run.
     pub fn has_expiring_state(&self) -> bool {
-        let is_persistent = |slot: &Slot| self.sessions.get(*slot).is_some_and(|session| session.persistent);
-        !self.timers.is_empty() || self.by_id.values().any(is_persistent)
+        let is_persistent = |slot: &Slot| self.sessions.table.get(*slot).is_some_and(|session| session.persistent);
+        !self.sessions.timers.is_empty() || self.sessions.by_id.values().any(is_persistent)
     }
 
-    /// Adds a session to the table and its indexes. Returns `None` if the table is full.
-    fn insert_session(&mut self, session: Box<ClientSession>) -> Option<Slot> {
-        let (id, name) = (session.id, session.name());
-        let slot = self.sessions.insert(session)?;
-        self.owners.add_session(&name.0);
-        self.clients.insert(name, slot);
-        self.by_id.insert(id, slot);
-        self.update_usage(slot);
-        Some(slot)
-    }
-
-    fn new_session_id(&mut self) -> SessionId {
-        while self.by_id.contains_key(&self.next_session) {
-            self.next_session = self.next_session.wrapping_add(1);
+    /// Handles a packet other than PUBLISH. After DISCONNECT the broker forgets the connection, and the caller must
+    /// close it.
+    pub fn packet(&mut self, now: Millis, connection: ConnectionId, packet: Packet) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
+        let Some(slot) = self.sessions.slot_of(connection) else { return effects };
+        match packet {
+            Packet::Puback(ack) => self.sender().acknowledged(slot, &ack, QoS::AtLeastOnce, &mut effects),
+            Packet::Pubrec(ack) => self.sender().outgoing_received(slot, &ack, &mut effects),
+            Packet::Pubcomp(ack) => self.sender().acknowledged(slot, &ack, QoS::ExactlyOnce, &mut effects),
+            Packet::Pubrel(ack) => self.publish_handler().released(slot, ack.packet_id, &mut effects),
+            Packet::Subscribe(subscribe) => self.subscribe(now, slot, *subscribe, &mut effects),
+            Packet::Unsubscribe(unsubscribe) => self.unsubscribe(slot, &unsubscribe, &mut effects),
+            Packet::Pingreq => effects.replies.push(Packet::Pingresp),
+            Packet::Disconnect(disconnect) => self.disconnect(now, slot, &disconnect, &mut effects),
+            Packet::Connect(_) => self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "second CONNECT", &mut effects),
+            Packet::Auth(_) => {
+                self.sessions.close(
+                    slot,
+                    ReasonCode::PROTOCOL_ERROR,
+                    "AUTH without authentication method",
+                    &mut effects,
+                );
+            }
+            Packet::Publish(_) | Packet::Oversized(..) => {
+                self.sessions.close(slot, ReasonCode::IMPLEMENTATION_SPECIFIC, "unexpected PUBLISH", &mut effects)
+            }
+            Packet::Connack(_) | Packet::Suback(_) | Packet::Unsuback(_) | Packet::Pingresp => {
+                self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "a packet that only servers send", &mut effects);
+            }
         }
-        let id = self.next_session;
-        self.next_session = id.wrapping_add(1);
-        id
+        self.sessions.update_usage(slot);
+        effects
     }
 
-    fn new_message_id(&mut self) -> MessageId {
-        self.next_message += 1;
-        self.next_message - 1
+    /// Handles DISCONNECT, which may change the session expiry and discard the will (MQTT 5.0 §3.14).
+    fn disconnect(&mut self, now: Millis, slot: Slot, disconnect: &Disconnect, effects: &mut BrokerEffects) {
+        let Some(session) = self.sessions.table.get_mut(slot) else { return };
+        if let (Some(expiry_s), Some(connection)) = (disconnect.session_expiry_s, session.connection.as_ref()) {
+            if connection.requested_expiry_s == 0 && expiry_s != 0 {
+                // §3.14.2.2.2
+                self.sessions.close(
+                    slot,
+                    ReasonCode::PROTOCOL_ERROR,
+                    "DISCONNECT with a session expiry after CONNECT with none",
+                    effects,
+                );
+                return;
+            }
+            session.expiry_s = expiry_s.min(self.sessions.limits.session_expiry_max_s);
+        }
+        if disconnect.reason == ReasonCode::SUCCESS {
+            // Only a normal disconnect discards the will [MQTT-3.14.4-3]. Any other reason, notably 0x04, keeps it.
+            self.sessions.set_will(slot, None, effects);
+        }
+        self.lifecycle().detach(now, slot, false, effects);
     }
 
-    /// Marks the connection as closing, so that the caller closes it and further packets are ignored.
-    fn close(&mut self, slot: Slot, reason: ReasonCode, why: &'static str, effects: &mut BrokerEffects) {
-        if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
+    /// Handles a PUBLISH. The returned records must be on disk before [`Self::stored`] is called for it.
+    pub fn publish(
+        &mut self,
+        now: Millis,
+        connection: ConnectionId,
+        publish: Publish,
+    ) -> (PublishOutcome, BrokerEffects) {
+        self.publish_handler().publish(now, connection, publish)
+    }
+
+    /// Rejects a PUBLISH from an MQTT 5.0 client, replying with `reason` for QoS 1 and 2.
+    ///
+    /// A QoS 2 message that may have been stored before a crash is accepted anyway, because rejecting it could cause a
+    /// duplicate.
+    pub fn reject_publish(
+        &mut self,
+        now: Millis,
+        connection: ConnectionId,
+        publish: Publish,
+        reason: ReasonCode,
+    ) -> (PublishOutcome, BrokerEffects) {
+        self.publish_handler().reject_publish(now, connection, publish, reason)
+    }
+
+    /// Rejects an oversized PUBLISH whose payload was skipped, keeping acknowledgments in order.
+    ///
+    /// Returns the topic with its alias resolved, or `None` if the connection is closed. Unlike
+    /// [`Self::reject_publish`], this cannot accept a QoS 2 message that may already be stored.
+    pub fn publish_oversized(
+        &mut self,
+        now: Millis,
+        connection: ConnectionId,
+        publish: Publish,
+    ) -> (Option<Arc<str>>, BrokerEffects) {
+        self.publish_handler().publish_oversized(now, connection, publish)
+    }
+
+    /// Handles the results of storing messages, and sends PUBACK and PUBREC in order of arrival [MQTT-4.6.0-2],
+    /// [MQTT-4.6.0-3].
+    pub fn stored(
+        &mut self,
+        now: Millis,
+        connection: ConnectionId,
+        results: &[(PacketId, Result<(), StoreFailure>)],
+    ) -> BrokerEffects {
+        self.publish_handler().stored(now, connection, results)
+    }
+
+    /// Returns the next packets to send to a client, about `max_bytes` in total. Call it whenever the connection is
+    /// woken, until it returns no packets.
+    ///
+    /// That includes a wake-up caused by this call. Stops at a message larger than `largest`, and reports its size in
+    /// [`BrokerEffects::needed_bytes`].
+    pub fn next_packets(
+        &mut self,
+        now: Millis,
+        connection: ConnectionId,
+        max_bytes: usize,
+        largest: usize,
+    ) -> BrokerEffects {
+        self.sender().next_packets(now, connection, max_bytes, largest)
+    }
+
+    /// Handles a closed connection. Publishes its will unless the client sent DISCONNECT, even if the gateway is
+    /// shutting down (MQTT 5.0 §3.1.2.5).
+    pub fn closed(&mut self, now: Millis, connection: ConnectionId) -> BrokerEffects {
+        let effects = self.disconnected(now, connection);
+        self.unstored.closing.remove(&connection);
+        effects
+    }
+
+    /// Handles a closed connection whose messages are still being stored. Calls to [`Self::stored`] may follow, and
+    /// then [`Self::closed`].
+    pub fn disconnected(&mut self, now: Millis, connection: ConnectionId) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
+        if let Some(&slot) = self.sessions.connections.get(&connection) {
+            self.lifecycle().detach(now, slot, false, &mut effects);
+        }
+        effects
+    }
+
+    /// Stops serving a connection after its state changes could not be written to the journal.
+    ///
+    /// No further replies are sent, neither for those records nor for messages still being stored. The caller must
+    /// close the connection, and the client retries. `connects` is `true` if the records came from CONNECT.
+    pub fn records_rejected(&mut self, connection: ConnectionId, connects: bool) {
+        let Some(&slot) = self.sessions.connections.get(&connection) else { return };
+        if connects && self.last_started == Some(slot) {
+            // The CONNECT fails, so the session was never confirmed and its will must not be published.
+            self.sessions.connections.remove(&connection);
+            self.sessions.remove_session(slot);
+            return;
+        }
+        self.publish_handler().remember_delivered(slot);
+        if let Some(connection) = self.sessions.table.get_mut(slot).and_then(|session| session.connection.as_mut()) {
             connection.closing = true;
-            effects.close = Some((reason, why));
         }
+    }
+
+    /// Marks the broker as shutting down. All connections are about to close, so messages of shared subscriptions are
+    /// no longer reassigned.
+    pub fn stop(&mut self) {
+        self.endings.stopping = true;
+    }
+
+    /// Expires sessions and retained messages, and publishes delayed wills that are due. Call it at
+    /// [`Self::next_deadline`].
+    pub fn tick(&mut self, now: Millis) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
+        self.lifecycle().run_timers(now, &mut effects);
+        effects
+    }
+
+    /// Returns the time at which [`Self::tick`] must be called next.
+    pub fn next_deadline(&self) -> Option<Millis> {
+        self.sessions.timers.first().map(|(at, _)| *at)
+    }
+
+    /// Publishes a message from the gateway or a bridge to local subscribers only.
+    ///
+    /// A retained message is written to disk if `keep` is set, and otherwise stays in memory. A message with an invalid
+    /// topic name, which a bridge can deliver, is dropped and counted.
+    pub fn publish_local(&mut self, now: Millis, source: Source, mut message: AppMessage, keep: bool) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
+        if topic::check_name(&message.topic).is_err() {
+            self.sessions.counts.dropped.not_allowed += 1;
+            return effects;
+        }
+        // The remaining expiry interval reported by another broker counts from now (MQTT 5.0 §3.3.2.3.3).
+        let expiry_s = message.properties.as_ref().and_then(|p| p.message_expiry_s);
+        message.expires_at = message.expires_at.or(expiry_s.map(|s| now + u64::from(s) * 1000));
+        let message = Arc::new(message);
+        if message.retain {
+            self.retained.retain(&mut self.sessions, None, &message, keep, &mut effects);
+        }
+        if let Some((id, to)) = self.router().route(now, &message, source, &mut effects) {
+            effects.records.push(BrokerRecord::Queued { id, message, to, received: None, moved: None });
+        }
+        effects
+    }
+
+    /// Retains a message from the gateway in memory, without delivering it to current subscribers.
+    pub fn retain_local(&mut self, message: AppMessage) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
+        self.retained.retain(&mut self.sessions, None, &Arc::new(message), false, &mut effects);
+        effects
+    }
+
+    pub fn retained_message(&self, topic: &str) -> Option<Arc<AppMessage>> {
+        self.retained.messages.get(topic).map(|(retained, _)| retained.message.clone())
+    }
+
+    /// Deletes the retained message of a topic without notifying subscribers.
+    pub fn forget_retained(&mut self, topic: &Arc<str>, effects: &mut BrokerEffects) {
+        self.retained.forget_retained(&mut self.sessions, topic, effects);
+    }
+
+    /// Completes recovery from the journal. Clients that were connected when the process stopped are treated as having
+    /// disconnected just now.
+    ///
+    /// For `downtime_ms`, see [`PLAUSIBLE_DOWNTIME_MAX_MS`].
+    pub fn finish_restore(&mut self, now: Millis, downtime_ms: Millis) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
+        if downtime_ms > PLAUSIBLE_DOWNTIME_MAX_MS {
+            self.restorer().postpone_expiry(downtime_ms, &mut effects);
+        }
+        let cut_off = |session: &ClientSession| {
+            let waits = session.expires_at.is_some() || session.expiry_s == session::NEVER;
+            (!waits, session.will.as_ref().is_some_and(|will| will.due_at.is_none()))
+        };
+        let slots: Vec<_> = self.sessions.table.from(0).map(|(slot, session)| (slot, cut_off(session))).collect();
+        for (slot, (in_use, has_will)) in slots {
+            // A session that never expires has no record of its disconnect, so it counts as connected.
+            let was_connected = self.sessions.table.get(slot).is_some_and(|session| session.expires_at.is_none());
+            self.restorer().update_queue(slot, |outgoing| outgoing.infer_sent(was_connected));
+            if in_use {
+                self.sessions.start_expiry(now, slot, &mut effects);
+            }
+            if self.sessions.table.get(slot).is_some_and(|session| session.offline_since.is_none()) {
+                // For sessions that never expire, the time of the disconnect is not recorded.
+                self.sessions.set_offline_since(slot, Some(now));
+            }
+            if has_will {
+                self.lifecycle().delay_will(now, slot, &mut effects);
+            }
+        }
+        self.lifecycle().run_timers(now, &mut effects);
+        self.sessions.enforce_queue_budget(now, &mut effects);
+        self.sessions.warn_if_nearly_full(&mut effects);
+        effects
+    }
+
+    /// Replays one record. All records must be replayed in order before the first connection.
+    ///
+    /// Records of unknown sessions are ignored: such a session has ended, and its first record was compacted away.
+    pub fn restore(&mut self, record: BrokerRecord) {
+        self.restorer().restore(record);
+    }
+
+    /// Finds the QoS 2 messages that reached the outbox just before a crash, and marks them as stored. `is_stored`
+    /// looks them up by client ID and event ID.
+    ///
+    /// A retransmission is then acknowledged even if the outbox has forgotten the ID by that time. The other messages
+    /// keep their IDs, since their outcome is unknown.
+    pub fn resolve_intents(&mut self, is_stored: impl Fn(&str, EventId) -> bool) -> BrokerEffects {
+        self.restorer().resolve_intents(is_stored)
+    }
+
+    /// Estimates the total size of the records that [`Self::compact`] produces, erring on the high side.
+    pub fn live_bytes(&self) -> usize {
+        self.live_state().live_bytes()
+    }
+
+    /// Compacts the journal incrementally: returns about `max_bytes` of records that restate the broker's current
+    /// state, and a cursor for the next call.
+    ///
+    /// The cursor is `None` when compaction is finished. Other records may be written between batches. Once all batches
+    /// are on disk, records from before the first batch may be dropped, oldest first.
+    pub fn compact(&self, cursor: CompactionCursor, max_bytes: usize) -> (Vec<BrokerRecord>, Option<CompactionCursor>) {
+        self.live_state().compact(cursor, max_bytes)
+    }
+
+    /// Returns the status of up to `max` clients that have a session, whether connected or offline.
+    pub fn clients(&self, max: usize) -> Vec<Client> {
+        let client = |session: &ClientSession| Client {
+            name: if session.owner.is_empty() { session.client_id.clone() } else { session.owner.clone() },
+            connected: session.offline_since.is_none(),
+            queued: session.outgoing.len(),
+        };
+        self.sessions.table.from(0).take(max).map(|(_, session)| client(session)).collect()
+    }
+
+    pub fn counts(&self) -> Counts {
+        Counts {
+            connections: self.sessions.connections.len(),
+            sessions: self.sessions.table.len(),
+            subscriptions: self.sessions.subscriptions.len(),
+            shared_subscriptions: self.sessions.subscriptions.shared_len(),
+            retained: self.retained.messages.len(),
+            retained_bytes: self.retained.messages.bytes(),
+            queued: self.sessions.queue_budget.messages,
+            queued_bytes: self.sessions.queue_budget.bytes,
+            queue_budget_bytes: self.sessions.queue_budget.charge,
+            session_state_bytes: self.sessions.queue_budget.state_bytes,
+            ..self.sessions.counts
+        }
+    }
+
+    /// Returns the overruns since the last call.
+    pub fn take_overruns(&mut self) -> Vec<Overrun> {
+        self.sessions.overruns.take()
+    }
+
+    fn router(&mut self) -> Router<'_> {
+        Router { sessions: &mut self.sessions, retained: &mut self.retained }
+    }
+
+    fn publish_handler(&mut self) -> PublishHandler<'_> {
+        PublishHandler { sessions: &mut self.sessions, retained: &mut self.retained, unstored: &mut self.unstored }
+    }
+
+    fn sender(&mut self) -> Sender<'_> {
+        Sender { sessions: &mut self.sessions, retained: &mut self.retained, no_topic: &self.no_topic }
+    }
+
+    fn lifecycle(&mut self) -> Lifecycle<'_> {
+        Lifecycle {
+            sessions: &mut self.sessions,
+            retained: &mut self.retained,
+            unstored: &mut self.unstored,
+            endings: &mut self.endings,
+        }
+    }
+
+    fn restorer(&mut self) -> Restorer<'_> {
+        Restorer { sessions: &mut self.sessions, retained: &mut self.retained }
+    }
+
+    fn live_state(&self) -> LiveState<'_> {
+        LiveState { sessions: &self.sessions, retained: &self.retained }
     }
 }
 

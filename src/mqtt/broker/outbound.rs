@@ -5,17 +5,18 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use super::outgoing::OutgoingDelivery;
-use super::packets::ack;
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis};
+use super::retained::RetainedStore;
 use super::retained_delivery::STEPS_MAX;
+use super::route::Router;
 use super::session::{ClientSession, Connection};
-use super::session_memory;
+use super::sessions::Sessions;
 use super::table::Slot;
-use super::{Broker, BrokerEffects, ConnectionId, KEPT_TOPIC_BYTES_MAX};
+use super::{BrokerEffects, ConnectionId, KEPT_TOPIC_BYTES_MAX};
+use super::{session_memory, wake};
 use crate::packet::encode::encoded_len;
-use crate::packet::{Packet, Properties, Publish, QoS, ReasonCode, Version};
+use crate::packet::{Ack, Packet, PacketId, Properties, Publish, QoS, ReasonCode, Version};
 use crate::permissions::is_denied;
-use tidegate_common::observe::limit::Limit;
 
 /// Encoded size of a PUBREL packet, in bytes.
 const PUBREL_BYTES: usize = 4;
@@ -25,13 +26,15 @@ enum QueueKind {
     Unreliable,
 }
 
-impl Broker {
-    /// Returns the next packets to send to a client, about `max_bytes` in total. Call it whenever the connection is
-    /// woken, until it returns no packets.
-    ///
-    /// That includes a wake-up caused by this call. Stops at a message larger than `largest`, and reports its size in
-    /// [`BrokerEffects::needed_bytes`].
-    pub fn next_packets(
+/// Sends queued messages to a client, and handles its acknowledgments.
+pub(super) struct Sender<'a> {
+    pub sessions: &'a mut Sessions,
+    pub retained: &'a mut RetainedStore,
+    pub no_topic: &'a Arc<str>,
+}
+
+impl Sender<'_> {
+    pub(super) fn next_packets(
         &mut self,
         now: Millis,
         connection: ConnectionId,
@@ -39,9 +42,9 @@ impl Broker {
         largest: usize,
     ) -> BrokerEffects {
         let mut effects = BrokerEffects::default();
-        let Some(slot) = self.slot_of(connection) else { return effects };
-        let has_alias_capacity = self.may_grow(slot, session_memory::alias_bytes("") + KEPT_TOPIC_BYTES_MAX);
-        if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
+        let Some(slot) = self.sessions.slot_of(connection) else { return effects };
+        let has_alias_capacity = self.sessions.may_grow(slot, session_memory::alias_bytes("") + KEPT_TOPIC_BYTES_MAX);
+        if let Some(connection) = self.sessions.table.get_mut(slot).and_then(|s| s.connection.as_mut()) {
             connection.has_alias_capacity = has_alias_capacity;
             if std::mem::take(&mut connection.has_reassigned_qos_2) {
                 // Adding a record holds these packets back until the journal is synced. Otherwise a power failure could
@@ -49,11 +52,14 @@ impl Broker {
                 effects.records.push(BrokerRecord::Time(now));
             }
         }
-        let (mut bytes, mut first_sending, mut steps, mut first) = (0, None, STEPS_MAX, true);
+        let mut bytes = 0;
+        let mut first_sending = None;
+        let mut steps = STEPS_MAX;
+        let mut first = true;
         while bytes < max_bytes {
-            self.deliver_retained(now, slot, std::mem::take(&mut first), &mut steps, &mut effects);
-            let Some(from) = self.sessions.get(slot).and_then(next) else {
-                if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
+            self.router().deliver_retained(now, slot, std::mem::take(&mut first), &mut steps, &mut effects);
+            let Some(from) = self.sessions.table.get(slot).and_then(next) else {
+                if let Some(connection) = self.sessions.table.get_mut(slot).and_then(|s| s.connection.as_mut()) {
                     connection.awake = steps == 0;
                 }
                 if steps == 0 {
@@ -65,10 +71,10 @@ impl Broker {
             let (from, cost) = from;
             if cost > largest
                 && matches!(from, QueueKind::Unreliable)
-                && self.queue_budget.charge > self.limits.max_total_bytes
+                && self.sessions.queue_budget.charge > self.sessions.limits.max_total_bytes
             {
                 // A retained QoS 0 message was queued despite the full budget, and must not wait there.
-                self.drop_unreliable(slot);
+                self.sessions.drop_unreliable(slot);
                 continue;
             }
             if cost > largest {
@@ -78,15 +84,15 @@ impl Broker {
             match from {
                 QueueKind::Unreliable => {
                     self.take_unreliable(now, slot, &mut bytes, &mut effects);
-                    self.update_usage(slot);
+                    self.sessions.update_usage(slot);
                 }
                 QueueKind::Reliable => {
                     first_sending = self.take_reliable(now, slot, &mut bytes, &mut effects).or(first_sending);
                 }
             }
         }
-        self.update_usage(slot);
-        let persistent = self.sessions.get(slot).filter(|s| s.persistent).map(|s| s.id);
+        self.sessions.update_usage(slot);
+        let persistent = self.sessions.table.get(slot).filter(|s| s.persistent).map(|s| s.id);
         if let (Some(through), Some(session)) = (first_sending, persistent) {
             // The client remembers the packet ID of a QoS 2 message. If a power failure lost the queue entry, the ID
             // would be reused and the client would discard the new message as a duplicate. So these packets wait until
@@ -96,33 +102,21 @@ impl Broker {
         effects
     }
 
-    /// Drops a client's oldest queued QoS 0 message. Returns `false` if there is none.
-    pub(super) fn drop_unreliable(&mut self, slot: Slot) -> bool {
-        let connection = self.sessions.get_mut(slot).and_then(|session| session.connection.as_mut());
-        let dropped = connection.and_then(|connection| connection.unreliable.pop()).is_some();
-        if dropped {
-            self.over_limit(slot, Limit::MqttAllQueues);
-            self.counts.dropped.slow += 1;
-        }
-        self.update_usage(slot);
-        dropped
-    }
-
     fn take_unreliable(&mut self, now: Millis, slot: Slot, bytes: &mut usize, effects: &mut BrokerEffects) {
-        let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) else { return };
+        let Some(connection) = self.sessions.table.get_mut(slot).and_then(|s| s.connection.as_mut()) else { return };
         let Some(delivery) = connection.unreliable.pop() else { return };
         if delivery.expired(now) {
-            self.counts.dropped.expired += 1;
+            self.sessions.counts.dropped.expired += 1;
             return;
         }
-        match packet(now, connection, &delivery, &self.no_topic) {
+        match packet(now, connection, &delivery, self.no_topic) {
             Some((packet, len)) => {
                 *bytes += len;
-                self.counts.sent += 1;
-                self.counts.sent_bytes += delivery.message.payload.len() as u64;
+                self.sessions.counts.sent += 1;
+                self.sessions.counts.sent_bytes += delivery.message.payload.len() as u64;
                 effects.replies.push(packet);
             }
-            None => self.counts.dropped.too_large += 1,
+            None => self.sessions.counts.dropped.too_large += 1,
         }
     }
 
@@ -136,11 +130,11 @@ impl Broker {
         effects: &mut BrokerEffects,
     ) -> Option<MessageId> {
         if self.is_first_withheld(slot) {
-            self.counts.dropped.not_allowed += 1;
+            self.sessions.counts.dropped.not_allowed += 1;
             self.discard_first(slot, effects);
             return None;
         }
-        let session = self.sessions.get_mut(slot)?;
+        let session = self.sessions.table.get_mut(slot)?;
         let first = session.outgoing.queue.front_mut()?;
         if first.received {
             let delivery = session.outgoing.queue.pop_front()?;
@@ -152,7 +146,7 @@ impl Broker {
             return None;
         }
         if first.expired(now) {
-            self.counts.dropped.expired += 1;
+            self.sessions.counts.dropped.expired += 1;
             self.discard_first(slot, effects);
             return None;
         }
@@ -164,18 +158,18 @@ impl Broker {
         }
         let connection = session.connection.as_mut()?;
         let mut delivery = session.outgoing.queue.pop_front()?;
-        let Some((packet, len)) = packet(now, connection, &delivery, &self.no_topic) else {
+        let Some((packet, len)) = packet(now, connection, &delivery, self.no_topic) else {
             // Discard an oversized message as if it had been sent [MQTT-3.1.2-25].
             session.outgoing.queue.push_front(delivery);
-            self.counts.dropped.too_large += 1;
+            self.sessions.counts.dropped.too_large += 1;
             self.discard_first(slot, effects);
             return None;
         };
         *bytes += len;
         let first_sending = (delivery.qos == QoS::ExactlyOnce && !delivery.sent).then_some(delivery.id);
         delivery.sent = true;
-        self.counts.sent += 1;
-        self.counts.sent_bytes += delivery.message.payload.len() as u64;
+        self.sessions.counts.sent += 1;
+        self.sessions.counts.sent_bytes += delivery.message.payload.len() as u64;
         effects.replies.push(packet);
         session.outgoing.in_flight.push_back(delivery);
         first_sending
@@ -184,21 +178,12 @@ impl Broker {
     /// Returns `true` if the next queued message is no longer permitted or wanted, and must not be delivered. QoS 2
     /// exchanges that have started must complete.
     fn is_first_withheld(&self, slot: Slot) -> bool {
-        let Some(session) = self.sessions.get(slot) else { return false };
+        let Some(session) = self.sessions.table.get(slot) else { return false };
         let first = session.outgoing.queue.front().filter(|d| d.qos == QoS::AtLeastOnce || d.is_unseen());
         first.is_some_and(|OutgoingDelivery { message, .. }| {
-            is_denied(&self.limits.deny_subscribe, &session.owner, &message.topic)
-                || self.is_withdrawn(message)
+            is_denied(&self.sessions.limits.deny_subscribe, &session.owner, &message.topic)
+                || self.sessions.is_withdrawn(message)
                 || self.is_finished_command(message)
-        })
-    }
-
-    /// Returns `true` if the message is a command or configuration for a device, and its publisher has since lost
-    /// permission to send it.
-    pub(super) fn is_withdrawn(&self, message: &AppMessage) -> bool {
-        message.publisher.as_ref().is_some_and(|publisher| {
-            self.authority.is_operator_topic(&message.topic)
-                && !self.authority.is_still_valid(publisher, &message.topic)
         })
     }
 
@@ -208,14 +193,69 @@ impl Broker {
         message.retain
             && message.expires_at.is_some()
             && message.publisher.is_none()
-            && self.authority.is_operator_topic(&message.topic)
-            && self.retained.get(&message.topic).is_none()
+            && self.sessions.authority.is_operator_topic(&message.topic)
+            && self.retained.messages.get(&message.topic).is_none()
     }
 
     fn discard_first(&mut self, slot: Slot, effects: &mut BrokerEffects) {
-        if let Some(delivery) = self.sessions.get_mut(slot).and_then(|s| s.outgoing.pop()) {
-            self.finish_delivery(slot, &delivery, effects);
+        if let Some(delivery) = self.sessions.table.get_mut(slot).and_then(|s| s.outgoing.pop()) {
+            self.sessions.finish_delivery(slot, &delivery, effects);
         }
+    }
+
+    /// Handles PUBACK or PUBCOMP, which completes the delivery even if it carries an error code (MQTT 5.0 §4.3.2,
+    /// §4.3.3).
+    pub(super) fn acknowledged(&mut self, slot: Slot, ack: &Ack, qos: QoS, effects: &mut BrokerEffects) {
+        let Some(session) = self.sessions.table.get_mut(slot) else { return };
+        let Some(known) = session.outgoing.find_sent(ack.packet_id) else { return };
+        if known.qos != qos || (qos == QoS::ExactlyOnce && !known.received) {
+            self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "an acknowledgement of the wrong kind", effects);
+            return;
+        }
+        self.finish(slot, ack.packet_id, effects);
+    }
+
+    fn finish(&mut self, slot: Slot, packet_id: PacketId, effects: &mut BrokerEffects) {
+        let Some(session) = self.sessions.table.get_mut(slot) else { return };
+        let Some(delivery) = session.outgoing.remove_sent(packet_id) else { return };
+        if !session.outgoing.queue.is_empty() || !session.retained_deliveries.is_empty() {
+            wake(session, effects);
+        }
+        self.sessions.finish_delivery(slot, &delivery, effects);
+    }
+
+    /// Handles PUBREC. Replies with PUBREL once the receipt is on disk, and never sends the PUBLISH again.
+    pub(super) fn outgoing_received(&mut self, slot: Slot, ack: &Ack, effects: &mut BrokerEffects) {
+        let Some(session) = self.sessions.table.get_mut(slot) else { return };
+        let Some(connection) = session.connection.as_ref() else { return };
+        let version = connection.version;
+        let Some(delivery) = session.outgoing.find_sent(ack.packet_id) else {
+            // The packet ID is unknown. Send PUBREL so that the client releases it too (MQTT 5.0 §3.6.2.1).
+            let reason = if version == Version::V5 { ReasonCode::PACKET_ID_NOT_FOUND } else { ReasonCode::SUCCESS };
+            if !ack.reason.is_error() {
+                effects.replies.push(Packet::Pubrel(self::ack(ack.packet_id, reason)));
+            }
+            return;
+        };
+        if delivery.qos != QoS::ExactlyOnce {
+            self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBREC for a message with QoS 1", effects);
+            return;
+        }
+        if ack.reason.is_error() {
+            self.finish(slot, ack.packet_id, effects);
+            return;
+        }
+        if !delivery.received {
+            delivery.received = true;
+            if session.persistent {
+                effects.records.push(BrokerRecord::OutgoingReceived { session: session.id, id: delivery.id });
+            }
+        }
+        effects.replies.push(Packet::Pubrel(self::ack(ack.packet_id, ReasonCode::SUCCESS)));
+    }
+
+    fn router(&mut self) -> Router<'_> {
+        Router { sessions: self.sessions, retained: self.retained }
     }
 }
 
@@ -299,4 +339,8 @@ fn packet_if_fits(to: &Connection, publish: Publish) -> Option<(Packet, usize)> 
     let packet = Packet::Publish(Box::new(publish));
     let bytes = encoded_len(&packet, to.version).ok()?;
     (bytes <= to.max_packet).then_some((packet, bytes))
+}
+
+pub(super) fn ack(packet_id: PacketId, reason: ReasonCode) -> Ack {
+    Ack { packet_id, reason, reason_string: None }
 }

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use super::Broker;
-use super::table::Slot;
 use tidegate_common::observe::limit::Limit;
 
 /// Number of clients that get their own entry. Further clients are added to the first entry for the same limit, because
@@ -22,24 +20,15 @@ pub struct Overrun {
 pub(super) struct Overruns(Vec<Overrun>);
 
 impl Overruns {
+    pub(super) fn take(&mut self) -> Vec<Overrun> {
+        std::mem::take(&mut self.0)
+    }
+
     pub(super) fn add(&mut self, limit: Limit, client_id: &Arc<str>) {
         let is_full = self.0.len() >= NAMED_MAX;
         match self.0.iter_mut().find(|known| known.limit == limit && (is_full || known.client_id == *client_id)) {
             Some(known) => known.count += 1,
             None => self.0.push(Overrun { limit, client_id: client_id.clone(), count: 1 }),
-        }
-    }
-}
-
-impl Broker {
-    /// Returns the overruns since the last call.
-    pub fn take_overruns(&mut self) -> Vec<Overrun> {
-        std::mem::take(&mut self.overruns.0)
-    }
-
-    pub(super) fn over_limit(&mut self, slot: Slot, limit: Limit) {
-        if let Some(session) = self.sessions.get(slot) {
-            self.overruns.add(limit, &session.client_id);
         }
     }
 }

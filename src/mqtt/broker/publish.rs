@@ -1,34 +1,53 @@
 //! Handles PUBLISH from clients, and acknowledges each message once it is stored (MQTT 5.0 §3.3, §4.3). [pure]
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::delivered_unstored::DeliveredUnstored;
 use super::inbound::{INCOMING_BYTES, IncomingPublish, Stage};
-use super::packets::ack;
+use super::outbound::ack;
 use super::record::{self, AppMessage, BrokerRecord, Millis};
-use super::retained;
+use super::retained::RetainedStore;
+use super::route::Router;
 use super::session_memory::{self, LimitKind};
+use super::sessions::Sessions;
 use super::table::Slot;
 use super::{
-    Broker, BrokerEffects, ConnectionId, DeniedOperation, EventId, KEPT_TOPIC_BYTES_MAX, PublishOutcome,
-    RefusedPublish, StoreFailure, UNRELEASED_FACTOR,
+    BrokerEffects, ConnectionId, DeniedOperation, EventId, KEPT_TOPIC_BYTES_MAX, PublishOutcome, RefusedPublish,
+    StoreFailure, UNRELEASED_FACTOR,
 };
+use super::{ClosingConnection, retained};
 use crate::packet::{Packet, PacketId, Publish, QoS, ReasonCode, Version};
 use tidegate_common::event::topic;
 use tidegate_common::observe::limit::Limit;
 
-impl Broker {
-    /// Handles a PUBLISH. The returned records must be on disk before [`Self::stored`] is called for it.
-    pub fn publish(
+/// The messages that the caller is still storing, as far as they outlive their connection.
+#[derive(Debug)]
+pub(super) struct Unstored {
+    /// Closed connections whose messages the caller is still storing.
+    pub closing: HashMap<ConnectionId, ClosingConnection>,
+    pub delivered: DeliveredUnstored,
+    pub next_event_number: u64,
+}
+
+pub(super) struct PublishHandler<'a> {
+    pub sessions: &'a mut Sessions,
+    pub retained: &'a mut RetainedStore,
+    pub unstored: &'a mut Unstored,
+}
+
+impl PublishHandler<'_> {
+    pub(super) fn publish(
         &mut self,
         now: Millis,
         connection: ConnectionId,
         publish: Publish,
     ) -> (PublishOutcome, BrokerEffects) {
         let mut effects = BrokerEffects::default();
-        let published = match self.slot_of(connection) {
+        let published = match self.sessions.slot_of(connection) {
             Some(slot) => {
                 let published = self.handle_publish(now, slot, publish, None, &mut effects);
-                self.update_usage(slot);
+                self.sessions.update_usage(slot);
                 published.unwrap_or(PublishOutcome::Answered)
             }
             None => PublishOutcome::Answered,
@@ -36,11 +55,7 @@ impl Broker {
         (published, effects)
     }
 
-    /// Rejects a PUBLISH from an MQTT 5.0 client, replying with `reason` for QoS 1 and 2.
-    ///
-    /// A QoS 2 message that may have been stored before a crash is accepted anyway, because rejecting it could cause a
-    /// duplicate.
-    pub fn reject_publish(
+    pub(super) fn reject_publish(
         &mut self,
         now: Millis,
         connection: ConnectionId,
@@ -48,33 +63,29 @@ impl Broker {
         reason: ReasonCode,
     ) -> (PublishOutcome, BrokerEffects) {
         let mut effects = BrokerEffects::default();
-        let Some(slot) = self.slot_of(connection) else { return (PublishOutcome::Answered, effects) };
+        let Some(slot) = self.sessions.slot_of(connection) else { return (PublishOutcome::Answered, effects) };
         if self.has_intent(slot, &publish) {
             return self.publish(now, connection, publish);
         }
         let published = self.handle_publish(now, slot, publish, Some(reason), &mut effects);
-        self.update_usage(slot);
+        self.sessions.update_usage(slot);
         (published.unwrap_or(PublishOutcome::Answered), effects)
     }
 
-    /// Rejects an oversized PUBLISH whose payload was skipped, keeping acknowledgments in order.
-    ///
-    /// Returns the topic with its alias resolved, or `None` if the connection is closed. Unlike
-    /// [`Self::reject_publish`], this cannot accept a QoS 2 message that may already be stored.
-    pub fn publish_oversized(
+    pub(super) fn publish_oversized(
         &mut self,
         now: Millis,
         connection: ConnectionId,
         publish: Publish,
     ) -> (Option<Arc<str>>, BrokerEffects) {
         let mut effects = BrokerEffects::default();
-        let Some(slot) = self.slot_of(connection) else { return (None, effects) };
+        let Some(slot) = self.sessions.slot_of(connection) else { return (None, effects) };
         let topic = self.resolve_topic(now, slot, &publish, &mut effects);
         if let Some(topic) = &topic {
             let publish = Publish { topic: topic.clone(), properties: None, ..publish };
             self.handle_publish(now, slot, publish, Some(ReasonCode::QUOTA_EXCEEDED), &mut effects);
         }
-        self.update_usage(slot);
+        self.sessions.update_usage(slot);
         (topic, effects)
     }
 
@@ -83,7 +94,7 @@ impl Broker {
     ///
     /// Compares only the packet ID, because the topic may be an alias. A false match merely skips the rejection.
     fn has_intent(&mut self, slot: Slot, publish: &Publish) -> bool {
-        let session = self.sessions.get_mut(slot);
+        let session = self.sessions.table.get_mut(slot);
         let incoming = session.zip(publish.packet_id).and_then(|(session, id)| session.inbound.get_mut(id));
         publish.qos == QoS::ExactlyOnce && incoming.is_some_and(|incoming| incoming.stage == Stage::Intended)
     }
@@ -98,13 +109,13 @@ impl Broker {
         rejection: Option<ReasonCode>,
         effects: &mut BrokerEffects,
     ) -> Option<PublishOutcome> {
-        self.counts.received += 1;
-        self.counts.received_bytes += publish.payload.len() as u64;
+        self.sessions.counts.received += 1;
+        self.sessions.counts.received_bytes += publish.payload.len() as u64;
         let topic = self.resolve_topic(now, slot, &publish, effects)?;
         let refusal = if rejection.is_none() { self.check_topic(slot, &topic) } else { None };
         if let Some((_, why)) = refusal {
             if topic::check_name(&topic).is_err() {
-                self.over_limit(slot, Limit::MqttFields);
+                self.sessions.over_limit(slot, Limit::MqttFields);
             }
             effects.denied.push(DeniedOperation::Publish(topic.clone()));
             effects.refused.push(RefusedPublish { topic: topic.clone(), qos: publish.qos, why });
@@ -113,7 +124,7 @@ impl Broker {
             (QoS::AtMostOnce, _) => None,
             (_, Some(id)) => Some(id),
             (_, None) => {
-                self.close(slot, ReasonCode::MALFORMED_PACKET, "PUBLISH without packet identifier", effects);
+                self.sessions.close(slot, ReasonCode::MALFORMED_PACKET, "PUBLISH without packet identifier", effects);
                 return None;
             }
         };
@@ -133,14 +144,14 @@ impl Broker {
             let stage = Stage::Rejected(StoreFailure::permanent(reason));
             match packet_id {
                 Some(id) => self.decline(now, slot, id, publish.qos, stage, effects),
-                None => self.counts.dropped.not_allowed += u64::from(rejection.is_none()),
+                None => self.sessions.counts.dropped.not_allowed += u64::from(rejection.is_none()),
             }
             return None;
         }
-        let publisher = self.publisher(slot, &topic, publish.retain);
+        let publisher = self.sessions.publisher(slot, &topic, publish.retain);
         let message = Arc::new(AppMessage { publisher, ..message(now, topic, &publish) });
         let Some(packet_id) = packet_id else {
-            self.deliver(now, &message, slot, None, effects);
+            self.router().deliver(now, &message, slot, None, effects);
             return Some(PublishOutcome::New { message, name: None });
         };
         let arrival = PublishMeta { packet_id, dup: publish.dup, digest };
@@ -158,23 +169,28 @@ impl Broker {
         let alias = publish.properties.as_deref().and_then(|p| p.topic_alias);
         let Some(alias) = alias else {
             if publish.topic.is_empty() {
-                self.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBLISH with neither topic nor topic alias", effects);
+                self.sessions.close(
+                    slot,
+                    ReasonCode::PROTOCOL_ERROR,
+                    "PUBLISH with neither topic nor topic alias",
+                    effects,
+                );
                 return None;
             }
             return Some(publish.topic.clone());
         };
         let at = usize::from(alias.get()) - 1;
-        if alias.get() > self.limits.topic_alias_max {
-            self.over_limit(slot, Limit::MqttAliases);
-            self.close(slot, ReasonCode::TOPIC_ALIAS_INVALID, "topic alias above the maximum", effects);
+        if alias.get() > self.sessions.limits.topic_alias_max {
+            self.sessions.over_limit(slot, Limit::MqttAliases);
+            self.sessions.close(slot, ReasonCode::TOPIC_ALIAS_INVALID, "topic alias above the maximum", effects);
             return None;
         }
         if publish.topic.is_empty() {
-            let connection = self.sessions.get(slot)?.connection.as_ref()?;
+            let connection = self.sessions.table.get(slot)?.connection.as_ref()?;
             let known = connection.aliases_in.get(at).cloned().flatten();
             if known.is_none() {
                 // Reason code 0x94 applies only to aliases that are out of range (§3.3.4, [MQTT-4.13.1-1]).
-                self.close(slot, ReasonCode::PROTOCOL_ERROR, "unknown topic alias", effects);
+                self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "unknown topic alias", effects);
             }
             return known;
         }
@@ -192,22 +208,29 @@ impl Broker {
         effects: &mut BrokerEffects,
     ) -> bool {
         if topic.len() > KEPT_TOPIC_BYTES_MAX {
-            self.over_limit(slot, Limit::MqttFields);
-            self.close(slot, ReasonCode::QUOTA_EXCEEDED, "topic alias for a topic of more than 1024 bytes", effects);
+            self.sessions.over_limit(slot, Limit::MqttFields);
+            self.sessions.close(
+                slot,
+                ReasonCode::QUOTA_EXCEEDED,
+                "topic alias for a topic of more than 1024 bytes",
+                effects,
+            );
             return false;
         }
-        let Some(session) = self.sessions.get(slot) else { return false };
+        let Some(session) = self.sessions.table.get(slot) else { return false };
         let Some(connection) = session.connection.as_ref() else { return false };
         let new_slots = (at + 1).saturating_sub(connection.aliases_in.len());
         let old =
             connection.aliases_in.get(at).and_then(|known| known.as_deref()).map_or(0, session_memory::alias_bytes);
         let new = session_memory::alias_bytes(topic) + new_slots * size_of::<Option<Arc<str>>>();
-        if !self.may_grow(slot, new.saturating_sub(old)) {
-            self.log_limit(now, slot, LimitKind::Alias, topic, effects);
-            self.close(slot, ReasonCode::QUOTA_EXCEEDED, "not enough memory for a topic alias", effects);
+        if !self.sessions.may_grow(slot, new.saturating_sub(old)) {
+            self.sessions.log_limit(now, slot, LimitKind::Alias, topic, effects);
+            self.sessions.close(slot, ReasonCode::QUOTA_EXCEEDED, "not enough memory for a topic alias", effects);
             return false;
         }
-        let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) else { return false };
+        let Some(connection) = self.sessions.table.get_mut(slot).and_then(|s| s.connection.as_mut()) else {
+            return false;
+        };
         if new_slots > 0 {
             connection.aliases_in.resize(at + 1, None);
         }
@@ -218,8 +241,8 @@ impl Broker {
 
     /// Returns the reason code and an explanation if the client may not publish to `topic`.
     ///
-    /// MQTT 3.1.1 allows either an acknowledgment or a disconnect [MQTT-3.3.5-2]. The broker acknowledges, because after
-    /// a disconnect the client would resend this message ahead of all others.
+    /// MQTT 3.1.1 allows either an acknowledgment or a disconnect [MQTT-3.3.5-2]. The broker acknowledges, because
+    /// after a disconnect the client would resend this message ahead of all others.
     fn check_topic(&self, slot: Slot, topic: &str) -> Option<(ReasonCode, &'static str)> {
         if topic::is_reserved(topic) {
             let why = "$SYS, $share and $dapr are reserved for the gateway; use another topic";
@@ -229,7 +252,7 @@ impl Broker {
         if topic::check_name(topic).is_err() {
             return Some((ReasonCode::TOPIC_NAME_INVALID, "the topic has more than 128 levels; use fewer"));
         }
-        let connection = self.sessions.get(slot).and_then(|s| s.connection.as_ref());
+        let connection = self.sessions.table.get(slot).and_then(|s| s.connection.as_ref());
         if !connection.is_some_and(|connection| connection.rules.may_publish(topic)) {
             let why = "the client may not publish to this topic; check its role and its publish list in [identity] or \
                        the devices file";
@@ -249,7 +272,7 @@ impl Broker {
         digest: u64,
         effects: &mut BrokerEffects,
     ) -> Option<PublishOutcome> {
-        let session = self.sessions.get_mut(slot)?;
+        let session = self.sessions.table.get_mut(slot)?;
         let incoming = session.inbound.get_mut(id)?;
         let same = incoming.qos == qos && (qos == QoS::AtLeastOnce || [0, digest].contains(&incoming.digest));
         match incoming.stage {
@@ -265,7 +288,7 @@ impl Broker {
                 // resend it endlessly.
                 session.inbound.remove(id);
                 if let Some(connection) = session.connection.as_mut() {
-                    connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
+                    connection.quota = connection.quota.saturating_add(1).min(self.sessions.limits.receive_max);
                 }
                 if session.persistent {
                     effects.records.push(BrokerRecord::Released { session: session.id, packet_id: id });
@@ -275,7 +298,7 @@ impl Broker {
             _ if same => Some(PublishOutcome::Pending),
             _ => {
                 // A packet ID is not free until its exchange has ended [MQTT-2.2.1-3].
-                self.close(slot, ReasonCode::PROTOCOL_ERROR, "packet identifier in use", effects);
+                self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "packet identifier in use", effects);
                 Some(PublishOutcome::Answered)
             }
         }
@@ -291,12 +314,12 @@ impl Broker {
     /// messages beyond the window [MQTT-3.3.4-7] simply wait. MQTT.js sends its whole backlog immediately (seen in
     /// 5.16), and would otherwise be disconnected repeatedly.
     fn spend_quota(&mut self, slot: Slot, id: PacketId, effects: &mut BrokerEffects) -> bool {
-        let Some(session) = self.sessions.get_mut(slot) else { return false };
-        let unreleased_max = UNRELEASED_FACTOR * usize::from(self.limits.receive_max);
+        let Some(session) = self.sessions.table.get_mut(slot) else { return false };
+        let unreleased_max = UNRELEASED_FACTOR * usize::from(self.sessions.limits.receive_max);
         if session.inbound.exactly_once() >= unreleased_max && !session.inbound.contains(id) {
             let why = "too many QoS 2 messages that were not released";
-            self.over_limit(slot, Limit::MqttInFlight);
-            self.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, why, effects);
+            self.sessions.over_limit(slot, Limit::MqttInFlight);
+            self.sessions.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, why, effects);
             return false;
         }
         let Some(connection) = session.connection.as_mut() else { return false };
@@ -309,8 +332,13 @@ impl Broker {
                 true
             }
             None => {
-                self.over_limit(slot, Limit::MqttInFlight);
-                self.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, "more messages in flight than allowed", effects);
+                self.sessions.over_limit(slot, Limit::MqttInFlight);
+                self.sessions.close(
+                    slot,
+                    ReasonCode::RECEIVE_MAXIMUM_EXCEEDED,
+                    "more messages in flight than allowed",
+                    effects,
+                );
                 false
             }
         }
@@ -326,40 +354,41 @@ impl Broker {
         effects: &mut BrokerEffects,
     ) -> PublishOutcome {
         let PublishMeta { packet_id, dup, digest } = arrival;
-        let (bytes, empty) = (retained::bytes(&message), message.payload.is_empty());
-        let fits = !message.retain || self.may_retain(Some(slot), &message.topic, bytes, empty);
-        let version = self.sessions.get(slot).and_then(|s| s.connection.as_ref()).map(|c| c.version);
+        let bytes = retained::bytes(&message);
+        let empty = message.payload.is_empty();
+        let fits = !message.retain || self.retained.may_retain(self.sessions, Some(slot), &message.topic, bytes, empty);
+        let version = self.sessions.table.get(slot).and_then(|s| s.connection.as_ref()).map(|c| c.version);
         // A QoS 2 message that already has an event ID may be stored, so rejecting it now could cause a duplicate.
-        let again = self.sessions.get(slot).is_some_and(|session| session.inbound.contains(packet_id));
+        let again = self.sessions.table.get(slot).is_some_and(|session| session.inbound.contains(packet_id));
         if !fits && version == Some(Version::V5) && !again {
             // Current subscribers still get a QoS 1 message. QoS 2 is withheld, because the client may send it again.
             if message.qos == QoS::AtLeastOnce {
-                self.deliver(now, &message, slot, None, effects);
+                self.router().deliver(now, &message, slot, None, effects);
             } else {
-                self.counts.dropped.not_retained += 1;
+                self.sessions.counts.dropped.not_retained += 1;
             }
             self.reject_over_limit(now, slot, (packet_id, &message), LimitKind::Retained, effects);
             return PublishOutcome::Answered;
         }
-        if message.qos == QoS::ExactlyOnce && !again && !self.may_grow(slot, INCOMING_BYTES) {
+        if message.qos == QoS::ExactlyOnce && !again && !self.sessions.may_grow(slot, INCOMING_BYTES) {
             self.reject_over_limit(now, slot, (packet_id, &message), LimitKind::ExactlyOnce, effects);
             return PublishOutcome::Answered;
         }
         if message.qos == QoS::AtLeastOnce {
             let incoming = IncomingPublish::new(packet_id, message.qos, Stage::Storing, digest);
-            let Some(session) = self.sessions.get_mut(slot) else { return PublishOutcome::Answered };
+            let Some(session) = self.sessions.table.get_mut(slot) else { return PublishOutcome::Answered };
             session.inbound.put_unanswered(incoming);
             // Only retransmissions have the DUP flag (§3.3.1.1).
-            if dup && self.delivered_unstored.take(&session.name(), packet_id, digest) {
+            if dup && self.unstored.delivered.take(&session.name(), packet_id, digest) {
                 // Make the acknowledgment wait until the records of the first delivery are on disk.
                 effects.records.push(BrokerRecord::Time(now));
             } else {
-                self.deliver(now, &message, slot, None, effects);
+                self.router().deliver(now, &message, slot, None, effects);
             }
             return PublishOutcome::New { message, name: None };
         }
         let name = self.record_intent(slot, packet_id, digest, &message, effects);
-        let incoming = self.sessions.get_mut(slot).and_then(|session| session.inbound.get_mut(packet_id));
+        let incoming = self.sessions.table.get_mut(slot).and_then(|session| session.inbound.get_mut(packet_id));
         if let Some(incoming) = incoming.filter(|incoming| incoming.in_outbox) {
             incoming.stage = Stage::Stored;
             self.send_acks(now, slot, effects);
@@ -380,7 +409,7 @@ impl Broker {
     ) {
         // The delivery of a QoS 1 message has already counted that it was not retained.
         if message.qos == QoS::ExactlyOnce {
-            self.log_limit(now, slot, what, &message.topic, effects);
+            self.sessions.log_limit(now, slot, what, &message.topic, effects);
         }
         let reason_string = match what {
             LimitKind::Retained => {
@@ -403,15 +432,15 @@ impl Broker {
         message: &Arc<AppMessage>,
         effects: &mut BrokerEffects,
     ) -> Option<EventId> {
-        let session = self.sessions.get_mut(slot)?;
+        let session = self.sessions.table.get_mut(slot)?;
         let known = session.inbound.get_mut(packet_id);
         let (known, in_outbox) = known.map_or((None, false), |incoming| (incoming.event_number, incoming.in_outbox));
         let is_retry = known.is_some();
         let event_number = match known {
             Some(name) => Some(name),
             None if session.persistent => {
-                let event_number = self.next_event_number;
-                self.next_event_number = event_number.wrapping_add(1);
+                let event_number = self.unstored.next_event_number;
+                self.unstored.next_event_number = event_number.wrapping_add(1);
                 effects.records.push(BrokerRecord::Intent { session: session.id, packet_id, event_number, digest });
                 Some(event_number)
             }
@@ -434,8 +463,8 @@ impl Broker {
         effects: &mut BrokerEffects,
     ) {
         let is_over_quota = matches!(stage, Stage::Rejected(unstored) if unstored.reason == ReasonCode::QUOTA_EXCEEDED);
-        self.counts.dropped.not_allowed += u64::from(!is_over_quota);
-        if let Some(session) = self.sessions.get_mut(slot) {
+        self.sessions.counts.dropped.not_allowed += u64::from(!is_over_quota);
+        if let Some(session) = self.sessions.table.get_mut(slot) {
             let known = session.inbound.get_mut(packet_id).map(|i| (i.event_number, i.digest, i.in_outbox));
             let (event_number, digest, in_outbox) = known.unwrap_or_default();
             let new = IncomingPublish::new(packet_id, qos, stage, digest);
@@ -444,20 +473,18 @@ impl Broker {
         self.send_acks(now, slot, effects);
     }
 
-    /// Handles the results of storing messages, and sends PUBACK and PUBREC in order of arrival [MQTT-4.6.0-2],
-    /// [MQTT-4.6.0-3].
-    pub fn stored(
+    pub(super) fn stored(
         &mut self,
         now: Millis,
         connection: ConnectionId,
         results: &[(PacketId, Result<(), StoreFailure>)],
     ) -> BrokerEffects {
         let mut effects = BrokerEffects::default();
-        let Some(slot) = self.slot_of(connection) else {
+        let Some(slot) = self.sessions.slot_of(connection) else {
             self.stored_late(connection, results, &mut effects);
             return effects;
         };
-        if let Some(session) = self.sessions.get_mut(slot) {
+        if let Some(session) = self.sessions.table.get_mut(slot) {
             for &(id, result) in results {
                 if let Some(incoming) = session.inbound.get_mut(id).filter(|i| i.stage == Stage::Storing) {
                     incoming.stage = result.map_or_else(Stage::Rejected, |()| Stage::Stored);
@@ -465,7 +492,7 @@ impl Broker {
             }
         }
         self.send_acks(now, slot, &mut effects);
-        self.update_usage(slot);
+        self.sessions.update_usage(slot);
         effects
     }
 
@@ -479,11 +506,11 @@ impl Broker {
         results: &[(PacketId, Result<(), StoreFailure>)],
         effects: &mut BrokerEffects,
     ) {
-        let attached = self.connections.get(&connection).and_then(|slot| self.sessions.get(*slot));
+        let attached = self.sessions.connections.get(&connection).and_then(|slot| self.sessions.table.get(*slot));
         let attached = attached.map(|session| (session.id, session.inbound.storing().collect::<Vec<_>>()));
-        let past = || self.closing.get(&connection).map(|past| (past.session, past.storing.clone()));
+        let past = || self.unstored.closing.get(&connection).map(|past| (past.session, past.storing.clone()));
         let Some((id, storing)) = attached.or_else(past) else { return };
-        let session = self.by_id.get(&id).and_then(|slot| self.sessions.get_mut(*slot));
+        let session = self.sessions.by_id.get(&id).and_then(|slot| self.sessions.table.get_mut(*slot));
         let Some(session) = session.filter(|session| session.persistent) else { return };
         for (packet_id, _) in results.iter().filter(|(_, result)| result.is_ok()) {
             let name = storing.iter().find(|(id, _)| id == packet_id).map(|(_, name)| *name);
@@ -495,11 +522,13 @@ impl Broker {
 
     /// Sends all acknowledgments that are ready, in order of arrival.
     fn send_acks(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
-        while let Some(session) = self.sessions.get_mut(slot) {
+        while let Some(session) = self.sessions.table.get_mut(slot) {
             let persistent = session.persistent.then_some(session.id);
             let Some(connection) = session.connection.as_mut().filter(|c| !c.closing) else { return };
             let Some(incoming) = session.inbound.next_to_acknowledge() else { return };
-            let (packet_id, qos, stage) = (incoming.packet_id, incoming.qos, incoming.stage);
+            let packet_id = incoming.packet_id;
+            let qos = incoming.qos;
+            let stage = incoming.stage;
             let sent_before = incoming.is_retry;
             let rejection = match (stage, connection.version) {
                 // MQTT 3.1.1 has no negative acknowledgment, so permanent failures are acknowledged. The caller has
@@ -508,14 +537,19 @@ impl Broker {
                 (Stage::Rejected(failure), Version::V311) => {
                     // An acknowledgment would lose the message. Disconnect, so that the client sends it again.
                     self.remember_delivered(slot);
-                    self.close(slot, failure.reason, "message refused", effects);
+                    self.sessions.close(slot, failure.reason, "message refused", effects);
                     return;
                 }
                 (Stage::Rejected(failure), Version::V5) if failure.may_be_stored && sent_before => {
                     // After a rejection the client would resend this as a new message. Disconnect instead, so that the
                     // retransmission keeps its event ID.
                     self.remember_delivered(slot);
-                    self.close(slot, failure.reason, "cannot determine whether the message was stored", effects);
+                    self.sessions.close(
+                        slot,
+                        failure.reason,
+                        "cannot determine whether the message was stored",
+                        effects,
+                    );
                     return;
                 }
                 (Stage::Rejected(failure), Version::V5) => Some(failure.reason),
@@ -529,7 +563,7 @@ impl Broker {
                     effects.replies.push(Packet::Puback(answer));
                     continue;
                 }
-                connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
+                connection.quota = connection.quota.saturating_add(1).min(self.sessions.limits.receive_max);
                 if let (Some(session), Some(_)) = (persistent, incoming.and_then(|i| i.event_number)) {
                     effects.records.push(BrokerRecord::Released { session, packet_id });
                 }
@@ -541,10 +575,10 @@ impl Broker {
             effects.replies.push(Packet::Pubrec(ack(packet_id, ReasonCode::SUCCESS)));
             let received = persistent.map(|session| (session, packet_id));
             // The publisher may have lost its operator role while the message was being stored.
-            let message = message.filter(|message| !self.is_withdrawn(message));
+            let message = message.filter(|message| !self.sessions.is_withdrawn(message));
             match (message, received) {
                 _ if again => {}
-                (Some(message), received) => self.deliver(now, &message, slot, received, effects),
+                (Some(message), received) => self.router().deliver(now, &message, slot, received, effects),
                 (None, Some((session, packet_id))) => {
                     effects.records.push(BrokerRecord::Received { session, packet_id })
                 }
@@ -556,22 +590,22 @@ impl Broker {
     /// Remembers which QoS 1 messages were delivered to local subscribers but not acknowledged, so that a
     /// retransmission is not delivered a second time.
     pub(super) fn remember_delivered(&mut self, slot: Slot) {
-        let Some(session) = self.sessions.get(slot) else { return };
+        let Some(session) = self.sessions.table.get(slot) else { return };
         let name = session.name();
         for (packet_id, digest) in session.inbound.unanswered_qos_1() {
-            self.delivered_unstored.insert(&name, packet_id, digest);
+            self.unstored.delivered.insert(&name, packet_id, digest);
         }
     }
 
     /// Handles PUBREL, which completes a QoS 2 exchange and frees its packet ID (MQTT 5.0 §4.3.3).
     pub(super) fn released(&mut self, slot: Slot, packet_id: PacketId, effects: &mut BrokerEffects) {
-        let Some(session) = self.sessions.get_mut(slot) else { return };
+        let Some(session) = self.sessions.table.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
         let known = session.inbound.get_mut(packet_id).filter(|i| i.qos == QoS::ExactlyOnce).map(|i| i.stage);
         let reason = match (known, connection.version) {
             (Some(Stage::Received | Stage::Intended), _) => ReasonCode::SUCCESS,
             (Some(_), _) => {
-                self.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBREL before PUBREC", effects);
+                self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBREL before PUBREC", effects);
                 return;
             }
             (None, Version::V5) => ReasonCode::PACKET_ID_NOT_FOUND,
@@ -579,12 +613,16 @@ impl Broker {
         };
         if known.is_some() {
             session.inbound.remove(packet_id);
-            connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
+            connection.quota = connection.quota.saturating_add(1).min(self.sessions.limits.receive_max);
             if session.persistent {
                 effects.records.push(BrokerRecord::Released { session: session.id, packet_id });
             }
         }
         effects.replies.push(Packet::Pubcomp(ack(packet_id, reason)));
+    }
+
+    fn router(&mut self) -> Router<'_> {
+        Router { sessions: self.sessions, retained: self.retained }
     }
 }
 
@@ -606,6 +644,8 @@ fn message(now: Millis, topic: Arc<str>, publish: &Publish) -> AppMessage {
             properties = None;
         }
     }
-    let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload.clone());
+    let qos = publish.qos;
+    let retain = publish.retain;
+    let payload = publish.payload.clone();
     AppMessage { topic, qos, retain, payload, properties, expires_at, publisher: None }
 }

@@ -1,4 +1,4 @@
-//! Tracks the bytes queued in all sessions, and evicts messages when the total exceeds its limit. [pure]
+//! Queues messages in sessions, tracks their bytes, and evicts messages when the total exceeds its limit. [pure]
 //!
 //! Each connected session may queue [`Limits::guaranteed_bytes`](super::Limits) for free. Anything beyond that, and
 //! everything queued for offline clients, counts against [`Limits::max_total_bytes`](super::Limits). When that budget
@@ -6,11 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use super::record::Millis;
+use super::outgoing::{NewDelivery, OutgoingDelivery};
+use super::record::{BrokerRecord, Millis, QueuedDelivery};
 use super::session::ClientSession;
-use super::session_memory;
+use super::sessions::Sessions;
 use super::table::Slot;
-use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
+use super::{BrokerEffects, NOTICE_INTERVAL_MS, Notice};
+use super::{session_memory, wake};
+use crate::packet::QoS;
 use tidegate_common::observe::limit::Limit;
 
 /// Maximum number of queues searched for an evictable message, largest first. Messages in flight cannot be evicted.
@@ -18,7 +21,8 @@ const VICTIMS_MAX: usize = 8;
 
 /// High and low watermarks for the warning about queue memory, in percent. After a warning, usage must fall to the low
 /// one before it can repeat.
-const NEARLY_FULL: (usize, usize) = (80, 70);
+const NEARLY_FULL_PERCENT: usize = 80;
+const RELIEVED_PERCENT: usize = 70;
 
 /// The memory that one session uses for queued messages and other state, as counted toward the broker-wide limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,10 +102,10 @@ fn replace<T: Ord>(set: &mut BTreeSet<T>, old: Option<T>, new: Option<T>) {
     }
 }
 
-impl Broker {
+impl Sessions {
     /// Recounts a session's usage. Must be called after every change to its queues, its state or its connection.
     pub(super) fn update_usage(&mut self, slot: Slot) {
-        let Some(session) = self.sessions.get_mut(slot) else { return };
+        let Some(session) = self.table.get_mut(slot) else { return };
         let new = SessionUsage::of(session, self.limits.guaranteed_bytes);
         let old = std::mem::replace(&mut session.usage, new);
         if old != new {
@@ -112,7 +116,8 @@ impl Broker {
 
     pub(super) fn apply_usage_change(&mut self, slot: Slot, owner: &str, old: SessionUsage, new: SessionUsage) {
         let share = self.limits.session_memory;
-        let (before, after) = (share.charge(old.state_bytes), share.charge(new.state_bytes));
+        let before = share.charge(old.state_bytes);
+        let after = share.charge(new.state_bytes);
         if before != after {
             self.queue_budget.state_bytes = self.queue_budget.state_bytes - before + after;
             self.owners.update_state_bytes(owner, before, after);
@@ -132,7 +137,7 @@ impl Broker {
     ) -> bool {
         let max = self.limits.max_total_bytes;
         loop {
-            let Some(usage) = self.sessions.get(slot).map(|session| session.usage) else { return false };
+            let Some(usage) = self.table.get(slot).map(|session| session.usage) else { return false };
             let more = usage.added_charge(bytes, self.limits.guaranteed_bytes);
             if more == 0 || self.queue_budget.charge + more <= max {
                 return true;
@@ -161,16 +166,17 @@ impl Broker {
         let largest = self.queue_budget.queues.iter().rev().take(VICTIMS_MAX).filter(may_lose);
         let Some(slot) = largest
             .map(|&(.., slot)| slot)
-            .find(|slot| self.sessions.get(*slot).is_some_and(|session| session.outgoing.oldest_unsent().is_some()))
+            .find(|slot| self.table.get(*slot).is_some_and(|session| session.outgoing.oldest_unsent().is_some()))
         else {
             return false;
         };
-        let Some(session) = self.sessions.get_mut(slot) else { return false };
+        let Some(session) = self.table.get_mut(slot) else { return false };
         let Some(delivery) = session.outgoing.drop_oldest() else { return false };
         session.evicted += 1;
         if session.eviction_logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
             session.eviction_logged_at = Some(now);
-            let (client_id, messages) = (session.client_id.clone(), std::mem::take(&mut session.evicted));
+            let client_id = session.client_id.clone();
+            let messages = std::mem::take(&mut session.evicted);
             effects.notices.push(Notice::Evicted { client_id, messages });
         }
         self.over_limit(slot, Limit::MqttAllQueues);
@@ -182,12 +188,13 @@ impl Broker {
 
     /// Requests a log warning when the message queues come close to their shared memory limit.
     pub(super) fn warn_if_nearly_full(&mut self, effects: &mut BrokerEffects) {
-        let (bytes, bytes_max) = (self.queue_budget.charge, self.limits.max_total_bytes);
+        let bytes = self.queue_budget.charge;
+        let bytes_max = self.limits.max_total_bytes;
         let percent = |percent: usize| bytes_max / 100 * percent;
-        if !self.queue_budget.nearly_full && bytes >= percent(NEARLY_FULL.0) && bytes > 0 {
+        if !self.queue_budget.nearly_full && bytes >= percent(NEARLY_FULL_PERCENT) && bytes > 0 {
             self.queue_budget.nearly_full = true;
             effects.notices.push(Notice::NearlyFull { bytes, bytes_max });
-        } else if bytes < percent(NEARLY_FULL.1) {
+        } else if bytes < percent(RELIEVED_PERCENT) {
             self.queue_budget.nearly_full = false;
         }
     }
@@ -196,7 +203,7 @@ impl Broker {
     #[cfg(test)]
     pub(super) fn tracked_and_actual_usage(&self) -> [(usize, usize, usize, usize); 2] {
         let mut there = (0, 0, 0, 0);
-        for (_, session) in self.sessions.from(0) {
+        for (_, session) in self.table.from(0) {
             let usage = SessionUsage::of(session, self.limits.guaranteed_bytes);
             let state_bytes = there.3 + self.limits.session_memory.charge(usage.state_bytes);
             there = (there.0 + usage.messages, there.1 + usage.bytes, there.2 + usage.charge, state_bytes);
@@ -210,5 +217,132 @@ impl Broker {
             ),
             there,
         ]
+    }
+
+    /// Drops a client's oldest queued QoS 0 message. Returns `false` if there is none.
+    pub(super) fn drop_unreliable(&mut self, slot: Slot) -> bool {
+        let connection = self.table.get_mut(slot).and_then(|session| session.connection.as_mut());
+        let dropped = connection.and_then(|connection| connection.unreliable.pop()).is_some();
+        if dropped {
+            self.over_limit(slot, Limit::MqttAllQueues);
+            self.counts.dropped.slow += 1;
+        }
+        self.update_usage(slot);
+        dropped
+    }
+
+    /// Queues a message for one session if the limits allow it. Returns the delivery if it must be written to the
+    /// journal.
+    pub(super) fn offer(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        offer: NewDelivery<'_>,
+        effects: &mut BrokerEffects,
+    ) -> Option<QueuedDelivery> {
+        if offer.qos == QoS::AtMostOnce {
+            self.offer_unreliable(now, slot, offer, effects);
+            return None;
+        }
+        let session = self.table.get_mut(slot)?;
+        if !session.connected() && !session.persistent {
+            return None;
+        }
+        let bytes = offer.bytes();
+        if !self.has_queue_capacity(slot, bytes) {
+            self.drop_expired(now, slot, effects);
+            if !self.has_queue_capacity(slot, bytes) {
+                self.over_limit(slot, Limit::MqttQueue);
+                self.counts.dropped.full += 1;
+                return None;
+            }
+        }
+        if !self.evict_to_fit(now, slot, bytes, true, effects) {
+            self.over_limit(slot, Limit::MqttAllQueues);
+            self.counts.dropped.total += 1;
+            return None;
+        }
+        self.queue(slot, offer, effects)
+    }
+
+    /// Queues a QoS 1 or 2 message without checking the byte limits.
+    pub(super) fn queue(
+        &mut self,
+        slot: Slot,
+        offer: NewDelivery<'_>,
+        effects: &mut BrokerEffects,
+    ) -> Option<QueuedDelivery> {
+        let session = self.table.get_mut(slot)?;
+        let mut delivery = OutgoingDelivery::new(offer);
+        if delivery.qos == QoS::ExactlyOnce {
+            delivery.packet_id = session.outgoing.take_packet_id();
+            if delivery.packet_id.is_none() {
+                self.over_limit(slot, Limit::MqttQueue);
+                self.counts.dropped.full += 1;
+                return None;
+            }
+        }
+        let waiting = session.persistent.then(|| delivery.to_record(session.id));
+        session.outgoing.push(delivery);
+        wake(session, effects);
+        self.update_usage(slot);
+        self.warn_if_nearly_full(effects);
+        waiting
+    }
+
+    /// Returns `true` if the session's own limits allow another message of `bytes`. An empty queue accepts any size.
+    pub(super) fn has_queue_capacity(&self, slot: Slot, bytes: usize) -> bool {
+        self.table.get(slot).is_some_and(|session| session.outgoing.has_capacity(bytes, &self.limits))
+    }
+
+    /// Queues a QoS 0 message for a connected client. A slow client loses its oldest QoS 0 messages, so that it does
+    /// not affect others.
+    fn offer_unreliable(&mut self, now: Millis, slot: Slot, offer: NewDelivery<'_>, effects: &mut BrokerEffects) {
+        let bytes = offer.bytes();
+        let Some(session) = self.table.get_mut(slot) else { return };
+        let Some(connection) = session.connection.as_mut() else { return };
+        let queue = &mut connection.unreliable;
+        while !queue.messages.is_empty() && queue.bytes + bytes > self.limits.max_queued_bytes {
+            queue.pop();
+            self.overruns.add(Limit::MqttQueueBytes, &session.client_id);
+            self.counts.dropped.slow += 1;
+        }
+        self.update_usage(slot);
+        if !self.evict_to_fit(now, slot, bytes, false, effects) {
+            self.over_limit(slot, Limit::MqttAllQueues);
+            self.counts.dropped.slow += 1;
+            return;
+        }
+        self.queue_unreliable(slot, offer, effects);
+    }
+
+    /// Queues a QoS 0 message without checking the limits.
+    pub(super) fn queue_unreliable(&mut self, slot: Slot, offer: NewDelivery<'_>, effects: &mut BrokerEffects) {
+        let Some(session) = self.table.get_mut(slot) else { return };
+        let Some(connection) = session.connection.as_mut() else { return };
+        connection.unreliable.push(OutgoingDelivery::new(offer));
+        wake(session, effects);
+        self.update_usage(slot);
+    }
+
+    /// Drops expired messages from a session's queue to make room.
+    fn drop_expired(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
+        let Some(session) = self.table.get_mut(slot) else { return };
+        let before = session.outgoing.len();
+        for id in session.outgoing.drop_expired(now) {
+            if session.persistent {
+                effects.records.push(BrokerRecord::OutgoingDone { session: session.id, id });
+            }
+        }
+        let gone = before - session.outgoing.len();
+        self.counts.dropped.expired += gone as u64;
+        self.update_usage(slot);
+    }
+
+    pub(super) fn finish_delivery(&mut self, slot: Slot, delivery: &OutgoingDelivery, effects: &mut BrokerEffects) {
+        self.update_usage(slot);
+        if let Some(session) = self.table.get(slot).filter(|s| s.persistent) {
+            effects.records.push(BrokerRecord::OutgoingDone { session: session.id, id: delivery.id });
+        }
     }
 }

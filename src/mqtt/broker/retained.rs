@@ -1,10 +1,13 @@
 //! Stores retained messages and enforces their limits (MQTT 5.0 §3.3.1.3). [pure]
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis, device_of};
+use super::sessions::Sessions;
 use super::table::Slot;
-use super::{Broker, BrokerEffects, KEPT_TOPIC_BYTES_MAX, Timer, outgoing};
+use super::{BrokerEffects, KEPT_TOPIC_BYTES_MAX, Timer, outgoing};
+use crate::topic::retained::Retained;
 use tidegate_common::sys::fair_share::FairShare;
 
 /// Keeps one credential from using more than three quarters of the available retained message capacity, by count or by
@@ -47,14 +50,22 @@ pub(super) struct RetainedUsage {
     bytes: usize,
 }
 
-impl Broker {
-    pub fn retained_message(&self, topic: &str) -> Option<Arc<AppMessage>> {
-        self.retained.get(topic).map(|(retained, _)| retained.message.clone())
+#[derive(Debug)]
+pub(super) struct RetainedStore {
+    pub messages: Retained<RetainedMessage>,
+    /// The number and size of the messages that each credential has published, for its limits.
+    usage_by_owner: HashMap<Arc<str>, RetainedUsage>,
+}
+
+impl RetainedStore {
+    pub(super) fn new() -> Self {
+        Self { messages: Retained::new(), usage_by_owner: HashMap::new() }
     }
 
     /// Returns `true` if the limits allow retaining the message. `from` is the publisher's session.
     pub(super) fn may_retain(
         &self,
+        sessions: &Sessions,
         from: Option<Slot>,
         topic: &str,
         message_bytes: usize,
@@ -66,13 +77,13 @@ impl Broker {
         if topic.len() > KEPT_TOPIC_BYTES_MAX {
             return false;
         }
-        let old = self.retained.get(topic).map(|(_, bytes)| bytes);
+        let old = self.messages.get(topic).map(|(_, bytes)| bytes);
         if old.is_some_and(|old| message_bytes <= old) {
             return true;
         }
-        let usage = self.owner(from).and_then(|owner| self.retained_by.get(&owner)).copied().unwrap_or_default();
-        let messages_left = self.limits.max_retained.saturating_sub(self.retained.len());
-        let bytes_left = self.limits.max_retained_bytes.saturating_sub(self.retained.bytes());
+        let usage = sessions.owner(from).and_then(|owner| self.usage_by_owner.get(&owner)).copied().unwrap_or_default();
+        let messages_left = sessions.limits.max_retained.saturating_sub(self.messages.len());
+        let bytes_left = sessions.limits.max_retained_bytes.saturating_sub(self.messages.bytes());
         let has_share = SHARE.allows(usage.bytes as u64 + 1, bytes_left as u64);
         match old {
             None => {
@@ -81,46 +92,17 @@ impl Broker {
             }
             // Replacements get more leeway: a rejection would leave a stale value that subscribers take for the newest.
             Some(old) => {
-                let reserve = if has_share { 0 } else { self.limits.max_retained_bytes / RESERVE };
+                let reserve = if has_share { 0 } else { sessions.limits.max_retained_bytes / RESERVE };
                 message_bytes - old + reserve <= bytes_left
             }
         }
-    }
-
-    /// Returns the identity to record as a message's publisher, if it must be checked again on delivery.
-    ///
-    /// That applies in two cases. Devices obey messages on operator topics, so those are delivered only while the
-    /// publisher is an operator. A retained message is delivered only while its publisher may publish it, but a
-    /// `devices/{device}/…` topic already names the publisher.
-    pub(super) fn publisher(&self, from: Slot, topic: &str, retain: bool) -> Option<Arc<str>> {
-        let owner = &self.sessions.get(from)?.owner;
-        let is_named = || owner.is_empty() || device_of(topic) == Some(&**owner);
-        (self.authority.is_operator_topic(topic) || retain && !is_named()).then(|| owner.clone())
-    }
-
-    /// Returns whether a retained message may still be delivered, based on its publisher's current permissions.
-    ///
-    /// It may not if the publisher was disabled or removed, or may no longer publish it. The message stays stored,
-    /// since permissions can change again.
-    pub(super) fn may_deliver_retained(&self, retained: &RetainedMessage) -> bool {
-        let topic = &retained.message.topic;
-        match &retained.message.publisher {
-            // Messages from the gateway itself are always allowed.
-            _ if !retained.durable => true,
-            Some(publisher) => self.authority.is_still_valid(publisher, topic),
-            None => device_of(topic).is_none_or(|device| !self.authority.is_blocked(device)),
-        }
-    }
-
-    fn owner(&self, from: Option<Slot>) -> Option<Arc<str>> {
-        let owner = &self.sessions.get(from?)?.owner;
-        (!owner.is_empty()).then(|| owner.clone())
     }
 
     /// Retains a message, or deletes the retained one if the payload is empty [MQTT-3.3.1-5], [MQTT-3.3.1-6]. Returns
     /// `false` if a limit is reached.
     pub(super) fn retain(
         &mut self,
+        sessions: &mut Sessions,
         from: Option<Slot>,
         message: &Arc<AppMessage>,
         durable: bool,
@@ -128,14 +110,14 @@ impl Broker {
     ) -> bool {
         let bytes = bytes(message);
         if message.payload.is_empty() {
-            self.forget_retained(&message.topic, effects);
+            self.forget_retained(sessions, &message.topic, effects);
             return true;
         }
-        if durable && !self.may_retain(from, &message.topic, bytes, false) {
-            self.counts.dropped.not_retained += 1;
+        if durable && !self.may_retain(sessions, from, &message.topic, bytes, false) {
+            sessions.counts.dropped.not_retained += 1;
             return false;
         }
-        let was_durable = self.put_retained(self.owner(from), message.clone(), durable);
+        let was_durable = self.put_retained(sessions, sessions.owner(from), message.clone(), durable);
         if durable || was_durable {
             let message_if_durable = durable.then(|| message.clone());
             effects.records.push(BrokerRecord::Retained { topic: message.topic.clone(), message: message_if_durable });
@@ -144,44 +126,50 @@ impl Broker {
     }
 
     /// Inserts a retained message that was read from the journal.
-    pub(super) fn restore_retained(&mut self, message: Arc<AppMessage>) {
+    pub(super) fn restore_retained(&mut self, sessions: &mut Sessions, message: Arc<AppMessage>) {
         let owner = match &message.publisher {
             Some(publisher) => Some(publisher.clone()).filter(|publisher| !publisher.is_empty()),
             None => device_of(&message.topic).map(Arc::from),
         };
-        self.put_retained(owner, message, true);
+        self.put_retained(sessions, owner, message, true);
     }
 
     /// Inserts a retained message, and returns `true` if it replaced one that was on disk.
-    fn put_retained(&mut self, owner: Option<Arc<str>>, message: Arc<AppMessage>, durable: bool) -> bool {
+    fn put_retained(
+        &mut self,
+        sessions: &mut Sessions,
+        owner: Option<Arc<str>>,
+        message: Arc<AppMessage>,
+        durable: bool,
+    ) -> bool {
         let bytes = bytes(&message);
         if let Some(at) = message.expires_at {
-            self.timers.insert((at, Timer::Retained(message.topic.clone())));
+            sessions.timers.insert((at, Timer::Retained(message.topic.clone())));
         }
-        let (topic, expires_at) = (message.topic.clone(), message.expires_at);
-        let since = self.new_message_id();
+        let topic = message.topic.clone();
+        let expires_at = message.expires_at;
+        let since = sessions.new_message_id();
         if let Some(owner) = &owner {
-            let usage = self.retained_by.entry(owner.clone()).or_default();
+            let usage = self.usage_by_owner.entry(owner.clone()).or_default();
             *usage = RetainedUsage { messages: usage.messages + 1, bytes: usage.bytes + bytes };
         }
-        let Some(old) = self.retained.set(&topic, RetainedMessage { message, durable, since, owner }, bytes) else {
+        let Some(old) = self.messages.set(&topic, RetainedMessage { message, durable, since, owner }, bytes) else {
             return false;
         };
         self.release_retained_usage(&old);
         if let Some(at) = old.message.expires_at
             && Some(at) != expires_at
         {
-            self.timers.remove(&(at, Timer::Retained(topic)));
+            sessions.timers.remove(&(at, Timer::Retained(topic)));
         }
         old.durable
     }
 
-    /// Deletes the retained message of a topic without notifying subscribers.
-    pub fn forget_retained(&mut self, topic: &Arc<str>, effects: &mut BrokerEffects) {
-        let Some(old) = self.retained.remove(topic) else { return };
+    pub(super) fn forget_retained(&mut self, sessions: &mut Sessions, topic: &Arc<str>, effects: &mut BrokerEffects) {
+        let Some(old) = self.messages.remove(topic) else { return };
         self.release_retained_usage(&old);
         if let Some(at) = old.message.expires_at {
-            self.timers.remove(&(at, Timer::Retained(topic.clone())));
+            sessions.timers.remove(&(at, Timer::Retained(topic.clone())));
         }
         if old.durable {
             effects.records.push(BrokerRecord::Retained { topic: topic.clone(), message: None });
@@ -189,26 +177,38 @@ impl Broker {
     }
 
     /// Deletes the retained message of a topic if it belongs to `owner`.
-    pub(super) fn forget_retained_of(&mut self, owner: &str, topic: &Arc<str>, effects: &mut BrokerEffects) {
-        if self.retained.get(topic).is_some_and(|(retained, _)| retained.owner.as_deref() == Some(owner)) {
-            self.forget_retained(topic, effects);
+    pub(super) fn forget_retained_of(
+        &mut self,
+        sessions: &mut Sessions,
+        owner: &str,
+        topic: &Arc<str>,
+        effects: &mut BrokerEffects,
+    ) {
+        if self.messages.get(topic).is_some_and(|(retained, _)| retained.owner.as_deref() == Some(owner)) {
+            self.forget_retained(sessions, topic, effects);
         }
     }
 
     fn release_retained_usage(&mut self, old: &RetainedMessage) {
         let Some(owner) = &old.owner else { return };
-        let Some(usage) = self.retained_by.get_mut(owner) else { return };
+        let Some(usage) = self.usage_by_owner.get_mut(owner) else { return };
         *usage = RetainedUsage { messages: usage.messages - 1, bytes: usage.bytes - bytes(&old.message) };
         if usage.messages == 0 {
-            self.retained_by.remove(owner);
+            self.usage_by_owner.remove(owner);
         }
     }
 
-    pub(super) fn expire_retained(&mut self, now: Millis, topic: &Arc<str>, effects: &mut BrokerEffects) {
+    pub(super) fn expire_retained(
+        &mut self,
+        sessions: &mut Sessions,
+        now: Millis,
+        topic: &Arc<str>,
+        effects: &mut BrokerEffects,
+    ) {
         let expired = |retained: &RetainedMessage| retained.message.expires_at.is_some_and(|at| at <= now);
-        if self.retained.get(topic).is_some_and(|(retained, _)| expired(retained)) {
-            self.forget_retained(topic, effects);
-            self.counts.dropped.expired += 1;
+        if self.messages.get(topic).is_some_and(|(retained, _)| expired(retained)) {
+            self.forget_retained(sessions, topic, effects);
+            sessions.counts.dropped.expired += 1;
         }
     }
 }

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::BrokerEffects;
 use super::outgoing;
 use super::outgoing::NewDelivery;
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis};
 use super::retained::RetainedMessage;
+use super::route::Router;
 use super::session::SubscriptionOptions;
 use super::table::Slot;
-use super::{Broker, BrokerEffects};
 use crate::packet::QoS;
 use crate::permissions::is_denied;
 use crate::topic::Filter;
@@ -113,7 +114,7 @@ enum DeliveryStep {
     Done,
 }
 
-impl Broker {
+impl Router<'_> {
     /// Starts or restarts retained delivery for these subscriptions (MQTT 5.0 §3.3.1.3). Shared subscriptions get no
     /// retained messages (§4.8.2).
     pub(super) fn start_retained_deliveries(
@@ -122,8 +123,8 @@ impl Broker {
         subscriptions: Vec<(String, SubscriptionOptions)>,
         effects: &mut BrokerEffects,
     ) {
-        let before = self.new_message_id();
-        let Some(session) = self.sessions.get_mut(slot) else { return };
+        let before = self.sessions.new_message_id();
+        let Some(session) = self.sessions.table.get_mut(slot) else { return };
         for (filter, options) in subscriptions {
             if Filter::parse(&filter).is_ok_and(|filter| filter.group().is_none()) {
                 session.retained_deliveries.start(&filter, options, before);
@@ -146,7 +147,7 @@ impl Broker {
     ) {
         let mut force = force;
         while *steps > 0 {
-            let Some(session) = self.sessions.get(slot) else { return };
+            let Some(session) = self.sessions.table.get(slot) else { return };
             let (Some((_, delivery)), Some(connection)) =
                 (session.retained_deliveries.first(), session.connection.as_ref())
             else {
@@ -165,7 +166,7 @@ impl Broker {
                 DeliveryStep::Queued => {}
                 DeliveryStep::Later => return,
                 DeliveryStep::Done => {
-                    if let Some(session) = self.sessions.get_mut(slot) {
+                    if let Some(session) = self.sessions.table.get_mut(slot) {
                         session.retained_deliveries.finish_first();
                     }
                 }
@@ -180,7 +181,7 @@ impl Broker {
         steps: &mut usize,
         effects: &mut BrokerEffects,
     ) -> DeliveryStep {
-        let Some(session) = self.sessions.get(slot) else { return DeliveryStep::Later };
+        let Some(session) = self.sessions.table.get(slot) else { return DeliveryStep::Later };
         let Some((filter, delivery)) = session.retained_deliveries.first() else { return DeliveryStep::Later };
         let Ok(filter) = Filter::parse(filter) else { return DeliveryStep::Done };
         let mut cursor = delivery.cursor.clone();
@@ -188,11 +189,11 @@ impl Broker {
             retained.since < delivery.before
                 && !delivery.ahead.contains(&retained.since)
                 && retained.message.expires_at.is_none_or(|at| at > now)
-                && !is_denied(&self.limits.deny_subscribe, &session.owner, &retained.message.topic)
-                && self.may_deliver_retained(retained)
+                && !is_denied(&self.sessions.limits.deny_subscribe, &session.owner, &retained.message.topic)
+                && self.sessions.may_deliver_retained(retained)
         };
         let found = loop {
-            match self.retained.next(filter, &mut cursor, steps) {
+            match self.retained.messages.next(filter, &mut cursor, steps) {
                 Some(retained) if is_deliverable(retained) => break Some(retained.message.clone()),
                 Some(_) => {}
                 None => break None,
@@ -226,23 +227,26 @@ impl Broker {
         live: &AppMessage,
         effects: &mut BrokerEffects,
     ) {
-        let Some(session) = self.sessions.get(slot).filter(|session| !session.retained_deliveries.is_empty()) else {
-            return;
-        };
-        let Some((retained, _)) = self.retained.get(&live.topic).filter(|(kept, _)| self.may_deliver_retained(kept))
+        let Some(session) = self.sessions.table.get(slot).filter(|session| !session.retained_deliveries.is_empty())
         else {
             return;
         };
-        let (since, message) = (retained.since, retained.message.clone());
+        let Some((retained, _)) =
+            self.retained.messages.get(&live.topic).filter(|(kept, _)| self.sessions.may_deliver_retained(kept))
+        else {
+            return;
+        };
+        let since = retained.since;
+        let message = retained.message.clone();
         if message.expires_at.is_some_and(|at| at <= now) {
             return;
         }
         for filter in session.forms.filters(&message.topic) {
             let Some(options) = self.options_if_pending(slot, &filter, since, &message, live) else { continue };
-            if !self.evict_to_fit(now, slot, outgoing::bytes(&message), false, effects) {
+            if !self.sessions.evict_to_fit(now, slot, outgoing::bytes(&message), false, effects) {
                 return;
             }
-            if let Some(session) = self.sessions.get_mut(slot) {
+            if let Some(session) = self.sessions.table.get_mut(slot) {
                 session.retained_deliveries.mark_sent_ahead(&filter, since);
             }
             self.queue_retained(slot, options, message.clone(), effects);
@@ -257,9 +261,10 @@ impl Broker {
         message: &AppMessage,
         live: &AppMessage,
     ) -> Option<SubscriptionOptions> {
-        let session = self.sessions.get(slot)?;
+        let session = self.sessions.table.get(slot)?;
         let delivery = session.retained_deliveries.pending_for(filter, &message.topic, since)?;
-        let (queue, limits) = (&session.outgoing, &self.limits);
+        let queue = &session.outgoing;
+        let limits = &self.sessions.limits;
         let ids = ID_BYTES * (1 + session.forms.matches());
         let bytes = outgoing::bytes(message) + outgoing::bytes(live) + ids;
         let fits = match delivery.options.qos.min(message.qos) {
@@ -277,12 +282,13 @@ impl Broker {
         message: Arc<AppMessage>,
         effects: &mut BrokerEffects,
     ) {
-        let (id, qos) = (self.new_message_id(), options.qos.min(message.qos));
+        let id = self.sessions.new_message_id();
+        let qos = options.qos.min(message.qos);
         let ids = options.id.iter().map(|id| id.get()).collect();
         let offer = NewDelivery { id, message: &message, qos, retain: true, ids, share: None };
         if qos == QoS::AtMostOnce {
-            self.queue_unreliable(slot, offer, effects);
-        } else if let Some(waiting) = self.queue(slot, offer, effects) {
+            self.sessions.queue_unreliable(slot, offer, effects);
+        } else if let Some(waiting) = self.sessions.queue(slot, offer, effects) {
             effects.records.push(BrokerRecord::Queued { id, message, to: vec![waiting], received: None, moved: None });
         }
     }
@@ -292,16 +298,18 @@ impl Broker {
     /// QoS 1 and 2 messages of other clients are evicted only if this session's queue is empty. With a full budget,
     /// retained messages thus go out one at a time, and wait if nothing can be evicted.
     fn evict_to_fit_retained(&mut self, now: Millis, slot: Slot, bytes: usize, effects: &mut BrokerEffects) -> bool {
-        let first = self.sessions.get(slot).is_some_and(|session| session.outgoing.len() == 0);
+        let first = self.sessions.table.get(slot).is_some_and(|session| session.outgoing.len() == 0);
         // A message larger than the whole budget is sent once the budget is unused.
-        let alone = first && self.queue_budget.charge == 0;
-        let fits = alone || self.has_queue_capacity(slot, bytes) && self.evict_to_fit(now, slot, bytes, first, effects);
+        let alone = first && self.sessions.queue_budget.charge == 0;
+        let fits = alone
+            || self.sessions.has_queue_capacity(slot, bytes)
+                && self.sessions.evict_to_fit(now, slot, bytes, first, effects);
         effects.poll_later |= first && !fits;
         fits
     }
 
     fn move_cursor(&mut self, slot: Slot, cursor: Cursor) {
-        let session = self.sessions.get_mut(slot);
+        let session = self.sessions.table.get_mut(slot);
         if let Some(mut first) = session.and_then(|session| session.retained_deliveries.by_filter.first_entry()) {
             first.get_mut().cursor = cursor;
         }

@@ -165,7 +165,8 @@ impl ClientSession {
     pub fn state(&self) -> SessionState {
         let will = self.will.as_ref().map(|will| (will.message.clone(), will.delay_s, will.due_at));
         if !self.persistent {
-            let (client_id, owner) = (self.client_id.to_string(), self.owner.to_string());
+            let client_id = self.client_id.to_string();
+            let owner = self.owner.to_string();
             return SessionState { session: self.id, client_id, owner, will, ..SessionState::default() };
         }
         SessionState {

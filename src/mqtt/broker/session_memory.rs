@@ -9,8 +9,9 @@ use std::sync::Arc;
 use super::inbound::INCOMING_BYTES;
 use super::record::Millis;
 use super::session::{ClientSession, Will};
+use super::sessions::Sessions;
 use super::table::Slot;
-use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
+use super::{BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::sys::fair_share::FairShare;
 
@@ -97,7 +98,8 @@ impl MemoryLimit {
     /// `charged` is the total usage of the common pool, and `by_owner` the part used by the session's identity.
     fn allows(self, charged: usize, by_owner: usize, old: usize, new: usize) -> bool {
         let left = self.shared.saturating_sub(charged);
-        let (old, new) = (self.charge(old), self.charge(new));
+        let old = self.charge(old);
+        let new = self.charge(new);
         new <= old || (charged - old + new <= self.shared && IDENTITY_SHARE.allows(by_owner as u64, left as u64))
     }
 }
@@ -127,10 +129,10 @@ fn base_bytes(client_id: &str, owner: &str) -> usize {
     RECORD_BYTES + client_id.len() + owner.len()
 }
 
-impl Broker {
+impl Sessions {
     /// Returns `true` if the session's state may grow by `more` bytes.
     pub(super) fn may_grow(&self, slot: Slot, more: usize) -> bool {
-        let Some(session) = self.sessions.get(slot) else { return false };
+        let Some(session) = self.table.get(slot) else { return false };
         let old = session.usage.state_bytes;
         self.limits.session_memory.allows(
             self.queue_budget.state_bytes,
@@ -149,7 +151,7 @@ impl Broker {
         names: (&str, &str),
         will: Option<&Will>,
     ) -> bool {
-        let known = known.and_then(|slot| self.sessions.get(slot));
+        let known = known.and_then(|slot| self.table.get(slot));
         let old = known.map_or(0, |session| session.usage.state_bytes);
         let resumed_bytes =
             known.filter(|_| !clean).map(|session| old - session.will.as_ref().map_or(0, |will| will.bytes));
@@ -167,7 +169,7 @@ impl Broker {
         name: &str,
         effects: &mut BrokerEffects,
     ) {
-        if let Some(client_id) = self.sessions.get(slot).map(|session| session.client_id.clone()) {
+        if let Some(client_id) = self.table.get(slot).map(|session| session.client_id.clone()) {
             self.log_limit_for_client(now, client_id, what, name, effects);
         }
     }

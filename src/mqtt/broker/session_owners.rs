@@ -3,23 +3,24 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use super::end::Lifecycle;
 use super::outgoing::OutgoingDelivery;
 use super::record::Millis;
 use super::table::Slot;
-use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice, reschedule};
+use super::{BrokerEffects, NOTICE_INTERVAL_MS, Notice, reschedule};
 use crate::topic::Filter;
 use tidegate_common::observe::limit::Limit;
 
 /// Session counts and resource usage of each identity.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SessionOwners {
-    by_owner: HashMap<Arc<str>, Sessions>,
+    by_owner: HashMap<Arc<str>, OwnerSessions>,
     /// Identities that have an offline session, ordered by their total number of sessions.
     ranked: BTreeSet<(usize, Arc<str>)>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Sessions {
+struct OwnerSessions {
     all: usize,
     /// Upper bound on how many of the identity's subscriptions one message can match.
     matches: usize,
@@ -65,7 +66,7 @@ impl SessionOwners {
     }
 
     pub fn update_state_bytes(&mut self, owner: &str, old: usize, new: usize) {
-        if let Some(Sessions { state_bytes, .. }) = self.by_owner.get_mut(owner) {
+        if let Some(OwnerSessions { state_bytes, .. }) = self.by_owner.get_mut(owner) {
             *state_bytes = *state_bytes - old + new;
         }
     }
@@ -86,11 +87,12 @@ impl SessionOwners {
     /// If the new session makes `newcomer` tie for the most, one of its own is chosen.
     pub fn eviction_candidate(&self, newcomer: &str) -> Option<Slot> {
         let (max, owner) = self.ranked.last()?;
-        let own = self.by_owner.get(newcomer).filter(|own| !own.offline.is_empty() && own.all + 1 >= *max);
-        own.or_else(|| self.by_owner.get(owner))?.offline.first().map(|&(_, slot)| slot)
+        let of_newcomer =
+            self.by_owner.get(newcomer).filter(|sessions| !sessions.offline.is_empty() && sessions.all + 1 >= *max);
+        of_newcomer.or_else(|| self.by_owner.get(owner))?.offline.first().map(|&(_, slot)| slot)
     }
 
-    fn change(&mut self, owner: &Arc<str>, change: impl FnOnce(&mut Sessions)) {
+    fn change(&mut self, owner: &Arc<str>, change: impl FnOnce(&mut OwnerSessions)) {
         let sessions = self.by_owner.entry(owner.clone()).or_default();
         let before = (!sessions.offline.is_empty()).then_some(sessions.all);
         change(sessions);
@@ -105,20 +107,15 @@ impl SessionOwners {
     }
 }
 
-impl Broker {
-    /// Returns `true` if a new session of `owner` fits, possibly by evicting an offline session.
-    pub(super) fn has_session_capacity(&self, owner: &str) -> bool {
-        self.sessions.len() < self.limits.max_sessions || self.owners.eviction_candidate(owner).is_some()
-    }
-
+impl Lifecycle<'_> {
     /// Evicts an offline session if the session limit is reached. Connected sessions are never evicted, whereas an
     /// offline client learns of the loss when it reconnects.
     pub(super) fn evict_session_if_full(&mut self, now: Millis, owner: &str, effects: &mut BrokerEffects) {
-        if self.sessions.len() < self.limits.max_sessions {
+        if self.sessions.table.len() < self.sessions.limits.max_sessions {
             return;
         }
-        if let Some(slot) = self.owners.eviction_candidate(owner) {
-            self.over_limit(slot, Limit::MqttSessions);
+        if let Some(slot) = self.sessions.owners.eviction_candidate(owner) {
+            self.sessions.over_limit(slot, Limit::MqttSessions);
             self.evict_session(now, slot, effects);
         }
     }
@@ -135,17 +132,23 @@ impl Broker {
         filter: Filter<'_>,
         effects: &mut BrokerEffects,
     ) -> bool {
-        let Some(session) = self.sessions.get(slot) else { return false };
-        let (owner, more, own) = (session.owner.clone(), session.forms.added_matches(filter), session.forms.matches());
+        let Some(session) = self.sessions.table.get(slot) else { return false };
+        let owner = session.owner.clone();
+        let more = session.forms.added_matches(filter);
+        let matches = session.forms.matches();
         if owner.is_empty() {
             // Anonymous clients can be a whole fleet, so the limit applies per session.
-            return more == 0 || own + more <= self.limits.max_matches;
+            return more == 0 || matches + more <= self.sessions.limits.max_matches;
         }
-        while more > 0 && self.owners.matches(&owner) + more > self.limits.max_matches {
-            let absent =
-                self.owners.by_owner.get(&owner).and_then(|sessions| sessions.offline_subscribers.first().copied());
+        while more > 0 && self.sessions.owners.matches(&owner) + more > self.sessions.limits.max_matches {
+            let absent = self
+                .sessions
+                .owners
+                .by_owner
+                .get(&owner)
+                .and_then(|sessions| sessions.offline_subscribers.first().copied());
             let Some((_, absent)) = absent else { return false };
-            self.over_limit(absent, Limit::MqttOverlap);
+            self.sessions.over_limit(absent, Limit::MqttOverlap);
             self.evict_session(now, absent, effects);
         }
         true
@@ -153,50 +156,22 @@ impl Broker {
 
     /// Evicts an offline session and counts its undelivered messages as dropped.
     fn evict_session(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
-        let Some(session) = self.sessions.get(slot) else { return };
-        let (client_id, owner) = (session.client_id.clone(), session.owner.clone());
+        let Some(session) = self.sessions.table.get(slot) else { return };
+        let client_id = session.client_id.clone();
+        let owner = session.owner.clone();
         // Messages of shared subscriptions are reassigned, and expired ones do not count as lost.
         let is_lost =
             |delivery: &&OutgoingDelivery| delivery.share.is_none() && !delivery.received && !delivery.expired(now);
         let lost = session.waiting().filter(is_lost).count();
-        self.counts.dropped.total += lost as u64;
+        self.sessions.counts.dropped.total += lost as u64;
         self.end_session(now, slot, effects);
-        self.counts.sessions_evicted += 1;
-        self.unlogged_evictions += 1;
-        if self.evictions_logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
-            self.evictions_logged_at = Some(now);
-            let sessions = std::mem::take(&mut self.unlogged_evictions);
+        self.sessions.counts.sessions_evicted += 1;
+        self.endings.unlogged_evictions += 1;
+        if self.endings.evictions_logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
+            self.endings.evictions_logged_at = Some(now);
+            let sessions = std::mem::take(&mut self.endings.unlogged_evictions);
             effects.notices.push(Notice::SessionEnded { client_id, owner, sessions });
         }
-    }
-
-    /// Records the time at which a session went offline, or `None` if it is connected.
-    pub(super) fn set_offline_since(&mut self, slot: Slot, since: Option<Millis>) {
-        let Some(session) = self.sessions.get_mut(slot) else { return };
-        let old = std::mem::replace(&mut session.offline_since, since);
-        if old != since {
-            self.owners.update_offline_since(&session.owner, slot, old, since);
-            let subscriber_since = since.filter(|_| !session.subscriptions.is_empty());
-            self.owners.update_offline_subscriber(&session.owner, slot, old, subscriber_since);
-        }
-    }
-
-    /// Returns `true` if the per-identity totals match a recount from the sessions.
-    #[cfg(test)]
-    pub(super) fn owners_are_consistent(&self) -> bool {
-        let mut owners = SessionOwners::default();
-        for (slot, session) in self.sessions.from(0) {
-            owners.add_session(&session.owner);
-            owners.update_matches(&session.owner, 0, session.forms.matches());
-            owners.update_state_bytes(&session.owner, 0, self.limits.session_memory.charge(session.usage.state_bytes));
-            owners.update_offline_since(&session.owner, slot, None, session.offline_since);
-            let subscriber_since = session.offline_since.filter(|_| !session.subscriptions.is_empty());
-            owners.update_offline_subscriber(&session.owner, slot, None, subscriber_since);
-            if session.connected() == session.offline_since.is_some() {
-                return false;
-            }
-        }
-        owners == self.owners
     }
 }
 
@@ -240,9 +215,9 @@ mod tests {
                 for (newcomer, name) in names.iter().enumerate() {
                     let goes = owners.eviction_candidate(name);
                     let may: Vec<_> = (0..4).filter(|&w| Some(count(w)) == most).filter_map(|w| Some(oldest(w)?.1)).collect();
-                    let own = oldest(newcomer).filter(|_| Some(count(newcomer) + 1) >= most).map(|(_, slot)| slot);
-                    match own {
-                        Some(own) => prop_assert_eq!(goes, Some(own)),
+                    let of_newcomer = oldest(newcomer).filter(|_| Some(count(newcomer) + 1) >= most).map(|(_, slot)| slot);
+                    match of_newcomer {
+                        Some(of_newcomer) => prop_assert_eq!(goes, Some(of_newcomer)),
                         None => prop_assert!(goes.map_or(may.is_empty(), |slot| may.contains(&slot)), "{:?} {:?}", goes, may),
                     }
                 }

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use super::outgoing::{self, NewDelivery, OutgoingDelivery};
 use super::record::{AppMessage, BrokerRecord, MessageId, Millis, QueuedDelivery, SessionId};
+use super::route::Router;
 use super::session::{ClientSession, SubscriptionOptions};
 use super::table::Slot;
-use super::{Authority, Broker, BrokerEffects, Limits, TopicPermissions};
+use super::{Authority, BrokerEffects, Limits, TopicPermissions};
 use crate::packet::QoS;
 use crate::permissions::is_denied;
 use crate::topic::Filter;
@@ -32,19 +33,26 @@ pub(super) fn is_still_member(authority: &dyn Authority, session: &ClientSession
     session.connected() || Filter::parse(share).is_ok_and(may_join)
 }
 
+/// The facts about one group member that depend on the message.
+#[derive(Clone, Copy)]
+pub(super) struct MemberOffer {
+    pub has_capacity: bool,
+    pub is_chosen_already: bool,
+}
+
 /// Ranks a member of a shared subscription for delivery. The member with the lowest rank gets the message.
 ///
 /// MQTT 5.0 §4.8.2 leaves the choice to the server. Members with a full queue come last, so that a stalled one cannot
 /// swallow messages. Of the rest, members with an open window come first, then other connected ones, then offline ones.
 /// Ties go to the shortest queue, then to the least recently chosen member.
-pub(super) fn member_rank(session: &ClientSession, has_capacity_left: bool, chosen_already: bool) -> impl Ord + use<> {
+pub(super) fn member_rank(session: &ClientSession, offer: MemberOffer) -> impl Ord + use<> {
     let waiting = session.outgoing.len();
     let (class, load) = match session.connection.as_ref().filter(|connection| !connection.closing) {
         Some(connection) if waiting < connection.window => (0, waiting + connection.unreliable.messages.len()),
         Some(connection) => (1, waiting + connection.unreliable.messages.len()),
         None => (2, waiting),
     };
-    (!has_capacity_left, class, chosen_already, load, session.shared_turn)
+    (!offer.has_capacity, class, offer.is_chosen_already, load, session.shared_turn)
 }
 
 /// The remaining members of a shared subscription, to which undelivered messages are reassigned when a client leaves.
@@ -67,7 +75,7 @@ enum DepartedMember {
     Offline(SessionId),
 }
 
-impl Broker {
+impl Router<'_> {
     /// Reassigns an ended session's shared subscription messages to other members.
     ///
     /// QoS 2 messages that were sent must not be reassigned [MQTT-4.8.2-5]. QoS 1 messages should be, even if they were
@@ -82,8 +90,8 @@ impl Broker {
                 && let Some(candidates) = self.group_members(now, &delivery, departed, &mut candidates)
                 && self.reassign(now, &delivery, departed, candidates, effects).is_err()
             {
-                self.overruns.add(Limit::MqttQueue, &session.client_id);
-                self.counts.dropped.full += 1;
+                self.sessions.overruns.add(Limit::MqttQueue, &session.client_id);
+                self.sessions.counts.dropped.full += 1;
             }
         }
     }
@@ -93,25 +101,25 @@ impl Broker {
     /// Sent messages wait for the client to return, which is required for QoS 2 [MQTT-4.8.2-4] and allowed for QoS 1
     /// (§4.8.2).
     pub(super) fn reassign_unsent(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
-        let Some(session) = self.sessions.get(slot).filter(|s| s.persistent && !s.connected()) else { return };
+        let Some(session) = self.sessions.table.get(slot).filter(|s| s.persistent && !s.connected()) else { return };
         let departed = DepartedMember::Offline(session.id);
         let free = |d: &&OutgoingDelivery| d.share.is_some() && d.is_unseen() && !d.expired(now);
         let free: Vec<_> = session.outgoing.queue.iter().filter(free).map(|d| d.id).collect();
         let mut candidates = HashMap::new();
         for id in free {
             // The message may have been evicted to make room for the earlier ones.
-            let Some(session) = self.sessions.get_mut(slot) else { return };
+            let Some(session) = self.sessions.table.get_mut(slot) else { return };
             let Some(delivery) = session.outgoing.remove(id) else { continue };
-            self.update_usage(slot);
+            self.sessions.update_usage(slot);
             let passed = match self.group_members(now, &delivery, departed, &mut candidates) {
                 Some(candidates) => self.reassign(now, &delivery, departed, candidates, effects),
                 None => Err(()),
             };
             if passed.is_err()
-                && let Some(session) = self.sessions.get_mut(slot)
+                && let Some(session) = self.sessions.table.get_mut(slot)
             {
                 session.outgoing.restore(delivery);
-                self.update_usage(slot);
+                self.sessions.update_usage(slot);
             }
         }
     }
@@ -125,7 +133,7 @@ impl Broker {
         rules: &dyn TopicPermissions,
         effects: &mut BrokerEffects,
     ) {
-        let Some(session) = self.sessions.get(slot) else { return };
+        let Some(session) = self.sessions.table.get(slot) else { return };
         let departed = DepartedMember::Ended { session: session.id, persistent: session.persistent };
         let free = |d: &&OutgoingDelivery| d.qos == QoS::AtLeastOnce || d.is_unseen();
         let free = session.outgoing.queue.iter().filter(free);
@@ -137,17 +145,17 @@ impl Broker {
         let mut candidates = HashMap::new();
         for id in lost {
             // The message may have been evicted to make room for the earlier ones.
-            let Some(session) = self.sessions.get_mut(slot) else { return };
+            let Some(session) = self.sessions.table.get_mut(slot) else { return };
             let Some(delivery) = session.outgoing.remove(id) else { continue };
-            self.update_usage(slot);
+            self.sessions.update_usage(slot);
             if !delivery.expired(now)
                 && let Some(candidates) = self.group_members(now, &delivery, departed, &mut candidates)
                 && self.reassign(now, &delivery, departed, candidates, effects).is_err()
             {
-                self.over_limit(slot, Limit::MqttQueue);
-                self.counts.dropped.full += 1;
+                self.sessions.over_limit(slot, Limit::MqttQueue);
+                self.sessions.counts.dropped.full += 1;
             }
-            self.finish_delivery(slot, &delivery, effects);
+            self.sessions.finish_delivery(slot, &delivery, effects);
         }
     }
 
@@ -162,11 +170,11 @@ impl Broker {
     ) -> Option<&'a mut GroupMembers> {
         let share = delivery.share.as_ref()?;
         if !known.contains_key(share) {
-            let group = self.subscriptions.group(Filter::parse(share).ok()?)?;
+            let group = self.sessions.subscriptions.group(Filter::parse(share).ok()?)?;
             let mut candidates =
                 GroupMembers { filter: group.filter().clone(), online: VecDeque::new(), offline: VecDeque::new() };
             for &(slot, options) in group.members() {
-                let Some(session) = self.sessions.get(slot) else { continue };
+                let Some(session) = self.sessions.table.get(slot) else { continue };
                 // Skip sessions that are about to be removed: many can expire at the same time.
                 let lasts = session.expires_at.is_none_or(|at| at > now);
                 let open = session.connection.as_ref().is_some_and(|connection| !connection.closing);
@@ -181,7 +189,10 @@ impl Broker {
                 }
             }
             let is_member = |(slot, _): &(Slot, SubscriptionOptions)| {
-                self.sessions.get(*slot).is_some_and(|session| is_still_member(&*self.authority, session, share))
+                self.sessions
+                    .table
+                    .get(*slot)
+                    .is_some_and(|session| is_still_member(&*self.sessions.authority, session, share))
             };
             if candidates.offline.iter().any(is_member) {
                 candidates.offline.retain(is_member);
@@ -209,21 +220,21 @@ impl Broker {
             for _ in 0..members.len() {
                 let Some((slot, options)) = members.pop_front() else { break };
                 let qos = options.qos.min(message.qos);
-                let Some(session) = self.sessions.get(slot) else { continue };
-                if is_denied(&self.limits.deny_subscribe, &session.owner, &message.topic) {
+                let Some(session) = self.sessions.table.get(slot) else { continue };
+                if is_denied(&self.sessions.limits.deny_subscribe, &session.owner, &message.topic) {
                     members.push_back((slot, options));
                     continue;
                 }
-                if !has_capacity(session, qos, bytes, &self.limits) {
+                if !has_capacity(session, qos, bytes, &self.sessions.limits) {
                     continue;
                 }
                 if matches!(departed, DepartedMember::Offline(_))
-                    && !self.evict_to_fit(now, slot, bytes, false, effects)
+                    && !self.sessions.evict_to_fit(now, slot, bytes, false, effects)
                 {
                     return Err(()); // the message can stay in its queue, so evict nothing for it
                 }
                 let offer = NewDelivery {
-                    id: self.new_message_id(),
+                    id: self.sessions.new_message_id(),
                     message,
                     qos,
                     retain: message.retain && options.retain_as_published,
@@ -233,10 +244,10 @@ impl Broker {
                 let id = offer.id;
                 members.push_back((slot, options));
                 // `None` means that nothing goes to disk, or that the budget was full and `offer` counted the drop.
-                if let Some(waiting) = self.offer(now, slot, offer, effects) {
+                if let Some(waiting) = self.sessions.offer(now, slot, offer, effects) {
                     effects.records.push(moved(id, message, waiting, departed, delivery.id));
                 }
-                if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
+                if let Some(connection) = self.sessions.table.get_mut(slot).and_then(|s| s.connection.as_mut()) {
                     connection.has_reassigned_qos_2 |= qos == QoS::ExactlyOnce;
                 }
                 return Ok(());

@@ -48,10 +48,11 @@ impl Broker {
         let shared_no_local =
             |f: &FilterOptions| f.no_local && Filter::parse(&f.filter).is_ok_and(|f| f.group().is_some());
         if subscribe.filters.iter().any(shared_no_local) {
-            self.close(slot, ReasonCode::PROTOCOL_ERROR, "no local with a shared subscription", effects); // [MQTT-3.8.3-4]
+            // [MQTT-3.8.3-4]
+            self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "no local with a shared subscription", effects);
             return;
         }
-        let bridge = self.sessions.get(slot).is_some_and(|session| session.bridge);
+        let bridge = self.sessions.table.get(slot).is_some_and(|session| session.bridge);
         for mut filter in subscribe.filters {
             if bridge {
                 // Give bridges the options that mosquitto gives them, which MQTT 3.1.1 cannot request: no echo, and the
@@ -73,8 +74,9 @@ impl Broker {
                         let delivery = (filter.filter.clone(), options);
                         put(&mut with_retained, &mut position.delivery, delivery);
                     }
-                    if let Some(session) = self.sessions.get(slot).filter(|s| s.persistent) {
-                        let (session, subscription_id) = (session.id, subscribe.subscription_id);
+                    if let Some(session) = self.sessions.table.get(slot).filter(|s| s.persistent) {
+                        let session = session.id;
+                        let subscription_id = subscribe.subscription_id;
                         let record = BrokerRecord::Subscribed { session, options: filter, subscription_id };
                         put(&mut effects.records, &mut position.record, record);
                     }
@@ -88,7 +90,7 @@ impl Broker {
             }
         }
         effects.replies.push(Packet::Suback(SubscriptionAck { packet_id: subscribe.packet_id, reasons }));
-        self.start_retained_deliveries(slot, with_retained, effects);
+        self.router().start_retained_deliveries(slot, with_retained, effects);
     }
 
     /// Adds a subscription, or updates the options of an existing one [MQTT-3.8.4-3]. Returns `true` if it is new.
@@ -102,13 +104,13 @@ impl Broker {
     ) -> Result<bool, ReasonCode> {
         let parsed = Filter::parse(filter).map_err(|error| {
             if matches!(error, TopicError::TooManyLevels(_)) {
-                self.over_limit(slot, Limit::MqttFields);
+                self.sessions.over_limit(slot, Limit::MqttFields);
             }
             ReasonCode::TOPIC_FILTER_INVALID
         })?;
-        let session = self.sessions.get_mut(slot).ok_or(ReasonCode::UNSPECIFIED)?;
+        let session = self.sessions.table.get_mut(slot).ok_or(ReasonCode::UNSPECIFIED)?;
         let connection = session.connection.as_ref().ok_or(ReasonCode::UNSPECIFIED)?;
-        if is_hidden(&self.limits.deny_subscribe, &session.owner, parsed.pattern()) {
+        if is_hidden(&self.sessions.limits.deny_subscribe, &session.owner, parsed.pattern()) {
             return Err(HIDDEN);
         }
         if !connection.rules.may_receive(parsed.group(), parsed.pattern()) {
@@ -117,42 +119,25 @@ impl Broker {
         match session.subscriptions.binary_search_by(|(f, _)| (**f).cmp(filter)) {
             Ok(at) => session.subscriptions[at].1 = options,
             Err(at) => {
-                let limited = if !self.may_grow(slot, session_memory::subscription_bytes(filter, parsed.levels())) {
-                    Some(LimitKind::Subscription)
-                } else if !self.may_match(now, slot, parsed, effects) {
-                    Some(LimitKind::Overlap)
-                } else {
-                    None
-                };
+                let limited =
+                    if !self.sessions.may_grow(slot, session_memory::subscription_bytes(filter, parsed.levels())) {
+                        Some(LimitKind::Subscription)
+                    } else if !self.lifecycle().may_match(now, slot, parsed, effects) {
+                        Some(LimitKind::Overlap)
+                    } else {
+                        None
+                    };
                 if let Some(limited) = limited {
                     // Most clients ignore the SUBACK code, so log the rejection for the operator.
-                    self.log_limit(now, slot, limited, filter, effects);
+                    self.sessions.log_limit(now, slot, limited, filter, effects);
                     effects.denied.push(DeniedOperation::Limited(filter.to_owned()));
                     return Err(ReasonCode::QUOTA_EXCEEDED);
                 }
-                self.put_subscription(slot, at, parsed, filter, options);
-                self.update_usage(slot);
+                self.sessions.put_subscription(slot, at, parsed, filter, options);
+                self.sessions.update_usage(slot);
             }
         }
-        Ok(self.subscriptions.insert(parsed, slot, options).is_none())
-    }
-
-    /// Inserts a new subscription at index `at` of the session's sorted list. `text` is the complete filter.
-    pub(super) fn put_subscription(
-        &mut self,
-        slot: Slot,
-        at: usize,
-        filter: Filter<'_>,
-        text: &str,
-        options: SubscriptionOptions,
-    ) {
-        let Some(session) = self.sessions.get_mut(slot) else { return };
-        let before = session.forms.matches();
-        session.forms.add(filter);
-        session.subscription_bytes += text.len();
-        session.subscription_levels += filter.levels();
-        session.subscriptions.insert(at, (text.into(), options));
-        self.owners.update_matches(&session.owner, before, session.forms.matches());
+        Ok(self.sessions.subscriptions.insert(parsed, slot, options).is_none())
     }
 
     pub(super) fn unsubscribe(&mut self, slot: Slot, unsubscribe: &Unsubscribe, effects: &mut BrokerEffects) {
@@ -160,37 +145,12 @@ impl Broker {
         for filter in &unsubscribe.filters {
             reasons.push(if Filter::parse(filter).is_err() {
                 ReasonCode::TOPIC_FILTER_INVALID
-            } else if self.remove_subscription(slot, filter, effects) {
+            } else if self.sessions.remove_subscription(slot, filter, effects) {
                 ReasonCode::SUCCESS
             } else {
                 ReasonCode::NO_SUBSCRIPTION_EXISTED
             });
         }
         effects.replies.push(Packet::Unsuback(SubscriptionAck { packet_id: unsubscribe.packet_id, reasons }));
-    }
-
-    /// Removes a subscription, and returns `true` if it existed.
-    pub(super) fn remove_subscription(&mut self, slot: Slot, filter: &str, effects: &mut BrokerEffects) -> bool {
-        let Some(session) = self.sessions.get_mut(slot) else { return false };
-        let Ok(at) = session.subscriptions.binary_search_by(|(f, _)| (**f).cmp(filter)) else { return false };
-        session.subscriptions.remove(at);
-        if session.subscriptions.is_empty() {
-            // During journal replay, the session may be offline.
-            self.owners.update_offline_subscriber(&session.owner, slot, session.offline_since, None);
-        }
-        session.subscription_bytes -= filter.len();
-        if let Ok(parsed) = Filter::parse(filter) {
-            let before = session.forms.matches();
-            session.forms.remove(parsed);
-            self.owners.update_matches(&session.owner, before, session.forms.matches());
-            session.subscription_levels -= parsed.levels();
-            self.subscriptions.remove(parsed, slot);
-        }
-        session.retained_deliveries.remove(filter);
-        if session.persistent {
-            effects.records.push(BrokerRecord::Unsubscribed { session: session.id, filter: filter.to_owned() });
-        }
-        self.update_usage(slot);
-        true
     }
 }

@@ -172,7 +172,8 @@ impl Decoder {
                 if overlong { Err((OVERLONG, Some(Version::V5))) } else { Ok((connect, is_v31)) }
             });
             let (connect, is_v31) = connect.map_err(|(fault, version)| reject_connect(fault, version))?;
-            (self.version, self.is_v31) = (Some(connect.version), is_v31);
+            self.version = Some(connect.version);
+            self.is_v31 = is_v31;
             return Ok(Packet::Connect(Box::new(connect)));
         };
         if header.overlong && version == Version::V5 {

@@ -45,14 +45,16 @@ impl RecordReader<'_> {
             }
             kind::UNSUBSCRIBED => BrokerRecord::Unsubscribed { session: self.id()?, filter: self.text()?.to_owned() },
             kind::INTENT => {
-                let (session, packet_id) = (self.id()?, self.packet_id()?);
+                let session = self.id()?;
+                let packet_id = self.packet_id()?;
                 BrokerRecord::Intent { session, packet_id, event_number: self.number()?, digest: self.id()? }
             }
             kind::RECEIVED => BrokerRecord::Received { session: self.id()?, packet_id: self.packet_id()? },
             kind::STORED => BrokerRecord::Stored { session: self.id()?, packet_id: self.packet_id()? },
             kind::RELEASED => BrokerRecord::Released { session: self.id()?, packet_id: self.packet_id()? },
             kind::QUEUED => {
-                let (id, message) = (self.number()?, Arc::new(self.message()?));
+                let id = self.number()?;
+                let message = Arc::new(self.message()?);
                 let to = self.list(Self::queued_delivery)?;
                 let [is_received, is_moved] = self.flags("flags of the queued message")?;
                 let received = self.optional(is_received, |r| Ok((r.id()?, r.packet_id()?)))?;
@@ -205,7 +207,9 @@ impl RecordReader<'_> {
     }
 
     fn intent(&mut self) -> Result<Intent> {
-        let (packet_id, event_number, digest) = (self.packet_id()?, self.number()?, self.id()?);
+        let packet_id = self.packet_id()?;
+        let event_number = self.number()?;
+        let digest = self.id()?;
         let [stored] = self.flags("flags of the intent")?;
         Ok(Intent { packet_id, event_number, digest, stored })
     }

@@ -140,7 +140,11 @@ proptest! {
     }
 
     #[test]
-    fn truncated_or_padded_session_record_is_rejected(record in record(), cut in any::<prop::sample::Index>(), more in any::<u8>()) {
+    fn truncated_or_padded_session_record_is_rejected(
+        record in record(),
+        cut in any::<prop::sample::Index>(),
+        more in any::<u8>()
+    ) {
         let mut bytes = encode(&record);
         prop_assert!(decode(&bytes[..cut.index(bytes.len())]).is_err());
         bytes.push(more);
@@ -148,7 +152,11 @@ proptest! {
     }
 
     #[test]
-    fn session_record_decoder_never_panics_on_damaged_records(record in record(), place in any::<prop::sample::Index>(), flip in 1..=255u8) {
+    fn session_record_decoder_never_panics_on_damaged_records(
+        record in record(),
+        place in any::<prop::sample::Index>(),
+        flip in 1..=255u8
+    ) {
         let mut bytes = encode(&record);
         let at = place.index(bytes.len());
         bytes[at] ^= flip;

@@ -96,7 +96,8 @@ impl<V> Retained<V> {
         let mut bound = String::new();
         let start = cursor.0.as_deref().map_or(Included(from.as_str()), Excluded);
         let mut range = self.by_levels.range::<str, _>((start, Unbounded));
-        let (mut next, mut last) = (range.next(), None);
+        let mut next = range.next();
+        let mut last = None;
         'topics: while let Some((topic, (value, _))) = next {
             if *steps == 0 || end.as_deref().is_some_and(|end| **topic >= *end) {
                 break;

@@ -134,7 +134,8 @@ impl<K: Copy + Ord, V> Subscriptions<K, V> {
 
     /// Returns the group of a shared subscription, or `None` if it has no members.
     pub fn group(&self, filter: Filter<'_>) -> Option<&Group<K, V>> {
-        let (name, slot) = (filter.group()?, self.root.find(filter.pattern())?);
+        let name = filter.group()?;
+        let slot = self.root.find(filter.pattern())?;
         let at = slot.groups.binary_search_by(|group| (*group.name).cmp(name)).ok()?;
         slot.groups.get(at)
     }
@@ -494,7 +495,8 @@ mod tests {
         assert!(left < 2_000, "{left}: nothing is kept for those who have gone");
     }
 
-    /// Returns the bytes requested from the allocator. For the test above a counting allocator gave the same figure when all levels were maps.
+    /// Returns the bytes requested from the allocator. For the test above a counting allocator gave the same figure
+    /// when all levels were maps.
     impl<K, V> Branch<K, V> {
         fn heap_bytes(&self) -> usize {
             let here = self.here.as_ref().map_or(0, |slot| slot.heap_bytes());

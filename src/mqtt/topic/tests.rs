@@ -114,10 +114,10 @@ proptest! {
                 }
                 Step::RemoveKnown(_) => {}
                 Step::RemoveAll(key) => {
-                    let (own, others) = list.into_iter().partition(|((_, owner), _)| *owner == key);
+                    let (of_key, others) = list.into_iter().partition(|((_, owner), _)| *owner == key);
                     list = others;
-                    let own: BTreeMap<(String, Key), u32> = own;
-                    tree.remove_all(own.keys().map(|(text, _)| filter(text)), key);
+                    let of_key: BTreeMap<(String, Key), u32> = of_key;
+                    tree.remove_all(of_key.keys().map(|(text, _)| filter(text)), key);
                 }
                 Step::Match(topic) => prop_assert_eq!(found(&tree, &topic), expected(&list, &topic), "{}", topic),
             }

@@ -69,10 +69,10 @@ pub type Gateway<'a> = (Shard, &'a str);
 pub type Roles = BTreeMap<String, Vec<String>>;
 
 fn required_permissions(tenant: &str, lanes: &[String], (shard, gateway): Gateway<'_>) -> Vec<Permission> {
-    let own = |topic: String| Permission { action: "consume", is_shared: false, ..Permission::produce(&topic) };
+    let exclusive = |topic: String| Permission { action: "consume", is_shared: false, ..Permission::produce(&topic) };
     let mut all: Vec<_> = lanes.iter().map(|lane| Permission::produce(&names::lane_topic(tenant, lane))).collect();
     all.push(Permission::produce(&shard.reports_topic(tenant)));
-    all.extend([shard.inbox_topic(tenant, gateway), shard.commands_topic(tenant, gateway)].map(own));
+    all.extend([shard.inbox_topic(tenant, gateway), shard.commands_topic(tenant, gateway)].map(exclusive));
     all.push(Permission::models(tenant));
     all
 }
@@ -109,8 +109,12 @@ pub fn grant(
 /// Returns whether one request has granted a gateway's own topics. After each request, every broker looks through all
 /// its topics. Older brokers lack this one.
 fn permit_together(admin: &Admin, missing: &[(Permission, Vec<String>)], role: &str) -> bool {
-    let grant = |(right, actions): &(Permission, _)| json!({ "topic": right.path.replacen('/', "://", 1), "role": role, "actions": actions });
-    let (path, body) = ("namespaces/grantPermissionsOnTopics".to_owned(), Some(missing.iter().map(grant).collect()));
+    let grant = |(right, actions): &(Permission, _)| {
+        let topic = right.path.replacen('/', "://", 1);
+        json!({ "topic": topic, "role": role, "actions": actions })
+    };
+    let path = "namespaces/grantPermissionsOnTopics".to_owned();
+    let body = Some(missing.iter().map(grant).collect());
     missing.len() > 1
         && missing.iter().all(|(right, _)| !right.is_shared)
         && admin.change(&Change { verb: Verb::Post, path, body }).is_ok_and(|done| done == Changed::Done)
@@ -154,7 +158,8 @@ fn create_topic(admin: &Admin, permission: &Permission) -> Result<Changed, Admin
 /// clients.
 pub fn revoke(config: &CloudConfig, gateway: Gateway<'_>, role: &str) -> Result<Vec<RolePermissions>, ProvisionError> {
     for_each_cluster(config, gateway, |admin, permissions| {
-        let (mut changed, mut unchanged) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut unchanged = Vec::new();
         let (topics, namespaces): (Vec<_>, Vec<_>) = permissions.into_iter().partition(Permission::is_topic);
         let mut withdraw = |permission: &Permission| {
             if actions(admin, permission, role)?.is_empty() {
@@ -170,7 +175,8 @@ pub fn revoke(config: &CloudConfig, gateway: Gateway<'_>, role: &str) -> Result<
             Ok(is_gone)
         };
         // The namespace comes last. While the role has it, an interrupted call may have left a topic loaded.
-        let (mut had_own, mut had_shared) = (false, false);
+        let mut had_own = false;
+        let mut had_shared = false;
         for permission in &topics {
             *if permission.is_shared { &mut had_shared } else { &mut had_own } |= withdraw(permission)?;
         }
@@ -201,7 +207,8 @@ pub fn is_gateway_role(config: &CloudConfig, gateway: &str, role: &str) -> Resul
 
 /// Returns the roles that have the first permission of [`grant`], or one in a shard after the first.
 pub fn roles(config: &CloudConfig) -> Result<BTreeSet<String>, ProvisionError> {
-    let (mut roles, tenant) = (BTreeSet::new(), &config.pulsar.tenant);
+    let mut roles = BTreeSet::new();
+    let tenant = &config.pulsar.tenant;
     for_each_cluster(config, (Shard::FIRST, ""), |admin, permissions| {
         if let Some(first) = permissions.first() {
             roles.extend(actions_by_role(admin, first)?.unwrap_or_default().into_keys());
@@ -227,7 +234,8 @@ pub fn last_shard(config: &CloudConfig) -> Result<Shard, ProvisionError> {
 
 /// Returns the later shard that has an inbox for `gateway`, or else the first. One reachable cluster is enough.
 pub fn find_shard(config: &CloudConfig, gateway: &str) -> Result<Shard, ProvisionError> {
-    let (mut found, tenant) = (None, &config.pulsar.tenant);
+    let mut found = None;
+    let tenant = &config.pulsar.tenant;
     let searched = for_each_cluster(config, (Shard::FIRST, gateway), |admin, _| {
         for shard in observe_last_shard(admin, tenant)?.and_earlier().skip(1) {
             let topics: Option<Vec<String>> = admin.get(&format!("persistent/{tenant}/{}", shard.namespace()))?;
@@ -271,10 +279,11 @@ fn ignore_missing(result: Result<(), AdminError>) -> Result<(), AdminError> {
 /// The first is for the cloud's own: the one with `pulsar.service` or `pulsar.admin`, or else the first `[[cluster]]`.
 pub fn split_by_cluster(config: &CloudConfig) -> Vec<CloudConfig> {
     let mut clusters = config.clusters.clone();
-    clusters.sort_by_key(|own| (own.service != config.pulsar.service, own.admin != config.pulsar.admin));
+    clusters.sort_by_key(|cluster| (cluster.service != config.pulsar.service, cluster.admin != config.pulsar.admin));
     let only = |cluster: ClusterEndpoint| {
         let mut config = config.clone();
-        (config.pulsar.clusters, config.clusters) = (vec![cluster.name.clone()], vec![cluster]);
+        config.pulsar.clusters = vec![cluster.name.clone()];
+        config.clusters = vec![cluster];
         config
     };
     if clusters.is_empty() { vec![config.clone()] } else { clusters.into_iter().map(only).collect() }

@@ -87,8 +87,8 @@ impl ProvisionError {
 
 /// Brings every cluster in `config` to the state that Tidegate needs, or only plans the steps if `dry_run` is set.
 ///
-/// The clusters are sized for `gateways`, unless one of them already is for more. A cluster that is unreachable or still
-/// starting is retried for up to `wait`.
+/// The clusters are sized for `gateways`, unless one of them already is for more. A cluster that is unreachable or
+/// still starting is retried for up to `wait`.
 pub fn provision(
     config: &CloudConfig,
     gateways: usize,

@@ -20,7 +20,8 @@ pub fn warnings(desired: &DesiredSetup, observed: &Observed) -> Vec<String> {
     let is_near = |count: usize, max: usize| count.saturating_mul(100) >= max.saturating_mul(WARN_PERCENT);
     let present: usize = observed.gateways.iter().sum();
     let planned = usize::from(desired.last_shard.0) * GATEWAYS_PLANNED;
-    let (gateways, max) = (present.max(planned), GATEWAYS_MAX.max(2 * planned));
+    let gateways = present.max(planned);
+    let max = GATEWAYS_MAX.max(2 * planned);
     let mut all = Vec::new();
     if is_near(present, max) {
         all.push(format!(

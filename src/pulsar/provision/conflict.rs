@@ -98,7 +98,8 @@ pub(super) fn conflicts(desired: &DesiredSetup, observed: &[Observed]) -> Vec<Co
                     all.push(Conflict::Terminated { topic: full(), at });
                 }
                 (Some(desired), actual) if (1..desired).contains(&actual) && cannot_grow(observed) => {
-                    let (lane, version) = (topic.lane.clone(), observed.version.clone().unwrap_or_default());
+                    let lane = topic.lane.clone();
+                    let version = observed.version.clone().unwrap_or_default();
                     all.push(Conflict::GrowReplicated { lane, at, actual, desired, version });
                 }
                 (Some(_), 0) => all.push(Conflict::NotPartitioned { topic: full(), at }),

@@ -205,14 +205,16 @@ impl<'a> Planner<'a> {
             self.step(description, Verb::Post, format!("{path}/inactiveTopicPolicies"), Some(inactive_json(inactive)));
         }
         let auto_topics = existing.auto_topics.clone().unwrap_or_default();
-        let is_right = match expected.auto_topics {
-            true => auto_topics.allowed && auto_topics.kind.as_deref() == Some(NOT_PARTITIONED),
-            false => existing.auto_topics.is_some() && !auto_topics.allowed,
+        let is_right = if expected.auto_topics {
+            auto_topics.allowed && auto_topics.kind.as_deref() == Some(NOT_PARTITIONED)
+        } else {
+            existing.auto_topics.is_some() && !auto_topics.allowed
         };
         if !is_right {
-            let description = match expected.auto_topics {
-                true => format!("enable automatic creation of non-partitioned topics in {name}"),
-                false => format!("disable automatic topic creation in {name}"),
+            let description = if expected.auto_topics {
+                format!("enable automatic creation of non-partitioned topics in {name}")
+            } else {
+                format!("disable automatic topic creation in {name}")
             };
             let body = auto_topics_json(expected.auto_topics);
             self.step(description, Verb::Post, format!("{path}/autoTopicCreation"), Some(body));
@@ -317,11 +319,15 @@ impl<'a> Planner<'a> {
             return;
         }
         for permission in self.desired.shared_permissions() {
-            let (resource, role) = (&permission.resource, names::GATEWAY_ROLES);
+            let resource = &permission.resource;
+            let role = names::GATEWAY_ROLES;
             let namespace = resource.split('/').next().unwrap_or_default();
-            let roles = observed.namespaces.get(namespace).and_then(|policies| match permission.is_topic() {
-                true => policies.auth_policies.topics.get(&permission.path.replacen('/', "://", 1)),
-                false => Some(&policies.auth_policies.namespace),
+            let roles = observed.namespaces.get(namespace).and_then(|policies| {
+                if permission.is_topic() {
+                    policies.auth_policies.topics.get(&permission.path.replacen('/', "://", 1))
+                } else {
+                    Some(&policies.auth_policies.namespace)
+                }
             });
             if roles.is_some_and(|roles: &Roles| roles.contains_key(role)) {
                 continue;
@@ -378,8 +384,9 @@ impl<'a> Planner<'a> {
         match &observed.broker {
             Some(broker) => broker.warnings().into_iter().for_each(|text| self.warn(text)),
             None => self.note(
-                "the token may not read the broker's settings; check brokerDeduplicationProducerInactivityTimeoutMinutes \
-                 and brokerDeduplicationMaxNumberOfProducers yourself"
+                "the token may not read the broker's settings; check \
+                 brokerDeduplicationProducerInactivityTimeoutMinutes and brokerDeduplicationMaxNumberOfProducers \
+                 yourself"
                     .to_owned(),
             ),
         }
@@ -410,9 +417,10 @@ fn addresses(cluster: &ClusterEndpoint) -> serde_json::Map<String, Value> {
 const NOT_PARTITIONED: &str = "non-partitioned";
 
 fn auto_topics_json(allowed: bool) -> Value {
-    match allowed {
-        true => json!({ "allowAutoTopicCreation": true, "topicType": NOT_PARTITIONED }),
-        false => json!({ "allowAutoTopicCreation": false }),
+    if allowed {
+        json!({ "allowAutoTopicCreation": true, "topicType": NOT_PARTITIONED })
+    } else {
+        json!({ "allowAutoTopicCreation": false })
     }
 }
 

@@ -117,7 +117,8 @@ pub struct Connection {
     credentials: Credentials,
     /// Whether the broker has sent an auth challenge that still needs a response.
     is_challenged: bool,
-    /// Whether the broker serves this connection's Failover consumer. It may say so before it confirms the subscription.
+    /// Whether the broker serves this connection's Failover consumer. It may say so before it confirms the
+    /// subscription.
     pub is_active_consumer: bool,
     keep_alive: KeepAlive,
     last_request: u64,
@@ -193,7 +194,8 @@ impl Connector {
         let path = Path::of(&stream.stream);
         let io: Box<dyn Io> = if address.tls { self.secure(stream, address).await? } else { Box::new(stream) };
         let mut connection = Connection::new(io, broker, self.credentials.clone());
-        (connection.is_tls, connection.path) = (address.tls, path);
+        connection.is_tls = address.tls;
+        connection.path = path;
         connection.handshake(self, proxied).await?;
         Ok(connection)
     }
@@ -329,7 +331,8 @@ impl Connection {
         step: &'static str,
         make: impl FnOnce(u64) -> BaseCommand,
     ) -> Result<BaseCommand, LinkError> {
-        let (id, broker) = (self.next_id(), self.broker.clone());
+        let id = self.next_id();
+        let broker = self.broker.clone();
         // Boxed, because a `BaseCommand` is large and callers are already deep in the stack.
         let request = Box::new(make(id));
         let exchange = Box::pin(async {
@@ -349,8 +352,8 @@ impl Connection {
         outcome.map_err(|_| LinkError::Timeout { broker, step, limit: REQUEST_TIMEOUT })?
     }
 
-    /// Returns the next frame that the connection does not handle itself, or `None` if none arrived for [`PING_AFTER`]. Fails if the broker
-    /// does not answer pings.
+    /// Returns the next frame that the connection does not handle itself, or `None` if none arrived for [`PING_AFTER`].
+    /// Fails if the broker does not answer pings.
     pub async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
         match timeout(PING_AFTER, self.next_frame()).await {
             Ok(frame) => frame.map(Some),
@@ -455,8 +458,8 @@ impl Connection {
         poll_send(&mut self.io, cx, &mut self.output, &mut self.is_unflushed)
     }
 
-    /// Sends the remaining output, closes our side, and waits until the broker closes its side. By then the broker has processed
-    /// everything. `is_closed` keeps the progress between calls.
+    /// Sends the remaining output, closes our side, and waits until the broker closes its side. By then the broker has
+    /// processed everything. `is_closed` keeps the progress between calls.
     pub fn poll_close(&mut self, cx: &mut Context<'_>, is_closed: &mut bool) -> Poll<()> {
         if !*is_closed {
             if ready!(self.poll_write(cx)).is_err() || ready!(Pin::new(&mut self.io).poll_shutdown(cx)).is_err() {

@@ -143,7 +143,8 @@ fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) 
         return Err(EntryError::Unsupported(says));
     }
     let cut_off = || EntryError::damaged("the batch ends before its last message");
-    let (mut messages, mut metadata_left) = (Vec::new(), limits.metadata_bytes);
+    let mut messages = Vec::new();
+    let mut metadata_left = limits.metadata_bytes;
     for _ in 0..count {
         let single = take_sized(&mut data).ok_or_else(cut_off)?;
         metadata_left = metadata_left.checked_sub(single.len()).ok_or_else(|| {

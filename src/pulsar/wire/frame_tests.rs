@@ -105,7 +105,10 @@ proptest! {
     }
 
     #[test]
-    fn pulsar_frame_reader_never_panics_on_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300), whole in any::<bool>()) {
+    fn pulsar_frame_reader_never_panics_on_random_bytes(
+        bytes in prop::collection::vec(any::<u8>(), 0..300),
+        whole in any::<bool>()
+    ) {
         for mut frames in [frames(), Frames::default()] {
             let mut input = BytesMut::new();
             // Half of the inputs get a valid size prefix, so that the rest is parsed.

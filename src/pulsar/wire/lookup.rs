@@ -54,7 +54,8 @@ impl Lookup {
 
     /// Handles the response from `broker`. Returns the topic's owner, or `None` if the lookup was redirected.
     pub fn handle_response(&mut self, broker: &str, answer: BaseCommand) -> Result<Option<BrokerAddress>, LinkError> {
-        let (service, topic) = (&self.service, &self.topic);
+        let service = &self.service;
+        let topic = &self.topic;
         let what = || format!("the lookup of {topic}");
         if let Some(error) = answer.error {
             return Err(refused(broker, what(), error.error, error.message));
@@ -71,10 +72,12 @@ impl Lookup {
         };
         let mut owner = Address::parse(url)?;
         owner.tls |= service.0.tls;
-        let address = match answer.proxy_through_service_url.unwrap_or(false) {
-            true => (service.0.clone(), Some(owner.authority())),
-            false if owner == service.0 => service.clone(),
-            false => (owner, None),
+        let address = if answer.proxy_through_service_url.unwrap_or(false) {
+            (service.0.clone(), Some(owner.authority()))
+        } else if owner == service.0 {
+            service.clone()
+        } else {
+            (owner, None)
         };
         if answer.response() != LookupType::Redirect {
             return Ok(Some(address));
@@ -82,7 +85,8 @@ impl Lookup {
         if self.redirects == REDIRECTS_MAX {
             return Err(LinkError::Redirects { topic: topic.clone(), limit: REDIRECTS_MAX });
         }
-        (self.next, self.authoritative) = (address, answer.authoritative.unwrap_or(false));
+        self.next = address;
+        self.authoritative = answer.authoritative.unwrap_or(false);
         self.redirects += 1;
         Ok(None)
     }

@@ -1,7 +1,7 @@
 //! Decodes message metadata whose key or properties are not UTF-8. [pure]
 //!
-//! Strings in C++ and Go can hold any bytes, and neither those clients nor the broker check them. A strict decoder would
-//! lose the message, and with it the rest of its batch.
+//! Strings in C++ and Go can hold any bytes, and neither those clients nor the broker check them. A strict decoder
+//! would lose the message, and with it the rest of its batch.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -35,7 +35,8 @@ fn decode<M: Message + Default>(bytes: &[u8], fields: &Fields) -> Result<M, Deco
 /// An invalid key is encoded as Base64, as Java's `keyBytes` would send it. In properties, U+FFFD replaces the invalid
 /// bytes.
 fn repair(mut bytes: &[u8], fields: &Fields) -> Option<Vec<u8>> {
-    let (mut out, mut is_base64) = (Vec::new(), false);
+    let mut out = Vec::new();
+    let mut is_base64 = false;
     while !bytes.is_empty() {
         let before = bytes;
         match next_field(&mut bytes)? {

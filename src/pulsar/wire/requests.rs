@@ -34,7 +34,8 @@ pub enum Start {
 /// Builds a handshake without credentials, which any broker answers. It contains an empty line, so that an HTTP server
 /// answers it too.
 pub fn probe() -> BaseCommand {
-    let (client_version, auth_data) = ("Tidegate-probe".to_owned(), Some(b"\r\n\r\n".to_vec()));
+    let client_version = "Tidegate-probe".to_owned();
+    let auth_data = Some(b"\r\n\r\n".to_vec());
     let connect = CommandConnect { client_version, auth_data, ..CommandConnect::default() };
     BaseCommand { r#type: Type::Connect as i32, connect: Some(connect), ..BaseCommand::default() }
 }

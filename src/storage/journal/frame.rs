@@ -1,7 +1,8 @@
 //! Encodes and scans a journal segment: a header followed by records in checksummed frames. [pure]
 //!
 //! ```text
-//! header  magic 8 | version 4 | previous_len 4 | number 8 | salt 8 | previous 8 | void_below 8 | rewrite 8 | carried 4 | CRC 4
+//! header  magic 8 | version 4 | previous_len 4 | number 8 | salt 8 | previous 8 | void_below 8 | rewrite 8 |
+//!         carried 4 | CRC 4
 //! frame   len 4 | settled 4 | CRC of the record 4 | CRC of salt, offset and the 12 bytes before 4 | record
 //! ```
 //! All numbers are little-endian, and checksums are CRC-32C. A frame's own checksum covers its offset and the segment's
@@ -123,7 +124,8 @@ pub fn sync_marker() -> Vec<u8> {
 /// Each header gets a checksum and `settled`, the number of bytes already synced in the file. The checksum also covers
 /// `salt` and the frame's file offset.
 pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
-    let (mut rest, mut offset) = (frames, offset);
+    let mut rest = frames;
+    let mut offset = offset;
     while rest.len() >= FRAME_LEN {
         let len = FRAME_LEN + u32_at(rest, 0) as usize;
         rest[4..8].copy_from_slice(&settled.to_le_bytes());
@@ -136,7 +138,8 @@ pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
 
 /// Returns how many whole frames from the start of `frames` fit into `capacity` bytes, as `(bytes, count)`.
 pub fn fitting(frames: &[u8], capacity: usize) -> (usize, u64) {
-    let (mut at, mut count) = (0, 0);
+    let mut at = 0;
+    let mut count = 0;
     while let Some(len) = frames.get(at..at + FRAME_LEN).map(|f| FRAME_LEN + u32_at(f, 0) as usize)
         && at + len <= capacity.min(frames.len())
     {
@@ -251,7 +254,8 @@ struct Frame {
 
 fn frame(bytes: &[u8], at: usize, salt: u64) -> Option<Frame> {
     let head = bytes.get(at..at.checked_add(FRAME_LEN)?)?;
-    let (len, settled) = (u32_at(head, 0) as usize, u32_at(head, 4) as usize);
+    let len = u32_at(head, 0) as usize;
+    let settled = u32_at(head, 4) as usize;
     let record = at + FRAME_LEN..(at + FRAME_LEN).checked_add(len)?;
     let possible = len <= RECORD_BYTES_MAX && record.end <= bytes.len() && (HEADER_LEN..=at).contains(&settled);
     if !possible || u32_at(head, 12) != frame_crc(&head[..12], salt, u32::try_from(at).ok()?) {

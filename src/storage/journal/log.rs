@@ -179,7 +179,8 @@ impl Log {
         }
         let durable = std::mem::replace(&mut self.settings.durable, true);
         let before = (self.void_below, self.rewrite);
-        (self.void_below, self.rewrite) = (from, None);
+        self.void_below = from;
+        self.rewrite = None;
         let made = self.rotate();
         self.settings.durable = durable;
         if made.is_err() {
@@ -201,7 +202,8 @@ impl Log {
 
     /// Deletes superseded segments and renames damaged ones. Failures are retried at the next rotation.
     fn clear_garbage(&mut self) {
-        let (dir, aside) = (&self.dir, &mut self.quarantined);
+        let dir = &self.dir;
+        let aside = &mut self.quarantined;
         self.garbage.retain(|kept| {
             let path = dir.join(segment::name(kept.number));
             let gone = if kept.damaged {
@@ -211,7 +213,11 @@ impl Log {
                 files::remove_if_exists(&path)
             };
             if let Err(e) = &gone {
-                tracing::warn!(path = %path.display(), error = %e, "cannot remove a superseded journal segment; will retry later");
+                tracing::warn!(
+                    path = %path.display(),
+                    error = %e,
+                    "cannot remove a superseded journal segment; will retry later"
+                );
             }
             gone.is_err_and(|e| e.kind() != io::ErrorKind::NotFound)
         });

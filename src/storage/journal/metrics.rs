@@ -26,7 +26,8 @@ tidegate_common::metrics! {
         pub disk_bytes: Gauge = "journal_disk_bytes", "Size of the journal on disk";
         pub compactions: Counter = "journal_compactions", "Completed compactions of the journal";
         pub errors: Counter = "journal_errors", "Failed journal writes and syncs, and rejected appends";
-        pub failing: Gauge = "journal_failing", "1 while the journal is failing; requests that depend on it are not acknowledged";
+        pub failing: Gauge = "journal_failing",
+            "1 while the journal is failing; requests that depend on it are not acknowledged";
         pub damaged: Counter = "journal_damaged", "Damaged ranges found in the journal at startup";
     }
 }

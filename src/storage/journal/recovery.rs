@@ -57,12 +57,25 @@ pub fn recover(dir: &Path, mut each: impl FnMut(&[u8])) -> Result<RecoveredLog, 
     Ok(restored)
 }
 
-const EMPTY: &str = "the segment is empty";
+/// The reason why a segment has no valid header.
+#[derive(Debug, thiserror::Error)]
+enum UnusableHeaderError {
+    #[error("the segment is empty")]
+    Empty,
+    #[error("the header is unreadable")]
+    BadSector,
+    #[error("the header belongs to segment {number}")]
+    OtherSegment { number: u64 },
+    #[error("the header is damaged")]
+    Damaged,
+    #[error(transparent)]
+    Io(std::io::Error),
+}
 
-type Headers = BTreeMap<u64, Result<Header, String>>;
+type Headers = BTreeMap<u64, Result<Header, UnusableHeaderError>>;
 
 /// Reads a segment's header. The inner error explains why there is no valid header, which makes the segment unreadable.
-fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenError> {
+fn read_header(path: &Path, number: u64) -> Result<Result<Header, UnusableHeaderError>, OpenError> {
     let read = fs::File::open(path).and_then(|file| {
         let mut bytes = vec![0; frame::HEADER_LEN];
         let outcome = bad_sectors::read_retrying(&file, path, &mut bytes, 0)?;
@@ -71,21 +84,21 @@ fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenE
     });
     let bytes = match read {
         Ok(Some(bytes)) => bytes,
-        Ok(None) => return Ok(Err("the header is unreadable".to_owned())),
+        Ok(None) => return Ok(Err(UnusableHeaderError::BadSector)),
         Err(e) if bad_sectors::is_disk_down(&e) => {
             return Err(OpenError::Io { dir: path.parent().unwrap_or(path).to_owned(), reason: e.to_string() });
         }
-        Err(e) => return Ok(Err(e.to_string())),
+        Err(e) => return Ok(Err(UnusableHeaderError::Io(e))),
     };
     match Header::decode(&bytes) {
         // The file is too short to have ever held a frame.
         Err(HeaderError::Damaged) if fs::metadata(path).is_ok_and(|m| m.len() <= frame::HEADER_LEN as u64) => {
-            Ok(Err(EMPTY.to_owned()))
+            Ok(Err(UnusableHeaderError::Empty))
         }
         Ok(header) if header.number == number => Ok(Ok(header)),
-        Ok(header) => Ok(Err(format!("the header belongs to segment {}", header.number))),
-        Err(HeaderError::Blank) => Ok(Err(EMPTY.to_owned())),
-        Err(HeaderError::Damaged) => Ok(Err("the header is damaged".to_owned())),
+        Ok(header) => Ok(Err(UnusableHeaderError::OtherSegment { number: header.number })),
+        Err(HeaderError::Blank) => Ok(Err(UnusableHeaderError::Empty)),
+        Err(HeaderError::Damaged) => Ok(Err(UnusableHeaderError::Damaged)),
         Err(HeaderError::Version(version)) => Err(OpenError::Version { path: path.to_owned(), version }),
     }
 }
@@ -129,7 +142,7 @@ impl RecoveredLog {
                 Ok(header) => {
                     read_segment(&dir.join(segment::name(*number)))?.is_ok_and(|b| !frame::is_complete(&b, header))
                 }
-                Err(reason) => reason == EMPTY,
+                Err(reason) => matches!(reason, UnusableHeaderError::Empty),
             }
         {
             let number = *number;
@@ -203,7 +216,13 @@ impl RecoveredLog {
 
     fn report(&mut self, path: &Path, offset: usize, bytes: usize, reason: &str) {
         self.damaged += 1;
-        tracing::warn!(path = %path.display(), offset, bytes, reason, "the journal is partly corrupt; starting without the affected records");
+        tracing::warn!(
+            path = %path.display(),
+            offset,
+            bytes,
+            reason,
+            "the journal is partly corrupt; starting without the affected records"
+        );
     }
 
     fn drop_where(
@@ -211,7 +230,7 @@ impl RecoveredLog {
         dir: &Path,
         headers: &mut Headers,
         why: &str,
-        is_obsolete: impl Fn(u64, &Result<Header, String>) -> bool,
+        is_obsolete: impl Fn(u64, &Result<Header, UnusableHeaderError>) -> bool,
     ) {
         headers.retain(|number, header| {
             let goes = is_obsolete(*number, header);
@@ -219,7 +238,7 @@ impl RecoveredLog {
                 let path = dir.join(segment::name(*number));
                 let bytes = fs::metadata(&path).map_or(0, |m| m.len());
                 tracing::debug!(path = %path.display(), bytes, why, "ignoring an obsolete journal segment");
-                let damaged = header.as_ref().is_err_and(|reason| reason != EMPTY);
+                let damaged = header.as_ref().is_err_and(|reason| !matches!(reason, UnusableHeaderError::Empty));
                 self.garbage.push(SealedSegment { number: *number, bytes, damaged });
             }
             !goes

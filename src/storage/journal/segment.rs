@@ -79,7 +79,8 @@ impl Segment {
         faults::check(&self.path, faults::FileOperation::Write)?;
         self.file.write_all(frames)?;
         self.len += bytes;
-        (self.records_end, self.marked_durable) = (self.len, self.durable_len);
+        self.records_end = self.len;
+        self.marked_durable = self.durable_len;
         Ok(())
     }
 
@@ -150,7 +151,8 @@ pub fn damaged_name(number: u64) -> String {
 
 /// Returns the sorted numbers of the regular segments in `dir`, and those of the damaged segments.
 pub fn list(dir: &Path) -> io::Result<(Vec<u64>, Vec<u64>)> {
-    let (mut segments, mut damaged) = (Vec::new(), Vec::new());
+    let mut segments = Vec::new();
+    let mut damaged = Vec::new();
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
         let Some((number, kind)) = name.to_str().and_then(|n| n.split_once('.')) else { continue };

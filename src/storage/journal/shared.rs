@@ -185,9 +185,12 @@ impl SharedJournal {
         }
         state.compactions_started += 1;
         let number = state.compactions_started;
-        (state.compaction, state.new_log_bytes, state.compacted_bytes, state.expected_bytes) =
-            (Some(number), 0, 0, expected);
-        self.update_progress(|p| (p.failing, p.compaction_due) = (None, false)); // under the lock, so that it cannot overwrite an update from the writer thread
+        state.compaction = Some(number);
+        state.new_log_bytes = 0;
+        state.compacted_bytes = 0;
+        state.expected_bytes = expected;
+        // under the lock, so that it cannot overwrite an update from the writer thread
+        self.update_progress(|p| (p.failing, p.compaction_due) = (None, false));
         self.wake(state);
         Some(number)
     }
@@ -215,8 +218,9 @@ impl SharedJournal {
         if state.phase == Phase::Rewriting {
             state.phase = Phase::Incomplete("the rewrite of the journal was abandoned".into());
         } else {
-            (state.compaction, state.old_log_bytes, state.new_log_bytes) =
-                (None, state.old_log_bytes + state.new_log_bytes, 0);
+            state.compaction = None;
+            state.old_log_bytes += state.new_log_bytes;
+            state.new_log_bytes = 0;
             state.requests.push_back(WriterRequest::Abandon);
         }
         self.wake(state);
@@ -301,7 +305,8 @@ impl JournalState {
             let reason = format!("{} bytes are queued for the disk, the limit is {QUEUE_BYTES_MAX}", self.queued_bytes);
             return Some(AppendError::Full { reason: reason.into() });
         }
-        let (used, share) = (self.used(), self.disk_limit);
+        let used = self.used();
+        let share = self.disk_limit;
         (used + bytes as u64 > share).then_some(AppendError::DiskLimit { used, share })
     }
 
@@ -386,8 +391,11 @@ impl JournalState {
     /// Records a completed compaction. `history` is the log's new size on disk.
     pub fn on_compacted(&mut self, history: u64) {
         let queued: u64 = self.queued_bytes as u64;
-        (self.live_bytes, self.old_log_bytes, self.new_log_bytes) = (self.compacted_bytes, history + queued, 0);
-        (self.compaction, self.damaged) = (None, false);
+        self.live_bytes = self.compacted_bytes;
+        self.old_log_bytes = history + queued;
+        self.new_log_bytes = 0;
+        self.compaction = None;
+        self.damaged = false;
         if self.phase == Phase::Rewriting {
             self.phase = Phase::Healthy;
         }
@@ -396,12 +404,17 @@ impl JournalState {
     /// Drops the queue and enters the failing phase until `retry_at`. `history` is the log's size on disk.
     pub fn failed(&mut self, reason: Arc<str>, retry_at: Instant, history: u64) {
         self.drain();
-        (self.old_log_bytes, self.new_log_bytes, self.compaction) = (history, 0, None);
+        self.old_log_bytes = history;
+        self.new_log_bytes = 0;
+        self.compaction = None;
         self.phase = Phase::Failing(reason, retry_at);
     }
 
     pub fn init(&mut self, history: u64, share: u64, segments: usize, damaged: bool) {
-        (self.old_log_bytes, self.disk_limit, self.segments, self.damaged) = (history, share, segments, damaged);
+        self.old_log_bytes = history;
+        self.disk_limit = share;
+        self.segments = segments;
+        self.damaged = damaged;
     }
 }
 

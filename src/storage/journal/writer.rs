@@ -217,7 +217,8 @@ impl Writer {
         let bytes = self.log.disk_bytes();
         self.shared.metrics.disk_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         let mut state = self.shared.lock();
-        (state.segments, state.disk_limit) = (self.log.segments(), self.log.disk_limit);
+        state.segments = self.log.segments();
+        state.disk_limit = self.log.disk_limit;
         drop(state);
         self.shared.update_compaction_due();
     }
@@ -239,8 +240,10 @@ impl Writer {
                 continue;
             }
             if busy {
-                let (sync_requested, closed, phase, appends) =
-                    (state.sync_requested, state.closed, state.phase.clone(), state.appends);
+                let sync_requested = state.sync_requested;
+                let closed = state.closed;
+                let phase = state.phase.clone();
+                let appends = state.appends;
                 let (requests, was_half_full) = state.drain();
                 drop(state);
                 if was_half_full {

@@ -1,9 +1,9 @@
 //! Encodes events into blocks, the values stored in an outbox segment. [pure]
 //!
 //! ```text
-//! magic "TGB" + version u8 · crc32 u32 of all that follows · payload length u32 · kind u8 · form u8 · parts u16 · part u16 ·
-//! opened length u16 · count u32 · tag u64 · first u64 · group u64 · group length u32 · accepted i64 (ms) · run u64 ·
-//! payload
+//! magic "TGB" + version u8 · crc32 u32 of all that follows · payload length u32 · kind u8 · form u8 · parts u16 ·
+//! part u16 · opened length u16 · count u32 · tag u64 · first u64 · group u64 · group length u32 · accepted i64 (ms) ·
+//! run u64 · payload
 //! ```
 //! Version 3 is written. Versions 1 and 2 lack `run`, and are still read so that waiting events can be delivered.
 //! Version 1 has zeros for `form` and `opened length`.
@@ -191,11 +191,18 @@ struct Packer<'a> {
     accepted_ms: i64,
 }
 
+/// A payload that would exceed [`VALUE_BYTES_MAX`] as one block.
+struct OversizedBlock {
+    head: BlockHeader,
+    payload: Bytes,
+}
+
 impl<'a> Packer<'a> {
     fn new(group: &Group, sealer: Sealer<'a>, scattered: bool) -> Self {
         let sure = PAYLOAD_BYTES_MAX - sealer.added_bytes();
         let capacity = if sealer.compresses() { COMPRESSED_VALUES * sure } else { sure };
-        let (out, open) = (Vec::new(), Vec::new());
+        let out = Vec::new();
+        let open = Vec::new();
         Self { group: *group, sealer, scattered, capacity, out, open, count: 0, span: (0, 0), accepted_ms: 0 }
     }
 
@@ -219,7 +226,8 @@ impl<'a> Packer<'a> {
             let remaining = self.group.span().1.saturating_sub(seq) as usize + 1;
             self.open.reserve(HEADER_LEN + self.capacity.min(bytes.saturating_mul(remaining)));
             self.open.resize(HEADER_LEN, 0);
-            (self.span.0, self.accepted_ms) = (seq, accepted_ms);
+            self.span.0 = seq;
+            self.accepted_ms = accepted_ms;
         }
         if self.scattered {
             self.open.extend_from_slice(&seq.to_le_bytes());
@@ -231,7 +239,8 @@ impl<'a> Packer<'a> {
     }
 
     fn push_parts(&mut self, seq: Seq, accepted_ms: i64, record: &[u8]) {
-        (self.span, self.accepted_ms) = ((seq, seq), accepted_ms);
+        self.span = (seq, seq);
+        self.accepted_ms = accepted_ms;
         // Use at least two parts. A single part would be parsed as a scattered block, whose events have a prefix.
         let sure = self.safe_payload_len().min(record.len() - 1);
         // The writer rejects records larger than RECORD_BYTES_MAX.
@@ -249,8 +258,9 @@ impl<'a> Packer<'a> {
         if self.count == 0 {
             return;
         }
-        let (open, count) = (std::mem::take(&mut self.open), std::mem::take(&mut self.count));
-        if let Err((head, payload)) = self.finish(open, count, (0, 1)) {
+        let open = std::mem::take(&mut self.open);
+        let count = std::mem::take(&mut self.count);
+        if let Err(OversizedBlock { head, payload }) = self.finish(open, count, (0, 1)) {
             // The payload did not compress enough, so repack it into smaller blocks.
             let sure = self.safe_payload_len();
             let capacity = std::mem::replace(&mut self.capacity, sure);
@@ -263,7 +273,7 @@ impl<'a> Packer<'a> {
 
     /// Encodes the buffered payload as a block. Returns the header and payload instead if the block would exceed
     /// [`VALUE_BYTES_MAX`].
-    fn finish(&mut self, open: Vec<u8>, count: u32, part: (u16, u16)) -> Result<(), (BlockHeader, Bytes)> {
+    fn finish(&mut self, open: Vec<u8>, count: u32, part: (u16, u16)) -> Result<(), OversizedBlock> {
         let len = open.len() - HEADER_LEN;
         let mut head = BlockHeader {
             first: self.span.0,
@@ -287,9 +297,10 @@ impl<'a> Packer<'a> {
         let payload = Bytes::from(open).slice(HEADER_LEN..);
         let small = self.sealer.compress(&payload);
         let body = small.as_deref().unwrap_or(&payload);
-        (head.payload, head.form) = (body.len() + self.sealer.added_bytes(), self.sealer.form(small.is_some()));
+        head.payload = body.len() + self.sealer.added_bytes();
+        head.form = self.sealer.form(small.is_some());
         if head.payload > PAYLOAD_BYTES_MAX {
-            return Err((head, payload));
+            return Err(OversizedBlock { head, payload });
         }
         let mut bytes = Vec::with_capacity(head.total());
         bytes.resize(HEADER_LEN, 0);
@@ -310,10 +321,12 @@ impl<'a> Packer<'a> {
 
     /// Writes all header fields except the checksum.
     fn write(&self, head: &BlockHeader, bytes: &mut [u8]) {
-        let kind = match (head.part.1 > 1, head.scattered) {
-            (true, _) => KIND_PART,
-            (_, true) => KIND_SCATTERED,
-            _ => KIND_EVENTS,
+        let kind = if head.part.1 > 1 {
+            KIND_PART
+        } else if head.scattered {
+            KIND_SCATTERED
+        } else {
+            KIND_EVENTS
         };
         // Both lengths are below 64 KiB, and a group has less than 2^32 events.
         let short = |n: usize| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes();
@@ -374,8 +387,10 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     if !(whole || piece) || !ordered || (form == 0 && decoded_len != payload) {
         return Err(BlockError::Malformed);
     }
-    let (events, last) = (u64::from(count), if scattered { group_last } else { last });
-    let (part, group) = ((part, parts), (group, group_last));
+    let events = u64::from(count);
+    let last = if scattered { group_last } else { last };
+    let part = (part, parts);
+    let group = (group, group_last);
     Ok(BlockHeader { first, last, events, scattered, part, group, accepted_ms, run, payload, decoded_len, form })
 }
 
@@ -390,7 +405,8 @@ pub fn open(block: &Bytes, head: &BlockHeader, codec: &Codec) -> Result<Bytes, U
 
 /// Splits a decoded payload into events without copying. Returns `None` if the payload does not match the header.
 pub fn events(head: &BlockHeader, payload: &Bytes) -> Option<Vec<StoredEvent>> {
-    let (mut out, mut at) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut at = 0;
     let mut next = (head.first, head.accepted_ms);
     while at < payload.len() {
         if head.scattered {
@@ -403,7 +419,8 @@ pub fn events(head: &BlockHeader, payload: &Bytes) -> Option<Vec<StoredEvent>> {
             return None;
         }
         out.push(StoredEvent { seq: next.0, accepted_ms: next.1, record: payload.slice(at..end) });
-        (at, next.0) = (end, next.0.saturating_add(1));
+        at = end;
+        next.0 = next.0.saturating_add(1);
     }
     let ends = out.first().zip(out.last()).map(|(first, last)| (first.seq, last.seq));
     (out.len() as u64 == head.events && ends == Some((head.first, head.last))).then_some(out)

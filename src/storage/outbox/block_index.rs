@@ -304,7 +304,8 @@ fn each_block(
     mut seen: impl FnMut(u64, BlockHeader),
 ) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
-    let (mut start, mut filled) = (0_u64, 0_usize); // buffer[..filled] holds the file from offset `start`
+    let mut start = 0_u64;
+    let mut filled = 0_usize; // buffer[..filled] holds the file from offset `start`
     loop {
         let got = read(&mut buffer[filled..], start + filled as u64)?;
         filled += got;

@@ -242,7 +242,8 @@ pub(super) mod tests {
     #[test]
     fn outbox_decryption_fails_with_wrong_key_or_storage_position() {
         let dir = tempfile::tempdir().unwrap();
-        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+        let old = dir.path().join("old");
+        let new = dir.path().join("new");
         add_key(&old).unwrap();
         add_key(&new).unwrap();
         let codec = codec(false, Some(&old));
@@ -252,7 +253,8 @@ pub(super) mod tests {
             sealer.put(text, &mut out, 2);
             out.split_off(6)
         };
-        let (first, second) = (seal(b"secret"), seal(b"secret"));
+        let first = seal(b"secret");
+        let second = seal(b"secret");
         assert_eq!(first.len(), 6 + ENCRYPTION_BYTES);
         assert_ne!(
             first[ENCRYPTION_BYTES - TAG_BYTES..],

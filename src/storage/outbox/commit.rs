@@ -36,7 +36,8 @@ pub fn run(lane: &Arc<OutboxLane>, window: DedupWindow) {
     let sampler = Sampler::new(lane.settings.segment_bytes_max);
     let segments = SegmentWriter::new(lane.clone());
     let mut committer = Committer { lane: lane.clone(), segments, window, sampler, started: Instant::now() };
-    let (work, mut gather) = (WatchedWork::new(format!("commit of lane {}", lane.name)), None);
+    let work = WatchedWork::new(format!("commit of lane {}", lane.name));
+    let mut gather = None;
     while let Some(group) = lane.queue.take(gather) {
         let piece = work.start();
         let appends = group.len();
@@ -115,7 +116,8 @@ impl Committer {
         let records = new.iter().map(|(a, i)| planned[*a].append.record(*i));
         // A commit has at most GROUP_BYTES_MAX plus one append, and each event takes at least about 30 bytes.
         let len = u32::try_from(new.len()).unwrap_or(u32::MAX);
-        let (tag, run) = (self.lane.settings.tag, self.lane.runs.current().id);
+        let tag = self.lane.settings.tag;
+        let run = self.lane.runs.current().id;
         let group = Group { tag, run, first, len, accepted_ms: self.lane.clock.unix_ms() };
         let blocks = block::pack(&group, self.lane.settings.codec.sealer(), records);
         let named = !fresh.is_empty();
@@ -165,12 +167,15 @@ impl Committer {
         new: &mut Vec<(usize, usize)>,
     ) -> AppendReceipt {
         let start = *next;
-        let (mut repeated, mut earliest, mut latest) = (0, Seq::MAX, 0);
+        let mut repeated = 0;
+        let mut earliest = Seq::MAX;
+        let mut latest = 0;
         for (i, name) in append.fingerprints.iter().enumerate() {
             let known = name.and_then(|n| self.window.get(n).or_else(|| fresh.get(&n).copied()));
             if let Some(seq) = known {
                 repeated += 1;
-                (earliest, latest) = (earliest.min(seq), latest.max(seq));
+                earliest = earliest.min(seq);
+                latest = latest.max(seq);
                 continue;
             }
             if let Some(name) = name {

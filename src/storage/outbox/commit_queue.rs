@@ -114,6 +114,13 @@ impl QueueState {
     }
 }
 
+/// An append that the queue did not take.
+#[derive(Debug)]
+pub struct RejectedAppend {
+    pub reason: QueueError,
+    pub append: Box<AppendRequest>,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueueError {
     Busy,
@@ -126,15 +133,15 @@ impl Queue {
     }
 
     /// Queues an append, or returns it with the error. An empty queue accepts an append of any size.
-    pub fn push(&self, append: AppendRequest) -> Result<(), (QueueError, Box<AppendRequest>)> {
+    pub fn push(&self, append: AppendRequest) -> Result<(), RejectedAppend> {
         let mut state = self.lock();
         if state.closed {
-            return Err((QueueError::Closed, Box::new(append)));
+            return Err(RejectedAppend { reason: QueueError::Closed, append: Box::new(append) });
         }
         let bytes = append.records.len();
         let full = state.waiting.len() >= QUEUE_APPENDS_MAX || state.bytes.saturating_add(bytes) > QUEUE_BYTES_MAX;
         if full && !state.waiting.is_empty() {
-            return Err((QueueError::Busy, Box::new(append)));
+            return Err(RejectedAppend { reason: QueueError::Busy, append: Box::new(append) });
         }
         let had_enough = state.has_enough();
         state.bytes += bytes;
@@ -231,7 +238,7 @@ mod tests {
     use super::*;
 
     fn push(queue: &Queue, bytes: usize) -> Result<(), QueueError> {
-        queue.push(append(bytes)).map_err(|(why, _)| why)
+        queue.push(append(bytes)).map_err(|rejected| rejected.reason)
     }
 
     fn append(bytes: usize) -> AppendRequest {

@@ -8,7 +8,8 @@ pub type SeqRange = (Seq, Seq);
 /// Subtracts the `covered` ranges from `range` and returns the remaining pieces. The `covered` ranges must be sorted,
 /// and each must overlap `range`.
 pub fn uncovered(range: SeqRange, covered: impl Iterator<Item = SeqRange>) -> Vec<SeqRange> {
-    let (mut next, mut holes) = (range.0, Vec::new());
+    let mut next = range.0;
+    let mut holes = Vec::new();
     for (first, last) in covered {
         if first > next {
             holes.push((next, first - 1));

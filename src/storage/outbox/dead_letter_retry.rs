@@ -31,16 +31,16 @@ impl Outbox {
             if let Err(reason) = &done
                 && !failing
             {
-                tracing::warn!(reason, "cannot requeue a dead letter yet; retrying");
+                tracing::warn!(%reason, "cannot requeue a dead letter yet; retrying");
             }
             failing = done.is_err();
         }
     }
 
     /// Requeues, in order, the dead letters that an operator selected for retry. Stops at the first transient failure.
-    pub(super) async fn resend_marked(&self) -> Result<(), String> {
+    pub(super) async fn resend_marked(&self) -> Result<(), TransientRetryError> {
         let dead = self.0.context.dead_letters.clone();
-        let marked = tokio::task::spawn_blocking(move || dead.scan()).await.map_err(|e| e.to_string())?;
+        let marked = blocking(move || Ok(dead.scan())).await?;
         for letter in &marked {
             self.resend(letter).await?;
         }
@@ -49,9 +49,10 @@ impl Outbox {
 
     /// Puts one dead letter back into its lane for delivery. A transient failure is returned as an error; a permanent
     /// failure only cancels the retry request.
-    async fn resend(&self, letter: &DeadLetter) -> Result<(), String> {
+    async fn resend(&self, letter: &DeadLetter) -> Result<(), TransientRetryError> {
         let letters = self.0.context.dead_letters.letters().clone();
-        let (take, marked) = (letters.clone(), letter.clone());
+        let take = letters.clone();
+        let marked = letter.clone();
         // Change the mark first, so that a later failure cannot cause the event to be appended at every scan.
         let (taken, opened) = blocking(move || {
             let taken = take.mark(&marked, RetryMark::Started)?;
@@ -59,12 +60,12 @@ impl Outbox {
             Ok((taken, opened))
         })
         .await?;
-        let (mark, why) = match self.append_letter(&taken, opened).await {
+        let (mark, result) = match self.append_letter(&taken, opened).await {
             Ok(seq) => {
                 tracing::info!(letter = letter.id(), seq, "requeued a dead letter for delivery");
                 return blocking(move || letters.remove(&taken)).await;
             }
-            Err(RetryFailure::Transient(why)) => (RetryMark::Requested, Err(why)),
+            Err(RetryFailure::Transient(error)) => (RetryMark::Requested, Err(error.into())),
             Err(RetryFailure::Permanent(why)) => {
                 tracing::error!(
                     letter = letter.id(),
@@ -74,7 +75,7 @@ impl Outbox {
                 (RetryMark::None, Ok(()))
             }
         };
-        blocking(move || letters.mark(&taken, mark).map(drop)).await.and(why)
+        blocking(move || letters.mark(&taken, mark).map(drop)).await.and(result)
     }
 
     async fn append_letter(
@@ -86,17 +87,28 @@ impl Outbox {
         let no_lane = || RetryFailure::Permanent(format!("lane {} no longer exists", letter.lane));
         let mut batch = self.writer(&letter.lane).ok_or_else(no_lane)?.batch();
         batch.push_record(&opened.record).map_err(|e| RetryFailure::Permanent(format!("{e} (outbox.max_event)")))?;
-        let later = |e: AppendError| RetryFailure::Transient(e.to_string());
-        Ok(batch.submit().map_err(later)?.await.map_err(later)?.first)
+        let pending = batch.submit().map_err(RetryFailure::Transient)?;
+        Ok(pending.await.map_err(RetryFailure::Transient)?.first)
     }
 }
 
+/// A failure after which the retry stays requested.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TransientRetryError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Append(#[from] AppendError),
+}
+
 enum RetryFailure {
-    Transient(String),
+    Transient(AppendError),
+    /// The reason for the log.
     Permanent(String),
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await.map_err(io::Error::other);
-    done.and_then(|done| done).map_err(|e| e.to_string())
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, TransientRetryError> {
+    Ok(tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??)
 }

@@ -32,7 +32,9 @@ impl DeadLetterWriter {
     /// Saves `stored` as a dead letter with the reason `why`. On return, the dead letter is on disk and the event has
     /// left its lane. Dropping the future does not cancel the move.
     pub async fn put(&self, stored: StoredEvent, why: String) -> Result<(), DeadLetterError> {
-        let (lane, seq, reason) = (self.0.clone(), stored.seq, why.clone());
+        let lane = self.0.clone();
+        let seq = stored.seq;
+        let reason = why.clone();
         // Keep blocking I/O off the threads that serve connections.
         let done = tokio::task::spawn_blocking(move || lane.dead_letter(&stored, &reason)).await;
         let done = done.map_err(io::Error::other).and_then(|done| done);

@@ -113,7 +113,9 @@ impl DeadLetter {
             .find_map(|m| Some((name.strip_suffix(m.suffix())?, m)));
         let (name, mark) = marked.unwrap_or((name, RetryMark::None));
         let mut parts = name.splitn(3, '-');
-        let (number, seq, lane) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?, parts.next()?);
+        let number = parts.next()?.parse().ok()?;
+        let seq = parts.next()?.parse().ok()?;
+        let lane = parts.next()?;
         let named = !lane.is_empty() && !lane.contains('.'); // skips unfinished `.new` files
         named.then(|| Self { number, lane: lane.to_owned(), seq, mark, bytes })
     }

@@ -280,7 +280,10 @@ mod tests {
     proptest! {
         /// Compares the window with a plain list of all past events.
         #[test]
-        fn deduplication_window_recognizes_same_repeats_as_a_linear_search(steps in proptest::collection::vec((0..40i64, 0..12u8), 0..200), max in 1..20usize) {
+        fn deduplication_window_recognizes_same_repeats_as_a_linear_search(
+            steps in proptest::collection::vec((0..40i64, 0..12u8), 0..200),
+            max in 1..20usize
+        ) {
             let f = Fingerprints::default();
             let mut window = DedupWindow::new(SPAN, max);
             let mut model: Vec<(i64, u8, Seq)> = Vec::new();

@@ -135,7 +135,8 @@ impl DiskBudget {
     ///
     /// Both the budget and the file system's minimum free space are checked.
     fn try_reserve(&self, bytes: u64, rest: u64) -> Result<(), OutOfSpace> {
-        let (max, keep) = (self.max().saturating_sub(rest), self.free_min().saturating_add(rest));
+        let max = self.max().saturating_sub(rest);
+        let keep = self.free_min().saturating_add(rest);
         let taken = self.free_space().reserve(bytes, keep, Instant::now(), || self.free());
         if let Err(free) = taken {
             // Devices get this text, so it names the key instead of the path.

@@ -65,7 +65,8 @@ struct FutileEvictions {
 
 impl FutileEvictions {
     fn record(&mut self, lane: &str) {
-        (self.count, self.last) = (self.count.saturating_add(1), Some(Instant::now()));
+        self.count = self.count.saturating_add(1);
+        self.last = Some(Instant::now());
         if self.count > QUICK_RETRIES_MAX {
             tracing::error!(
                 lane,
@@ -129,7 +130,8 @@ impl Evictor {
             if short.file_system && futile.is_pausing() {
                 return Err(short);
             }
-            let (free_before, used) = (free(), lane.budget.used());
+            let free_before = free();
+            let used = lane.budget.used();
             // If the lane's own limit is reached, evicting from other lanes does not help.
             let helps = |other: &&Arc<OutboxLane>| !short.lane_limit || other.name == lane.name;
             let helping: Vec<&Arc<OutboxLane>> = lanes.iter().filter(helps).collect();
@@ -158,9 +160,10 @@ impl Evictor {
             if short.file_system && evicted > 0 {
                 let has_capacity = || free() >= free_before + evicted / FREED_DIVISOR;
                 let synced = || files::sync_file_system(&lane.settings.dir).is_ok();
-                match has_capacity() || (synced() && has_capacity()) {
-                    true => *futile = FutileEvictions::default(),
-                    false => futile.record(&lane.name),
+                if has_capacity() || (synced() && has_capacity()) {
+                    *futile = FutileEvictions::default();
+                } else {
+                    futile.record(&lane.name);
                 }
                 short = match lane.reserve(bytes, reserved, sender) {
                     Ok(()) => return Ok(()),
@@ -277,7 +280,8 @@ impl OutboxLane {
             || Ok(()),
         )?;
         if let Some(segment) = self.state().segments.iter_mut().find(|s| s.first == segment.first) {
-            (segment.summary.absent, segment.sealed) = (segment.summary.absent + damaged, false);
+            segment.summary.absent += damaged;
+            segment.sealed = false;
         }
         Ok(())
     }
@@ -336,7 +340,10 @@ impl OutboxLane {
                 let mut seal = thinned.summary;
                 let held = Arc::new(SegmentUsage::restore(&self.usage, std::mem::take(&mut seal.holdings)));
                 if let Some(known) = self.state().segments.iter_mut().find(|s| s.first == segment.first) {
-                    (known.summary, known.disk, known.sealed, known.usage) = (seal, thinned.disk, true, held);
+                    known.summary = seal;
+                    known.disk = thinned.disk;
+                    known.sealed = true;
+                    known.usage = held;
                 }
                 Ok(())
             }
@@ -373,12 +380,16 @@ impl OutboxLane {
         fs::create_dir(copy_dir)?;
         let mut out = BufWriter::new(File::create(copy_dir.join(block_index::FILE))?);
         let mut thinner = Thinner::default();
-        let (mut bytes, mut payload, mut kept, mut lost) = (segment::OVERHEAD_BYTES, 0, 0, 0);
+        let mut bytes = segment::OVERHEAD_BYTES;
+        let mut payload = 0;
+        let mut kept = 0;
+        let mut lost = 0;
         let largest = self.usage.largest_devices();
         let is_spared = |device: &str| step.targets_largest() && !largest.contains(usage::truncate_name(device));
         let mut keeps = |device: &str| is_spared(device) || (step.thins() && thinner.keeps(device));
-        let (lane_usage, held, mut sampler) =
-            (LaneUsage::default(), SegmentUsage::default(), Sampler::for_remainder(disk_max));
+        let lane_usage = LaneUsage::default();
+        let held = SegmentUsage::default();
+        let mut sampler = Sampler::for_remainder(disk_max);
         for events in index.batches(first_left, &self.settings.codec) {
             let mut events = events?;
             {

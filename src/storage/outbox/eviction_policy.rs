@@ -113,7 +113,8 @@ pub fn choose_step(on_full: OnFull, candidates: &[EvictionCandidate]) -> Option<
         candidates.iter().filter(|o| o.largest >= o.disk.div_ceil(2)).copied().collect();
     let spares_others = !of_largest.is_empty();
     let candidates = if spares_others { &of_largest[..] } else { candidates };
-    let (oldest, newest) = (candidates.first()?, candidates.last()?);
+    let oldest = candidates.first()?;
+    let newest = candidates.last()?;
     let all: u64 = candidates.iter().map(|candidate| candidate.disk).sum();
     let mut before = 0;
     let older = candidates.iter().take_while(|candidate| {

@@ -100,7 +100,8 @@ fn scan_named_lane(dir: &Path, name: &str, identity: &Identity) -> Result<LaneSc
 }
 
 fn lane(name: &str, found: &LaneScan) -> InspectedLane {
-    let (mut cursor, mut loss_log) = (found.cursor(), found.loss_log.0.clone());
+    let mut cursor = found.cursor();
+    let mut loss_log = found.loss_log.0.clone();
     for (gap, _) in &found.lost {
         cursor.lose(*gap);
         loss_log.add(Loss::all(*gap, LossReason::Damaged, 0));
@@ -178,8 +179,8 @@ fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, Ope
     for segment in &found.segments {
         let Some(summary) = &segment.summary else { continue };
         let path = dir.join(segment::dir_name(segment.first));
-        let (waits, key) =
-            (summary.last > found.confirmed, BlockIndex::salvage(&path, tag).and_then(|index| index.key()));
+        let waits = summary.last > found.confirmed;
+        let key = BlockIndex::salvage(&path, tag).and_then(|index| index.key());
         match key {
             Err(e) if waits && !is_damage(&e) => return Err(failed(e)),
             Ok(Some(key)) if waits && !known.contains(&key) => {

@@ -65,6 +65,17 @@ impl hkdf::KeyType for Length {
 #[derive(Debug)]
 pub struct Keys(Vec<Key>);
 
+/// The reason why a key file is invalid. It never quotes a line, which may contain a secret.
+#[derive(Debug, thiserror::Error)]
+enum KeyFileError {
+    #[error("line {number} is not a valid key; create keys with `tidegate keys outbox`")]
+    InvalidLine { number: usize },
+    #[error("line {number} repeats the key {id}; remove that line")]
+    Duplicate { number: usize, id: KeyId },
+    #[error("the file contains no key; create one with `tidegate keys outbox`")]
+    Empty,
+}
+
 impl Keys {
     pub fn read(path: &Path) -> Result<Self, OpenError> {
         let text = File::open(path).and_then(read).map_err(|e| {
@@ -77,25 +88,20 @@ impl Keys {
         Self::parse(&text).map_err(|why| OpenError(format!("outbox.key_file: {} is invalid: {why}", path.display())))
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, KeyFileError> {
         let mut keys: Vec<Key> = Vec::new();
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
             let secret = line.split_whitespace().last().and_then(|word| STANDARD.decode(word).ok()).map(Zeroizing::new);
             let secret = secret.filter(|secret| secret.len() == KEY_BYTES);
-            // Do not quote the line in the error, because it may contain a secret.
-            let secret =
-                secret.ok_or(format!("line {number} is not a valid key; create keys with `tidegate keys outbox`"))?;
+
+            let secret = secret.ok_or(KeyFileError::InvalidLine { number })?;
             let key = Key::of(&secret);
             if keys.iter().any(|known| known.id == key.id) {
-                return Err(format!("line {number} repeats the key {}; remove that line", key.id));
+                return Err(KeyFileError::Duplicate { number, id: key.id });
             }
             keys.push(key);
         }
-        if keys.is_empty() {
-            Err("the file contains no key; create one with `tidegate keys outbox`".to_owned())
-        } else {
-            Ok(Self(keys))
-        }
+        if keys.is_empty() { Err(KeyFileError::Empty) } else { Ok(Self(keys)) }
     }
 
     /// Returns the key that encrypts new data.

@@ -32,7 +32,7 @@ use super::{LaneStatus, RunId, Seq};
 use crate::bad_sectors;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::edge::OnFull;
+use tidegate_config::edge::{Durability, OnFull};
 
 /// Maximum payload bytes of the newest events cached in memory, so that a reader that keeps up never reads from disk.
 pub const TAIL_BYTES_MAX: usize = 1 << 20;
@@ -265,14 +265,15 @@ impl OutboxLane {
 
     /// Writes the lane's checkpoint, and syncs it if the lane is durable.
     pub fn sync_checkpoint(&self, clean: bool) -> io::Result<()> {
-        self.store_checkpoint(clean, self.settings.durable)
+        let durability = if self.settings.durable { Durability::Disk } else { Durability::Os };
+        self.store_checkpoint(clean, durability)
     }
 
     /// Writes and syncs the checkpoint at startup, even if syncing is turned off.
     ///
     /// Otherwise, a power cut could restore the checkpoint of an earlier run.
     pub fn sync_initial_checkpoint(&self) -> io::Result<()> {
-        self.store_checkpoint(false, true)
+        self.store_checkpoint(false, Durability::Disk)
     }
 
     /// Saves a flag that tells crash recovery to expect lost events, because this lane does not sync its writes.
@@ -285,11 +286,11 @@ impl OutboxLane {
         self.sync_initial_checkpoint().inspect_err(|_| self.used.store(false, Ordering::Release))
     }
 
-    fn store_checkpoint(&self, clean: bool, durable: bool) -> io::Result<()> {
+    fn store_checkpoint(&self, clean: bool, durability: Durability) -> io::Result<()> {
         let confirmed = self.state().cursor.confirmed();
         self.write_checkpoint(clean)?;
         let file: Arc<File> = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner).switch_slot();
-        if durable {
+        if durability == Durability::Disk {
             file.sync_data()?;
         }
         self.state().cursor.mark_synced(confirmed);

@@ -100,8 +100,9 @@ pub fn run(
     signal: &MaintenanceSignal,
     wear_tracker: &WearTracker,
 ) {
-    let (work, mut timers, mut wear_schedule) =
-        (WatchedWork::new("outbox maintenance"), Vec::<LaneTimers>::new(), wear_tracker.schedule());
+    let work = WatchedWork::new("outbox maintenance");
+    let mut timers = Vec::<LaneTimers>::new();
+    let mut wear_schedule = wear_tracker.schedule();
     loop {
         let piece = work.start();
         // Lanes are only ever appended, so their indexes are stable.
@@ -150,10 +151,12 @@ fn maintain(lane: &OutboxLane, LaneTimers { synced, written, prepare_failed_at: 
         let state = lane.state();
         (state.cursor.unsynced(), sync_frees_space(&state))
     };
-    let sync_after = match (frees_space, under_pressure) {
-        (true, true) => Duration::ZERO,
-        (true, false) => SYNC_TO_FREE_AFTER,
-        (false, _) => SYNC_AFTER,
+    let sync_after = if !frees_space {
+        SYNC_AFTER
+    } else if under_pressure {
+        Duration::ZERO
+    } else {
+        SYNC_TO_FREE_AFTER
     };
     if let Some(confirmed) = unsynced {
         if synced.elapsed() >= sync_after {
@@ -228,7 +231,11 @@ pub fn seal(lane: &OutboxLane) {
     };
     for (first, summary) in unsealed {
         if let Err(e) = summary.write(&lane.segment_dir(first), lane.settings.codec.encrypts()) {
-            tracing::debug!(lane = lane.name, error = %e, "cannot write a segment's summary; the next startup will scan the segment instead");
+            tracing::debug!(
+                lane = lane.name,
+                error = %e,
+                "cannot write a segment's summary; the next startup will scan the segment instead"
+            );
             return;
         }
         if let Some(segment) = lane.state().segments.iter_mut().find(|s| s.first == first) {

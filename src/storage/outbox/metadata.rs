@@ -261,7 +261,8 @@ impl SegmentSummary {
     /// Estimates when event `seq` was accepted, by linear interpolation. `first` is the segment's first sequence
     /// number.
     pub fn accepted_ms(&self, first: Seq, seq: Seq) -> i64 {
-        let (events, before) = ((self.last + 1).saturating_sub(first).max(1), seq.saturating_sub(first));
+        let events = (self.last + 1).saturating_sub(first).max(1);
+        let before = seq.saturating_sub(first);
         let took = self.newest_ms.saturating_sub(self.oldest_ms).max(0);
         let until = i128::from(took) * i128::from(before.min(events)) / i128::from(events);
         self.oldest_ms.saturating_add(i64::try_from(until).unwrap_or(took))
@@ -295,7 +296,8 @@ impl SegmentSummary {
 pub fn read_loss_log(lane_dir: &Path, last: Seq) -> (LossLog, Vec<String>) {
     let text = bad_sectors::read_file(&lane_dir.join(LOSS_LOG)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
-    let (mut loss_log, mut damaged) = (LossLog::default(), Vec::new());
+    let mut loss_log = LossLog::default();
+    let mut damaged = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty()) {
         match read_line(line).filter(|(loss, is_proven)| *is_proven || loss.last <= last) {
             Some((loss, _)) => loss_log.add(loss),
@@ -340,7 +342,8 @@ pub fn add_loss(lane_dir: &Path, loss: &Loss) -> io::Result<()> {
 
 /// Rewrites the loss log file with one line per entry, unless it already has that content.
 pub fn write_loss_log(lane_dir: &Path, loss_log: &LossLog) -> io::Result<()> {
-    let (path, bytes) = (lane_dir.join(LOSS_LOG), loss_log.losses().iter().flat_map(line).collect::<Vec<u8>>());
+    let path = lane_dir.join(LOSS_LOG);
+    let bytes = loss_log.losses().iter().flat_map(line).collect::<Vec<u8>>();
     let is_current = match fs::read(&path) {
         Ok(stored) => stored == bytes,
         Err(e) => e.kind() == io::ErrorKind::NotFound && bytes.is_empty(),

@@ -132,7 +132,8 @@ const DIR: &str = "outbox";
 
 /// Minimum and maximum segment size in bytes. 8 MB can be freed soon and read quickly; below 1 MB, creating segments
 /// would dominate. A small budget is split into eight segments per lane.
-const SEGMENT_BYTES: (u64, u64) = (1 << 20, 8 << 20);
+const SEGMENT_BYTES_MIN: u64 = 1 << 20;
+const SEGMENT_BYTES_MAX: u64 = 8 << 20;
 const SEGMENTS_PER_LANE: u64 = 8;
 
 /// Maximum number of open lanes, each of which has a thread. The configuration's own limit may be lower.
@@ -475,7 +476,7 @@ impl OutboxContext {
             codec: Arc::new(self.codec.clone()),
             durable: self.durable,
             record_bytes_max: self.record_bytes_max,
-            segment_bytes_max: store_share.clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1),
+            segment_bytes_max: store_share.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
             window: self.window,
             commit_wait: self.commit_wait,
             maintenance: self.maintenance.clone(),
@@ -521,8 +522,9 @@ impl Inner {
     }
 
     fn spawn_maintenance(&self) -> std::io::Result<()> {
-        let (lanes, metrics, signal) =
-            (self.lanes.clone(), self.context.metrics.clone(), self.context.maintenance.clone());
+        let lanes = self.lanes.clone();
+        let metrics = self.context.metrics.clone();
+        let signal = self.context.maintenance.clone();
         let wear_tracker = self.context.wear_tracker.clone();
         // The first heartbeat may come before the first pass, and would report a full outbox.
         metrics.room.set(Room::measure(&self.context.budget, &self.lanes()).ratio);

@@ -91,7 +91,8 @@ impl OfflineOutbox {
     /// Opens the outbox under `data_dir` and locks it until the result is dropped. Returns `None` if there is no
     /// outbox.
     pub fn open(data_dir: &Path, codec: Codec) -> Result<Option<Self>, OpenError> {
-        let (dir, data) = (data_dir.join(DIR), data_dir.display());
+        let dir = data_dir.join(DIR);
+        let data = data_dir.display();
         if !exists(data_dir)? {
             return Ok(None);
         }
@@ -131,7 +132,8 @@ impl OfflineOutbox {
     ) -> Result<Vec<Damage>, ReadError> {
         let failed = |e: io::Error| ReadError { lane: lane.to_owned(), reason: e.to_string() };
         let found = self.scan(lane).map_err(failed)?;
-        let (cursor, mut damaged) = (found.cursor(), DamageMap::of(&found));
+        let cursor = found.cursor();
+        let mut damaged = DamageMap::of(&found);
         let from = if which == EventSelection::All { from } else { from.max(cursor.confirmed() + 1) };
         for segment in &found.segments {
             let Some(summary) = segment.summary.as_ref().filter(|seal| seal.last >= from) else { continue };
@@ -140,9 +142,10 @@ impl OfflineOutbox {
                 damaged.compare(segment.first, summary, &index);
                 self.each(&index, next, |stored| {
                     next = stored.seq + 1;
-                    match which == EventSelection::Waiting && cursor.is_gone(stored.seq) {
-                        true => ControlFlow::Continue(()),
-                        false => seen(stored),
+                    if which == EventSelection::Waiting && cursor.is_gone(stored.seq) {
+                        ControlFlow::Continue(())
+                    } else {
+                        seen(stored)
                     }
                 })
             });
@@ -169,7 +172,8 @@ impl OfflineOutbox {
         let mut damaged = DamageMap::of(&found);
         for segment in &found.segments {
             let Some(summary) = &segment.summary else { continue };
-            let (mut events, mut bad) = (0, Vec::new());
+            let mut events = 0;
+            let mut bad = Vec::new();
             let read = self.index(lane, segment).and_then(|index| {
                 let count = |stored: &StoredEvent| {
                     match record::decode(&stored.record) {

@@ -165,7 +165,8 @@ impl OutboxReader {
     /// position never moves backward.
     pub fn confirm(&self, through: Seq) {
         let mut state = self.lane.state();
-        let (last, before) = (state.last, state.cursor.confirmed());
+        let last = state.last;
+        let before = state.cursor.confirmed();
         state.cursor.raise(through, last);
         let confirmed = state.cursor.confirmed();
         if confirmed > before {

@@ -76,7 +76,8 @@ pub fn open_lane(
     // The file exists twice while it is replaced.
     budget.add(2 * runs.old_bytes());
     let clock = clock.clone();
-    let (loss_log_lines, reserved) = (found.loss_log.0.losses().len(), found.reserved);
+    let loss_log_lines = found.loss_log.0.losses().len();
+    let reserved = found.reserved;
     let lane = OutboxLane::new(
         name.to_owned(),
         settings,
@@ -134,7 +135,8 @@ fn remove_leftovers(dir: &Path) -> io::Result<()> {
 
 /// Removes segments whose eviction was recorded but not completed before the process stopped.
 fn remove_evicted(dir: &Path, found: &mut LaneScan) {
-    let (cursor, confirmed) = (found.cursor(), found.confirmed);
+    let cursor = found.cursor();
+    let confirmed = found.confirmed;
     found.segments.retain(|segment| {
         let discarded =
             |summary: &SegmentSummary| summary.last > confirmed && cursor.covers((segment.first, summary.last));
@@ -220,7 +222,12 @@ fn restore_usage(lane: &OutboxLane) {
     }
     for (first, last) in unsealed {
         if let Err(e) = charge_devices(lane, first, last) {
-            tracing::warn!(lane = lane.name, store = first, error = %e, "cannot read a segment to compute the disk usage per device");
+            tracing::warn!(
+                lane = lane.name,
+                store = first,
+                error = %e,
+                "cannot read a segment to compute the disk usage per device"
+            );
         }
     }
 }
@@ -265,7 +272,8 @@ fn rebuild_window(
     let recall_ms = span_ms.max(signed_millis(ID_RECOVERY_MIN));
     let last_ms = state.segments.back().map_or(now_ms, |segment| segment.summary.newest_ms);
     let mut seen: Vec<Vec<IdentifiedEvent>> = Vec::new();
-    let (mut bytes, mut events) = (0, 0);
+    let mut bytes = 0;
+    let mut events = 0;
     for segment in state.segments.iter().rev() {
         let old = |now_ms| age_ms(segment.summary.newest_ms, now_ms);
         let is_needed = old(now_ms) < span_ms || old(last_ms) < recall_ms;
@@ -279,7 +287,11 @@ fn rebuild_window(
                     seen.push(names);
                 }
                 Err(e) => {
-                    tracing::warn!(store = segment.first, error = %e, "cannot read the IDs of stored events; resent events may be stored twice")
+                    tracing::warn!(
+                        store = segment.first,
+                        error = %e,
+                        "cannot read the IDs of stored events; resent events may be stored twice"
+                    )
                 }
             }
             bytes += segment.disk;

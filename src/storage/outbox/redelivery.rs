@@ -68,7 +68,8 @@ impl RedeliveryWindow {
 
     /// Starts redelivering the events from `from` up to `confirmed`.
     pub fn rewind_to(&mut self, from: Seq, confirmed: Seq) {
-        (self.from, self.until) = (self.read_start(confirmed + 1).min(from), confirmed);
+        self.from = self.read_start(confirmed + 1).min(from);
+        self.until = confirmed;
     }
 
     /// Records that redelivered events up to `through` are confirmed.
@@ -97,7 +98,9 @@ mod tests {
     proptest! {
         /// Everything confirmed within the redelivery window is kept and read again, and little else.
         #[test]
-        fn redelivery_window_keeps_and_rereads_recently_confirmed_events(steps in prop::collection::vec((0..20_000u64, 1..50u64), 1..60)) {
+        fn redelivery_window_keeps_and_rereads_recently_confirmed_events(
+            steps in prop::collection::vec((0..20_000u64, 1..50u64), 1..60)
+        ) {
             let (start, mut ms, mut through) = (Instant::now(), 0, 0);
             let mut again = RedeliveryWindow::default();
             again.set_retention(KEEP);

@@ -7,7 +7,8 @@ use super::lane::OutboxLane;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Room {
-    /// The fraction of the outbox's capacity that is left for new events, or that of a lane's `max_bytes` if it is less.
+    /// The fraction of the outbox's capacity that is left for new events, or that of a lane's `max_bytes` if it is
+    /// less.
     ///
     /// The capacity is `outbox.max_bytes`, or what the file system allows if that is less.
     pub ratio: f64,

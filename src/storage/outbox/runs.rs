@@ -120,7 +120,8 @@ impl Runs {
     /// Returns the newest runs that have events under the gateway's current name, oldest first, each with its last
     /// sequence number. `last` is that of the lane.
     pub fn recent(&self, last: Seq) -> Vec<(&Run, Seq)> {
-        let (mut end, mut recent) = (last, Vec::new());
+        let mut end = last;
+        let mut recent = Vec::new();
         for run in self.0.iter().rev().take(RECENT_MAX).take_while(|run| run.gateway == self.current().gateway) {
             recent.extend((run.first <= end).then_some((run, end)));
             end = run.first - 1;

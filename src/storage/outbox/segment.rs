@@ -252,7 +252,11 @@ pub fn remove(dir: &Path) -> bool {
     match fs::rename(dir, &gone) {
         Ok(()) => {
             if let Err(e) = fs::remove_dir_all(&gone) {
-                tracing::warn!(dir = %gone.display(), error = %e, "cannot remove a fully delivered outbox segment; the next startup will retry");
+                tracing::warn!(
+                    dir = %gone.display(),
+                    error = %e,
+                    "cannot remove a fully delivered outbox segment; the next startup will retry"
+                );
             }
             true
         }
@@ -265,7 +269,11 @@ pub fn remove(dir: &Path) -> bool {
 pub fn clear(dir: &Path) -> bool {
     let gone = fs::remove_dir_all(dir);
     if let Err(e) = &gone {
-        tracing::warn!(dir = %dir.display(), error = %e, "cannot remove an unused outbox directory; the next startup will retry");
+        tracing::warn!(
+            dir = %dir.display(),
+            error = %e,
+            "cannot remove an unused outbox directory; the next startup will retry"
+        );
     }
     gone.is_ok()
 }

@@ -219,7 +219,8 @@ impl SegmentWriter {
             if !grows {
                 let summary = SegmentSummary { oldest_ms: accepted_ms, ..SegmentSummary::default() };
                 let counted = self.counted.min(entry.disk);
-                let (newest, usage) = (Instant::now(), Arc::default());
+                let newest = Instant::now();
+                let usage = Arc::default();
                 state.segments.push_back(SegmentInfo {
                     first: entry.first,
                     summary,

@@ -277,7 +277,8 @@ mod tests {
         assert_eq!(holders.largest_devices(), names(&["a", "b"]));
         let again = SegmentUsage::restore(&holders, first.summary().scaled_to(14));
         assert_eq!((holders.used_by("collector"), again.bytes_of(&names(&["a"]))), (154, 10));
-        drop((first, again));
+        drop(first);
+        drop(again);
         assert_eq!((holders.used_by("collector"), holders.top_devices(3)), (0, sums(&[("b", 30)])));
     }
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::commit_queue::{AppendRequest, PerEvent, PipelinePosition, QueueError};
+use super::commit_queue::{AppendRequest, PerEvent, PipelinePosition, QueueError, RejectedAppend};
 use super::dedup_window::{Fingerprint, Fingerprints, Sender};
 use super::lane::OutboxLane;
 use super::{AppendError, AppendReceipt};
@@ -130,7 +130,8 @@ impl Batch {
 
     /// Adds a previously stored record. It gets a new sequence number and bypasses deduplication.
     pub(super) fn push_record(&mut self, record: &[u8]) -> Result<(), AppendError> {
-        let (bytes, max) = (record.len(), self.writer.lane.settings.record_bytes_max);
+        let bytes = record.len();
+        let max = self.writer.lane.settings.record_bytes_max;
         if bytes as u64 > max {
             return Err(AppendError::TooLarge { index: self.len(), bytes, max });
         }
@@ -146,7 +147,8 @@ impl Batch {
         let max = self.writer.lane.settings.record_bytes_max;
         let fits = |event: &&Event| record::encoded_len(event) as u64 <= max;
         let mut events = events.into_iter().filter(|(_, event)| fits(event)).peekable();
-        let (old, ends) = (take(&mut self.records), take(&mut self.ends));
+        let old = take(&mut self.records);
+        let ends = take(&mut self.ends);
         let mut from = 0;
         for (at, end) in ends.into_iter().enumerate() {
             match events.next_if(|(position, _)| *position == at) {
@@ -194,17 +196,20 @@ impl Batch {
 
     fn enqueue(&mut self, position: Option<PipelinePosition>) -> Result<PendingAppend, AppendError> {
         let (reply, answered) = oneshot::channel();
-        let (records, ends, fingerprints) =
-            (take(&mut self.records), take(&mut self.ends), take(&mut self.fingerprints));
+        let records = take(&mut self.records);
+        let ends = take(&mut self.ends);
+        let fingerprints = take(&mut self.fingerprints);
         let OutboxWriter { lane, sender_name: sender, .. } = &self.writer;
         match lane.queue.push(AppendRequest { records, ends, fingerprints, sender: sender.clone(), position, reply }) {
             Ok(()) => Ok(PendingAppend { reply: answered, lane: lane.clone(), spans: take(&mut self.spans) }),
-            Err((why, append)) => {
-                let error = match why {
+            Err(RejectedAppend { reason, append }) => {
+                let error = match reason {
                     QueueError::Busy => AppendError::Busy { lane: lane.name.clone() },
                     QueueError::Closed => AppendError::Closed,
                 };
-                (self.records, self.ends, self.fingerprints) = (append.records, append.ends, append.fingerprints);
+                self.records = append.records;
+                self.ends = append.ends;
+                self.fingerprints = append.fingerprints;
                 Err(error)
             }
         }
@@ -254,7 +259,10 @@ mod tests {
 
         /// Replacing any subset of events leaves the others unchanged and preserves the order.
         #[test]
-        fn replacing_events_in_an_outbox_batch_preserves_event_order(replaced in prop::collection::vec(any::<bool>(), 1..20), bytes in 0_usize..50) {
+        fn replacing_events_in_an_outbox_batch_preserves_event_order(
+            replaced in prop::collection::vec(any::<bool>(), 1..20),
+            bytes in 0_usize..50
+        ) {
             let hung = HungLane::new("a");
             let mut batch = hung.writer().batch();
             let of = |i: usize| sample(&i.to_string());

@@ -129,7 +129,9 @@ pub struct StateTable {
 
 impl StateTable {
     pub fn new(limits: Limits) -> Self {
-        let (values, apps, deadlines) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let values = BTreeMap::new();
+        let apps = BTreeMap::new();
+        let deadlines = BTreeSet::new();
         Self { limits, anonymous: "".into(), values, apps, deadlines, bytes: 0, revision: 0 }
     }
 
@@ -182,7 +184,8 @@ impl StateTable {
     }
 
     fn check_value(&self, key: &Key, value: &Bytes) -> Result<(), WriteError> {
-        let (bytes, max) = (value.len() as u64, self.limits.value_bytes_max);
+        let bytes = value.len() as u64;
+        let max = self.limits.value_bytes_max;
         if bytes <= max { Ok(()) } else { Err(WriteError::ValueTooLarge { name: key.name.clone(), bytes, max }) }
     }
 
@@ -289,7 +292,8 @@ impl JournaledState for StateTable {
 
     fn live_records(&self, from: Option<&Key>, bytes_max: usize) -> (Vec<StateRecord>, Option<Key>) {
         let from = from.map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut changes, mut size) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut size = 0;
         for (key, value) in self.values.range((from, Bound::Unbounded)) {
             if size >= bytes_max as u64 {
                 let last = changes.last().map(|change: &Change| change.key.clone());

@@ -40,7 +40,8 @@ pub async fn run(inner: &Inner, stopping: &CancellationToken) {
 
 /// Removes expired keys, and returns the delay until the next sweep, which is zero if more have expired.
 pub(super) fn sweep(inner: &Inner) -> Duration {
-    let (mut core, line) = (inner.keys.lock(), inner.keys.timeline());
+    let mut core = inner.keys.lock();
+    let line = inner.keys.timeline();
     let Some(first) = core.next_deadline() else { return PAUSE_MAX };
     let now = line.now();
     let more = core.sweep(now);

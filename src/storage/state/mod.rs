@@ -97,8 +97,9 @@ impl StateStore {
         let limits = Limits { keys_max: state.max_keys, value_bytes_max: state.max_value, bytes_max: state.max_bytes };
         let settings = persisted::settings(config.outbox.durability == Durability::Disk, state.max_bytes);
         let dir = config.gateway.data_dir.join(DIR);
-        let (mut core, mut time, mut newer) =
-            (StateTable::new(limits).with_anonymous(&config.gateway.id), TimelineState::default(), None);
+        let mut core = StateTable::new(limits).with_anonymous(&config.gateway.id);
+        let mut time = TimelineState::default();
+        let mut newer = None;
         let journal = Journal::open(&dir, settings, journal, |bytes| match StateRecord::decode(bytes) {
             Ok(StateRecord::Time(reading)) => time.add_sample(reading),
             Ok(record) => core.restore(record),
@@ -120,7 +121,8 @@ impl StateStore {
 
     /// Spawns the task that removes expired keys and compacts the journal until `tasks` stops.
     pub fn start(&self, tasks: &Tasks) {
-        let (state, stopping) = (self.clone(), tasks.stopping().clone());
+        let state = self.clone();
+        let stopping = tasks.stopping().clone();
         tasks.spawn("state", async move {
             maintenance::run(&state.0, &stopping).await;
             Ok::<(), std::convert::Infallible>(())

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! record  version u8 · kind u8 · fields
-//! changes kind 1 · each: app, store, name (length u16 · UTF-8) · revision u64, 0: removed; else expires u64, 0: never · length u32 · bytes
+//! changes kind 1 · each: app, store, name (length u16 · UTF-8) ·
+//!         revision u64, 0: removed; else expires u64, 0: never · length u32 · bytes
 //! number  kind 2 · revision u64
 //! time    kind 3 · timeline u64 · wall clock i64
 //! ```
@@ -170,7 +171,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn state_record_decoder_never_panics_on_random_bytes(noise in proptest::collection::vec(any::<u8>(), 0..80), kind in 0..5_u8) {
+        fn state_record_decoder_never_panics_on_random_bytes(
+            noise in proptest::collection::vec(any::<u8>(), 0..80),
+            kind in 0..5_u8
+        ) {
             let _ = StateRecord::decode(&noise);
             let _ = StateRecord::decode(&[&[VERSION, kind], &noise[..]].concat());
         }

@@ -48,7 +48,8 @@ impl FaultyDisk {
         let page = offset / PAGE_BYTES;
         let _ = File::open(file).unwrap().sync_data();
         let listing = output_of(Command::new("filefrag").args(["-v", "-b4096"]).arg(file));
-        // An extent reads "  0:    0..  976:   2065..  3041:   977:", with the pages of the file before those of the disk.
+        // An extent reads "  0:    0..  976:   2065..  3041:   977:", with the pages of the file before those of the
+        // disk.
         let on_disk = listing.lines().find_map(|line| {
             let numbers: Vec<u64> = line.split([':', '.']).filter_map(|word| word.trim().parse().ok()).collect();
             let &[_, first, last, physical, ..] = &numbers[..] else { return None };

@@ -15,7 +15,7 @@ use tidegate_fleet::artifact::{
 };
 use tidegate_fleet::join::JoinToken;
 use tidegate_membership::dialog;
-use tidegate_membership::schedule::Schedule;
+use tidegate_membership::schedule::{Delivery, Schedule};
 use tidegate_membership::state::{Applicant, NameChoice, Outcome, State};
 
 use super::bytes;
@@ -109,7 +109,7 @@ impl Gateway {
         let result = dialog::run(&mut link, &mut self.state).now_or_never().unwrap();
         match &result {
             Ok(outcome) => self.schedule.answered(outcome, self.now, 0),
-            Err(error) => self.schedule.failed(self.retry, (false, false), error.retry_after, self.now),
+            Err(error) => self.schedule.failed(self.retry, Delivery::Working, error.retry_after, self.now),
         }
         // The next contact starts from the file, which lacks what an unfinished one has left in memory.
         if !matches!(result, Ok(Outcome::Granted(_))) {

@@ -58,7 +58,7 @@ impl Surroundings for Link<'_> {
         if connection.cas.iter().any(|ca| cas.contains(ca)) {
             Ok(connection)
         } else {
-            Err(ContactError::untrusted("no CA of the bundle vouches for the server".to_owned()))
+            Err(ContactError::untrusted("no CA of the bundle vouches for the server"))
         }
     }
 
@@ -70,7 +70,7 @@ impl Surroundings for Link<'_> {
             self.network.thief.get_mut().answer(&request)?
         };
         if self.network.loses_replies && one_in(self.network.random, 10) {
-            return Err("the reply was lost".to_owned().into());
+            return Err(ContactError::new("the reply was lost"));
         }
         if let JoinReply::Granted(Credentials { token, .. }) = &reply {
             self.broker_token.clone_from(token);

@@ -120,7 +120,7 @@ impl Thief {
                 return Ok(JoinReply::Refused { reason, detail: String::new() });
             }
             5 if one_in(&mut self.random, 2) => return Ok(JoinReply::Pending { retry_in_s: u64::MAX }),
-            5 => return Err(ContactError { retry_after: Duration::MAX, ..String::new().into() }),
+            5 => return Err(ContactError { retry_after: Duration::MAX, ..ContactError::new("") }),
             6 => self.new_name(),
             _ => request.gateway.clone(),
         };

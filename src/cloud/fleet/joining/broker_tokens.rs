@@ -32,7 +32,11 @@ impl BrokerTokens {
             (None, Some(path)) if config.is_embedded => ("broker.secret_file", path, SigningKey::read_secret(path)),
             _ => return Ok(None),
         };
-        Ok(Some(Self::Key(Box::new(loaded.map_err(|why| SetupError::File { key, path: path.clone(), why })?))))
+        Ok(Some(Self::Key(Box::new(loaded.map_err(|why| SetupError::File {
+            key,
+            path: path.clone(),
+            why: why.to_string(),
+        })?))))
     }
 
     /// Returns `None` if a command creates the tokens.
@@ -46,7 +50,9 @@ impl BrokerTokens {
     /// The error is for the log, and never contains a token.
     pub async fn create(&self, role: &str, lifetime: Duration, now_ms: u64) -> Result<String, String> {
         let (program, running) = match self {
-            Self::Key(key) => return key.sign(role, Some(Duration::from_millis(now_ms) + lifetime)),
+            Self::Key(key) => {
+                return key.sign(role, Some(Duration::from_millis(now_ms) + lifetime)).map_err(|e| e.to_string());
+            }
             Self::Command(program, running) => (program, running),
         };
         let busy = |_| format!("join.token_command is already running {COMMANDS_MAX} times");

@@ -100,7 +100,8 @@ impl Joining {
         };
         let failed = |key, path: &Path, why| SetupError::File { key, path: path.to_owned(), why };
         let bundle = BundleFile::open(bundle).map_err(|why| failed("join.bundle_file", bundle, why))?;
-        let seal = Seal::new(&token::read_secret(secret).map_err(|why| failed("join.secret_file", secret, why))?);
+        let seal =
+            Seal::new(&token::read_secret(secret).map_err(|why| failed("join.secret_file", secret, why.to_string()))?);
         let tokens = BrokerTokens::of(config)?;
         Ok(Some(Self {
             bundle,
@@ -218,7 +219,7 @@ impl Control {
         while self.is_starting() && started.elapsed() < START_WAIT_MAX {
             tokio::time::sleep(START_POLL).await;
         }
-        let request = JoinRequest::verify(body).map_err(JoinError::Invalid)?;
+        let request = JoinRequest::verify(body).map_err(|e| JoinError::Invalid(e.to_string()))?;
         if let Some(secret) = &request.secret {
             self.catch_up_with_keys().await.map_err(unavailable)?;
             let token = name_token(secret, &request.gateway.as_str().into());
@@ -228,7 +229,7 @@ impl Control {
     }
 
     async fn answer(&self, joining: &Joining, body: &[u8], from: Option<IpAddr>) -> Result<JoinReply, JoinError> {
-        let request = JoinRequest::verify(body).map_err(JoinError::Invalid)?;
+        let request = JoinRequest::verify(body).map_err(|e| JoinError::Invalid(e.to_string()))?;
         if !joining.seal.is_fresh(&request.challenge, self.now_ms()) {
             return Err(JoinError::Invalid("the challenge is outdated; get a new one from GET /v1/join".to_owned()));
         }

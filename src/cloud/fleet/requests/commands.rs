@@ -81,7 +81,7 @@ impl Control {
         if matches!(request.action, Action::DeviceLists { .. }) {
             return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
         }
-        request.action.check().map_err(RequestError::Invalid)?;
+        request.action.check().map_err(|e| RequestError::Invalid(e.to_string()))?;
         self.send_request(gateway, request.action, request.expires_in.as_deref(), by).await
     }
 

@@ -53,7 +53,8 @@ struct State {
 impl Archive {
     /// Starts writing to a directory in `data_dir`, beginning with the lines so far.
     pub fn open(&self, data_dir: &Path) {
-        let (this, dir) = (self.clone(), data_dir.join(DIR));
+        let this = self.clone();
+        let dir = data_dir.join(DIR);
         if self.lock().dir.replace(dir.clone()).is_none() {
             // Without the thread, the lines stay in memory.
             drop(tasks::thread("log files", move || this.write_forever(&dir)));
@@ -82,7 +83,8 @@ impl Archive {
     pub fn flush(&self) {
         let mut state = self.lock();
         if state.dir.is_some() {
-            (state.has_news, state.is_flushing) = (true, true);
+            state.has_news = true;
+            state.is_flushing = true;
             self.0.changed.notify_all();
             drop(self.0.changed.wait_timeout_while(state, FLUSH_MAX, |state| state.is_flushing));
         }
@@ -102,14 +104,15 @@ impl Archive {
     }
 
     fn write_forever(&self, dir: &Path) {
-        let (started, mut budget) =
-            (Instant::now(), TokenBucket::with_burst(BYTES_PER_S, FILE_BYTES_MAX, Duration::ZERO));
+        let started = Instant::now();
+        let mut budget = TokenBucket::with_burst(BYTES_PER_S, FILE_BYTES_MAX, Duration::ZERO);
         loop {
             drop(self.0.changed.wait_while(self.lock(), |state| !state.has_news));
             let _moving = self.0.moving.lock().unwrap_or_else(PoisonError::into_inner);
             budget.refill(started.elapsed());
             let (text, was_flushing) = {
-                let (mut state, mut text) = (self.lock(), String::new());
+                let mut state = self.lock();
+                let mut text = String::new();
                 let is_flushing = state.is_flushing;
                 while state.waiting.front().is_some_and(|line| is_flushing || budget.wait(line.len() as u64).is_zero())
                 {
@@ -117,7 +120,8 @@ impl Archive {
                     budget.take(line.len() as u64);
                     text += &line;
                 }
-                (state.waiting_bytes, state.has_news) = (state.waiting_bytes - text.len(), false);
+                state.waiting_bytes -= text.len();
+                state.has_news = false;
                 (text, is_flushing)
             };
             if !text.is_empty() {

@@ -46,9 +46,10 @@ impl Line {
             "INFO" => 32,
             _ => 34,
         };
-        let mut out = match has_color {
-            true => format!("\x1b[2m{time}\x1b[0m \x1b[{color}m{level:>5}\x1b[0m \x1b[2m{target}:\x1b[0m"),
-            false => format!("{time} {level:>5} {target}:"),
+        let mut out = if has_color {
+            format!("\x1b[2m{time}\x1b[0m \x1b[{color}m{level:>5}\x1b[0m \x1b[2m{target}:\x1b[0m")
+        } else {
+            format!("{time} {level:>5} {target}:")
         };
         for (name, value) in &self.fields {
             // Writing to a string cannot fail.
@@ -136,7 +137,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn logging_arbitrary_text_produces_one_line_of_bounded_length(part in "[\\x00-\\xff\u{2028}-\u{202e}]{0,20}", times in 1_usize..500) {
+        fn logging_arbitrary_text_produces_one_line_of_bounded_length(
+            part in "[\\x00-\\xff\u{2028}-\u{202e}]{0,20}",
+            times in 1_usize..500
+        ) {
             let text = part.repeat(times);
             let line = line(&text);
             for out in [line.human(false), line.json()] {

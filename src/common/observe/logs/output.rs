@@ -74,7 +74,8 @@ impl Output {
 impl<S: Subscriber> Layer<S> for Output {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let about = event.metadata();
-        let (level, target) = (about.level().as_str(), about.target());
+        let level = about.level().as_str();
+        let target = about.target();
         let mut line = Line { time: String::new(), level, target, fields: Vec::new(), left_out: 0 };
         // Writing to a string cannot fail.
         let _ = time::SystemTime.format_time(&mut Writer::new(&mut line.time));

@@ -51,7 +51,8 @@ pub static SPAN_QUEUE: OnceLock<SpanQueue> = OnceLock::new();
 pub fn start(tasks: &Tasks, collector: Collector, clock: &Clock, metrics: &Metrics) {
     let Some(url) = collector.url.clone() else { return };
     let (queue, spans) = mpsc::channel(QUEUE_MAX);
-    let (sent, dropped) = (Counter::default(), Counter::default());
+    let sent = Counter::default();
+    let dropped = Counter::default();
     // The float-to-integer cast saturates, so a sample rate of 1.0 is safe.
     let sampled_below = (collector.sample * u64::MAX as f64) as u64;
     let span_queue = SpanQueue { queue, dropped: dropped.clone(), clock: clock.clone(), sampled_below };
@@ -129,8 +130,11 @@ impl Exporter {
     /// Sends one batch of spans. Returns the retry delay after a temporary failure, or `None` once the batch is
     /// accepted or dropped.
     async fn send(&mut self, spans: &mut Vec<FinishedSpan>) -> Option<Duration> {
-        let (agent, collector, url) = (self.agent.take(), self.collector.clone(), self.url.clone());
-        let (body, count) = (otlp::request(&self.sender, spans), spans.len());
+        let agent = self.agent.take();
+        let collector = self.collector.clone();
+        let url = self.url.clone();
+        let body = otlp::request(&self.sender, spans);
+        let count = spans.len();
         let posted = tokio::task::spawn_blocking(move || {
             let agent = agent.map_or_else(|| client(&collector, &url), Ok)?;
             post(&agent, &url, collector.token_file.as_deref(), &body, count).map(|()| agent)
@@ -138,7 +142,8 @@ impl Exporter {
         let rejected_count = match posted.await.unwrap_or_else(|e| Err(ExportError::Permanent(e.to_string(), count))) {
             Ok(agent) => {
                 self.agent = Some(agent);
-                let (was_unreachable, was_rejecting) = (take(&mut self.unreachable), take(&mut self.rejecting));
+                let was_unreachable = take(&mut self.unreachable);
+                let was_rejecting = take(&mut self.rejecting);
                 if was_unreachable || was_rejecting {
                     tracing::info!(url = self.url, "the trace collector is accepting spans again");
                 }

@@ -176,7 +176,8 @@ fn start_span(step: Step, event: TracedEvent<'_>) -> Option<Span> {
 
 impl<'a> TracedEvent<'a> {
     fn of(attributes: impl Iterator<Item = (&'a str, &'a str)>) -> Option<Self> {
-        let (mut traceparent, mut tracestate) = (None, None);
+        let mut traceparent = None;
+        let mut tracestate = None;
         for (name, value) in attributes {
             match name {
                 trace::TRACEPARENT => traceparent = Some(value),
@@ -228,7 +229,8 @@ impl Span {
 
     /// Ends the span and queues it for export. `error` marks the step as failed.
     pub fn end(self, lane: &str, seq: Option<u64>, error: Option<String>) {
-        let (end_ns, duration) = (self.clock.unix_ns(), self.started.elapsed());
+        let end_ns = self.clock.unix_ns();
+        let duration = self.started.elapsed();
         self.slot.send(FinishedSpan { start: self.start, lane: lane.to_owned(), seq, error, end_ns, duration });
     }
 }

@@ -127,7 +127,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         source: ConfigSource,
     ) -> Result<(EdgeConfig, Vec<Warning>), String> {
         let Some(store) = self.store.clone() else { return Ok((local.config().clone(), Vec::new())) };
-        let load = move || store::load(&local, store.slots(), &source);
+        let load = move || store::load(&local, store.slots(), &source).map_err(|e| e.to_string());
         tokio::task::spawn_blocking(load).await.unwrap_or_else(|e| Err(format!("cannot read the document: {e}")))
     }
 

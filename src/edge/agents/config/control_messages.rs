@@ -151,7 +151,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     /// Saves a verified configuration from the cloud and queues it for testing. Fails if it cannot be saved.
     async fn accept_assignment(&mut self, offer: DesiredState) -> Result<(), String> {
-        let (digest, merged) = (offer.digest().map(Sha256Digest::bytes), offer.merge());
+        let (digest, merged) = (offer.digest().map(Sha256Digest::bytes), offer.merge().map_err(|e| e.to_string()));
         let DesiredState { assignment, documents, accepted } = offer;
         let number = assignment.assignment_number();
         // Store the models before marking the assignment as accepted, so that it is offered again after a crash in
@@ -196,7 +196,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 /// Validates a pushed configuration before it is tested. It must be valid on top of the local one, need no restart, and
 /// refer only to files that exist and that the local configuration allows.
 fn validate_document<G: Reconfigurable>(local: &LocalConfig, text: &[u8], now: &Uplink) -> Result<(), String> {
-    let overlaid = store::overlay(local, text)?;
+    let overlaid = store::overlay(local, text).map_err(|e| e.to_string())?;
     let changes = Changes::between(local.config(), &overlaid.config);
     if !changes.needs_restart.is_empty() {
         let keys = changes.needs_restart.join("; ");

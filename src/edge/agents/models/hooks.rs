@@ -67,7 +67,8 @@ pub async fn notify(model: &Model, change: &VersionChange, publisher: &dyn Publi
     }
     let Some(topic) = &model.topic else { return Ok(()) };
     let published = timeout_at(until, publisher.publish(retained(topic, change))).await;
-    let published = published.unwrap_or_else(|_| Err(format!("the message was not stored within {TIMEOUT_KEY}")));
+    let published =
+        published.unwrap_or_else(|_| Err(format!("the message was not stored within {TIMEOUT_KEY}").into()));
     published.map_err(|why| format!("cannot publish to {topic}: {why}"))
 }
 
@@ -113,6 +114,7 @@ mod tests {
     use futures_util::future::BoxFuture;
 
     use super::*;
+    use tidegate_common::sys::BoxError;
     use tidegate_common::sys::tasks::thread;
 
     fn switched() -> VersionChange {
@@ -123,22 +125,22 @@ mod tests {
     struct Nobody;
 
     impl Publisher for Nobody {
-        fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), String>> {
+        fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), BoxError>> {
             std::future::ready(self.retain_nothing()).boxed()
         }
 
-        fn retain(&self, _: Retained) -> Result<(), String> {
+        fn retain(&self, _: Retained) -> Result<(), BoxError> {
             self.retain_nothing()
         }
 
-        fn clear(&self, _: String) -> BoxFuture<'_, Result<(), String>> {
+        fn clear(&self, _: String) -> BoxFuture<'_, Result<(), BoxError>> {
             std::future::ready(self.retain_nothing()).boxed()
         }
     }
 
     impl Nobody {
-        fn retain_nothing(&self) -> Result<(), String> {
-            Err("the journal is full".to_owned())
+        fn retain_nothing(&self) -> Result<(), BoxError> {
+            Err("the journal is full".into())
         }
     }
 

@@ -112,11 +112,11 @@ pub(super) fn retain(store: &ModelStore<Files>, models: &[Model], publisher: &dy
         let retained = hooks::retained(topic, &steps::version_change(store, &name, current));
         if let Err(reason) = publisher.retain(retained) {
             tracing::error!(
-                model = model.name,
-                topic,
-                reason,
-                "cannot publish the active model version as a retained MQTT message"
-            );
+                            model = model.name,
+                            topic,
+            %reason,
+            "cannot publish the active model version as a retained MQTT message"
+                        );
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::inference::engine::{Engine, ModelShape};
 use tidegate_commands::{Publisher, Retained};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
+use tidegate_common::sys::BoxError;
 use tidegate_config::edge::Inference as Scoring;
 use tidegate_downlink::trial::STARTS_MAX;
 use tidegate_fleet::artifact::{SecretKey, Sha256Digest};
@@ -57,15 +58,15 @@ fn open(bytes: &[u8], _: &ModelShape) -> Result<Box<dyn Engine>, String> {
 pub(in crate::agents) struct Nobody;
 
 impl Publisher for Nobody {
-    fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), String>> {
+    fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), BoxError>> {
         std::future::ready(Ok(())).boxed()
     }
 
-    fn retain(&self, _: Retained) -> Result<(), String> {
+    fn retain(&self, _: Retained) -> Result<(), BoxError> {
         Ok(())
     }
 
-    fn clear(&self, _: String) -> BoxFuture<'_, Result<(), String>> {
+    fn clear(&self, _: String) -> BoxFuture<'_, Result<(), BoxError>> {
         std::future::ready(Ok(())).boxed()
     }
 }

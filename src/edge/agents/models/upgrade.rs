@@ -235,7 +235,7 @@ impl StepContext {
         }
         let [manifest, text] =
             self.download(assigned, source.clone()).await?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        let release = Release::parse(text.as_bytes()).map_err(rejected(BAD_PROGRAM))?;
+        let release = Release::parse(text.as_bytes()).map_err(|e| rejected(BAD_PROGRAM)(e.to_string()))?;
         let (state, number, version) = (self.upgrades.state().await, assigned.version, release.version);
         let trust = Arc::clone(&self.trust.borrow());
         let signed = SignedManifest::verify(manifest.as_bytes(), &trust);
@@ -243,7 +243,7 @@ impl StepContext {
         // The version of a thief must not keep the owner's releases out.
         let committed = state.committed.filter(|own| own.is_trusted(&trust));
         let current = committed.map_or_else(running_version, |own| own.version);
-        release.check_follows(current, number, state.number_max).map_err(rejected("older"))?;
+        release.check_follows(current, number, state.number_max).map_err(|e| rejected("older")(e.to_string()))?;
         let installed = version_of(&installed_program()).await.map_err(|detail| FetchError::Transient { detail })?;
         let blake3 = match committed {
             _ if version == installed => None,
@@ -336,6 +336,7 @@ async fn version_of(program: &Path) -> Result<Version, String> {
     let line = [program.display().to_string(), "--version".to_owned()];
     let output = command::secret_output(&line, VERSION_WAIT_MAX, "--version").await.map_err(|e| e.to_string())?;
     Version::parse(String::from_utf8_lossy(&output).split_whitespace().nth(1).unwrap_or_default())
+        .map_err(|e| e.to_string())
 }
 
 #[cfg(test)]

@@ -36,7 +36,8 @@ impl JournaledState for CommandQueue {
         from: Option<&CompactionCursor>,
         bytes_max: usize,
     ) -> (Vec<CommandRecord>, Option<CompactionCursor>) {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         let start: Arc<str> = from.map_or_else(|| "".into(), |c| c.0.clone());
         for (name, device) in self.devices.range(start..) {
             // Sequence numbers start at 1, so 0 stands for the configuration.

@@ -54,7 +54,7 @@ pub struct PublishCall {
 impl PublishCall {
     pub fn event(&self, metadata: &Metadata, content_type: Option<&str>, body: &Bytes) -> Result<Event, Rejection> {
         let invalid = |reason| Rejection::new(RejectionKind::InvalidEvent, reason);
-        let raw = metadata.is_raw().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))?;
+        let raw = metadata.is_raw().map_err(|error| Rejection::new(RejectionKind::BadRequest, error.to_string()))?;
         let is_cloudevent = self.mapped.is_cloudevent || content_type.is_some_and(is_cloudevent);
         let mut event = if is_cloudevent && !raw {
             request::structured_event(&self.context(metadata), body)?
@@ -69,7 +69,9 @@ impl PublishCall {
         };
         set("topic", self.topic.clone());
         set("pubsubname", self.pubsub.clone());
-        if let Some(ttl) = metadata.ttl_seconds().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))? {
+        if let Some(ttl) =
+            metadata.ttl_seconds().map_err(|error| Rejection::new(RejectionKind::BadRequest, error.to_string()))?
+        {
             let ms = i64::try_from(ttl).unwrap_or(i64::MAX).saturating_mul(1000);
             set(EXPIRATION, Timestamp::from_unix_ms(self.now.unix_ms().saturating_add(ms)).to_string());
         }
@@ -149,9 +151,9 @@ mod tests {
     #[test]
     fn dapr_publish_wraps_a_cloudevent_only_in_raw_mode() {
         let body = r#"{"specversion":"1.0","id":"a","source":"urn:s","type":"t","topic":"mine","data":{"n":1}}"#;
-        let own = event("", Some("application/cloudevents+json; charset=utf-8"), body).unwrap();
-        assert_eq!((own.id.as_str(), own.source.as_str(), own.ty.as_str()), ("a", "urn:s", "t"));
-        assert_eq!((&own.data[..], extension(&own, "topic")), (&br#"{"n":1}"#[..], Some("orders")));
+        let sent = event("", Some("application/cloudevents+json; charset=utf-8"), body).unwrap();
+        assert_eq!((sent.id.as_str(), sent.source.as_str(), sent.ty.as_str()), ("a", "urn:s", "t"));
+        assert_eq!((&sent.data[..], extension(&sent, "topic")), (&br#"{"n":1}"#[..], Some("orders")));
         let raw = event("metadata.rawPayload=true", Some("application/cloudevents+json"), body).unwrap();
         assert_eq!((&raw.data[..], raw.ty.as_str()), (body.as_bytes(), TYPE));
         assert_eq!(event("metadata.rawPayload=true", None, "x").unwrap().datacontenttype, None);

@@ -59,6 +59,14 @@ impl<'de> Visitor<'de> for OptionalMetadata {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MetadataError {
+    #[error("rawPayload is {text:?}; use true or false")]
+    RawPayload { text: String },
+    #[error("ttlInSeconds is {text:?}; use a whole number of seconds, or -1 for no expiry")]
+    Ttl { text: String },
+}
+
 impl Metadata {
     /// Collects the `metadata.*` parameters of a query string and ignores all others.
     pub fn from_query(query: &str) -> Self {
@@ -88,24 +96,24 @@ impl Metadata {
     }
 
     /// Returns the `rawPayload` flag, or an error message for the sender if it is not a boolean.
-    pub fn is_raw(&self) -> Result<bool, String> {
+    pub fn is_raw(&self) -> Result<bool, MetadataError> {
         match self.get("rawpayload") {
             None => Ok(false),
             Some(text) => match text {
                 "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
                 "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-                other => Err(format!("rawPayload is {other:?}; use true or false")),
+                text => Err(MetadataError::RawPayload { text: text.to_owned() }),
             },
         }
     }
 
     /// Returns `ttlInSeconds`, or `None` for no expiry. The error is a message for the sender.
-    pub fn ttl_seconds(&self) -> Result<Option<u64>, String> {
+    pub fn ttl_seconds(&self) -> Result<Option<u64>, MetadataError> {
         let Some(text) = self.get("ttlinseconds") else { return Ok(None) };
         match text.parse::<i64>() {
             Ok(-1 | 0) => Ok(None),
             Ok(seconds) if seconds > 0 => Ok(Some(seconds.unsigned_abs())),
-            _ => Err(format!("ttlInSeconds is {text:?}; use a whole number of seconds, or -1 for no expiry")),
+            _ => Err(MetadataError::Ttl { text: text.to_owned() }),
         }
     }
 }
@@ -140,7 +148,7 @@ mod tests {
         for bad in ["-2", "1.5", "foo", "99999999999999999999"] {
             assert!(ttl(bad).is_err(), "{bad}");
         }
-        assert!(Metadata::from_query("metadata.rawPayload=yes").is_raw().unwrap_err().contains("yes"));
+        assert!(Metadata::from_query("metadata.rawPayload=yes").is_raw().unwrap_err().to_string().contains("yes"));
     }
 
     #[test]

@@ -222,7 +222,8 @@ impl KeyScope {
             None => Condition::Always,
         };
         let metadata = call.or(&metadata).or(fallback);
-        let ttl = metadata.ttl_seconds().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))?;
+        let ttl =
+            metadata.ttl_seconds().map_err(|error| Rejection::new(RejectionKind::BadRequest, error.to_string()))?;
         // Copy the value, because a slice would keep the whole request body alive.
         let value = Bytes::copy_from_slice(value.map_or("null", RawValue::get).as_bytes());
         Ok(Write { key: self.key(&key)?, condition, action: Action::Set(value, ttl.map(|s| s.saturating_mul(1000))) })
@@ -305,7 +306,7 @@ pub fn entries(metadata: &Metadata, body: &Bytes, max: usize) -> Result<Vec<Entr
         if entry.entry_id.is_empty() || !seen.insert(entry.entry_id.clone()) {
             return Err(wrong("entryId is duplicated or not present"));
         }
-        let data = content(&entry, body).map_err(wrong)?;
+        let data = content(&entry, body).map_err(|error| wrong(&error.to_string()))?;
         entries.push(Entry {
             id: entry.entry_id,
             metadata: entry.metadata.or(metadata),
@@ -316,26 +317,35 @@ pub fn entries(metadata: &Metadata, body: &Bytes, max: usize) -> Result<Vec<Entr
     Ok(entries)
 }
 
+/// The reason why an entry's event does not fit its content type.
+#[derive(Debug, thiserror::Error)]
+enum ContentError {
+    #[error("the event is not a string, as its contentType requires")]
+    NotAString,
+    #[error("the event is not base64, as its contentType requires")]
+    NotBase64,
+    #[error(
+        "contentType is missing, or none of JSON, text, XML, application/octet-stream and application/cloudevents+json"
+    )]
+    UnknownType,
+}
+
 /// Decodes an entry's `event` field into a request body, according to the entry's content type.
-fn content(entry: &RawEntry<'_>, body: &Bytes) -> Result<Bytes, &'static str> {
+fn content(entry: &RawEntry<'_>, body: &Bytes) -> Result<Bytes, ContentError> {
     let json = entry.event.map_or("null", RawValue::get);
-    let text =
-        || serde_json::from_str::<String>(json).map_err(|_| "the event is not a string, as its contentType requires");
+    let text = || serde_json::from_str::<String>(json).map_err(|_| ContentError::NotAString);
     let kind = essence(&entry.content_type);
     if is_json(kind) || is_cloudevent(kind) {
         return Ok(entry.event.map_or_else(|| Bytes::from_static(b"null"), |raw| body.slice_ref(raw.get().as_bytes())));
     }
     if kind.eq_ignore_ascii_case("application/octet-stream") {
-        return BASE64
-            .decode(text()?)
-            .map(Into::into)
-            .map_err(|_| "the event is not base64, as its contentType requires");
+        return BASE64.decode(text()?).map(Into::into).map_err(|_| ContentError::NotBase64);
     }
     let is_text = kind.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("text/"));
     if is_text || kind.eq_ignore_ascii_case("application/xml") {
         return text().map(Into::into);
     }
-    Err("contentType is missing, or none of JSON, text, XML, application/octet-stream and application/cloudevents+json")
+    Err(ContentError::UnknownType)
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ impl Mapper {
 
 /// Strips the `$dapr/<pubsub>/` prefix, which leaves the topic name that the app used.
 pub(super) fn app_topic(topic: &str) -> &str {
-    topic.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/')).map_or(topic, |(_, own)| own)
+    topic.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/')).map_or(topic, |(_, rest_of_topic)| rest_of_topic)
 }
 
 #[cfg(test)]

@@ -67,17 +67,22 @@ impl MappingError {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the client id results in an event source of {source_bytes} bytes, the limit is {ATTRIBUTE_BYTES_MAX}; choose a \
+     shorter client id"
+)]
+pub struct ClientIdError {
+    source_bytes: usize,
+}
+
 /// Builds the default event `source` for `client`, which is a client ID or a bridge's name. Called once per connection.
 ///
 /// The error is a message for the sender.
-pub fn source(gateway: &str, client: &str) -> Result<String, String> {
+pub fn source(gateway: &str, client: &str) -> Result<String, ClientIdError> {
     let source = format!("/gateways/{gateway}/mqtt/{}", percent_encoding::utf8_percent_encode(client, SEGMENT));
     if source.len() > ATTRIBUTE_BYTES_MAX {
-        let bytes = source.len();
-        return Err(format!(
-            "the client id results in an event source of {bytes} bytes, the limit is {ATTRIBUTE_BYTES_MAX}; choose a \
-             shorter client id"
-        ));
+        return Err(ClientIdError { source_bytes: source.len() });
     }
     Ok(source)
 }

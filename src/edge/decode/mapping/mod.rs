@@ -17,7 +17,7 @@ pub mod properties;
 mod template;
 mod topic_properties;
 
-pub use message::{FallbackId, MappingError, MessageView, event, source};
+pub use message::{ClientIdError, FallbackId, MappingError, MessageView, event, source};
 pub use topic_properties::TopicProperties;
 
 use template::{Template, dotted};

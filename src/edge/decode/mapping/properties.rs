@@ -216,10 +216,11 @@ mod tests {
         fn event_with_user_properties_stays_valid_and_within_size(
             user in prop::collection::vec(("(?s).{0,4}|[a-z]{50,80}|id|tgscore", "(?s).{0,40}|x{1000,1050}"), 0..40),
             data in prop::collection::vec(any::<u8>(), 0..900),
-            own in 0..=EXTENSIONS_MAX,
+            attributes in 0..=EXTENSIONS_MAX,
             bytes_free in 0..4000_usize,
         ) {
-            let mut event = Event { extensions: (0..own).map(|n| (format!("e{n}"), String::new())).collect(), ..bare() };
+            let extensions = (0..attributes).map(|n| (format!("e{n}"), String::new())).collect();
+            let mut event = Event { extensions, ..bare() };
             let bytes_max = record::encoded_len(&event) + bytes_free;
             let properties = Properties { user, correlation_data: Some(data.into()), ..Properties::default() };
             attach(&mut event, &properties, false, bytes_max as u64);

@@ -228,7 +228,7 @@ fn unmappable_mqtt_message_is_rejected_with_reason() {
     let mapper = Mapper::new(&[empty], &[lane("telemetry", &[])], UnmappedPolicy::Local);
     let unfit = sent("x/", "").through(&mapper).unwrap_err();
     assert!(matches!(&unfit, MappingError::Topic(text) if text.contains("\"type\" is empty")), "{unfit}");
-    assert!(source("edge", &"ü".repeat(200)).unwrap_err().contains("client id"));
+    assert!(source("edge", &"ü".repeat(200)).unwrap_err().to_string().contains("client id"));
 }
 
 #[test]

@@ -56,7 +56,8 @@ impl TopicProperties {
     /// A creation time in the topic becomes the event's time, unless the sender already set one.
     pub fn attach(&self, event: &mut Event, bytes_max: u64) {
         if let Some(time) = self.time.filter(|_| event.time_is_ours) {
-            (event.time, event.time_is_ours) = (time, false);
+            event.time = time;
+            event.time_is_ours = false;
         }
         properties::attach(event, &self.others, false, bytes_max);
     }

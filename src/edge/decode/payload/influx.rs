@@ -12,13 +12,14 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
-use super::json::{JsonWriter, Result};
+use super::json::JsonWriter;
+use crate::payload::error::{DecodeError, Result};
 use tidegate_common::event::repair::is_not_finite;
 use tidegate_common::sys::text::truncate;
 
 /// Maximum number of tags, and separately of fields, in one line of InfluxDB line protocol. Limits the memory used to
 /// detect duplicate keys.
-const KEYS_MAX: usize = 10_000;
+pub(super) const KEYS_MAX: usize = 10_000;
 
 /// Maximum size of one line as JSON, which is the highest value of `outbox.max_event`.
 const JSON_BYTES_MAX: usize = 4 << 20;
@@ -51,26 +52,36 @@ pub fn lines(payload: &[u8]) -> impl Iterator<Item = Line<'_>> {
     while let [front @ .., 0] = rest {
         rest = front;
     }
-    let (decoded, mut start, mut next_number) = (String::from_utf8_lossy(rest), 0, 1);
+    let decoded = String::from_utf8_lossy(rest);
+    let mut start = 0;
+    let mut next_number = 1;
     std::iter::from_fn(move || {
         while !rest.is_empty() {
             let input = &decoded[start..];
-            let (first, mut parser) = (rest.iter().find(|byte| !b" \t\r".contains(*byte)), Parser(input));
+            let first = rest.iter().find(|byte| !b" \t\r".contains(*byte));
+            let mut parser = Parser(input);
             let point = (!matches!(first, None | Some(b'\n' | b'#'))).then(|| parser.point());
             let parsed = if matches!(point, Some(Ok(_))) { input.len() - parser.0.len() } else { 0 };
             // Decoding moves the positions, but keeps the line breaks.
             let inner_breaks = memchr::memchr_iter(b'\n', &input.as_bytes()[..parsed]).count();
             let end_in = |bytes: &[u8]| memchr::memchr_iter(b'\n', bytes).nth(inner_breaks).unwrap_or(bytes.len());
-            let (number, text, decoded_end) = (next_number, &rest[..end_in(rest)], end_in(input.as_bytes()));
+            let number = next_number;
+            let text = &rest[..end_in(rest)];
+            let decoded_end = end_in(input.as_bytes());
             next_number += 1 + inner_breaks;
-            (rest, start) = (rest.get(text.len() + 1..).unwrap_or_default(), start + decoded_end + 1);
+            rest = rest.get(text.len() + 1..).unwrap_or_default();
+            start += decoded_end + 1;
             let Some(mut point) = point else { continue };
             if let Ok(point) = &mut point
                 && text != &input.as_bytes()[..decoded_end]
             {
                 point.flaw = Some("bytes that are not UTF-8 became U+FFFD".to_owned());
             }
-            return Some(Line { number, text, point: point.map_err(|reason| format!("line {number}: {reason}")) });
+            return Some(Line {
+                number,
+                text,
+                point: point.map_err(|reason| DecodeError::InLine { number, reason: Box::new(reason) }),
+            });
         }
         None
     })
@@ -81,7 +92,9 @@ struct Parser<'a>(&'a str);
 impl<'a> Parser<'a> {
     /// Parses one line, and stops in front of its line break.
     fn point(&mut self) -> Result<Point> {
-        let (mut json, mut keys, mut host) = (JsonWriter::new(JSON_BYTES_MAX), HashSet::new(), None);
+        let mut json = JsonWriter::new(JSON_BYTES_MAX);
+        let mut keys = HashSet::new();
+        let mut host = None;
         self.0 = self.0.trim_start_matches([' ', '\t', '\r']);
         json.open(b'{')?;
         json.key("measurement")?.value(self.name("a measurement", b", ", b", ")?)?;
@@ -97,7 +110,9 @@ impl<'a> Parser<'a> {
         json.close(b'}')?;
         json.key("fields")?.open(b'{')?;
         keys.clear();
-        let (mut flaw, mut first_error, mut has_reading) = (None, None, false);
+        let mut flaw = None;
+        let mut first_error = None;
+        let mut has_reading = false;
         self.0 = self.0.trim_start_matches(' ');
         while keys.is_empty() || self.skip(',') {
             let key = self.key("a field key", &mut keys)?;
@@ -130,10 +145,10 @@ impl<'a> Parser<'a> {
             return Err(self.expected(&format!("\"=\" after {what}")));
         }
         if seen.len() == KEYS_MAX {
-            return Err(format!("more than {KEYS_MAX} tags or fields; split the line"));
+            return Err(DecodeError::TooManyKeys);
         }
         if !seen.insert(key.clone()) {
-            return Err(format!("duplicate key {:?}; send each key once", truncate(&key, QUOTE_BYTES_MAX)));
+            return Err(DecodeError::DuplicateKey { key: truncate(&key, QUOTE_BYTES_MAX).to_owned() });
         }
         Ok(key)
     }
@@ -186,8 +201,11 @@ impl<'a> Parser<'a> {
     /// Consumes input up to the first ASCII byte for which `is_end` returns `true`. A backslash escapes the bytes in
     /// `escaped`.
     fn until(&mut self, is_end: impl Fn(u8) -> bool, escaped: &[u8]) -> Cow<'a, str> {
-        let (text, bytes) = (self.0, self.0.as_bytes());
-        let (mut unescaped, mut copied, mut at) = (String::new(), 0, 0);
+        let text = self.0;
+        let bytes = self.0.as_bytes();
+        let mut unescaped = String::new();
+        let mut copied = 0;
+        let mut at = 0;
         while let Some(&byte) = bytes.get(at).filter(|byte| !is_end(**byte)) {
             if byte == b'\\' && bytes.get(at + 1).is_some_and(|next| escaped.contains(next)) {
                 unescaped.push_str(&text[copied..at]);
@@ -204,12 +222,12 @@ impl<'a> Parser<'a> {
         self.0.strip_prefix(expected).map(|rest| self.0 = rest).is_some()
     }
 
-    fn expected(&self, what: &str) -> String {
+    fn expected(&self, what: &str) -> DecodeError {
         let found = match truncate(self.0, QUOTE_BYTES_MAX).lines().next().unwrap_or_default() {
             "" => "the end of the line".to_owned(),
             text => format!("{text:?}"),
         };
-        format!("expected {what}, found {found}; write lines such as cpu,host=a idle=97.5,cores=4i")
+        DecodeError::Syntax { what: what.to_owned(), found }
     }
 }
 
@@ -297,7 +315,7 @@ mod tests {
             ("m v=1,v=2", "duplicate key \"v\""),
             (format!("m {}", many.join(",")).as_str(), "more than 10000"),
         ] {
-            let error = one(line).unwrap_err();
+            let error = one(line).unwrap_err().to_string();
             assert!(error.contains(words), "{error}");
         }
     }

@@ -2,12 +2,10 @@
 //!
 //! A tree of `serde_json::Value` would need about fifty times the memory of a payload with many small values.
 
+use crate::payload::error::{DecodeError, Result};
 use std::io;
 
 use serde::Serialize;
-
-/// The result of decoding. The error is a message for the operator.
-pub type Result<T = ()> = std::result::Result<T, String>;
 
 /// A JSON text under construction. Commas are added automatically, and every method fails at the size limit.
 pub struct JsonWriter {
@@ -27,7 +25,7 @@ impl JsonWriter {
     }
 
     pub fn close(&mut self, bracket: u8) -> Result {
-        io::Write::write_all(self, &[bracket]).map_err(|_| too_large(self.bytes_max))
+        io::Write::write_all(self, &[bracket]).map_err(|_| DecodeError::TooLarge { bytes_max: self.bytes_max })
     }
 
     pub fn key(&mut self, key: &str) -> Result<&mut Self> {
@@ -38,7 +36,7 @@ impl JsonWriter {
 
     pub fn value(&mut self, value: impl Serialize) -> Result {
         self.separate();
-        serde_json::to_writer(&mut *self, &value).map_err(|_| too_large(self.bytes_max))
+        serde_json::to_writer(&mut *self, &value).map_err(|_| DecodeError::TooLarge { bytes_max: self.bytes_max })
     }
 
     /// Writes a key and its value, or nothing if there is no value.
@@ -78,8 +76,4 @@ impl io::Write for JsonWriter {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-pub fn too_large(bytes_max: usize) -> String {
-    format!("the decoded data exceeds the limit of {bytes_max} bytes; send less in one message")
 }

@@ -4,6 +4,7 @@
 //! Architecture invariant: decoding never rejects an MQTT message. A payload that cannot be decoded is stored
 //! unchanged, with the reason in the attribute `decodeerror`.
 
+pub mod error;
 pub mod influx;
 mod json;
 pub mod sparkplug;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::permits::{DENSE_BYTE_COST, DecodePermits};
-use json::{Result, too_large};
+use error::{DecodeError, Result};
 use sparkplug::Sparkplug;
 use tidegate_common::event::data::DECODE_ERROR;
 use tidegate_common::event::time::SENT_TIME;
@@ -38,8 +39,8 @@ pub const DECODED_BYTES_MAX: usize = 8 << 20;
 /// take much memory and time.
 const GROWTH_MAX: usize = 256;
 
-/// Maximum number of bytes by which decoding enlarges a will. The wills of all senders share one queue, so none may take
-/// long.
+/// Maximum number of bytes by which decoding enlarges a will. The wills of all senders share one queue, so none may
+/// take long.
 const WILL_GROWTH_BYTES_MAX: usize = 16 << 10;
 
 /// Estimates the most work that decoding `message` can take, in the unit of [`DecodePermits`].
@@ -104,7 +105,7 @@ impl Decoders {
         for event in events.iter_mut().filter(|event| event.time_is_ours && !context.time_fields.is_empty()) {
             match time_field::read(&event.data, context.time_fields) {
                 Some(Ok(time)) => (event.time, event.time_is_ours) = (time, false),
-                Some(Err(unusable)) => set_extension(event, (SENT_TIME.to_owned(), unusable), context),
+                Some(Err(unusable)) => set_extension(event, (SENT_TIME.to_owned(), unusable.sent), context),
                 None => {}
             }
         }
@@ -124,12 +125,15 @@ impl Decoders {
             Payload::ThingsBoardGateway => split::by_device(&raw, context, bytes_max()),
             Payload::Influx => influx_events(&raw, context, bytes_max()),
         };
-        let fitting = decoded.and_then(|events| match events.iter().all(|event| context.fits(event)) {
-            true => Ok(events),
-            false => Err(too_large(usize::try_from(context.event_bytes_max).unwrap_or(usize::MAX))),
+        let fitting = decoded.and_then(|events| {
+            if events.iter().all(|event| context.fits(event)) {
+                Ok(events)
+            } else {
+                Err(DecodeError::TooLarge { bytes_max: usize::try_from(context.event_bytes_max).unwrap_or(usize::MAX) })
+            }
         });
         let events = fitting.unwrap_or_else(|reason| {
-            set_extension(&mut raw, error_extension(&reason), context);
+            set_extension(&mut raw, error_extension(&reason.to_string()), context);
             vec![raw]
         });
         let topic = &*context.message.topic;
@@ -147,10 +151,13 @@ impl Decoders {
 
 /// Converts each line into an event. An invalid line among valid ones becomes an event with the line as text.
 fn influx_events(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) -> Result<Vec<Event>> {
-    let (mut events, mut bytes, mut valid, mut first_error) = (Vec::new(), 0, 0, None);
+    let mut events = Vec::new();
+    let mut bytes = 0;
+    let mut valid = 0;
+    let mut first_error = None;
     for line in influx::lines(&raw.data) {
         if events.len() == EVENTS_MAX {
-            return Err(format!("the message has more than {EVENTS_MAX} lines; send fewer in one message"));
+            return Err(DecodeError::TooManyLines);
         }
         let mut event = match line.point {
             Ok(point) => {
@@ -168,16 +175,16 @@ fn influx_events(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) ->
             Err(reason) => {
                 let mut event = Event { data: raw.data.slice_ref(line.text), ..raw.clone() };
                 event.datacontenttype = Some("text/plain".to_owned());
-                set_extension(&mut event, error_extension(&reason), context);
+                set_extension(&mut event, error_extension(&reason.to_string()), context);
                 first_error.get_or_insert(reason);
                 event
             }
         };
         event.id = format!("{}.{}", raw.id, line.number);
-        event.check().map_err(|e| e.to_string())?;
+        event.check()?;
         bytes += record::encoded_len(&event);
         if bytes > bytes_max {
-            return Err(too_large(bytes_max));
+            return Err(DecodeError::TooLarge { bytes_max });
         }
         events.push(event);
     }
@@ -185,7 +192,7 @@ fn influx_events(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) ->
     // event gets that ID, because the others are on disk if it is.
     match events.last_mut().filter(|_| valid > 0) {
         Some(last) => last.id.clone_from(&raw.id),
-        None => return Err(first_error.unwrap_or_else(|| "the message has no line; send at least one".to_owned())),
+        None => return Err(first_error.unwrap_or(DecodeError::NoLine)),
     }
     Ok(events)
 }

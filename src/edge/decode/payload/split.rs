@@ -2,9 +2,9 @@
 //!
 //! Each event's data is cut from the message byte for byte, so a flawed value stays in its own event.
 
-use super::json::{Result, too_large};
 use super::{EVENTS_MAX, MessageContext, error_extension, set_extension, with_json};
 use crate::json_parts::{elements, members, text};
+use crate::payload::error::{DecodeError, Result};
 use tidegate_common::event::data::json_range;
 use tidegate_common::event::{Event, record};
 
@@ -23,7 +23,7 @@ pub(super) fn array(raw: &Event, context: &MessageContext<'_>, bytes_max: usize)
 /// one device, in the member `device`.
 pub(super) fn by_device(raw: &Event, context: &MessageContext<'_>, bytes_max: usize) -> Result<Vec<Event>> {
     let json = &raw.data[json_range(&raw.data)];
-    let mut devices = members(json).map_err(|e| format!("{e}; send a JSON object with a member for each device"))?;
+    let mut devices = members(json).map_err(|e| DecodeError::NotDevices { reason: e.to_string() })?;
     if matches!(context.message.topic.rsplit('/').next(), Some("connect" | "disconnect")) {
         let member = devices.iter().find(|(name, _)| name == "device");
         let name = member.filter(|(_, json)| json.starts_with(b"\"")).map(|(_, json)| text(json));
@@ -47,13 +47,14 @@ fn events<'p>(
     context: &MessageContext<'_>,
     bytes_max: usize,
 ) -> Result<Vec<Event>> {
-    let (mut events, mut bytes) = (Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut bytes = 0;
     for (device, part) in parts {
         if events.len() == EVENTS_MAX {
-            return Err(format!("the message has more than {EVENTS_MAX} readings; send fewer in one message"));
+            return Err(DecodeError::TooManyReadings);
         }
         let mut event = Event { id: format!("{}.{}", raw.id, events.len() + 1), ..with_json(raw, part.to_vec(), None) };
-        event.check().map_err(|e| e.to_string())?;
+        event.check()?;
         if let Some(device) = device {
             (context.confine)(event.subject.insert(device.to_owned()));
             if event.check().is_err() {
@@ -66,11 +67,11 @@ fn events<'p>(
         }
         bytes += record::encoded_len(&event);
         if bytes > bytes_max {
-            return Err(too_large(bytes_max));
+            return Err(DecodeError::TooLarge { bytes_max });
         }
         events.push(event);
     }
     // The last event keeps the message's ID, by which the broker finds a stored QoS 2 message after a restart.
-    events.last_mut().ok_or("the message names no device; name at least one")?.id.clone_from(&raw.id);
+    events.last_mut().ok_or(DecodeError::NoDevice)?.id.clone_from(&raw.id);
     Ok(events)
 }

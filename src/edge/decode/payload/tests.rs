@@ -1,4 +1,5 @@
-//! Tests the events that MQTT payloads become. The Sparkplug payloads are built from field numbers of the specification.
+//! Tests the events that MQTT payloads become. The Sparkplug payloads are built from field numbers of the
+//! specification.
 
 use std::io::Write;
 
@@ -374,7 +375,9 @@ fn any_message() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn any_sparkplug_payload_becomes_valid_json_or_stays_unchanged(fields in prop::collection::vec(any_message(), 0..4)) {
+    fn any_sparkplug_payload_becomes_valid_json_or_stays_unchanged(
+        fields in prop::collection::vec(any_message(), 0..4)
+    ) {
         let (decoders, payload) = (Decoders::default(), metric(&fields));
         for topic in ["NBIRTH/n", "NDATA/n", "NDEATH/n"] {
             let event = send(&decoders, topic, &payload);

@@ -10,13 +10,21 @@ const PLAUSIBLE_MS: std::ops::Range<i64> = 1_000_000_000_000..4_000_000_000_000;
 
 const QUOTE_BYTES_MAX: usize = 64;
 
-/// Returns the time in the first of the fields that `data` has. The error is the text of a value that is no usable time.
-pub fn read(data: &[u8], pointers: &[String]) -> Option<Result<Timestamp, String>> {
+/// A value in a time field that is no plausible time.
+#[derive(Debug, PartialEq, Eq)]
+pub struct UnusableTime {
+    /// The start of the value, for an attribute of the event.
+    pub sent: String,
+}
+
+/// Returns the time in the first of the fields that `data` has. The error is the text of a value that is no usable
+/// time.
+pub fn read(data: &[u8], pointers: &[String]) -> Option<Result<Timestamp, UnusableTime>> {
     let json = &data[json_range(data)];
     let value = pointers.iter().find_map(|pointer| find(json, pointer).filter(|value| *value != b"null"))?;
     let text = json_parts::text(value);
     let time = unix_time(&text).or_else(|| with_offset(&text)).filter(|time| PLAUSIBLE_MS.contains(&time.unix_ms()));
-    Some(time.ok_or_else(|| truncate(&text, QUOTE_BYTES_MAX).replace(char::is_control, " ")))
+    Some(time.ok_or_else(|| UnusableTime { sent: truncate(&text, QUOTE_BYTES_MAX).replace(char::is_control, " ") }))
 }
 
 /// Parses seconds, milliseconds, microseconds or nanoseconds. In those years, they have 10, 13, 16 and 19 digits.
@@ -42,7 +50,7 @@ fn with_offset(text: &str) -> Option<Timestamp> {
 mod tests {
     use super::*;
 
-    fn of(value: &str) -> Option<Result<String, String>> {
+    fn of(value: &str) -> Option<Result<String, UnusableTime>> {
         let data = format!(r#"{{"b":nan,"in":[{{"a/b":{value}}}]}}"#);
         read(data.as_bytes(), &["/ts".to_owned(), "/in/0/a~1b".to_owned()])
             .map(|time| time.map(|time| time.to_string()))
@@ -77,7 +85,7 @@ mod tests {
             "\"1970-01-01T00:00:09Z\"",
             "true",
         ] {
-            assert_eq!(of(value), Some(Err(value.trim_matches('"').to_owned())));
+            assert_eq!(of(value), Some(Err(UnusableTime { sent: value.trim_matches('"').to_owned() })));
         }
         assert_eq!(of("null"), None);
     }

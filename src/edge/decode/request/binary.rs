@@ -24,7 +24,7 @@ impl Attributes {
         for (name, value) in headers {
             let Some(attribute) = name.as_str().strip_prefix("ce-") else { continue };
             set_from_header(&mut draft, attribute, value)
-                .map_err(|reason| Rejection::new(RejectionKind::InvalidEvent, reason))?;
+                .map_err(|error| Rejection::new(RejectionKind::InvalidEvent, error.to_string()))?;
         }
         if let Some(content_type) = content_type {
             draft.datacontenttype = Some(content_type.to_owned());
@@ -40,15 +40,12 @@ impl Attributes {
         let mut draft = PartialEvent::default();
         let named = |name: &str| name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
         for (name, value) in properties.iter().filter(|(name, _)| !name.is_empty() && named(name)) {
-            let set = match name.as_str() {
-                "datacontenttype" => {
-                    Err("not allowed in binary mode; set the message's content type instead".to_owned())
-                }
-                name => draft.set(name, value.clone()),
-            };
-            set.map_err(|reason| {
-                Rejection::new(RejectionKind::InvalidEvent, format!("user property {name:?}: {reason}"))
-            })?;
+            let invalid =
+                |reason: &str| Rejection::new(RejectionKind::InvalidEvent, format!("user property {name:?}: {reason}"));
+            if name == "datacontenttype" {
+                return Err(invalid("not allowed in binary mode; set the message's content type instead"));
+            }
+            draft.set(name, value.clone()).map_err(|error| invalid(&error.to_string()))?;
         }
         draft.datacontenttype = content_type.map(str::to_owned);
         Ok(Self(draft))
@@ -66,11 +63,30 @@ impl Attributes {
     }
 }
 
-fn set_from_header(draft: &mut PartialEvent, attribute: &str, value: &HeaderValue) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+enum HeaderError {
+    #[error("header ce-datacontenttype is not allowed in binary mode; use Content-Type instead")]
+    ContentType,
+    #[error("header ce-{attribute}: {reason}")]
+    Text { attribute: String, reason: HeaderTextError },
+    #[error(transparent)]
+    Attribute(#[from] super::SetAttributeError),
+}
+
+fn set_from_header(draft: &mut PartialEvent, attribute: &str, value: &HeaderValue) -> Result<(), HeaderError> {
     if attribute == "datacontenttype" {
-        return Err("header ce-datacontenttype is not allowed in binary mode; use Content-Type instead".into());
+        return Err(HeaderError::ContentType);
     }
-    draft.set(attribute, header_text(value).map_err(|reason| format!("header ce-{attribute}: {reason}"))?)
+    let text = header_text(value).map_err(|reason| HeaderError::Text { attribute: attribute.to_owned(), reason })?;
+    Ok(draft.set(attribute, text)?)
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum HeaderTextError {
+    #[error("has bytes that are not UTF-8; percent-encode the text as UTF-8")]
+    NotUtf8,
+    #[error("is not UTF-8 once percent-decoded")]
+    NotUtf8WhenDecoded,
 }
 
 /// Decodes a header value as the CloudEvents HTTP binding specifies (§3.1.3.2).
@@ -78,16 +94,16 @@ fn set_from_header(draft: &mut PartialEvent, attribute: &str, value: &HeaderValu
 /// First removes the double quotes and backslash escapes of older specification versions, then percent-decodes. The
 /// result must be UTF-8. Unencoded UTF-8 is also accepted, because the CloudEvents library for Go does not encode
 /// values.
-fn header_text(value: &HeaderValue) -> Result<String, String> {
+fn header_text(value: &HeaderValue) -> Result<String, HeaderTextError> {
     let text = std::str::from_utf8(value.as_bytes());
-    let text = text.map_err(|_| "has bytes that are not UTF-8; percent-encode the text as UTF-8".to_owned())?;
+    let text = text.map_err(|_| HeaderTextError::NotUtf8)?;
     let inner = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     let unquoted = match inner {
         Some(inner) => &unescape(inner),
         None => text,
     };
     let decoded = percent_decode_str(unquoted).decode_utf8();
-    decoded.map(std::borrow::Cow::into_owned).map_err(|_| "is not UTF-8 once percent-decoded".to_owned())
+    decoded.map(std::borrow::Cow::into_owned).map_err(|_| HeaderTextError::NotUtf8WhenDecoded)
 }
 
 fn unescape(quoted: &str) -> String {
@@ -103,7 +119,7 @@ fn unescape(quoted: &str) -> String {
 mod tests {
     use super::*;
 
-    fn text(value: &'static str) -> Result<String, String> {
+    fn text(value: &'static str) -> Result<String, HeaderTextError> {
         header_text(&HeaderValue::from_static(value))
     }
 
@@ -117,7 +133,9 @@ mod tests {
             "Prüfstand 3 €"
         );
         assert_eq!(text("\"").unwrap(), "\"");
-        assert!(text("%FF").unwrap_err().contains("UTF-8"));
-        assert!(header_text(&HeaderValue::from_bytes(b"\xe4").unwrap()).unwrap_err().contains("percent-encode"));
+        assert!(text("%FF").unwrap_err().to_string().contains("UTF-8"));
+        assert!(
+            header_text(&HeaderValue::from_bytes(b"\xe4").unwrap()).unwrap_err().to_string().contains("percent-encode")
+        );
     }
 }

@@ -72,7 +72,8 @@ impl InfluxOptions {
 ///
 /// Each of the first lines must end with a timestamp in nanoseconds, and at least half of them must be valid.
 pub fn is_line_protocol(body: &[u8]) -> bool {
-    let (mut sampled, mut valid) = (0, 0);
+    let mut sampled = 0;
+    let mut valid = 0;
     for line in lines(body).take(SAMPLE_LINES) {
         let last = line.text.trim_ascii_end().rsplit(|byte| *byte == b' ').next().unwrap_or_default();
         if last.len() < TIMESTAMP_DIGITS_MIN || !last.iter().all(u8::is_ascii_digit) {
@@ -95,7 +96,10 @@ fn has_comment(body: &[u8]) -> bool {
 
 /// Decodes the lines of `body`, which may have none. Fails if all of them are invalid.
 pub fn decode(options: &InfluxOptions, context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
-    let (mut events, mut numbers, mut json_bytes, mut first_error) = (Vec::new(), Vec::new(), 0, None);
+    let mut events = Vec::new();
+    let mut numbers = Vec::new();
+    let mut json_bytes = 0;
+    let mut first_error = None;
     for line in lines(body) {
         if events.len() == context.max_events {
             return Err(too_many(context.max_events));
@@ -106,8 +110,10 @@ pub fn decode(options: &InfluxOptions, context: &Context, body: &Bytes) -> Resul
                 json_bytes += point.json.len();
                 draft(point, options, context)
             }
-            Err(reason) => {
-                let (data, extensions) = (body.slice_ref(line.text), vec![error_extension(&reason)]);
+            Err(error) => {
+                let reason = error.to_string();
+                let data = body.slice_ref(line.text);
+                let extensions = vec![error_extension(&reason)];
                 first_error
                     .get_or_insert(Rejection { position, ..Rejection::new(RejectionKind::MalformedBody, reason) });
                 PartialEvent {

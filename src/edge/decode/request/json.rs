@@ -77,7 +77,9 @@ fn too_deep(text: &[u8]) -> bool {
     if memchr::memchr2_iter(b'[', b'{', text).nth(DEPTH_MAX).is_none() {
         return false;
     }
-    let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
+    let mut depth = 0usize;
+    let mut in_string = false;
+    let mut escaped = false;
     for &b in text {
         if in_string {
             match b {

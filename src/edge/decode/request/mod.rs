@@ -90,17 +90,29 @@ struct PartialEvent {
     data: Bytes,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum SetAttributeError {
+    #[error("specversion {value:?} is not supported; send CloudEvents \"1.0\"")]
+    SpecVersion { value: String },
+    #[error(transparent)]
+    Time(#[from] tidegate_common::event::TimeError),
+    #[error("more than {EXTENSIONS_MAX} extension attributes; send fewer")]
+    TooManyExtensions,
+    #[error("attribute {name:?} is given twice")]
+    Duplicate { name: String },
+}
+
 impl PartialEvent {
     /// Sets one attribute by its CloudEvents name. The error is a message for the sender.
-    fn set(&mut self, name: &str, value: String) -> Result<(), String> {
+    fn set(&mut self, name: &str, value: String) -> Result<(), SetAttributeError> {
         let is_duplicate = match name {
             "specversion" if value != "1.0" => {
-                return Err(format!("specversion {value:?} is not supported; send CloudEvents \"1.0\""));
+                return Err(SetAttributeError::SpecVersion { value });
             }
             "specversion" => std::mem::replace(&mut self.specversion, true),
             "time" if self.time.is_some() || self.unusable_time.is_some() => true,
             "time" => {
-                self.time = Timestamp::parse_event_time(&value).map_err(|e| e.to_string())?;
+                self.time = Timestamp::parse_event_time(&value)?;
                 self.unusable_time = self.time.is_none().then_some(value);
                 false
             }
@@ -113,7 +125,7 @@ impl PartialEvent {
             // `Event::check` would be too late: six bytes of JSON need a hundred in memory, and a small compressed body
             // can hold millions of attributes.
             _ if self.extensions.len() == EXTENSIONS_MAX => {
-                return Err(format!("more than {EXTENSIONS_MAX} extension attributes; send fewer"));
+                return Err(SetAttributeError::TooManyExtensions);
             }
             // `Event::check` validates the name and detects duplicates.
             _ => {
@@ -122,7 +134,7 @@ impl PartialEvent {
                 false
             }
         };
-        if is_duplicate { Err(format!("attribute {name:?} is given twice")) } else { Ok(()) }
+        if is_duplicate { Err(SetAttributeError::Duplicate { name: name.to_owned() }) } else { Ok(()) }
     }
 }
 
@@ -278,7 +290,8 @@ fn text(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Deco
         _ if is_lines(&json::trim(body)) => return lines(context, &json::trim(body)),
         _ if influx::is_line_protocol(body) => return influx::decode(&InfluxOptions::default(), context, body),
         _ => {
-            let (datacontenttype, data) = (Some(datacontenttype), body.clone());
+            let datacontenttype = Some(datacontenttype);
+            let data = body.clone();
             context.finish(PartialEvent { datacontenttype, data, ..PartialEvent::default() }, Some(TYPE_DEFAULT))?
         }
     };
@@ -286,7 +299,8 @@ fn text(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Deco
 }
 
 fn lines(context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
-    let (mut events, mut numbers) = (Vec::new(), Vec::new());
+    let mut events = Vec::new();
+    let mut numbers = Vec::new();
     for (number, line) in (1..).zip(body.split(|&b| b == b'\n')) {
         let line = line.trim_ascii();
         if line.is_empty() {

@@ -37,7 +37,8 @@ pub fn one(context: &Context, body: &Bytes) -> Result<Event, Rejection> {
 /// Decodes a JSON array of events, preserving their order. The array may be empty (JSON format §4.2).
 pub fn batch(context: &Context, body: &Bytes) -> Result<Vec<Event>, Rejection> {
     let drafts = with_flawed_data(&json::trim(body), |body| {
-        let (mut json, mut progress) = (serde_json::Deserializer::from_str(json::text(body)?), Progress::default());
+        let mut json = serde_json::Deserializer::from_str(json::text(body)?);
+        let mut progress = Progress::default();
         let all = Batch { body, max: context.max_events, progress: &mut progress };
         let drafts = json.deserialize_seq(all).and_then(|drafts| json.end().map(|()| drafts));
         drafts.map_err(|e| match progress {

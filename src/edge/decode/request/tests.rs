@@ -182,7 +182,10 @@ proptest! {
 
     /// Any JSON that serde_json produces is accepted, and its bytes are preserved.
     #[test]
-    fn plain_json_body_is_preserved_byte_for_byte(numbers in proptest::collection::vec(any::<f64>(), 0..5), text in "\\PC{0,20}") {
+    fn plain_json_body_is_preserved_byte_for_byte(
+        numbers in proptest::collection::vec(any::<f64>(), 0..5),
+        text in "\\PC{0,20}"
+    ) {
         let body = serde_json::json!({ "n": numbers, "t": text }).to_string();
         let decoded = run("application/json", &context(), &body).unwrap();
         prop_assert_eq!(&decoded.events[0].data, body.as_bytes());

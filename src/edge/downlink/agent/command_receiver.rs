@@ -25,12 +25,22 @@ const QUEUED_MS_MIN: i64 = 2_000;
 /// Time for which such a command waits for the messages behind it, because one of them may cancel it.
 const LOOKAHEAD: Duration = Duration::from_millis(300);
 
-/// Time for which a message with an unknown signer waits for the trust bundle that lists it. The cloud sends that within
-/// seconds of a heartbeat.
+/// Time for which a message with an unknown signer waits for the trust bundle that lists it. The cloud sends that
+/// within seconds of a heartbeat.
 const BUNDLE_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// A reason code and its explanation.
-type Refusal = (&'static str, String);
+/// The reason why a message is rejected, as it is reported to the cloud.
+#[derive(Clone)]
+struct Refusal {
+    code: &'static str,
+    detail: String,
+}
+
+impl From<Rejection> for Refusal {
+    fn from(rejection: Rejection) -> Self {
+        Self { code: rejection.code(), detail: rejection.to_string() }
+    }
+}
 
 enum Message {
     Command(Command),
@@ -107,8 +117,8 @@ impl CommandReceiver {
                 Ok(Message::Request(_) | Message::Bundle(_)) => Ok(()),
                 Err(refusal) => Err(refusal.clone()),
             };
-            if let Err((reason, detail)) = done {
-                let _ = self.rejected.send(RejectedCommand { bytes, reason, detail }).await;
+            if let Err(Refusal { code, detail }) = done {
+                let _ = self.rejected.send(RejectedCommand { bytes, reason: code, detail }).await;
             }
             ack.done();
         });
@@ -156,8 +166,8 @@ impl CommandReceiver {
     }
 
     async fn store(&self, command: &Command) -> Result<(), Refusal> {
-        let (mut backoff, name) =
-            (Backoff::default(), format!("command {:?} for device {:?}", command.id, command.device));
+        let mut backoff = Backoff::default();
+        let name = format!("command {:?} for device {:?}", command.id, command.device);
         loop {
             // Check on every attempt, because the command may have expired meanwhile.
             let expires_in = match command.remaining_lifetime(&self.gateway, Some(expiry_now(&self.clock))) {
@@ -166,24 +176,31 @@ impl CommandReceiver {
                     if matches!(refusal, Rejection::Expired { .. }) {
                         self.end(command, Outcome::plain(Status::Expired)).await;
                     }
-                    return Err((refusal.code(), format!("{name}: {refusal}")));
+                    return Err(Refusal { code: refusal.code(), detail: format!("{name}: {refusal}") });
                 }
             };
             let Command { device, id, name: verb, content_type, payload, .. } = command.clone();
-            let (id, payload, expires_in) = (Some(id), payload.into(), Some(expires_in));
-            match self
-                .commands
-                .add(Request { device, id, name: verb, content_type, payload, expires_in, sender: None })
-                .await
-            {
+            let request = Request {
+                device,
+                id: Some(id),
+                name: verb,
+                content_type,
+                payload: payload.into(),
+                expires_in: Some(expires_in),
+                sender: None,
+            };
+            match self.commands.add(request).await {
                 Ok(_) => return Ok(()),
                 Err(CommandError::Rejected(refused)) => {
                     self.end(command, refused.outcome()).await;
-                    return Err((code(&refused), format!("{name}: {refused}")));
+                    return Err(Refusal { code: code(&refused), detail: format!("{name}: {refused}") });
                 }
                 Err(error) => {
                     let wait = backoff.after_failure(random::bits());
-                    tracing::error!(reason = %error, "cannot write {name} to the command queue on disk; retrying in {wait:?}");
+                    tracing::error!(
+                        reason = %error,
+                        "cannot write {name} to the command queue on disk; retrying in {wait:?}"
+                    );
                     tokio::time::sleep(wait).await;
                 }
             }
@@ -200,28 +217,24 @@ impl CommandReceiver {
     }
 
     fn verify(&self, bytes: &[u8]) -> Result<Message, Refusal> {
-        let describe = |refusal: Rejection| (refusal.code(), refusal.to_string());
-        let unreadable = |why: String| describe(Rejection::Malformed { what: PayloadKind::Command, why });
-        let envelope = Envelope::decode(bytes).map_err(|e| unreadable(e.to_string()))?;
+        let envelope = Envelope::decode(bytes)
+            .map_err(|error| Rejection::Malformed { what: PayloadKind::Command, why: error.to_string() })?;
         if envelope.kind() == Some(PayloadKind::TrustBundle) {
             return Ok(Message::Bundle(envelope));
         }
         let trust = self.trust.borrow().clone();
         if envelope.kind() == Some(PayloadKind::Request) {
-            let verified = trust.verify(envelope, PayloadKind::Request);
-            return verified
-                .and_then(|v| GatewayRequest::of(&v, &self.gateway))
-                .map(Message::Request)
-                .map_err(describe);
+            let verified = trust.verify(envelope, PayloadKind::Request)?;
+            return Ok(Message::Request(GatewayRequest::of(&verified, &self.gateway)?));
         }
-        let command = trust.verify(envelope, PayloadKind::Command).and_then(|v| Command::of(&v)).map_err(describe)?;
+        let command = Command::of(&trust.verify(envelope, PayloadKind::Command)?)?;
         self.clock.observe_signed(command.issued_at.unix_ms());
         Ok(Message::Command(command))
     }
 }
 
 fn has_unknown_signer(message: &Result<Message, Refusal>) -> bool {
-    matches!(message, Err(("unknown-key", _)))
+    matches!(message, Err(Refusal { code: "unknown-key", .. }))
 }
 
 fn code(refused: &CommandRejection) -> &'static str {
@@ -389,7 +402,7 @@ mod tests {
             };
             let bytes: Bytes = command.to_envelope().signed_by(&key).encode().into();
             assert!(receiver.verify(&bytes).is_ok());
-            receiver.store(&command).await.map_err(|(code, _)| code)
+            receiver.store(&command).await.map_err(|refusal| refusal.code)
         };
         assert_eq!([handle(0).await, handle(48).await, handle(0).await], [Ok(()), Ok(()), Err("expired")]);
     }

@@ -85,9 +85,10 @@ impl Inbox {
     /// higher number was interrupted by a restart, and is processed again.
     pub fn read(&mut self, bytes: &[u8], settled: AssignmentNumber, now: Option<Timestamp>) -> InboxOutcome {
         let last = self.accepted;
-        let accepted = match last.assignment_number() > settled {
-            true => LastAccepted::new(last.assignment_number().previous(), None),
-            false => last,
+        let accepted = if last.assignment_number() > settled {
+            LastAccepted::new(last.assignment_number().previous(), None)
+        } else {
+            last
         };
         let context = VerifyContext { gateway: &self.gateway, trust: &self.trust, accepted, now };
         let state = verify_inbox_message(bytes, &context);
@@ -95,10 +96,8 @@ impl Inbox {
         // An assignment that was accepted before it expired is not rejected when it is redelivered later.
         let state = match state {
             Err(Rejection::Expired { what, expires_at, now }) => {
-                match verify_inbox_message(
-                    bytes,
-                    &VerifyContext { now: None, trust: &self.trust, gateway: &self.gateway, accepted },
-                ) {
+                let without_expiry = VerifyContext { now: None, ..context };
+                match verify_inbox_message(bytes, &without_expiry) {
                     Err(replayed @ Rejection::Replayed { .. }) => Err(replayed),
                     _ => Err(Rejection::Expired { what, expires_at, now }),
                 }

@@ -23,7 +23,8 @@ tidegate_common::metrics! {
         pub committed: Gauge = "downlink_committed_number", "Number of the committed assignment, or 0 if there is none";
         pub on_trial: Gauge = "downlink_on_trial", "1 while a pushed configuration is on trial or waiting for one";
         decisions: Family<DecisionLabels, Counter> = "downlink_decisions", "Assignments decided, by outcome and reason";
-        refused: Family<RejectionLabels, Counter> = "downlink_refused", "Pushed messages and commands rejected, by reason";
+        refused: Family<RejectionLabels, Counter> = "downlink_refused",
+            "Pushed messages and commands rejected, by reason";
     }
 }
 

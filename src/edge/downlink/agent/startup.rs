@@ -1,6 +1,7 @@
 //! Chooses the configuration to run at startup from the trial record, before any other component starts.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::io;
 
 use super::inbox::{Inbox, accepted_after_loss};
@@ -58,36 +59,38 @@ impl StartupConfig {
 /// `check` tests whether a valid configuration can be started on this machine. Blocks on disk I/O, because a start must
 /// be counted in the trial record before a configuration under test is loaded. Fails if the disk cannot be read, in
 /// which case the last good configuration is unknown.
-pub fn choose_startup_config(
+pub fn choose_startup_config<E: Display>(
     local: &LocalConfig,
     store: &ConfigStore,
     policy: TrialPolicy,
-    check: impl Fn(&EdgeConfig) -> Result<(), String>,
+    check: impl Fn(&EdgeConfig) -> Result<(), E>,
 ) -> io::Result<StartupConfig> {
     let found = store.slots().scan()?;
     store.slots().quarantine_unusable(&found);
     let decided_from = found.record.as_ref().ok().and_then(Option::as_ref).map_or(1, |record| record.next_report);
     let (mut machine, actions) = Machine::start(policy, &found, 0);
     let mut actions = VecDeque::from(actions);
-    let (mut inputs, mut later) = (VecDeque::new(), VecDeque::new());
+    let mut inputs = VecDeque::new();
+    let mut later = VecDeque::new();
     loop {
         while let Some(action) = actions.pop_front() {
             match action {
                 Action::Persist { write, record } => inputs.push_back(match store.persist(&record) {
                     Ok(()) => Input::Persisted { write },
                     Err(reason) => {
-                        tracing::error!(%reason, dir = %store.dir().display(), "cannot save the state file that tracks whether a pushed configuration is kept or rolled \
-                             back");
+                        tracing::error!(
+                        %reason,
+                        dir = %store.dir().display(),
+                        "cannot save the state file that tracks whether a pushed configuration is kept or rolled back"
+                        );
                         Input::NotPersisted { write }
                     }
                 }),
                 Action::Apply { generation, source } => {
-                    let loaded = store::load(local, store.slots(), &source).and_then(|(config, warnings)| {
-                        // The local configuration is the last resort, so it is not checked here.
-                        let checked = if source == ConfigSource::Local { Ok(()) } else { check(&config) };
-                        checked.map(|()| (config, warnings))
-                    });
-                    match loaded {
+                    // The local configuration is the last resort, so it is not checked here.
+                    let check_pushed =
+                        |config: &EdgeConfig| if source == ConfigSource::Local { Ok(()) } else { check(config) };
+                    match load_checked(local, store, &source, check_pushed) {
                         Ok((config, warnings)) => {
                             later.append(&mut actions);
                             let on_trial =
@@ -105,7 +108,8 @@ pub fn choose_startup_config(
                                 decided_from,
                             });
                         }
-                        Err(detail) => {
+                        Err(error) => {
+                            let detail = error.to_string();
                             tracing::error!(reason = detail, "cannot load a pushed configuration at startup");
                             inputs.push_back(Input::NotApplied { generation, detail });
                         }
@@ -123,21 +127,41 @@ pub fn choose_startup_config(
 }
 
 /// Loads the last known good configuration, falling back to the local one if that fails.
-fn committed(
+fn committed<E: Display>(
     local: &LocalConfig,
     store: &ConfigStore,
     machine: &Machine,
-    check: impl Fn(&EdgeConfig) -> Result<(), String>,
+    check: impl Fn(&EdgeConfig) -> Result<(), E>,
 ) -> EdgeConfig {
-    let loaded = store::load(local, store.slots(), &machine.record().committed.source);
-    let loaded = loaded.and_then(|(config, _)| check(&config).map(|()| config));
-    loaded.unwrap_or_else(|reason| {
-        tracing::error!(
-            reason,
-            "cannot load the last committed configuration from the cloud; falling back to the local configuration"
-        );
-        local.config().clone()
-    })
+    match load_checked(local, store, &machine.record().committed.source, check) {
+        Ok((config, _)) => config,
+        Err(reason) => {
+            tracing::error!(
+                %reason,
+                "cannot load the last committed configuration from the cloud; falling back to the local configuration"
+            );
+            local.config().clone()
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum UnusableConfigError<E> {
+    #[error("{0}")]
+    Load(store::LoadError),
+    #[error("{0}")]
+    Check(E),
+}
+
+fn load_checked<E>(
+    local: &LocalConfig,
+    store: &ConfigStore,
+    source: &ConfigSource,
+    check: impl Fn(&EdgeConfig) -> Result<(), E>,
+) -> Result<(EdgeConfig, Vec<Warning>), UnusableConfigError<E>> {
+    let (config, warnings) = store::load(local, store.slots(), source).map_err(UnusableConfigError::Load)?;
+    check(&config).map_err(UnusableConfigError::Check)?;
+    Ok((config, warnings))
 }
 
 /// Builds the verifier for control messages from the cloud, restoring its replay protection state from disk.
@@ -161,13 +185,13 @@ mod tests {
 
     struct Fixture {
         dir: tempfile::TempDir,
-        own: LocalConfig,
+        local: LocalConfig,
     }
 
     impl Fixture {
         fn new() -> Self {
-            let own = LocalConfig::load(None, Env::empty()).unwrap();
-            Self { dir: tempfile::tempdir().unwrap(), own }
+            let local = LocalConfig::load(None, Env::empty()).unwrap();
+            Self { dir: tempfile::tempdir().unwrap(), local }
         }
 
         fn store(&self) -> ConfigStore {
@@ -199,10 +223,10 @@ mod tests {
 
         fn begin(&self) -> (usize, StartupConfig) {
             let check = |config: &EdgeConfig| match config.uplink.batch_events {
-                8 => Err("its certificate is gone".to_owned()),
+                8 => Err(io::Error::other("its certificate is gone")),
                 _ => Ok(()),
             };
-            let begun = choose_startup_config(&self.own, &self.store(), TrialPolicy::default(), check).unwrap();
+            let begun = choose_startup_config(&self.local, &self.store(), TrialPolicy::default(), check).unwrap();
             (begun.config.uplink.batch_events, begun)
         }
     }
@@ -216,7 +240,7 @@ mod tests {
     fn startup_without_document_runs_local_configuration_and_writes_nothing() {
         let gateway = Fixture::new();
         let (events, begun) = gateway.begin();
-        assert_eq!((events, begun.source), (gateway.own.config().uplink.batch_events, ConfigSource::Local));
+        assert_eq!((events, begun.source), (gateway.local.config().uplink.batch_events, ConfigSource::Local));
         assert!(!gateway.dir.path().join("downlink/trial").exists());
     }
 
@@ -230,7 +254,7 @@ mod tests {
             let (events, begun) = gateway.begin();
             assert_eq!(
                 (events, begun.source),
-                (gateway.own.config().uplink.batch_events, ConfigSource::Local),
+                (gateway.local.config().uplink.batch_events, ConfigSource::Local),
                 "{text}"
             );
             assert_eq!(last(&begun), (Outcome::Fallback, Some(ConfigFailureReason::NotApplied)));
@@ -277,6 +301,6 @@ mod tests {
         let candidate = gateway.put(Slot::B, 4, GOOD);
         gateway.record(gateway.put(Slot::A, 3, OTHER), Some(candidate), 0);
         let (events, begun) = gateway.begin();
-        assert_eq!((events, begun.on_trial), (gateway.own.config().uplink.batch_events, true));
+        assert_eq!((events, begun.on_trial), (gateway.local.config().uplink.batch_events, true));
     }
 }

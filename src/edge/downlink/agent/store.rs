@@ -80,6 +80,17 @@ pub enum StoreError {
     InUse(PathBuf),
 }
 
+/// The reason why a pushed configuration cannot be loaded. The message has one line.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Slot(#[from] crate::trial::slots::SlotError),
+    #[error("the document is not valid UTF-8")]
+    NotUtf8,
+    #[error("{}", one_line(&_0.to_string()))]
+    Invalid(tidegate_config::ConfigErrors),
+}
+
 /// The broker addresses in a pushed configuration that are known to lead to the right Pulsar cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct VerifiedAddresses {
@@ -254,18 +265,22 @@ pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, SlotContents)>> {
     Ok(Some((slots, found)))
 }
 
-/// Reads a pushed configuration from disk and overlays it on the local one. Errors are single-line messages.
-pub fn load(local: &LocalConfig, slots: &Slots, source: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
+/// Reads a pushed configuration from disk and overlays it on the local one.
+pub fn load(
+    local: &LocalConfig,
+    slots: &Slots,
+    source: &ConfigSource,
+) -> Result<(EdgeConfig, Vec<Warning>), LoadError> {
     let ConfigSource::Slot { slot, digest } = source else { return Ok((local.config().clone(), Vec::new())) };
-    let bytes = slots.read(*slot, digest).map_err(|e| e.to_string())?;
+    let bytes = slots.read(*slot, digest)?;
     let overlaid = overlay(local, &bytes)?;
     Ok((overlaid.config, overlaid.warnings))
 }
 
-/// Overlays `document` on the local configuration. Errors are single-line messages.
-pub fn overlay(local: &LocalConfig, document: &[u8]) -> Result<OverlaidConfig, String> {
-    let text = std::str::from_utf8(document).map_err(|_| "the document is not valid UTF-8".to_owned())?;
-    local.with(PushedDocument { name: DOCUMENT, text }).map_err(|errors| one_line(&errors.to_string()))
+/// Overlays `document` on the local configuration.
+pub fn overlay(local: &LocalConfig, document: &[u8]) -> Result<OverlaidConfig, LoadError> {
+    let text = std::str::from_utf8(document).map_err(|_| LoadError::NotUtf8)?;
+    local.with(PushedDocument { name: DOCUMENT, text }).map_err(LoadError::Invalid)
 }
 
 /// Joins multi-line errors into one line, as required for the detail of a report.
@@ -381,8 +396,8 @@ mod tests {
         let (config, _) = load(&local, store.slots(), &place).unwrap();
         assert_eq!((config.uplink.batch_events, config.uplink.retry_max.as_secs()), (7, 1));
         let wrong = put("[uplink]\nretry_mux = \"1s\"\n[gateway]\nid = \"x\"\n");
-        let error = load(&local, store.slots(), &wrong).unwrap_err();
+        let error = load(&local, store.slots(), &wrong).unwrap_err().to_string();
         assert!(error.contains("retry_mux") && error.contains("; ") && !error.contains('\n'), "{error}");
-        assert!(load(&local, store.slots(), &place).unwrap_err().contains("a different document"));
+        assert!(load(&local, store.slots(), &place).unwrap_err().to_string().contains("a different document"));
     }
 }

@@ -164,7 +164,8 @@ impl LinkCore {
     /// Creates the state machine, with all producers and consumers scheduled to open immediately. `seed` must be
     /// random.
     pub fn new(settings: Settings, seed: u64, now: Instant) -> Self {
-        let (tenant, gateway) = (&settings.tenant, &settings.gateway);
+        let tenant = &settings.tenant;
+        let gateway = &settings.gateway;
         let slot = |topic| ChannelSlot {
             topic,
             service: None,
@@ -196,7 +197,9 @@ impl LinkCore {
 
     /// Continues the outage of an earlier state machine. The first attempt is not delayed.
     pub fn continue_outage(&mut self, outage: Outage) {
-        self.slots.iter_mut().for_each(|slot| slot.outage = outage.with_schedule(self.settings.retry));
+        for slot in &mut self.slots {
+            slot.outage = outage.with_schedule(self.settings.retry);
+        }
     }
 
     /// Returns the current outage, or `None` if the link is connected.
@@ -229,11 +232,15 @@ impl LinkCore {
             Input::Time => {}
             Input::Up(wire) => self.handle_connected(wire, now, out),
             Input::Lost(wire, error) => self.handle_lost(wire, error, now, out),
-            Input::Changed => self.slots.iter_mut().for_each(|slot| slot.hurry(now)),
+            Input::Changed => {
+                for slot in &mut self.slots {
+                    slot.hurry(now);
+                }
+            }
             Input::Command(wire, command) => self.command(wire, *command, now, out),
             Input::Message(wire, incoming) => self.message(wire, *incoming, now, out),
             Input::Report(number, bytes) => self.report(number, bytes, now, out),
-            Input::Settled(key, taken) => self.finish_command(key, taken, now, out),
+            Input::Settled(key, acknowledge) => self.finish_command(key, acknowledge, now, out),
             Input::TryNextAddress => self.try_next_address(now, out),
         }
         self.handle_timers(now, out);
@@ -256,7 +263,7 @@ impl LinkCore {
         for channel in LinkChannel::ALL {
             self.close_channel(channel, out);
         }
-        out.extend(self.connections.drain(..).map(|w| if w.up { Effect::Finish(w.id) } else { Effect::Drop(w.id) }));
+        out.extend(self.connections.drain(..).map(|connection| connection.close()));
         self.fail_reports(&ReportError::Down("the link settings changed, or the process is stopping".to_owned()), out);
     }
 
@@ -294,13 +301,8 @@ impl LinkCore {
     /// connected.
     fn close_unused(&mut self, out: &mut Vec<Effect>) {
         let used: Vec<u64> = self.slots.iter().filter_map(|s| s.state.wire()).collect();
-        self.connections.retain(|wire| {
-            let keep = used.contains(&wire.id);
-            if !keep {
-                out.push(if wire.up { Effect::Finish(wire.id) } else { Effect::Drop(wire.id) });
-            }
-            keep
-        });
+        let unused = self.connections.extract_if(.., |connection| !used.contains(&connection.id));
+        out.extend(unused.map(|connection| connection.close()));
         let open = |channel| matches!(self.slot(channel).state, ChannelState::Open { .. });
         let connected = open(LinkChannel::Inbox) && open(LinkChannel::Reports);
         if connected && !self.connected {
@@ -310,7 +312,7 @@ impl LinkCore {
     }
 
     fn handle_connected(&mut self, wire: u64, now: Instant, out: &mut Vec<Effect>) {
-        let Some(found) = self.connections.iter_mut().find(|w| w.id == wire) else { return };
+        let Some(found) = self.connections.iter_mut().find(|connection| connection.id == wire) else { return };
         found.up = true;
         for channel in LinkChannel::ALL {
             if self.slot(channel).state.wire() == Some(wire) {
@@ -320,7 +322,7 @@ impl LinkCore {
     }
 
     fn handle_lost(&mut self, wire: u64, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
-        let Some(at) = self.connections.iter().position(|w| w.id == wire) else { return };
+        let Some(at) = self.connections.iter().position(|connection| connection.id == wire) else { return };
         let address = self.connections.swap_remove(at).address;
         let error = if self.settings.addresses.contains(&address.0) { error } else { error.for_owner() };
         self.attempt = self.attempt.wrapping_add(1);
@@ -341,9 +343,12 @@ impl LinkCore {
     /// keeps waiting for this gateway's configuration.
     fn try_next_address(&mut self, now: Instant, out: &mut Vec<Effect>) {
         let Some(service) = self.slot(LinkChannel::Inbox).service.clone() else { return };
-        let at = self.settings.addresses.iter().position(|address| *address == service);
-        let Some(at) = at.filter(|_| self.settings.addresses.len() > 1) else { return };
-        self.attempt = at + 1;
+        let addresses = &self.settings.addresses;
+        let Some(index) = addresses.iter().position(|address| *address == service) else { return };
+        if addresses.len() == 1 {
+            return;
+        }
+        self.attempt = index + 1;
         let error = LinkError::NoAssignment { broker: service.authority() };
         let text = error.to_string();
         for channel in LinkChannel::ALL {
@@ -381,16 +386,16 @@ impl LinkCore {
         out.push(send(wire, close));
     }
 
-    fn reset_channel(&mut self, channel: LinkChannel, why: &str, out: &mut Vec<Effect>) {
+    fn reset_channel(&mut self, channel: LinkChannel, reason: &str, out: &mut Vec<Effect>) {
         match channel {
             LinkChannel::Inbox => self.search = LastMessageSearch::default(),
             LinkChannel::Commands => self.unacked.disconnected(),
-            LinkChannel::Reports => self.fail_reports(&ReportError::Down(why.to_owned()), out),
+            LinkChannel::Reports => self.fail_reports(&ReportError::Down(reason.to_owned()), out),
         }
     }
 
-    fn fail_reports(&mut self, why: &ReportError, out: &mut Vec<Effect>) {
-        out.extend(self.sent.drain(..).map(|s| Effect::Answer(s.number, Err(why.clone()))));
+    fn fail_reports(&mut self, error: &ReportError, out: &mut Vec<Effect>) {
+        out.extend(self.sent.drain(..).map(|report| Effect::Answer(report.number, Err(error.clone()))));
     }
 
     fn command(&mut self, wire: u64, command: BaseCommand, now: Instant, out: &mut Vec<Effect>) {
@@ -402,11 +407,14 @@ impl LinkCore {
             self.receipt(wire, &receipt, now, out);
         } else if let Some(error) = command.send_error {
             self.send_error(wire, error, now, out);
-        } else if let Some(left) = command.consumer_stats_response {
-            self.handle_backlog(&left, now, out);
+        } else if let Some(stats) = command.consumer_stats_response {
+            self.handle_backlog(&stats, now, out);
         } else if let Some(request) = response_id(&command) {
-            let of = |slot: &ChannelSlot| matches!(&slot.state, ChannelState::Opening(step) if step.is_answered_by(wire, request));
-            if let Some(channel) = LinkChannel::ALL.into_iter().find(|part| of(self.slot(*part))) {
+            let awaits_it = |channel: &LinkChannel| match &self.slot(*channel).state {
+                ChannelState::Opening(step) => step.is_answered_by(wire, request),
+                _ => false,
+            };
+            if let Some(channel) = LinkChannel::ALL.into_iter().find(awaits_it) {
                 self.handle_response(channel, command, now, out);
             }
         }
@@ -433,12 +441,21 @@ impl LinkCore {
 
     fn broker_of(&self, channel: LinkChannel) -> String {
         let wire = self.slot(channel).state.wire();
-        self.connections.iter().find(|w| Some(w.id) == wire).map_or_else(String::new, |w| w.address.0.authority())
+        self.connections
+            .iter()
+            .find(|connection| Some(connection.id) == wire)
+            .map_or_else(String::new, |connection| connection.address.0.authority())
     }
 
     fn next_id(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
+    }
+}
+
+impl BrokerConnection {
+    fn close(&self) -> Effect {
+        if self.up { Effect::Finish(self.id) } else { Effect::Drop(self.id) }
     }
 }
 

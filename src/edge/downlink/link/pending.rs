@@ -14,8 +14,7 @@ use tidegate_pulsar::wire::{Address, EntryError};
 /// The link's state machine limits the number of commands.
 #[derive(Debug, Default)]
 pub struct Pending {
-    /// `Ok` if the link is connected, otherwise the reason why it is down.
-    state: Option<Result<(), String>>,
+    state: Option<ConnectionChange>,
     /// The newest control message and the Pulsar address that it came from. The message is `None` if the topic was
     /// empty.
     inbox: Option<(Address, Option<Bytes>)>,
@@ -23,14 +22,25 @@ pub struct Pending {
     commands: VecDeque<(Bytes, CommandAck)>,
 }
 
+#[derive(Debug)]
+enum ConnectionChange {
+    Connected,
+    Disconnected { reason: String },
+}
+
 impl Pending {
-    pub fn set_state(&mut self, state: Result<(), String>) {
-        self.state = Some(state);
+    pub fn set_connected(&mut self) {
+        self.state = Some(ConnectionChange::Connected);
+    }
+
+    pub fn set_disconnected(&mut self, reason: String) {
+        self.state = Some(ConnectionChange::Disconnected { reason });
     }
 
     /// Buffers the newest desired-state message, replacing any older one. `bytes` is `None` if the topic is empty.
     pub fn set_inbox(&mut self, at: Address, bytes: Option<Bytes>) {
-        (self.inbox, self.unreadable) = (Some((at, bytes)), None);
+        self.inbox = Some((at, bytes));
+        self.unreadable = None;
     }
 
     pub fn set_unreadable(&mut self, error: EntryError) {
@@ -50,8 +60,8 @@ impl Pending {
     pub fn next(&mut self, generation: u64) -> Option<LinkEvent> {
         if let Some(state) = self.state.take() {
             return Some(match state {
-                Ok(()) => LinkEvent::Connected { generation },
-                Err(why) => LinkEvent::Disconnected { generation, why },
+                ConnectionChange::Connected => LinkEvent::Connected { generation },
+                ConnectionChange::Disconnected { reason } => LinkEvent::Disconnected { generation, why: reason },
             });
         }
         match self.inbox.take() {

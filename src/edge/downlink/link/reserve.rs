@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use tidegate_common::net::ByteCounter;
+use tidegate_common::sys::BoxError;
 
 /// Bytes that must be available before the link connects: about the cost of TLS, three channels and a report.
 const CONTACT_BYTES: u64 = 8 << 10;
@@ -33,8 +34,10 @@ impl Reserve {
     }
 
     /// Starts a contact, or returns why the link must not connect.
-    pub fn start_contact(&mut self, now: Instant) -> Result<(), String> {
-        self.traffic.available(CONTACT_BYTES).map(|_| self.contact = Some(now)).map_err(|e| e.to_string())
+    pub fn start_contact(&mut self, now: Instant) -> Result<(), BoxError> {
+        self.traffic.available(CONTACT_BYTES)?;
+        self.contact = Some(now);
+        Ok(())
     }
 
     pub fn record_failure(&mut self) {
@@ -44,6 +47,9 @@ impl Reserve {
     /// Returns why the link must disconnect, if it must.
     pub fn pause_reason(&self, now: Instant) -> Option<String> {
         let is_new = self.contact.is_some_and(|start| now < start + CONTACT_MIN);
-        self.traffic.available(1).err().filter(|_| !is_new).map(|reason| reason.to_string())
+        if is_new {
+            return None;
+        }
+        self.traffic.available(1).err().map(|reason| reason.to_string())
     }
 }

@@ -36,9 +36,14 @@ pub(super) struct TaskChannels {
 /// Yields a connection's ID and the result of opening it.
 type Connecting = BoxFuture<'static, (u64, Result<Connection, LinkError>)>;
 
-/// A processed device command: the delivering state machine's ID, the Pulsar message position, and whether to
-/// acknowledge it.
-type CommandSettled = (u64, Key, bool);
+/// A device command that the gateway has processed.
+struct CommandSettled {
+    /// The [`Task::epoch`] in which the command arrived.
+    epoch: u64,
+    key: Key,
+    /// Whether to acknowledge the message. Otherwise it is redelivered.
+    acknowledge: bool,
+}
 
 /// Number of recent errors remembered to suppress repeated log lines. It allows for one error per topic on each of a
 /// few brokers.
@@ -104,20 +109,20 @@ pub(super) async fn run(
                 continue;
             }
             permit = channels.events.reserve(), if !pending.is_empty() => {
-                if let (Ok(permit), Some(heard)) = (permit, pending.next(*generation)) {
-                    permit.send(heard);
+                if let (Ok(permit), Some(event)) = (permit, pending.next(*generation)) {
+                    permit.send(event);
                 }
                 continue;
             }
-            Some((epoch, key, taken)) = settled.recv() => {
+            Some(CommandSettled { epoch, key, acknowledge }) = settled.recv() => {
                 if epoch == task.epoch {
-                    task.handle(Input::Settled(key, taken));
+                    task.handle(Input::Settled(key, acknowledge));
                 }
                 continue;
             }
-            order = channels.reports.recv() => {
-                let Some(order) = order else { break };
-                task.report(order);
+            request = channels.reports.recv() => {
+                let Some(request) = request else { break };
+                task.report(request);
                 continue;
             }
             Ok(()) = reserve.changes.changed() => continue,
@@ -186,28 +191,29 @@ impl Task {
 
     fn handle(&mut self, input: Input) {
         let Some(core) = &mut self.core else { return };
-        let before = core.is_connected();
+        let was_connected = core.is_connected();
         core.handle(input, Instant::now(), &mut self.effects);
         let mut failed = None;
         // Effects produce no immediate inputs, so one pass is enough.
         for effect in std::mem::take(&mut self.effects) {
-            if let Effect::Failed(part, error) = effect {
-                let text = self.record_failure(part, &error);
+            if let Effect::Failed(channel, error) = effect {
+                let text = self.record_failure(channel, &error);
                 failed = Some(text);
             } else {
                 self.apply(effect);
             }
         }
         let Some(core) = &self.core else { return };
-        let (after, in_flight) = (core.is_connected(), core.in_flight() as u64);
-        self.status.update(|s| s.in_flight = in_flight);
-        if before && !after {
+        let is_connected = core.is_connected();
+        let in_flight = core.in_flight() as u64;
+        self.status.update(|status| status.in_flight = in_flight);
+        if was_connected && !is_connected {
             self.metrics.connected.dec();
         }
-        if let Some(text) = failed.filter(|_| !after) {
+        if !is_connected && let Some(text) = failed {
             self.set_state(LinkState::Down);
-            if before || self.reported.as_ref() != Some(&text) {
-                self.pending.set_state(Err(text.clone()));
+            if was_connected || self.reported.as_ref() != Some(&text) {
+                self.pending.set_disconnected(text.clone());
                 self.reported = Some(text);
             }
         }
@@ -230,14 +236,14 @@ impl Task {
                 self.metrics.connected.inc();
                 self.set_state(LinkState::Up);
                 self.reported = None;
-                self.logged.retain(|(part, _)| part.is_some());
-                self.pending.set_state(Ok(()));
+                self.logged.retain(|(channel, _)| channel.is_some());
+                self.pending.set_connected();
                 tracing::info!(generation = self.generation, "control link to the cloud is up");
             }
-            Effect::Opened(part) => {
-                self.logged.retain(|(of, _)| *of != Some(part));
-                if part == LinkChannel::Commands {
-                    self.status.update(|s| s.warning = None);
+            Effect::Opened(channel) => {
+                self.logged.retain(|(logged, _)| *logged != Some(channel));
+                if channel == LinkChannel::Commands {
+                    self.status.update(|status| status.warning = None);
                 }
             }
             Effect::Inbox(at, bytes) => {
@@ -247,18 +253,19 @@ impl Task {
             Effect::Empty(at) => self.pending.set_inbox(at, None),
             Effect::Command(bytes, key) => {
                 self.metrics.message("command");
-                let (settle, epoch) = (self.settle.clone(), self.epoch);
-                let taken = CommandAck::new(move |taken| {
+                let settle = self.settle.clone();
+                let epoch = self.epoch;
+                let ack = CommandAck::new(move |acknowledge| {
                     // If the task has ended, the command is redelivered after the next start.
-                    let _ = settle.send((epoch, key, taken));
+                    let _ = settle.send(CommandSettled { epoch, key, acknowledge });
                 });
-                self.pending.push_command(bytes, taken);
+                self.pending.push_command(bytes, ack);
             }
-            Effect::Unreadable(part, unfit) => {
+            Effect::Unreadable(channel, error) => {
                 self.metrics.message("unfit");
-                let reason = unfit.reason();
-                tracing::warn!(?part, reason, "skipping an unreadable message from the cloud: {unfit}");
-                self.pending.set_unreadable(unfit);
+                let reason = error.reason();
+                tracing::warn!(part = ?channel, reason, "skipping an unreadable message from the cloud: {error}");
+                self.pending.set_unreadable(error);
             }
             // Already handled in `handle`.
             Effect::Failed(..) => {}
@@ -315,27 +322,31 @@ impl Task {
     }
 
     async fn set(&mut self, target: LinkTarget) {
-        let moves = std::mem::replace(&mut self.address_changes, target.address_changes) != target.address_changes;
-        let is_new = std::mem::replace(&mut self.generation, target.generation) != target.generation;
+        let should_try_next_address = self.address_changes != target.address_changes;
+        let is_new_generation = self.generation != target.generation;
+        self.address_changes = target.address_changes;
+        self.generation = target.generation;
         if target.settings == self.configured {
             match &self.core {
-                Some(core) if core.is_connected() => self.pending.set_state(Ok(())),
+                Some(core) if core.is_connected() => self.pending.set_connected(),
                 // Report the next failure again for the new generation.
                 Some(_) => self.reported = None,
-                None => self.pending.set_state(Err(self.why_closed().to_string())),
+                None => self.pending.set_disconnected(self.why_closed().to_string()),
             }
-            if moves {
+            if should_try_next_address {
                 self.handle(Input::TryNextAddress);
             }
             return;
         }
         self.close().await;
         // The settings of another configuration get quick retries, because their time is limited.
-        self.outage.take_if(|_| is_new);
+        if is_new_generation {
+            self.outage = None;
+        }
         self.configured.clone_from(&target.settings);
         let Some(settings) = target.settings else {
             self.set_state(LinkState::Off);
-            self.pending.set_state(Err(ReportError::Off.to_string()));
+            self.pending.set_disconnected(ReportError::Off.to_string());
             return;
         };
         self.reserve = Reserve::new(settings.connector.traffic.clone());
@@ -354,7 +365,7 @@ impl Task {
         let logged = std::mem::take(&mut self.logged);
         self.close().await;
         self.logged = logged;
-        self.pending.set_state(Err(text));
+        self.pending.set_disconnected(text);
         // The delay spreads out the fleet, and slows down two clusters that name each other.
         let at = self.outage.get_or_insert(Outage::new(settings.retry)).failed(Failure::Refused, Instant::now());
         self.start(settings, at);
@@ -362,7 +373,7 @@ impl Task {
 
     /// Pauses the link if its share of a data limit is used up, and resumes it once there is enough for a contact.
     async fn follow_limit(&mut self) {
-        self.status.update(|s| s.wire_bytes = self.reserve.bytes());
+        self.status.update(|status| status.wire_bytes = self.reserve.bytes());
         if self.paused.is_some() {
             if self.reserve.start_contact(Instant::now()).is_ok()
                 && let Some((settings, _)) = self.paused.take()
@@ -383,8 +394,8 @@ impl Task {
         let text = format!("{reason}, and until then the control link connects only for short contacts");
         tracing::info!("control link is paused: {text}");
         self.set_state(LinkState::Paused);
-        self.status.update(|s| s.paused_by = Some(text.clone()));
-        self.pending.set_state(Err(text.clone()));
+        self.status.update(|status| status.paused_by = Some(text.clone()));
+        self.pending.set_disconnected(text.clone());
         self.paused = Some((settings, text));
     }
 
@@ -395,18 +406,22 @@ impl Task {
 
     fn start(&mut self, settings: Settings, at: Instant) {
         if let Err(reason) = self.reserve.start_contact(at) {
-            return self.pause(settings, &reason);
+            return self.pause(settings, &reason.to_string());
         }
         self.set_state(LinkState::Connecting);
         let core = self.core.insert(LinkCore::new(settings, random::bits(), at));
-        self.outage.into_iter().for_each(|outage| core.continue_outage(outage));
+        if let Some(outage) = self.outage {
+            core.continue_outage(outage);
+        }
         self.handle(Input::Time);
     }
 
     /// Closes all channels and connections gracefully, taking at most [`FINISH_MAX`].
     async fn close(&mut self) {
         self.epoch += 1;
-        (self.pending, self.reported, self.paused) = (Pending::default(), None, None);
+        self.pending = Pending::default();
+        self.reported = None;
+        self.paused = None;
         self.logged.clear();
         let Some(mut core) = self.core.take() else { return };
         if core.is_connected() {
@@ -415,23 +430,31 @@ impl Task {
         self.outage = core.outage();
         let mut effects = Vec::new();
         core.close(&mut effects);
-        effects.into_iter().for_each(|effect| self.apply(effect));
+        for effect in effects {
+            self.apply(effect);
+        }
         // An unresponsive broker detects the closed connection on its own.
         let _ = timeout(FINISH_MAX, self.connections.finished()).await;
-        (self.connections, self.connecting) = (Connections::default(), FuturesUnordered::new());
-        self.status.update(|s| (s.in_flight, s.warning) = (0, None));
+        self.connections = Connections::default();
+        self.connecting = FuturesUnordered::new();
+        self.status.update(|status| {
+            status.in_flight = 0;
+            status.warning = None;
+        });
         self.set_state(LinkState::Down);
     }
 
     fn set_state(&self, state: LinkState) {
         let now = self.clock.unix_ms();
-        self.status.update(|s| {
+        self.status.update(|status| {
             // Consecutive failed attempts count as one outage.
-            let waits = |s| matches!(s, LinkState::Down | LinkState::Connecting);
-            if s.state != state && !(waits(s.state) && waits(state) && s.since_ms != 0) {
-                s.since_ms = now;
+            let is_outage = |state| matches!(state, LinkState::Down | LinkState::Connecting);
+            let continues_outage = is_outage(status.state) && is_outage(state) && status.since_ms != 0;
+            if status.state != state && !continues_outage {
+                status.since_ms = now;
             }
-            (s.state, s.paused_by) = (state, None);
+            status.state = state;
+            status.paused_by = None;
         });
     }
 
@@ -439,30 +462,35 @@ impl Task {
     ///
     /// Several errors are remembered, because a broker without Tidegate's namespaces keeps failing each channel in turn
     /// with a different message.
-    fn record_failure(&mut self, part: Option<LinkChannel>, error: &LinkError) -> String {
-        let (text, now, class) = (error.to_string(), self.clock.unix_ms(), error.class());
+    fn record_failure(&mut self, channel: Option<LinkChannel>, error: &LinkError) -> String {
+        let text = error.to_string();
+        let now = self.clock.unix_ms();
+        let class = error.class();
         self.metrics.error(class);
         self.reserve.record_failure();
-        if let Some(links) = self.status.1.get().filter(|_| error.is_denial() && part == Some(LinkChannel::Inbox)) {
+        if error.is_denial()
+            && channel == Some(LinkChannel::Inbox)
+            && let Some(links) = self.status.1.get()
+        {
             links.report_failure(BrokerFailure::Denied);
         }
-        let entry = (part, text.clone());
+        let entry = (channel, text.clone());
         let repeated = self.logged.contains(&entry);
         if !repeated {
             self.logged.truncate(LOGGED_MAX - 1);
             self.logged.push_front(entry);
         }
-        self.status.update(|s| {
-            s.last_error = Some(text.clone());
-            s.last_error_ms = Some(now);
-            if part == Some(LinkChannel::Commands) {
-                s.warning = Some(format!("cannot receive device commands: {text}"));
+        self.status.update(|status| {
+            status.last_error = Some(text.clone());
+            status.last_error_ms = Some(now);
+            if channel == Some(LinkChannel::Commands) {
+                status.warning = Some(format!("cannot receive device commands: {text}"));
             }
         });
         if repeated {
-            tracing::debug!(?part, class, "control link failed again: {text}");
+            tracing::debug!(part = ?channel, class, "control link failed again: {text}");
         } else {
-            tracing::warn!(?part, class, "control link failed and will be retried: {text}");
+            tracing::warn!(part = ?channel, class, "control link failed and will be retried: {text}");
         }
         text
     }

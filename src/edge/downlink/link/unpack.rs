@@ -1,5 +1,5 @@
-//! Unpacks entries of control topics within the limits of the control link. The cloud sends neither batches nor compressed
-//! messages, but other tools may. [pure]
+//! Unpacks entries of control topics within the limits of the control link. The cloud sends neither batches nor
+//! compressed messages, but other tools may. [pure]
 
 use bytes::Bytes;
 use pulsar::message::proto::CommandMessage;
@@ -25,7 +25,7 @@ pub struct Incoming {
 impl From<Entry> for Incoming {
     fn from(Entry { command: to, permits: counted, payload }: Entry) -> Self {
         // If the checksum is wrong, the number of messages may be wrong too.
-        let permits = counted.filter(|_| payload != Err(EntryError::Checksum));
+        let permits = if payload == Err(EntryError::Checksum) { None } else { counted };
         let messages = payload.and_then(|payload| payload.messages(&LIMITS));
         let content = messages.map(|messages| messages.into_iter().map(|message| message.data).collect());
         Self { to, permits, content }

@@ -90,11 +90,13 @@ impl Machine {
 
     /// Resets the offline duration after the gateway has reconnected to Pulsar with its current configuration.
     pub(super) fn reset_offline_time(&mut self) {
-        if self.running.candidate || (self.record.offline_ms, self.record.fallback_attempts) == (0, 0) {
+        if self.running.candidate || (self.record.offline_ms == 0 && self.record.fallback_attempts == 0) {
             return;
         }
         let is_saved = self.link_loss.saved_ms > 0 || self.record.fallback_attempts > 0;
-        (self.record.offline_ms, self.record.fallback_attempts, self.link_loss.saved_ms) = (0, 0, 0);
+        self.record.offline_ms = 0;
+        self.record.fallback_attempts = 0;
+        self.link_loss.saved_ms = 0;
         if is_saved {
             self.mark_changed();
         }
@@ -110,7 +112,8 @@ impl Machine {
                 && !self.running.proof.connected
                 && self.record.offline_ms >= self.fallback_delay() =>
             {
-                (self.record.offline_ms, self.link_loss.saved_ms) = (0, 0);
+                self.record.offline_ms = 0;
+                self.link_loss.saved_ms = 0;
                 self.record.fallback_attempts = self.record.fallback_attempts.saturating_add(1);
                 self.mark_changed();
                 self.try_next_fallback(now, None);
@@ -121,7 +124,7 @@ impl Machine {
 
     /// Skips a fallback configuration whose Pulsar settings are unusable, and tries the next one.
     pub(super) fn skip_fallback(&mut self, now: Millis, generation: u64) {
-        if let Some(fallback) = self.link_loss.fallback.filter(|look| look.generation == generation) {
+        if let Some(fallback) = self.link_loss.fallback.filter(|fallback| fallback.generation == generation) {
             self.try_next_fallback(now, Some(fallback.config.source));
         }
     }
@@ -144,28 +147,32 @@ impl Machine {
             // No configuration is left to try, so the link returns to its normal settings.
             self.running.generation = generation;
         }
-        let place = next.map_or(self.running.source, |config| config.source);
-        self.actions.push(Action::TryFallbackLink { generation, source: place });
+        let source = next.map_or(self.running.source, |config| config.source);
+        self.actions.push(Action::TryFallbackLink { generation, source });
     }
 
     /// Switches permanently to a fallback configuration after it has restored the connection to the cloud.
     pub(super) fn commit_fallback(&mut self, generation: u64) {
-        let Some(fallback) = self.link_loss.fallback.filter(|look| look.generation == generation) else { return };
+        let Some(fallback) = self.link_loss.fallback.filter(|fallback| fallback.generation == generation) else {
+            return;
+        };
         let is_held = fallback.config.source == ConfigSource::Local || self.record.previous == Some(fallback.config);
         if !self.can_fall_back() || !is_held {
             return;
         }
         let dead = std::mem::replace(&mut self.record.committed, fallback.config);
         self.record.previous = Some(dead);
-        (self.record.offline_ms, self.record.fallback_attempts, self.link_loss.saved_ms) = (0, 0, 0);
-        let known = self.running.proof.last_detail();
+        self.record.offline_ms = 0;
+        self.record.fallback_attempts = 0;
+        self.link_loss.saved_ms = 0;
+        let last_detail = self.running.proof.last_detail();
         let instead = match fallback.config.source {
             ConfigSource::Local => "running the local configuration instead".to_owned(),
             ConfigSource::Slot { .. } => {
                 format!("running the document of assignment {} instead", fallback.config.number)
             }
         };
-        let failure = Failure::new(ConfigFailureReason::LinkLost, format!("{instead}; {known}"));
+        let failure = Failure::new(ConfigFailureReason::LinkLost, format!("{instead}; {last_detail}"));
         self.record.report(dead.number, Outcome::Fallback, Some(failure));
         if fallback.config.number > dead.number {
             // This configuration was itself replaced by an earlier fallback, so report it as committed again.

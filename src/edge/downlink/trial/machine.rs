@@ -2,10 +2,11 @@
 
 use super::link_loss::LinkLoss;
 use super::proof::Evidence;
-use super::record::{Candidate, ConfigFailureReason, ConfigSource, Failure, Outcome, Slot, Stage, TrialRecord};
+use super::record::{Candidate, Config, ConfigFailureReason, ConfigSource, Failure, Outcome, Slot, Stage, TrialRecord};
+use super::start::SlotContents;
 use super::{
-    Action, AssignmentNumber, Input, Millis, OfferedConfig, REPORT_RETRY_MS, RETRY_MS_FIRST, RETRY_MS_MAX, STEP_MS_MAX,
-    TRIAL_INTERVAL_MS_FIRST, TRIAL_INTERVAL_MS_MAX, TrialPolicy,
+    Action, AssignmentNumber, Input, Millis, OfferedConfig, REPORT_RETRY_MS, RETRY_MS_FIRST, RETRY_MS_MAX, STARTS_MAX,
+    STEP_MS_MAX, TRIAL_INTERVAL_MS_FIRST, TRIAL_INTERVAL_MS_MAX, TrialPolicy,
 };
 
 /// State machine that tries out each new configuration (the candidate), and commits it if it works or reverts to the
@@ -144,8 +145,8 @@ impl Machine {
 
     /// Returns the time that a new configuration has left to pass its checks, or `None` if none is being tested.
     pub fn left_ms(&self, now: Millis) -> Option<Millis> {
-        let Phase::Trial { counted_until: stepped, .. } = self.phase else { return None };
-        let used = self.used_ms().saturating_add(now.saturating_sub(stepped).min(STEP_MS_MAX));
+        let Phase::Trial { counted_until, .. } = self.phase else { return None };
+        let used = self.used_ms().saturating_add(now.saturating_sub(counted_until).min(STEP_MS_MAX));
         Some(self.policy.timeout_ms.saturating_sub(used))
     }
 
@@ -180,12 +181,12 @@ impl Machine {
     /// Returns the latest time for the next [`Input::Tick`], or `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Millis> {
         let phase = match self.phase {
-            Phase::Trial { counted_until: stepped, .. } => {
+            Phase::Trial { counted_until, .. } => {
                 let used = self.used_ms();
-                Some(stepped.saturating_add(self.policy.timeout_ms.saturating_sub(used).clamp(1, STEP_MS_MAX)))
+                Some(counted_until.saturating_add(self.policy.timeout_ms.saturating_sub(used).clamp(1, STEP_MS_MAX)))
             }
             Phase::Watching { until } => Some(until),
-            Phase::Waiting { next_trial: turn } => Some(turn),
+            Phase::Waiting { next_trial } => Some(next_trial),
             _ => None,
         };
         let health = self.policy.health && self.running.candidate;
@@ -235,8 +236,8 @@ impl Machine {
             }
             Input::ProbeAcknowledged { probe } => self.running.proof.probe_acknowledged(probe),
             Input::ProbeRefused { probe, detail } => self.running.proof.probe_refused(probe, detail),
-            Input::Healthy { check } => self.running.proof.health(now, check, Ok(())),
-            Input::Unhealthy { check, detail } => self.running.proof.health(now, check, Err(detail)),
+            Input::Healthy { check } => self.running.proof.health(now, check, None),
+            Input::Unhealthy { check, detail } => self.running.proof.health(now, check, Some(detail)),
             Input::ReportAcknowledged { seq } => {
                 let before = self.record.reports.len();
                 self.record.reports.retain(|r| r.seq != seq);
@@ -272,7 +273,7 @@ impl Machine {
             Phase::Trial { .. } if self.used_ms() >= self.policy.timeout_ms => self.handle_timeout(now),
             Phase::Watching { .. } | Phase::Waiting { .. } if proof.acknowledged => self.handle_link_proven(),
             Phase::Watching { until } if until <= now => self.schedule_next_trial(now),
-            Phase::Waiting { next_trial: turn } if turn <= now => self.start_trial(false),
+            Phase::Waiting { next_trial } if next_trial <= now => self.start_trial(false),
             _ => {}
         }
         if self.running.retry.is_some_and(|at| at <= now) && !self.running.candidate {
@@ -297,20 +298,20 @@ impl Machine {
     /// It is saved after each quarter of the timeout, so repeated crashes extend a trial by less than the time that it
     /// has already had.
     fn count_time(&mut self, now: Millis) {
-        let every = self.policy.timeout_ms / 4;
-        let Phase::Trial { counted_until: stepped, saved_ms } = &mut self.phase else { return };
+        let save_every_ms = self.policy.timeout_ms / 4;
+        let Phase::Trial { counted_until, saved_ms } = &mut self.phase else { return };
         let Some(candidate) = &mut self.record.candidate else { return };
-        candidate.used_ms = candidate.used_ms.saturating_add(now.saturating_sub(*stepped).min(STEP_MS_MAX));
-        *stepped = now.max(*stepped);
-        if candidate.used_ms.saturating_sub(*saved_ms) >= every {
+        candidate.used_ms = candidate.used_ms.saturating_add(now.saturating_sub(*counted_until).min(STEP_MS_MAX));
+        *counted_until = now.max(*counted_until);
+        if candidate.used_ms.saturating_sub(*saved_ms) >= save_every_ms {
             *saved_ms = candidate.used_ms;
             self.mark_changed();
         }
     }
 
     fn consider_pending(&mut self) {
-        let free = matches!(self.phase, Phase::Idle | Phase::Watching { .. } | Phase::Waiting { .. });
-        if !free || !self.disk.is_clean() {
+        let is_free = matches!(self.phase, Phase::Idle | Phase::Watching { .. } | Phase::Waiting { .. });
+        if !is_free || !self.disk.is_clean() {
             return;
         }
         let Some(assigned) = self.pending.take_if(|p| p.number > self.record.settled) else {
@@ -344,10 +345,8 @@ impl Machine {
             ConfigSource::Local => Slot::A,
         };
         self.phase = Phase::Writing(assigned, slot);
-        if self
-            .record
-            .previous
-            .is_some_and(|p| matches!(p.source, ConfigSource::Slot { slot: held, .. } if held == slot))
+        if let Some(previous) = self.record.previous
+            && matches!(previous.source, ConfigSource::Slot { slot: used, .. } if used == slot)
         {
             self.record.previous = None;
             self.mark_changed();
@@ -389,14 +388,15 @@ impl Machine {
             return;
         }
         let disk = &mut self.disk;
-        (disk.writing, disk.durable, disk.durable_reports) = (None, write, disk.writing_reports);
+        disk.writing = None;
+        disk.durable = write;
+        disk.durable_reports = disk.writing_reports;
         disk.failures = 0;
         match self.phase {
             Phase::Beginning(needed) | Phase::Counting(needed) if write >= needed => {
                 let Some(candidate) = &self.record.candidate else { return };
                 self.phase = Phase::Trial { counted_until: now, saved_ms: candidate.used_ms };
-                let place = candidate.config.source;
-                self.apply(place, true);
+                self.apply(candidate.config.source, true);
             }
             Phase::Committing(needed) if write >= needed => {
                 self.running.candidate = false;
@@ -439,8 +439,11 @@ impl Machine {
         if !self.running.proof.connected {
             return;
         }
-        let last = self.record.last.as_ref().filter(|last| last.seq < self.disk.durable_reports);
-        if let Some(last) = last.filter(|_| std::mem::take(&mut self.resend_last)) {
+        if self.resend_last
+            && let Some(last) = &self.record.last
+            && last.seq < self.disk.durable_reports
+        {
+            self.resend_last = false;
             self.actions.push(Action::Report(last.clone()));
         }
         if self.reports_due <= now {
@@ -495,7 +498,8 @@ impl Machine {
             }
             self.apply(ConfigSource::Local, false);
         }
-        (self.running.failures, self.running.retry) = (failures, Some(retry));
+        self.running.failures = failures;
+        self.running.retry = Some(retry);
     }
 
     fn report_recovery(&mut self) {
@@ -510,6 +514,80 @@ impl Machine {
     pub(super) fn next_id(&mut self) -> u64 {
         self.next_number += 1;
         self.next_number - 1
+    }
+
+    /// Restores the configuration state machine from disk at startup.
+    ///
+    /// No configuration runs until the first [`Action::Apply`]. If the record is damaged, or missing while a slot is
+    /// filled, the local configuration runs and a fallback is reported. Numbers below the newest slot's count as
+    /// decided, so the cloud's current assignment is tried as if it were new.
+    pub fn start(policy: TrialPolicy, found: &SlotContents, now: Millis) -> (Self, Vec<Action>) {
+        let newest = found.slots.iter().flatten().map(|s| s.number).max();
+        let mut machine = match (&found.record, newest) {
+            (Ok(Some(record)), _) => Self::new(policy, record.clone(), true),
+            (Ok(None), None) => Self::new(policy, TrialRecord::default(), false),
+            (lost, newest) => {
+                let mut machine = Self::new(policy, TrialRecord::default(), false);
+                let cause = lost.as_ref().err().map_or("the trial record is missing".to_owned(), ToString::to_string);
+                let failure = Failure::new(
+                    ConfigFailureReason::RecordDamaged,
+                    format!("{cause}; running the local configuration"),
+                );
+                machine.record.settled = newest.unwrap_or_default().previous();
+                machine.record.report(newest.unwrap_or_default(), Outcome::Fallback, Some(failure));
+                machine.mark_changed();
+                machine
+            }
+        };
+        machine.check_committed(found);
+        machine.resume_candidate(found, now);
+        if machine.running.generation == 0 && !matches!(machine.phase, Phase::Counting(_)) {
+            machine.apply_committed();
+        }
+        let actions = machine.handle(now, super::Input::Tick);
+        (machine, actions)
+    }
+
+    fn check_committed(&mut self, found: &SlotContents) {
+        let committed = self.record.committed;
+        if !found.holds(&committed.source) {
+            let failure = Failure::new(
+                ConfigFailureReason::SlotDamaged,
+                "the committed document cannot be read; running the local configuration",
+            );
+            self.record.report(committed.number, Outcome::Fallback, Some(failure));
+            self.record.committed = Config { number: AssignmentNumber::default(), source: ConfigSource::Local };
+            // No newer assignment was decided, so allow the same one to be accepted again.
+            if self.record.settled == committed.number {
+                self.record.settled = committed.number.previous();
+            }
+            self.mark_changed();
+        }
+    }
+
+    fn resume_candidate(&mut self, found: &SlotContents, now: Millis) {
+        let Some(candidate) = &mut self.record.candidate else { return };
+        if !found.holds(&candidate.config.source) {
+            let failure = Failure::new(ConfigFailureReason::SlotDamaged, "the document on trial cannot be read");
+            self.finish(Outcome::Reverted, Some(failure));
+            return;
+        }
+        // After a restart the network, especially a modem, may need longer than the trial timeout to come up.
+        candidate.grounded = false;
+        if candidate.stage == Stage::Waiting {
+            let soon = self.policy.timeout_ms.saturating_add(self.policy.control_ms);
+            let next_trial = now.saturating_add(next_trial_delay(candidate.offline_attempts).min(soon));
+            self.phase = Phase::Waiting { next_trial };
+            return;
+        }
+        if candidate.starts >= STARTS_MAX {
+            let detail = format!("the process was started more than {STARTS_MAX} times during the trial");
+            self.finish(Outcome::Reverted, Some(Failure::new(ConfigFailureReason::TooManyStarts, detail)));
+            return;
+        }
+        candidate.starts += 1;
+        self.mark_changed();
+        self.phase = Phase::Counting(self.revision());
     }
 }
 

@@ -103,7 +103,8 @@ pub const RETRY_MS_FIRST: Millis = 1_000;
 /// Maximum retry delay, which bounds the time to notice that disk space or a port has become free.
 pub const RETRY_MS_MAX: Millis = 60_000;
 
-/// Initial interval between trials while neither configuration reaches Pulsar. It doubles up to [`TRIAL_INTERVAL_MS_MAX`].
+/// Initial interval between trials while neither configuration reaches Pulsar. It doubles up to
+/// [`TRIAL_INTERVAL_MS_MAX`].
 pub const TRIAL_INTERVAL_MS_FIRST: Millis = 10 * 60_000;
 
 /// Maximum interval between trials while neither configuration reaches Pulsar. Two small writes per hour do not wear

@@ -18,7 +18,9 @@ impl Machine {
 
     pub(super) fn slot_written(&mut self, number: AssignmentNumber) {
         let Phase::Writing(assigned, slot) = self.phase else { return };
-        if let (true, Some(digest)) = (assigned.number == number, assigned.digest) {
+        if assigned.number == number
+            && let Some(digest) = assigned.digest
+        {
             self.start_candidate(assigned, ConfigSource::Slot { slot, digest });
         }
     }
@@ -51,7 +53,8 @@ impl Machine {
         if before.source != candidate.config.source {
             self.record.previous = Some(before);
         }
-        (self.record.offline_ms, self.record.fallback_attempts) = (0, 0);
+        self.record.offline_ms = 0;
+        self.record.fallback_attempts = 0;
         self.record.report(candidate.config.number, Outcome::Committed, None);
         self.mark_changed();
         self.phase = Phase::Committing(self.revision());

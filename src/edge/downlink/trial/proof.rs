@@ -46,15 +46,15 @@ impl Evidence {
         }
     }
 
-    pub fn health(&mut self, now: Millis, check: u64, result: Result<(), String>) {
+    pub fn health(&mut self, now: Millis, check: u64, failure: Option<String>) {
         if self.check != Some(check) {
             return;
         }
         self.check = None;
         self.check_due = now.saturating_add(HEALTH_RETRY_MS);
-        match result {
-            Ok(()) => self.healthy = true,
-            Err(detail) => self.last = Some(Failure::new(ConfigFailureReason::Unhealthy, detail)),
+        match failure {
+            None => self.healthy = true,
+            Some(detail) => self.last = Some(Failure::new(ConfigFailureReason::Unhealthy, detail)),
         }
     }
 
@@ -96,8 +96,11 @@ impl Evidence {
             Self { connected: true, .. } => ConfigFailureReason::NotAcknowledged,
             _ => ConfigFailureReason::NotConnected,
         };
-        let known = self.last.as_ref().filter(|f| f.reason == reason).map_or("no further details", |f| &f.detail);
-        let failure = Failure::new(reason, format!("within {} s: {known}", confirm_ms / 1000));
+        let detail = match &self.last {
+            Some(failure) if failure.reason == reason => failure.detail.as_str(),
+            _ => "no further details",
+        };
+        let failure = Failure::new(reason, format!("within {} s: {detail}", confirm_ms / 1000));
         (failure, matches!(reason, ConfigFailureReason::NotApplied | ConfigFailureReason::Unhealthy))
     }
 }

@@ -4,7 +4,8 @@
 //! body       committed · settled number · candidate u8 [candidate] · reports · offline
 //! number     epoch u64 · n u64
 //! config     number · source u8 (0 local, 1 slot A, 2 slot B) · digest [32] when in a slot
-//! candidate  config · stage u8 · starts u8 · attempts u8 · offline_attempts u8 · grounded u8 · used_ms u64 · failure u8 [failure]
+//! candidate  config · stage u8 · starts u8 · attempts u8 · offline_attempts u8 · grounded u8 · used_ms u64 ·
+//!            failure u8 [failure]
 //! failure    reason u8 · detail (length u16 · UTF-8)
 //! reports    next seq u64 · dropped u64 · count u8 · { report } · last u8 [report]
 //! report     seq u64 · number · outcome u8 · failure u8 [failure]
@@ -235,18 +236,26 @@ impl TrialRecord {
         if let Some(c) = &self.candidate {
             out.config(&c.config);
             out.fields.u8(u8::from(c.stage == Stage::Waiting));
-            [c.starts, c.attempts, c.offline_attempts, u8::from(c.grounded)].into_iter().for_each(|n| out.fields.u8(n));
+            for n in [c.starts, c.attempts, c.offline_attempts, u8::from(c.grounded)] {
+                out.fields.u8(n);
+            }
             out.fields.u64(c.used_ms);
             out.failure(c.failure.as_ref());
         }
         out.fields.u64(self.next_report);
         out.fields.u64(self.reports_dropped);
         out.fields.u8(u8::try_from(self.reports.len()).unwrap_or(u8::MAX));
-        self.reports.iter().for_each(|r| out.report(r));
+        for report in &self.reports {
+            out.report(report);
+        }
         out.fields.u8(u8::from(self.last.is_some()));
-        self.last.iter().for_each(|r| out.report(r));
+        if let Some(report) = &self.last {
+            out.report(report);
+        }
         out.fields.u8(u8::from(self.previous.is_some()));
-        self.previous.iter().for_each(|config| out.config(config));
+        if let Some(config) = &self.previous {
+            out.config(config);
+        }
         out.fields.u64(self.offline_ms);
         out.fields.u8(self.fallback_attempts);
         FORMAT.encode(&out.fields.0)
@@ -258,7 +267,10 @@ impl TrialRecord {
             FormatError::Damaged | FormatError::UnknownContent => RecordError::Damaged,
         })?;
         let mut from = RecordReader { fields: FieldReader(body) };
-        from.record().filter(|_| from.fields.0.is_empty()).ok_or(RecordError::Damaged)
+        match from.record() {
+            Some(record) if from.fields.0.is_empty() => Ok(record),
+            _ => Err(RecordError::Damaged),
+        }
     }
 }
 
@@ -356,12 +368,14 @@ impl RecordReader<'_> {
         let committed = self.config()?;
         let settled = self.number()?;
         let candidate = self.candidate()?;
-        let (next_report, reports_dropped) = (self.fields.u64()?, self.fields.u64()?);
+        let next_report = self.fields.u64()?;
+        let reports_dropped = self.fields.u64()?;
         let count = self.fields.u8()?;
         let reports: VecDeque<Report> = (0..count).map(|_| self.report()).collect::<Option<_>>()?;
         let last = if self.fields.bool()? { Some(self.report()?) } else { None };
         let previous = if self.fields.bool()? { Some(self.config()?) } else { None };
-        let (offline_ms, fallback_attempts) = (self.fields.u64()?, self.fields.u8()?);
+        let offline_ms = self.fields.u64()?;
+        let fallback_attempts = self.fields.u8()?;
         (reports.len() <= REPORTS_MAX).then_some(TrialRecord {
             previous,
             offline_ms,
@@ -377,7 +391,8 @@ impl RecordReader<'_> {
     }
 
     fn report(&mut self) -> Option<Report> {
-        let (seq, number) = (self.fields.u64()?, self.number()?);
+        let seq = self.fields.u64()?;
+        let number = self.number()?;
         Some(Report { seq, number, outcome: self.one(&OUTCOMES)?, failure: self.failure()? })
     }
 }

@@ -182,7 +182,7 @@ async fn handle(
         (&Method::GET, _) | (&Method::POST, Target::Result(..)) => Action::Receive,
         _ => Action::Send,
     };
-    check_device(device).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
+    check_device(device).map_err(|e| Rejection::new(RejectionKind::BadRequest, e.to_string()))?;
     // Authorize first, so that the response does not reveal which commands exist.
     let gate = &shared.gateway.authenticator;
     authorize(who, device, action, || gate.operator_hint())
@@ -207,7 +207,7 @@ fn whole(response: FullResponse) -> HttpResponse {
 
 fn parse_id(encoded: &str) -> Result<Cow<'_, str>, Rejection> {
     let id = url::decode_path(encoded)?;
-    check_id(&id).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
+    check_id(&id).map_err(|e| Rejection::new(RejectionKind::BadRequest, e.to_string()))?;
     Ok(id)
 }
 

@@ -68,7 +68,7 @@ pub struct MessageOrigin {
     client: String,
     user_hash: String,
     /// The default CloudEvent `source`, or an error message if the client ID is too long to form one.
-    source: Result<String, String>,
+    source: Result<String, mapping::ClientIdError>,
     subject_rule: SubjectRule,
     age: Age,
 }
@@ -514,7 +514,7 @@ impl ForwardingRules {
         let indicated = describing.and_then(|p| properties::indicated_content_type(p, &message.payload));
         route.content_type = route.content_type.or(indicated);
         let source =
-            origin.source.as_ref().map_err(|text| ForwardError::new(ForwardErrorKind::Invalid, text.clone()))?;
+            origin.source.as_ref().map_err(|error| ForwardError::new(ForwardErrorKind::Invalid, error.to_string()))?;
         let view = MessageView {
             topic,
             payload: &message.payload,

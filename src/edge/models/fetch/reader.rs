@@ -85,7 +85,8 @@ impl PackReader {
         }
         let id = |at: EntryId| MessageIdData { ledger_id: at.ledger, entry_id: at.entry, ..MessageIdData::default() };
         let start = at.map_or(Start::First, |at| Start::At(id(at)));
-        let (consumer, topic) = (self.connection.next_id(), self.topic.clone());
+        let consumer = self.connection.next_id();
+        let topic = self.topic.clone();
         let name = format!("model.{}.{:016x}", self.gateway, random::bits());
         let reader = |id| requests::reader(&topic, name, consumer, id, start);
         let answer = self.request("subscribing", reader).await?;
@@ -116,7 +117,8 @@ impl PackReader {
                 _ => match timeout_at((self.waiting_since + MESSAGE_TIMEOUT).into(), self.connection.next()).await {
                     Ok(frame) => frame?,
                     Err(_) => {
-                        let (broker, step) = (self.connection.broker.clone(), "sending a message");
+                        let broker = self.connection.broker.clone();
+                        let step = "sending a message";
                         return Err(LinkError::Timeout { broker, step, limit: MESSAGE_TIMEOUT });
                     }
                 },
@@ -133,7 +135,8 @@ impl PackReader {
                     return Ok(unpack_entry(*entry));
                 }
                 Some(Frame::Command(command)) if command.close_consumer.is_some() => {
-                    let (broker, topic) = (self.connection.broker.clone(), self.topic.clone());
+                    let broker = self.connection.broker.clone();
+                    let topic = self.topic.clone();
                     return Err(LinkError::Closed { broker, what: "consumer", topic });
                 }
                 // Ignore frames for an earlier reader.

@@ -181,7 +181,8 @@ pub struct FetchJob {
 pub async fn fetch(job: &FetchJob) -> Result<VerifiedVersion, FetchError> {
     let mut budget = job.budget.acquire().await;
     let mut run = FetchRun { job, started: Instant::now(), retry: Retry::new(job.link.retry) };
-    let (name, version) = (job.assigned.name.clone(), job.assigned.version);
+    let name = job.assigned.name.clone();
+    let version = job.assigned.version;
     run.report_progress(0, 0);
     let of = name.clone();
     let stored_header = job.store.with(move |store| Ok(store.header(&of, version)));
@@ -193,7 +194,9 @@ pub async fn fetch(job: &FetchJob) -> Result<VerifiedVersion, FetchError> {
             run.check(head)?
         }
     };
-    let (of_bytes, keep, index) = (signed.manifest().size, job.keep.clone(), Arc::new(index));
+    let of_bytes = signed.manifest().size;
+    let keep = job.keep.clone();
+    let index = Arc::new(index);
     let partial = job.store.with(move |store| store.prepare(&signed, &index, &keep)).await?;
     let Some(assembling) = partial else {
         let trust = Arc::clone(&job.trust);
@@ -257,7 +260,8 @@ impl FetchRun<'_> {
     }
 
     fn report_progress(&self, bytes: u64, of_bytes: u64) {
-        let (name, version) = (self.job.assigned.name.clone(), self.job.assigned.version);
+        let name = self.job.assigned.name.clone();
+        let version = self.job.assigned.version;
         let fetching = Some(((name, version), FetchProgress { version, bytes, of_bytes }));
         self.job.progress.send_replace(DownloadProgress { fetching, stall_reason: None });
     }
@@ -270,7 +274,8 @@ impl FetchRun<'_> {
         }
         let text = error.to_string();
         if self.job.progress.borrow().stall_reason.as_ref() != Some(&text) {
-            let (name, version) = (&self.job.assigned.name, self.job.assigned.version);
+            let name = &self.job.assigned.name;
+            let version = self.job.assigned.version;
             tracing::info!(%name, version, "model download failed and will be retried: {text}");
         }
         self.job.progress.send_modify(|progress| progress.stall_reason = Some(text.clone()));
@@ -310,7 +315,8 @@ impl FetchRun<'_> {
     fn check(&self, head: PackHeader) -> Result<(SignedManifest, ChunkIndex), FetchError> {
         let signed = SignedManifest::verify(&head.manifest, &self.job.trust)
             .map_err(|e| FetchError::Rejected { reason: e.code(), detail: e.to_string() })?;
-        let (manifest, assigned) = (signed.manifest(), &self.job.assigned);
+        let manifest = signed.manifest();
+        let assigned = &self.job.assigned;
         if (&manifest.name, manifest.version, signed.digest()) != (&assigned.name, assigned.version, assigned.digest) {
             let detail = format!(
                 "the pack for version {} of {} contains manifest {} (version {} of {}), but manifest {} is assigned; \
@@ -325,7 +331,8 @@ impl FetchRun<'_> {
             return Err(FetchError::Rejected { reason: "digest-mismatch", detail });
         }
         if self.job.format.is_some_and(|format| format != manifest.format) {
-            let (name, version) = (&manifest.name, manifest.version);
+            let name = &manifest.name;
+            let version = manifest.version;
             let detail = format!(
                 "version {version} of {name} is signed as opaque, but an [[inference]] section of this gateway uses \
                  it; publish it as onnx, or remove it from [[inference]]"
@@ -400,12 +407,15 @@ impl FetchRun<'_> {
     ) -> Result<PartialVersion<Files>, FetchError> {
         let plan = assembling.plan();
         self.report_progress(of_bytes.saturating_sub(plan.bytes), of_bytes);
-        let locators = plan.packs.iter().map(|(pack, wanted)| (*pack, EntryLocator::new(wanted.message_count)));
-        let mut locators: BTreeMap<u64, EntryLocator> = locators.collect();
+        let mut locators: BTreeMap<u64, EntryLocator> =
+            plan.packs.iter().map(|(pack, wanted)| (*pack, EntryLocator::new(wanted.message_count))).collect();
         let mut fetch = Fetch::new(plan, budget);
-        let (mut reading, mut committed, mut prefetch) = (None::<OpenPack>, Instant::now(), PrefetchDepth::default());
+        let mut reading = None::<OpenPack>;
+        let mut committed = Instant::now();
+        let mut prefetch = PrefetchDepth::default();
         loop {
-            let (affordable, is_idle) = (self.affordable(), reading.as_ref().is_none_or(|r| r.requests.is_empty()));
+            let affordable = self.affordable();
+            let is_idle = reading.as_ref().is_none_or(|r| r.requests.is_empty());
             fetch.set_prefetch(if self.should_yield() { 0 } else { prefetch.ahead().min(affordable) });
             if self.should_yield() && is_idle {
                 return Err(FetchError::Yielded { detail: String::new() });
@@ -422,16 +432,13 @@ impl FetchRun<'_> {
                     let locator = locators.entry(pack).or_insert_with(|| EntryLocator::new(0));
                     match self.read(before.take(), (pack, epoch), from, locator).await {
                         Ok(opened) => {
-                            let opened = opened.ok_or_else(|| missing(&self.topic(pack)))?;
+                            let opened = before.insert(opened.ok_or_else(|| missing(&self.topic(pack)))?);
                             prefetch.record_round_trip(opened.reader.round_trip());
-                            *before = Some(opened);
                         }
                         Err(error) => self.lost(&mut fetch, error).await?,
                     }
                 }
-                (FetchAction::Permit { epoch }, Some(reading)) if reading.ended => {
-                    fetch.handle(FetchEvent::End { epoch })
-                }
+                (FetchAction::Permit { epoch }, Some(open)) if open.ended => fetch.handle(FetchEvent::End { epoch }),
                 (FetchAction::Permit { .. }, Some(reading)) => reading.permit(),
                 (FetchAction::Wait { until_ms }, Some(open_pack)) => {
                     match next(&mut open_pack.reader, self.until(until_ms)).await {
@@ -441,12 +448,13 @@ impl FetchRun<'_> {
                             self.lost(&mut fetch, error).await?;
                         }
                         Some(Ok(message)) => {
-                            let (pack, epoch, id) = (open_pack.pack, open_pack.epoch, message.id);
+                            let OpenPack { pack, epoch, .. } = *open_pack;
+                            let id = message.id;
                             let bytes = message.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
                             open_pack.record_arrival(&mut prefetch, bytes);
                             let commit = prefetch.ahead() == 1 || committed.elapsed() >= COMMIT_INTERVAL;
-                            let taken = blocking(move || write_message(assembling, pack, &message, commit)).await?;
-                            let (partial, content, missing_bytes) = taken?;
+                            let write = move || write_message(assembling, pack, &message, commit);
+                            let (partial, content, missing_bytes) = blocking(write).await??;
                             assembling = partial;
                             if commit {
                                 committed = Instant::now();
@@ -495,7 +503,8 @@ impl FetchRun<'_> {
             locator.set_last(last);
             // On a new connection, the last entry ID was unknown until now. Start again if it changes the estimate.
             if !std::mem::take(&mut at_first) || guess(locator) == at {
-                let (requests, done) = (VecDeque::new(), Instant::now());
+                let requests = VecDeque::new();
+                let done = Instant::now();
                 return Ok(Some(OpenPack { pack, epoch, reader, ended: false, requests, done }));
             }
         }

@@ -111,9 +111,10 @@ impl<D: Disk> PartialVersion<D> {
     }
 
     fn check_not_failed(&self) -> io::Result<()> {
-        match self.failed {
-            true => Err(io::Error::other("an earlier sync of the model file failed; restart the download")),
-            false => Ok(()),
+        if self.failed {
+            Err(io::Error::other("an earlier sync of the model file failed; restart the download"))
+        } else {
+            Ok(())
         }
     }
 
@@ -175,18 +176,22 @@ impl<D: Disk> PartialVersion<D> {
     pub(super) fn verify(&mut self) -> io::Result<VerifyOutcome> {
         self.sync()?;
         self.disk.drop_cache(&self.data)?;
-        let (mut whole, mut buffer, mut damaged) = (Hasher::default(), Vec::new(), false);
+        let mut whole = Hasher::default();
+        let mut buffer = Vec::new();
+        let mut damaged = false;
         for (offset, entry) in self.targets.offsets.iter().zip(self.targets.index.entries()) {
             buffer.resize(entry.length as usize, 0);
             self.disk.read_at(&self.data, *offset, &mut buffer)?;
             whole.update(&buffer);
             damaged |= Hash::of(&buffer) != entry.hash;
         }
-        Ok(match damaged {
-            true => VerifyOutcome::Damaged,
-            false if whole.hash() == self.manifest.blake3 => VerifyOutcome::Valid,
-            false => VerifyOutcome::ManifestMismatch,
-        })
+        if damaged {
+            Ok(VerifyOutcome::Damaged)
+        } else if whole.hash() == self.manifest.blake3 {
+            Ok(VerifyOutcome::Valid)
+        } else {
+            Ok(VerifyOutcome::ManifestMismatch)
+        }
     }
 }
 

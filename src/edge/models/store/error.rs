@@ -8,7 +8,10 @@ use tidegate_fleet::manifest::{ManifestError, ModelName};
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("cannot access {} in the model store: {source}; fix the cause and the operation will be retried", path.display())]
+    #[error(
+        "cannot access {} in the model store: {source}; fix the cause and the operation will be retried",
+        path.display()
+    )]
     Io { path: PathBuf, source: io::Error },
     #[error("the model directory {} is in use by another process; stop that process, or give this one its own \
          gateway.data_dir", _0.display())]

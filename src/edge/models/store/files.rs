@@ -76,7 +76,8 @@ impl<D: Disk> ModelStore<D> {
     /// If the version was active, the previous one becomes active, if there is one.
     pub(super) fn demote_to_partial(&mut self, model_dir: &ModelDir, this: &Version) -> Result<ModelDir, StoreError> {
         let version = this.1;
-        let (dir, partial) = (model_dir.version_dir(version), model_dir.partial_dir(version));
+        let dir = model_dir.version_dir(version);
+        let partial = model_dir.partial_dir(version);
         let usable = |other: u64| other != version && model_dir.is_complete(other);
         model_dir.set_active(&self.disk, model_dir.active().restricted(usable)).with_path(&model_dir.dir)?;
         if model_dir.partials.contains_key(&version) {

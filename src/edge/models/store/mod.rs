@@ -13,9 +13,9 @@
 //! - A directory has a version's final name only while the version is complete.
 //!
 //! Nothing on disk is trusted. Startup only checks file sizes ([`ModelStore::start`]). Activation requires a
-//! [`VerifiedVersion`], which each process obtains by reading the whole version once ([`ModelStore::verify`]). The caller
-//! should verify the active and the previous version in the background, so that a rollback does not have to wait. All
-//! methods perform blocking I/O.
+//! [`VerifiedVersion`], which each process obtains by reading the whole version once ([`ModelStore::verify`]). The
+//! caller should verify the active and the previous version in the background, so that a rollback does not have to
+//! wait. All methods perform blocking I/O.
 
 pub mod active;
 pub mod assemble;
@@ -26,7 +26,6 @@ pub mod eviction;
 mod files;
 pub mod model_dir;
 mod recovery;
-mod roles;
 mod verified;
 
 use std::collections::BTreeSet;
@@ -52,6 +51,7 @@ use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::hash::Hasher;
 use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::{Manifest, ManifestError, ModelName, SignedManifest};
+use tidegate_fleet::pack::PackHeader;
 
 /// Buffer size in bytes for hashing a model file.
 const READ_BYTES: usize = 256 << 10;
@@ -127,7 +127,8 @@ impl<D: Disk> ModelStore<D> {
     ) -> Result<Option<PartialVersion<D>>, StoreError> {
         let manifest = signed.manifest();
         index.check_manifest(manifest)?;
-        let (name, version) = (manifest.name.clone(), manifest.version);
+        let name = manifest.name.clone();
+        let version = manifest.version;
         let this = (name.clone(), version);
         let claim =
             self.assembly_locks.try_lock(&this).ok_or_else(|| StoreError::Busy { name: name.clone(), version })?;
@@ -151,11 +152,11 @@ impl<D: Disk> ModelStore<D> {
         }
         let needed = manifest.size + (index_bytes.len() + manifest_bytes.len()) as u64;
         self.evict_for(&this, needed, keep)?;
-        let data = match is_resumed {
-            true => self.reopen(&dir, manifest).with_path(&dir)?,
-            false => self
-                .create(&model_dir, &dir, manifest, [(MANIFEST, &manifest_bytes), (INDEX, &index_bytes)])
-                .with_path(&dir)?,
+        let data = if is_resumed {
+            self.reopen(&dir, manifest).with_path(&dir)?
+        } else {
+            self.create(&model_dir, &dir, manifest, [(MANIFEST, &manifest_bytes), (INDEX, &index_bytes)])
+                .with_path(&dir)?
         };
         let mut assembling = PartialVersion::new(self.disk.clone(), data, Arc::clone(index), manifest.clone(), claim);
         if is_resumed {
@@ -170,7 +171,8 @@ impl<D: Disk> ModelStore<D> {
     /// A damaged version must be prepared again, which reuses its intact chunks. A version that does not match its
     /// manifest is removed.
     pub fn finish(&mut self, mut assembling: PartialVersion<D>) -> Result<VerifiedVersion, StoreError> {
-        let (name, version) = (assembling.manifest().name.clone(), assembling.manifest().version);
+        let name = assembling.manifest().name.clone();
+        let version = assembling.manifest().version;
         let model_dir = self.model_dir(&name)?;
         let dir = model_dir.partial_dir(version);
         if !assembling.is_complete() {
@@ -213,9 +215,8 @@ impl<D: Disk> ModelStore<D> {
             Err(_) => Err(damaged()),
         };
         let signed = model_dir::manifest(&self.disk, &dir).map_err(|_| damaged()).and_then(read);
-        let whole = signed.and_then(|signed| match self.matches_manifest(&dir.join(MODEL), signed.manifest()) {
-            true => Ok(signed),
-            false => Err(damaged()),
+        let whole = signed.and_then(|signed| {
+            if self.matches_manifest(&dir.join(MODEL), signed.manifest()) { Ok(signed) } else { Err(damaged()) }
         });
         match whole {
             Ok(signed) => Ok(self.mark_verified(signed.manifest())),
@@ -233,7 +234,8 @@ impl<D: Disk> ModelStore<D> {
     ///
     /// Fails with [`StoreError::Missing`] if the version has been evicted since it was verified.
     pub fn activate(&mut self, verified: &VerifiedVersion) -> Result<(), StoreError> {
-        let (name, version) = (&verified.name, verified.version);
+        let name = &verified.name;
+        let version = verified.version;
         let model_dir = self.model_dir(name)?;
         if !self.verified.has(&(name.clone(), version)) || !model_dir.is_complete(version) {
             return Err(StoreError::Missing { name: name.clone(), version });
@@ -269,7 +271,8 @@ impl<D: Disk> ModelStore<D> {
     }
 
     fn mark_verified(&mut self, manifest: &Manifest) -> VerifiedVersion {
-        let (name, version) = (manifest.name.clone(), manifest.version);
+        let name = manifest.name.clone();
+        let version = manifest.version;
         self.damaged.remove(&(name.clone(), version));
         self.verified.add(manifest);
         VerifiedVersion { name, version }
@@ -302,7 +305,11 @@ impl<D: Disk> ModelStore<D> {
             // Update the record first, so that it never names a missing version.
             let alone = ActiveRecord { previous: None, before: None, ..active };
             model_dir.set_active(&self.disk, alone).with_path(&model_dir.dir)?;
-            tracing::info!(name = %this.0, version = active.previous, "deleting the previous model version, which was kept for rollback, to make space for the new version");
+            tracing::info!(
+                name = %this.0,
+                version = active.previous,
+                "deleting the previous model version, which was kept for rollback, to make space for the new version"
+            );
         }
         for ((name, version), partial) in evictions {
             let model_dir = self.model_dir(&name)?;
@@ -378,7 +385,9 @@ impl<D: Disk> ModelStore<D> {
         if self.disk.length(&file).ok() != Some(manifest.size) || self.disk.drop_cache(&file).is_err() {
             return false;
         }
-        let (mut hasher, mut buffer, mut at) = (Hasher::default(), vec![0; READ_BYTES], 0);
+        let mut hasher = Hasher::default();
+        let mut buffer = vec![0; READ_BYTES];
+        let mut at = 0;
         while at < manifest.size {
             let length = usize::try_from(manifest.size - at).map_or(READ_BYTES, |left| left.min(READ_BYTES));
             buffer.truncate(length);
@@ -389,5 +398,54 @@ impl<D: Disk> ModelStore<D> {
             at += length as u64;
         }
         hasher.hash() == manifest.blake3
+    }
+
+    /// Returns the unverified manifest and index of a complete or partial version, or `None` if they are missing or
+    /// unreadable.
+    pub fn header(&self, name: &ModelName, version: u64) -> Option<PackHeader> {
+        let model_dir = self.model_dir(name).ok()?;
+        let dir = if model_dir.versions.contains_key(&version) {
+            model_dir.version_dir(version)
+        } else {
+            model_dir.partial_dir(version)
+        };
+        let manifest = model_dir::manifest(&self.disk, &dir).ok()?;
+        Some(PackHeader { manifest, index: model_dir::index(&self.disk, &dir)? })
+    }
+
+    /// Returns a [`VerifiedVersion`] without reading the disk, if this process has already verified the version.
+    pub fn verified(&self, name: &ModelName, version: u64) -> Option<VerifiedVersion> {
+        let name = name.clone();
+        let this = (name, version);
+        self.verified.has(&this).then_some(VerifiedVersion { name: this.0, version })
+    }
+
+    /// Returns the path of a complete version's model file.
+    pub fn version_path(&self, name: &ModelName, version: u64) -> PathBuf {
+        self.dir.join(name.as_str()).join(version.to_string()).join(MODEL)
+    }
+
+    /// Deactivates the model and clears its rollback history.
+    pub fn deactivate(&mut self, name: &ModelName) -> Result<(), StoreError> {
+        let model_dir = self.model_dir(name)?;
+        if model_dir.versions.is_empty() && model_dir.link.is_none() && model_dir.active() == ActiveRecord::default() {
+            return Ok(()); // nothing was ever active, and the directory may not exist
+        }
+        model_dir.set_active(&self.disk, ActiveRecord::default()).with_path(&model_dir.dir)
+    }
+
+    /// Points the `shadow` symlink at a verified version, or removes it.
+    pub fn set_shadow(&mut self, name: &ModelName, to: Option<&VerifiedVersion>) -> Result<(), StoreError> {
+        let model_dir = self.model_dir(name)?;
+        if let Some(verified) = to {
+            let version = verified.version;
+            let this = (name.clone(), verified.version);
+            if !self.verified.has(&this) || verified.name != *name || !model_dir.versions.contains_key(&version) {
+                return Err(StoreError::Missing { name: name.clone(), version });
+            }
+        } else if model_dir.shadow.is_none() {
+            return Ok(());
+        }
+        model_dir.set_shadow(&self.disk, to.map(VerifiedVersion::version)).with_path(&model_dir.dir)
     }
 }

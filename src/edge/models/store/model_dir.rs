@@ -157,7 +157,8 @@ impl ModelDir {
     }
 
     fn set_link<D: Disk>(&self, disk: &D, link: &str, target: Option<&str>) -> io::Result<()> {
-        let (path, new) = (self.dir.join(link), self.dir.join(format!("{link}{NEW}")));
+        let path = self.dir.join(link);
+        let new = self.dir.join(format!("{link}{NEW}"));
         let Some(target) = target else { return disk::if_exists(disk.remove_file(&path)).map(drop) };
         disk::if_exists(disk.remove_file(&new))?;
         disk.symlink(target, &new)?;
@@ -216,7 +217,8 @@ fn read_active<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<ActiveRecord
 }
 
 fn read_version_dir<D: Disk>(disk: &D, dir: &Path, model: &str) -> io::Result<VersionDir> {
-    let (mut bytes, mut sized) = (0, None);
+    let mut bytes = 0;
+    let mut sized = None;
     let manifest = manifest(disk, dir).ok().and_then(|bytes| Manifest::unverified(&bytes));
     for name in disk::if_exists(disk.names(dir))?.unwrap_or_default() {
         let length = disk::if_exists(disk.open(&dir.join(&name)).and_then(|file| disk.length(&file)))?.unwrap_or(0);

@@ -51,8 +51,9 @@ impl<D: Disk> ModelStore<D> {
         bytes_max: u64,
         lock: Option<DirLock>,
     ) -> Result<(Self, Vec<StartupFinding>), StoreError> {
-        let (verified, damaged, assembly_locks) =
-            (VerifiedVersions::default(), BTreeSet::new(), AssemblyLocks::default());
+        let verified = VerifiedVersions::default();
+        let damaged = BTreeSet::new();
+        let assembly_locks = AssemblyLocks::default();
         let store = Self { disk, dir: dir.to_owned(), bytes_max, verified, damaged, assembly_locks, _lock: lock };
         let mut found = Vec::new();
         for name in store.names()? {
@@ -72,7 +73,8 @@ impl<D: Disk> ModelStore<D> {
 fn check_active(name: &ModelName, model_dir: &ModelDir) -> (ActiveRecord, Vec<StartupFinding>) {
     let recorded = model_dir.active();
     let active = recorded.restricted(|version| model_dir.is_complete(version));
-    let (name, now) = (name.clone(), active.current);
+    let name = name.clone();
+    let now = active.current;
     let mut found = Vec::new();
     if model_dir.record.is_none() {
         found.push(StartupFinding::RecordDamaged { name: name.clone(), now });

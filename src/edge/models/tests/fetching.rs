@@ -97,9 +97,10 @@ impl Link<'_> {
                 let event = match self.topics.packs[pack].get(*at) {
                     None => FetchEvent::End { epoch },
                     Some(message) => {
-                        let content = match message.readable {
-                            true => Content::Part { position: message.place, filled: message.good },
-                            false => Content::Unreadable,
+                        let content = if message.readable {
+                            Content::Part { position: message.place, filled: message.good }
+                        } else {
+                            Content::Unreadable
                         };
                         self.sent.push((self.now_ms, message.bytes));
                         *self.fetched.entry((*pack, message.place)).or_default() += 1;
@@ -175,10 +176,11 @@ proptest! {
                 }
                 FetchAction::Wait { until_ms: Some(until_ms) } => {
                     prop_assert!(until_ms > link.now_ms);
-                    match event % 2 == 0 && !link.on_the_way.is_empty() {
-                        true => link.deliver(&mut fetch),
-                        false => link.now_ms = until_ms,
-                    }
+                    if event % 2 == 0 && !link.on_the_way.is_empty() {
+link.deliver(&mut fetch)
+} else {
+link.now_ms = until_ms
+}
                 }
                 action => {
                     let asked = matches!(action, FetchAction::Permit { .. });

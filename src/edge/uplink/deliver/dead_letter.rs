@@ -14,7 +14,7 @@ use tidegate_storage::outbox::{DeadLetterError, StoredEvent};
 
 /// Explanation stored with a dead letter when Pulsar's deduplication drops an event that it never stored.
 const OVERTAKEN: &str = "the broker rejected the event earlier and then stored later ones, so its deduplication now drops the event \
-     although it was never stored";
+         although it was never stored";
 
 impl DeliverySession<'_> {
     /// Handles a send error from the broker. Dead-letters the event if the rejection is permanent, and otherwise
@@ -52,7 +52,8 @@ impl DeliverySession<'_> {
     }
 
     pub(super) fn start_dead_letter(&mut self, stored: StoredEvent, reason: String) {
-        let (writer, seq) = (self.lane.dead_letters.clone(), stored.seq);
+        let writer = self.lane.dead_letters.clone();
+        let seq = stored.seq;
         self.dead_letter_writes.push(Box::pin(async move { writer.put(stored, reason).await.map(|()| seq) }));
     }
 

@@ -48,7 +48,8 @@ pub(super) struct DedupProbe {
 /// `bytes` is the amount in flight, and `more` is the extra for an event that is larger than a batch. `took` is the
 /// latency and size of the last confirmed batch.
 fn silence_max(bytes: u64, more: u64, took: Option<(Duration, u64)>) -> Duration {
-    let (batch, rest) = (on_slowest_link(bytes), on_slowest_link(more));
+    let batch = on_slowest_link(bytes);
+    let rest = on_slowest_link(more);
     let Some((took, of)) = took else { return SILENCE_MAX + batch + rest };
     let as_before = took.saturating_mul(SLOWDOWN_MAX);
     // The last confirmed batch may have been small, so scale its latency by the ratio of the sizes.
@@ -112,7 +113,8 @@ impl DeliverySession<'_> {
     pub(super) fn tick(&mut self) -> Result<Instant, LaneError> {
         let idle_ping_after = self.connection.path.and(self.lane.connector.keep_alive);
         let ping_after = if self.awaits_answer() { Some(PING_AFTER) } else { idle_ping_after };
-        let (now, wire) = (Instant::now(), &mut self.connection);
+        let now = Instant::now();
+        let wire = &mut self.connection;
         let written = wire.pipe.written.load(Ordering::Relaxed);
         let ping_unsent =
             if wire.keep_alive.is_pinged() { wire.written < wire.ping_end } else { !self.sent.is_empty() };
@@ -125,7 +127,8 @@ impl DeliverySession<'_> {
             wire.keep_alive.forgive(now, HEAD_START);
         }
         let largest = self.sent.iter().map(|(_, bytes)| *bytes).max();
-        let (waits, more) = (largest.is_some(), largest.unwrap_or(0).saturating_sub(self.lane.batch_bytes));
+        let waits = largest.is_some();
+        let more = largest.unwrap_or(0).saturating_sub(self.lane.batch_bytes);
         let limit = self.lane.receipt_timeout + on_slowest_link(more);
         if waits && now - self.progress > limit {
             return Err(LaneError::NoReceipt { broker: wire.broker.clone(), limit });

@@ -45,9 +45,11 @@ impl<'a> Router<'a> {
         url: &str,
         (cluster, successor): (&str, &Option<Address>),
     ) -> Result<(Producer, SequenceIds), LaneError> {
-        let (lane, next) = (self.lane, reader.first_unconfirmed());
+        let lane = self.lane;
+        let next = reader.first_unconfirmed();
         let ids = SequenceIds::new(reader.runs(), reader.last_durable());
-        let (name, gateway) = (ids.name(&lane.incarnation, &lane.name, cluster), &ids.runs().current().gateway);
+        let name = ids.name(&lane.incarnation, &lane.name, cluster);
+        let gateway = &ids.runs().current().gateway;
         let route = self.routes.select(&name, next);
         route.is_dedup_off = self.core.deduplicates().map_or(route.is_dedup_off, |on| !on);
         if reader.last_durable() >= next + SHARED_BACKLOG_MAX {
@@ -72,7 +74,8 @@ impl<'a> Router<'a> {
         let (last, producer) = opened?;
         let core_of = (producer.name.clone(), successor.clone());
         if self.core_of != core_of {
-            (self.core, self.core_of) = (Resume::new(reader.read_start() - 1, lane.limits), core_of);
+            self.core = Resume::new(reader.read_start() - 1, lane.limits);
+            self.core_of = core_of;
         }
         if let Some(from) = route.first_absent(last).filter(|from| reader.rewind_to(*from)) {
             self.core.rewind(from);
@@ -97,7 +100,8 @@ impl<'a> Router<'a> {
         if self.routes == self.saved {
             return;
         }
-        let (file, routes) = (self.lane.routes.clone(), self.routes.clone());
+        let file = self.lane.routes.clone();
+        let routes = self.routes.clone();
         let written = tokio::task::spawn_blocking(move || file.write(&routes).map(|()| routes)).await;
         match written.map_err(std::io::Error::other).flatten() {
             Ok(routes) => self.saved = routes,

@@ -53,7 +53,8 @@ fn secret_keys_are_stored_as_plain_pkcs8() {
     // RFC 8410 §7: the key in base64 fits one line of PEM.
     assert_eq!(
         *pem,
-        "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH\n-----END PRIVATE KEY-----\n"
+        "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH\n-----END \
+         PRIVATE KEY-----\n"
     );
     assert_eq!(SecretKey::from_pem(pem.as_bytes()).unwrap().public(), key(7).public());
     // RFC 8410 §10.3, the first example, and its public key of §10.1.

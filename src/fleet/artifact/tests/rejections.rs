@@ -37,7 +37,7 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
         assignment: assignment(4, Some(text), version).to_envelope().signed_by(&key(CONTROLLER)),
         documents: vec![signed_document(text, by)],
     };
-    let (own, revoking) = (
+    let (trusting, revoking) = (
         key(ARTIFACT).public().id(),
         Downlink { revoked: vec![key(ARTIFACT).public().id().to_string()], ..downlink() },
     );
@@ -50,7 +50,8 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
             unsigned,
             plain,
             "unsigned",
-            "the assignment is not signed; sign it with a key that this gateway trusts (the trust bundle's controller_keys)"
+            "the assignment is not signed; sign it with a key that this gateway trusts (the trust bundle's \
+             controller_keys)"
                 .to_owned(),
         ),
         (
@@ -67,7 +68,8 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
             plain,
             "wrong-role",
             format!(
-                "the configuration document is signed by {}, which is a controller key; sign it with a key from the trust bundle's artifact_keys",
+                "the configuration document is signed by {}, which is a controller key; sign it with a key from the \
+                 trust bundle's artifact_keys",
                 key(CONTROLLER).public().id()
             ),
         ),
@@ -75,7 +77,7 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
             message(4),
             VerifyContext { trust: &revoking, ..plain },
             "revoked-key",
-            format!("the configuration document is signed by {own}, which is revoked"),
+            format!("the configuration document is signed by {trusting}, which is revoked"),
         ),
         (
             message(4),

@@ -50,9 +50,12 @@ fn bundle_is_rejected_if_it_is_not_newer_or_revokes_its_own_key() {
 
 #[test]
 fn bundles_with_equal_versions_and_other_content_are_told_apart() {
-    let own = TrustBundle::example();
-    assert_ne!(TrustBundle { artifact_keys: public(&[STRANGER]), ..own.clone() }.full_version(), own.full_version());
-    assert_eq!(TrustBundle::unverified(&signed(&own, ROOT)).unwrap().full_version(), own.full_version());
+    let genuine = TrustBundle::example();
+    assert_ne!(
+        TrustBundle { artifact_keys: public(&[STRANGER]), ..genuine.clone() }.full_version(),
+        genuine.full_version()
+    );
+    assert_eq!(TrustBundle::unverified(&signed(&genuine, ROOT)).unwrap().full_version(), genuine.full_version());
 }
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;

@@ -97,10 +97,11 @@ proptest! {
         prop_assert_eq!(trust().verify(strange.clone(), kind).unwrap_err().code(), "unknown-key");
         // The key ID hint is wrong or missing.
         let id = strange.signatures()[0].key_id.clone().unwrap();
-        let (said, code) = match hinted {
-            true => (key(right).public().id().to_string(), "bad-signature"),
-            false => (String::new(), "unknown-key"),
-        };
+        let (said, code) = if hinted {
+(key(right).public().id().to_string(), "bad-signature")
+} else {
+(String::new(), "unknown-key")
+};
         let lying = Envelope::decode(strange.encode().replace(&id, &said).as_bytes()).unwrap();
         prop_assert_eq!(trust().verify(lying, kind).unwrap_err().code(), code);
         if payload != other {

@@ -227,7 +227,7 @@ fn full_site() -> Site {
 }
 
 fn left(site: &Site) -> Vec<String> {
-    let mut left: Vec<_> = site.broker.clients.keys().map(|(_, client_id)| client_id.to_string()).collect();
+    let mut left: Vec<_> = site.broker.sessions.clients.keys().map(|(_, client_id)| client_id.to_string()).collect();
     left.sort();
     left
 }

@@ -450,7 +450,7 @@ fn message_rejected_by_client_is_not_resent() {
     site.send(p, message("t", AtLeastOnce, "x"));
     site.send(p, message("t", ExactlyOnce, "x"));
     let taken = site.taken(s);
-    let no = |publish: &Publish| packets::ack(publish.packet_id.unwrap(), ReasonCode::UNSPECIFIED);
+    let no = |publish: &Publish| outbound::ack(publish.packet_id.unwrap(), ReasonCode::UNSPECIFIED);
     assert!(site.packet(s, Packet::Puback(no(&taken[0]))).replies.is_empty());
     assert!(site.packet(s, Packet::Pubrec(no(&taken[1]))).replies.is_empty());
     assert_eq!(site.broker.counts().queued, 0);
@@ -465,7 +465,7 @@ fn unknown_or_mismatched_mqtt_acknowledgments_are_handled_per_standard() {
     assert!(site.packet(s, Packet::Puback(ack(pid(7)))).close.is_none());
     assert!(site.packet(s, Packet::Pubcomp(ack(pid(7)))).close.is_none());
     let replies = site.packet(s, Packet::Pubrec(ack(pid(7)))).replies;
-    assert_eq!(replies, [Packet::Pubrel(packets::ack(pid(7), ReasonCode::PACKET_ID_NOT_FOUND))]);
+    assert_eq!(replies, [Packet::Pubrel(outbound::ack(pid(7), ReasonCode::PACKET_ID_NOT_FOUND))]);
     for (qos, wrong) in [(AtLeastOnce, 0), (AtLeastOnce, 1), (ExactlyOnce, 2), (ExactlyOnce, 1)] {
         let s = site.connect(connect("s"));
         site.subscribe(s, vec![filter("t", ExactlyOnce)]);

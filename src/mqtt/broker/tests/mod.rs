@@ -100,7 +100,7 @@ fn unfit() -> Result<(), StoreFailure> {
 }
 
 fn ack(id: PacketId) -> Ack {
-    packets::ack(id, ReasonCode::SUCCESS)
+    outbound::ack(id, ReasonCode::SUCCESS)
 }
 
 /// Current permissions: everything is allowed except for blocked identities and revoked publish topics. Topics under
@@ -370,7 +370,7 @@ impl Site {
     /// Like `restart`, but with `away_ms` of downtime by the gateway's clock.
     fn restart_after(&mut self, away_ms: Millis) {
         self.now += away_ms;
-        let limits = self.broker.limits.clone();
+        let limits = self.broker.sessions.limits.clone();
         self.broker = Broker::new(limits, 7_000_000 + self.connections, self.today.clone());
         for record in self.records.clone() {
             self.broker.restore(record);

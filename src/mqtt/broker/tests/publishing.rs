@@ -38,7 +38,7 @@ fn mqtt_publishes_are_acknowledged_in_arrival_order() {
         [
             Packet::Puback(ack(pid(7))),
             Packet::Pubrec(ack(pid(3))),
-            Packet::Puback(packets::ack(pid(4), ReasonCode::NOT_AUTHORIZED)),
+            Packet::Puback(outbound::ack(pid(4), ReasonCode::NOT_AUTHORIZED)),
             Packet::Puback(ack(pid(5))),
         ]
     );
@@ -91,13 +91,13 @@ fn publish_rejected_by_quota_is_answered_in_order_and_not_delivered() {
     let second = Publish { packet_id: Some(pid(2)), ..message("t", AtLeastOnce, "x") };
     assert!(refuse(&mut site, second).replies.is_empty(), "it waits for the first");
     assert!(refuse(&mut site, message("t", AtMostOnce, "x")).replies.is_empty());
-    let over = packets::ack(pid(3), ReasonCode::QUOTA_EXCEEDED);
+    let over = outbound::ack(pid(3), ReasonCode::QUOTA_EXCEEDED);
     let third = Publish { packet_id: Some(pid(3)), ..message("t", ExactlyOnce, "x") };
     refuse(&mut site, third.clone());
     let reaction = site.broker.stored(site.now, a, &[(pid(1), Ok(()))]);
     let expected = [
         Packet::Puback(ack(pid(1))),
-        Packet::Puback(packets::ack(pid(2), ReasonCode::QUOTA_EXCEEDED)),
+        Packet::Puback(outbound::ack(pid(2), ReasonCode::QUOTA_EXCEEDED)),
         Packet::Pubrec(over.clone()),
     ];
     assert_eq!(reaction.replies, expected);
@@ -144,7 +144,7 @@ fn unstorable_publish_is_rejected_with_reason_and_frees_packet_id() {
     for qos in [AtLeastOnce, ExactlyOnce] {
         site.publish(a, message("t", qos, "x"));
         let replies = site.stored(a, &[(pid(1), full())]).replies;
-        let answer = packets::ack(pid(1), ReasonCode::QUOTA_EXCEEDED);
+        let answer = outbound::ack(pid(1), ReasonCode::QUOTA_EXCEEDED);
         assert_eq!(replies, [if qos == AtLeastOnce { Packet::Puback(answer) } else { Packet::Pubrec(answer) }]);
         assert!(storing(&site.publish(a, message("t", qos, "y")).0));
         site.stored(a, &[(pid(1), Ok(()))]);
@@ -195,7 +195,7 @@ fn permanently_unstorable_message_does_not_block_mqtt_3_client() {
     let b = site.connect(lasting("b"));
     site.publish(b, publish(1, AtLeastOnce));
     let replies = site.stored(b, &[(pid(1), unfit())]).replies;
-    assert_eq!(replies, [Packet::Puback(packets::ack(pid(1), ReasonCode::PAYLOAD_FORMAT_INVALID))]);
+    assert_eq!(replies, [Packet::Puback(outbound::ack(pid(1), ReasonCode::PAYLOAD_FORMAT_INVALID))]);
 }
 
 #[test]
@@ -293,7 +293,7 @@ fn qos_2_message_stored_after_disconnect_is_deduplicated_on_resend_even_after_cr
                 assert!(late.replies.is_empty() && late.records.len() == 1, "{how}: {late:?}");
             }
             site.lose(a);
-            assert!(site.broker.closing.is_empty());
+            assert!(site.broker.unstored.closing.is_empty());
             if crash {
                 site.restart();
             }
@@ -379,7 +379,7 @@ fn pubrel_with_unknown_packet_id_is_answered_with_pubcomp() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let replies = site.packet(a, Packet::Pubrel(ack(pid(5)))).replies;
-    assert_eq!(replies, [Packet::Pubcomp(packets::ack(pid(5), ReasonCode::PACKET_ID_NOT_FOUND))]);
+    assert_eq!(replies, [Packet::Pubcomp(outbound::ack(pid(5), ReasonCode::PACKET_ID_NOT_FOUND))]);
     let b = site.connect(v311("b", true));
     assert_eq!(site.packet(b, Packet::Pubrel(ack(pid(5)))).replies, [Packet::Pubcomp(ack(pid(5)))]);
 }
@@ -462,7 +462,7 @@ fn publish_topic_with_too_many_levels_is_rejected() {
         assert_eq!(site.send(b, message(&wrong, qos, "x")), Some(ReasonCode::SUCCESS));
     }
     // The same applies to messages from a bridge.
-    let own = AppMessage {
+    let of_gateway = AppMessage {
         topic: wrong.as_str().into(),
         qos: AtLeastOnce,
         retain: true,
@@ -471,7 +471,7 @@ fn publish_topic_with_too_many_levels_is_rejected() {
         expires_at: None,
         publisher: None,
     };
-    assert!(site.broker.publish_local(site.now, Source::Gateway, own, true).records.is_empty());
+    assert!(site.broker.publish_local(site.now, Source::Gateway, of_gateway, true).records.is_empty());
     assert!(site.payloads(s).is_empty());
 }
 
@@ -496,8 +496,8 @@ fn oversized_publish_is_answered_in_order_and_not_delivered() {
         let reaction = site.stored(a, &[(pid(1), Ok(()))]);
         let expected = [
             Packet::Puback(ack(pid(1))),
-            Packet::Puback(packets::ack(pid(2), reason)),
-            Packet::Pubrec(packets::ack(pid(3), reason)),
+            Packet::Puback(outbound::ack(pid(2), reason)),
+            Packet::Pubrec(outbound::ack(pid(3), reason)),
         ];
         assert_eq!((reaction.replies, reaction.close), (expected.to_vec(), None));
         assert_eq!(site.taken(a).iter().map(|p| &*p.topic).collect::<Vec<_>>(), ["first"]);

@@ -184,7 +184,7 @@ fn mqtt_broker_restore_ignores_journal_records_of_unknown_sessions() {
 #[test]
 fn gateway_retained_messages_survive_restart_only_when_marked_persistent() {
     let mut site = Site::new();
-    let own = |topic: &str, payload: &'static str| AppMessage {
+    let of_gateway = |topic: &str, payload: &'static str| AppMessage {
         topic: topic.into(),
         qos: AtLeastOnce,
         retain: true,
@@ -195,7 +195,7 @@ fn gateway_retained_messages_survive_restart_only_when_marked_persistent() {
     };
     let s = site.connect(lasting("s"));
     site.subscribe(s, vec![filter("$SYS/#", AtLeastOnce), filter("cmd", AtLeastOnce), filter("#", AtLeastOnce)]);
-    for (message, keep) in [(own("$SYS/x", "1"), false), (own("cmd", "2"), true)] {
+    for (message, keep) in [(of_gateway("$SYS/x", "1"), false), (of_gateway("cmd", "2"), true)] {
         let reaction = site.broker.publish_local(site.now, Source::Gateway, message, keep);
         site.shell(reaction);
     }
@@ -203,7 +203,7 @@ fn gateway_retained_messages_survive_restart_only_when_marked_persistent() {
     assert_eq!(site.broker.counts().retained, 2);
     site.restart();
     assert_eq!(site.broker.counts().retained, 1);
-    let reaction = site.broker.publish_local(site.now, Source::Gateway, own("cmd", ""), true);
+    let reaction = site.broker.publish_local(site.now, Source::Gateway, of_gateway("cmd", ""), true);
     site.shell(reaction);
     site.restart();
     assert_eq!(site.broker.counts().retained, 0);

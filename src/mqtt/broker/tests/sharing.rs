@@ -150,8 +150,8 @@ fn shared_subscription_copy_stays_pending_after_client_acknowledges_non_shared_c
         site.restart();
         assert_eq!(site.broker.counts().queued, 2, "{qos:?}");
         let (both, _) = site.resumes(slow("both"));
-        let own = site.taken(both);
-        site.acknowledge(both, &own[0]);
+        let taken_alone = site.taken(both);
+        site.acknowledge(both, &taken_alone[0]);
         site.restart();
         // Its session ends, and the group's copy goes to another member.
         let other = member(&mut site, lasting("other"), qos);

@@ -16,14 +16,14 @@ fn large_will(connect: Connect, bytes: usize) -> Connect {
 /// Connects a client that uses up the shared budget.
 fn hog(site: &mut Site) -> ConnectionId {
     let hog = site.connect(large_will(lasting("hog"), 2_600));
-    assert!(site.broker.queue_budget.state_bytes > 1_500, "{}", site.broker.queue_budget.state_bytes);
+    assert!(site.broker.sessions.queue_budget.state_bytes > 1_500, "{}", site.broker.sessions.queue_budget.state_bytes);
     hog
 }
 
 fn check_books(site: &Site) {
-    let [booked, there] = site.broker.tracked_and_actual_usage();
+    let [booked, there] = site.broker.sessions.tracked_and_actual_usage();
     assert_eq!(booked, there);
-    assert!(booked.3 <= site.broker.limits.session_memory.shared);
+    assert!(booked.3 <= site.broker.sessions.limits.session_memory.shared);
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn mqtt_sessions_are_restored_even_if_they_exceed_a_lowered_memory_limit() {
         site.subscribe(client, vec![filter("x/#", AtLeastOnce)]);
         absent.push(client);
     }
-    site.broker.limits.session_memory = MemoryLimit { guaranteed: 1_000, shared: 2_000 };
+    site.broker.sessions.limits.session_memory = MemoryLimit { guaranteed: 1_000, shared: 2_000 };
     site.restart();
     assert_eq!(site.broker.counts().sessions, 4);
     assert_eq!(site.refused(large_will(lasting("e"), 1_500), anonymous()), ReasonCode::QUOTA_EXCEEDED);
@@ -391,7 +391,7 @@ fn abandoned_sessions_of_one_identity_cannot_multiply_queued_messages() {
     assert_eq!(site.subscribe(c, ten()), [ReasonCode::QUOTA_EXCEEDED; 10]);
     site.unsubscribe(a, &[&all_below(0)]);
     assert_eq!(site.subscribe(c, vec![filter(&all_below(0), AtLeastOnce)]), [ReasonCode(1)]);
-    assert!(site.broker.owners_are_consistent());
+    assert!(site.broker.sessions.owners_are_consistent());
 }
 
 #[test]
@@ -410,7 +410,7 @@ fn greedy_subscriber_leaves_subscription_capacity_for_others() {
         let (modest, ..) = site.try_connect(connect("m"), client_identity("modest", &[]));
         assert_eq!(site.subscribe(modest, filters(5)), [ReasonCode(0); 5], "beside {greedy:?}");
         check_books(&site);
-        assert!(site.broker.owners_are_consistent());
+        assert!(site.broker.sessions.owners_are_consistent());
     }
 }
 
@@ -430,7 +430,7 @@ fn offline_sessions_without_subscriptions_do_not_block_subscribing() {
     assert_eq!(site.subscribe(next, vec![filter("a", AtLeastOnce)]), [ReasonCode(1)]);
     let (_, connack, _) = site.try_connect(lasting("publishes"), client_identity("factory", &[]));
     assert!(connack.session_present, "it was in nobody's way");
-    assert!(site.broker.owners_are_consistent());
+    assert!(site.broker.sessions.owners_are_consistent());
 }
 
 /// Models Home Assistant with 20,000 entities. A limit of 100 subscriptions silently left most of them without updates.
@@ -481,6 +481,6 @@ fn mqtt_subscription_overlap_limit_rejects_only_filters_matching_the_same_topics
         assert!(matches!(&site.notices[..], [Notice::Limited { what: LimitKind::Overlap, .. }]), "{:?}", site.notices);
         site.unsubscribe(client, &["$share/0/#"]);
         assert_eq!(site.subscribe(client, vec![filter("$share/9/#", AtMostOnce)]), [ReasonCode(0)]);
-        assert!(site.broker.owners_are_consistent());
+        assert!(site.broker.sessions.owners_are_consistent());
     }
 }

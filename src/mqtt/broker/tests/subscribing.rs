@@ -154,9 +154,9 @@ fn no_local_and_retain_as_published_options_are_honored() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let b = site.connect(connect("b"));
-    let own = FilterOptions { no_local: true, ..filter("t", ExactlyOnce) };
-    site.subscribe(a, vec![own.clone()]);
-    site.subscribe(b, vec![own]);
+    let no_local = FilterOptions { no_local: true, ..filter("t", ExactlyOnce) };
+    site.subscribe(a, vec![no_local.clone()]);
+    site.subscribe(b, vec![no_local]);
     site.send(a, message("t", AtLeastOnce, "from a"));
     assert!(site.take(a).is_empty());
     assert_eq!(site.payloads(b), ["from a"]);

@@ -50,14 +50,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn mqtt_packets_round_trip_through_the_codec((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
+    fn mqtt_packets_round_trip_through_the_codec(
+        (version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))
+    ) {
         let bytes = encoded(&packet, version);
         prop_assert_eq!(decode(version, &bytes), Ok(packet));
     }
 
     /// The crate reads our bytes and writes the same ones: properties in our order, nothing left over.
     #[test]
-    fn third_party_mqtt_codec_round_trips_our_client_packets_unchanged((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
+    fn third_party_mqtt_codec_round_trips_our_client_packets_unchanged(
+        (version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))
+    ) {
         let password_alone = matches!(&packet, Packet::Connect(c) if c.password.is_some() && c.user_name.is_none());
         prop_assume!(!password_alone);
         let bytes = encoded(&packet, version);
@@ -65,7 +69,9 @@ proptest! {
     }
 
     #[test]
-    fn third_party_mqtt_codec_round_trips_our_server_packets_unchanged((version, packet) in version().prop_flat_map(|v| (Just(v), server_packet(v)))) {
+    fn third_party_mqtt_codec_round_trips_our_server_packets_unchanged(
+        (version, packet) in version().prop_flat_map(|v| (Just(v), server_packet(v)))
+    ) {
         let bytes = encoded(&packet, version);
         prop_assert_eq!(crate_says(&bytes, version), Ok(bytes));
     }
@@ -73,7 +79,9 @@ proptest! {
     /// Compares values as well as bytes, because a decoder and an encoder that swap the same two fields still
     /// round-trip.
     #[test]
-    fn third_party_mqtt_codec_decodes_our_packets_to_the_same_field_values((version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))) {
+    fn third_party_mqtt_codec_decodes_our_packets_to_the_same_field_values(
+        (version, packet) in version().prop_flat_map(|v| (Just(v), client_packet(v)))
+    ) {
         let bytes = encoded(&packet, version);
         let body = &bytes[2 + bytes[1..].iter().take_while(|b| **b & 0x80 != 0).count()..];
         match (&packet, version) {
@@ -133,7 +141,10 @@ proptest! {
     }
 
     #[test]
-    fn mqtt_decoder_never_panics_on_random_bytes(bytes in vec(any::<u8>(), 0..200), connected in proptest::option::of(version())) {
+    fn mqtt_decoder_never_panics_on_random_bytes(
+        bytes in vec(any::<u8>(), 0..200),
+        connected in proptest::option::of(version())
+    ) {
         let mut decoder = connected.map_or_else(|| Decoder::new(100), super::connected);
         let mut buffer = BytesMut::from(&bytes[..]);
         while let Ok(Some(_)) = decoder.next(&mut buffer) {}

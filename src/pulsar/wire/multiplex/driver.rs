@@ -91,7 +91,8 @@ pub struct Driver {
 
 impl Driver {
     pub fn new(connection: Connection, connector: Connector, traffic: TrafficShare) -> Self {
-        let (path, reads) = (connection.path, connection.shared_reads.clone());
+        let path = connection.path;
+        let reads = connection.shared_reads.clone();
         let (io, input, broker) = connection.into_parts();
         let mut router = Router::default();
         router.from_broker = input;
@@ -196,7 +197,8 @@ impl Driver {
 
     /// Moves bytes in every direction in which that is possible. Is ready if anything has happened.
     fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LinkError>> {
-        let (mut has_moved, may_send) = (false, self.router.to_broker.len() < UNSENT_BYTES_MAX);
+        let mut has_moved = false;
+        let may_send = self.router.to_broker.len() < UNSENT_BYTES_MAX;
         for number in self.users.keys().copied().collect::<Vec<_>>() {
             has_moved |= self.poll_user(number, may_send, cx)?.is_ready();
         }

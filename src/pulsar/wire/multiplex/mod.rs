@@ -116,7 +116,8 @@ impl Multiplexer {
         proxied: Option<&str>,
     ) -> Result<(Connection, Option<Admission>), LinkError> {
         // The connection attempt reports files that cannot be read.
-        let (started, token) = (Instant::now(), connector.credentials.token().await.ok().flatten());
+        let started = Instant::now();
+        let token = connector.credentials.token().await.ok().flatten();
         let role = token.map(|token| credentials::subject(&token).map_or(token, Secret::new));
         let tls = address.tls.then(|| connector.tls_config().ok()).flatten();
         let slot = |proxied: Option<&str>| {
@@ -166,7 +167,9 @@ impl Multiplexer {
         let connection = socket.connect_unbounded(address, proxied).await?;
         let (users, joining) = mpsc::unbounded_channel();
         let Connection { message_max, is_tls, is_embedded, .. } = connection;
-        let (broker, reads, failure) = (connection.broker.clone(), connection.shared_reads.clone(), Arc::default());
+        let broker = connection.broker.clone();
+        let reads = connection.shared_reads.clone();
+        let failure = Arc::default();
         let shared = SharedConnection { users, broker, message_max, is_tls, is_embedded, reads, failure };
         let driver = Driver::new(connection, socket, traffic);
         let running = driver.run(joining, shared.failure.clone(), self.tasks.stopping().clone());
@@ -211,11 +214,13 @@ impl SharedConnection {
     /// Returns a new channel, or `None` if the connection has ended.
     fn join(&self, connector: &Connector) -> Option<(Connection, Admission)> {
         let (stream, other_end) = tokio::io::duplex(CHANNEL_BYTES);
-        let ((presence, present), (admitted, admission)) = (oneshot::channel(), oneshot::channel());
+        let (presence, present) = oneshot::channel();
+        let (admitted, admission) = oneshot::channel();
         self.users.send((User { stream: other_end, traffic: connector.traffic.clone(), presence }, admitted)).ok()?;
         let channel = Channel { stream, _present: present, failure: self.failure.clone() };
         let mut connection = Connection::new(Box::new(channel), self.broker.clone(), connector.credentials.clone());
-        (connection.message_max, connection.is_tls) = (self.message_max, self.is_tls);
+        connection.message_max = self.message_max;
+        connection.is_tls = self.is_tls;
         connection.shared_reads = self.reads.clone();
         Some((connection, admission))
     }

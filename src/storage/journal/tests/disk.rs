@@ -154,7 +154,8 @@ async fn journal_limits_queue_and_record_size() {
     let (journal, _) = open(dir.path(), settings);
     assert!(matches!(journal.append(&[vec![0; RECORD_BYTES_MAX + 1]]), Err(AppendError::Length { .. })));
     assert!(matches!(journal.append(&[b""]), Err(AppendError::Length { bytes: 0, .. })));
-    let position = journal.append(&[vec![0; RECORD_BYTES_MAX]]).unwrap(); // a single record may be larger than the queue
+    // a single record may be larger than the queue
+    let position = journal.append(&[vec![0; RECORD_BYTES_MAX]]).unwrap();
     journal.durable(position).await.unwrap();
 
     let state = journal.0.shared.lock(); // blocks the writer thread

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
-use super::encoded_events::sealed;
+use super::encoded_events::{Sealing, sealed};
 use super::*;
 use crate::native::faults;
 
@@ -74,7 +74,11 @@ async fn flipped_outbox_byte_loses_at_most_one_block() {
     let mut hit = 0;
     for step in 0..32_u64 {
         // Covers plain, compressed, encrypted and both, each with a clean and an unclean shutdown.
-        let made = if step % 8 < 2 { config(&["a"]) } else { sealed(step / 2 % 2 == 1, step % 8 > 3) };
+        let made = if step % 8 < 2 {
+            config(&["a"])
+        } else {
+            sealed(Sealing { compress: step / 2 % 2 == 1, encrypt: step % 8 > 3 })
+        };
         let (_dir, config) = stopped_with(step % 2 == 0, made).await;
         let path = stores(&config, "a")[0].join("db");
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
@@ -115,7 +119,9 @@ async fn outbox_opens_with_any_damaged_file_and_keeps_the_rest() {
     let mut random = Seeded(seed);
     let mut below = |n| random.below(n);
     let plain = with_ledger(stopped(true).await).await;
-    let sealed = with_ledger(stopped_with(true, super::encoded_events::sealed(true, true)).await).await;
+    let sealed =
+        with_ledger(stopped_with(true, super::encoded_events::sealed(Sealing { compress: true, encrypt: true })).await)
+            .await;
     for case in 0..cases {
         let (_dir, config) = copied(if case % 2 == 0 { &plain.1 } else { &sealed.1 });
         let mut files = Vec::new();

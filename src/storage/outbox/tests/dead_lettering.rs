@@ -24,7 +24,8 @@ async fn dead_lettered_event_is_not_read_again_after_crash() {
     // The process stops after writing this dead letter and before updating the loss log.
     outbox.0.context.dead_letters.put("a", &fourth, "too large", 0).unwrap();
     assert_eq!(sequences(&read_all(&mut reader, 1).await), [1, 3, 4, 5]);
-    drop((outbox, reader));
+    drop(outbox);
+    drop(reader);
     for _ in 0..2 {
         let outbox = open(&config);
         let mut reader = outbox.reader("a").unwrap();
@@ -55,14 +56,14 @@ async fn resent_dead_letter_becomes_new_event_at_end_of_lane() {
     outbox.0.context.dead_letters.put("gone", &first, "its lane is no more", 0).unwrap();
     reader.dead_letter_writer().put(first, "too large".to_owned()).await.unwrap();
     let letters = dead_letters::DeadLetterDir::of(&config.gateway.data_dir, Codec::default());
-    assert_eq!(outbox.resend_marked().await, Ok(()));
+    outbox.resend_marked().await.unwrap();
     assert_eq!(outbox.status()[0].last, 2, "nothing was marked");
     letters
         .list()
         .unwrap()
         .iter()
         .for_each(|letter| drop(letters.mark(letter, dead_letters::RetryMark::Requested).unwrap()));
-    assert_eq!(outbox.resend_marked().await, Ok(()));
+    outbox.resend_marked().await.unwrap();
     assert_eq!(read_all(&mut reader, 1).await, [(2, "y".into()), (3, "x".into())]);
     let left = letters.list().unwrap();
     assert_eq!((left.len(), left[0].id(), left[0].mark), (1, "gone/1".to_owned(), dead_letters::RetryMark::None));
@@ -119,7 +120,8 @@ async fn recently_confirmed_events_survive_restart_when_standby_is_configured() 
     reader.rewind();
     let begin = reader.read_start();
     assert_eq!(sequences(&read_all(&mut reader, begin).await), [1, 2, 3, 4, 5, 6]);
-    drop((outbox, reader));
+    drop(outbox);
+    drop(reader);
     config.uplink.standby.clear();
     open(&config).close().await;
     assert_eq!(stores(&config, "a").len(), 1, "nobody else needs the older segment");

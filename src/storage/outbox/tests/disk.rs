@@ -81,7 +81,9 @@ async fn outbox_loses_nothing_on_externally_filled_disk_and_recovers() {
     assert_eq!(durable.first, last + 1);
     assert!(outbox.status()[0].refusing.is_none());
     assert_eq!(read_all(&mut reader, 1).await.len() as u64, durable.last);
-    drop((outbox, reader, writer));
+    drop(outbox);
+    drop(reader);
+    drop(writer);
     let outbox = open(&config);
     let read = read_all(&mut outbox.reader("a").unwrap(), 1).await;
     assert!(read.iter().map(|r| r.0).eq(1..=durable.last), "after a restart");
@@ -114,7 +116,8 @@ async fn repeatedly_filling_and_draining_small_disk_loses_no_events() {
             "round {round}: {error}, {last}"
         );
         if round % 3 == 2 {
-            drop((writer, reader));
+            drop(writer);
+            drop(reader);
             outbox.close().await;
             drop(outbox);
             outbox = open(&config);
@@ -253,7 +256,9 @@ async fn failed_sync_is_never_acknowledged_and_retires_its_segment() {
     assert_eq!(durable.first, 21, "the refused event never was");
     assert_eq!(fs::metadata(&db).unwrap().len(), len);
     let live = read_all(&mut reader, 1).await;
-    drop((outbox, reader, writer));
+    drop(outbox);
+    drop(reader);
+    drop(writer);
     fs::remove_file(store.join("seal")).unwrap(); // as after a kill: the rejected block is now in the segment file
     let outbox = open(&config);
     let again = read_all(&mut outbox.reader("a").unwrap(), 1).await;
@@ -276,7 +281,8 @@ async fn durable_commit_syncs_once_and_rarely_grows_its_file() {
         }
         assert_eq!(writer.lane.metrics.fsyncs.get(), syncs);
         assert_eq!(lengths.len() <= 4, durability == Durability::Disk, "{lengths:?}");
-        drop((outbox, writer));
+        drop(outbox);
+        drop(writer);
         fs::remove_file(stores(&config, "a")[0].join("seal")).unwrap();
         if durability == Durability::Disk {
             checkpoint::simulate_power_cut(&config.gateway.data_dir.join("outbox/a"), 0, 0);

@@ -7,8 +7,15 @@ use std::path::Path;
 use super::kill::Dice;
 use super::*;
 
+/// How an outbox encodes its events.
+#[derive(Clone, Copy)]
+pub struct Sealing {
+    pub compress: bool,
+    pub encrypt: bool,
+}
+
 /// Returns a configuration with the given compression and encryption settings, and a fresh key if needed.
-pub fn sealed(compress: bool, encrypt: bool) -> (tempfile::TempDir, EdgeConfig) {
+pub fn sealed(Sealing { compress, encrypt }: Sealing) -> (tempfile::TempDir, EdgeConfig) {
     let (dir, mut config) = config(&["a"]);
     config.outbox.compress = compress;
     if encrypt {
@@ -38,7 +45,7 @@ fn files_below(dir: &Path) -> Vec<Vec<u8>> {
 #[tokio::test]
 async fn encrypted_events_round_trip_with_no_plaintext_on_disk() {
     for (compress, encrypt) in [(true, false), (false, true), (true, true)] {
-        let (dir, config) = sealed(compress, encrypt);
+        let (dir, config) = sealed(Sealing { compress, encrypt });
         let outbox = open(&config);
         let writer = outbox.writer("a").unwrap();
         let mut expected = Vec::new();
@@ -63,7 +70,8 @@ async fn encrypted_events_round_trip_with_no_plaintext_on_disk() {
         let read = read_all(&mut outbox.reader("a").unwrap(), 1).await;
         assert!(read.iter().map(|(_, data)| data).eq(&expected[1..]), "{compress} {encrypt}");
         outbox.close().await;
-        drop((outbox, writer));
+        drop(outbox);
+        drop(writer);
         let found =
             |text: &[u8]| files_below(dir.path()).iter().any(|file| file.windows(text.len()).any(|w| w == text));
         assert_eq!(found(b"running"), !encrypt, "{compress} {encrypt}");
@@ -126,7 +134,7 @@ fn replace_key(config: &EdgeConfig) {
 
 #[tokio::test]
 async fn outbox_key_is_required_while_a_dead_letter_uses_it() {
-    let (_dir, config) = sealed(false, true);
+    let (_dir, config) = sealed(Sealing { compress: false, encrypt: true });
     let outbox = open(&config);
     outbox.writer("a").unwrap().append(vec![ours("x")]).await.unwrap();
     outbox.reader("a").unwrap().dead_letter_writer().put(stored(&outbox, 1).await, "too large".into()).await.unwrap();
@@ -143,7 +151,7 @@ async fn outbox_key_is_required_while_a_dead_letter_uses_it() {
 /// Delivered events are kept for a failover, but cannot be resent without their key.
 #[tokio::test]
 async fn outbox_redelivery_skips_confirmed_events_whose_encryption_key_is_gone() {
-    let (_dir, config) = sealed(false, true);
+    let (_dir, config) = sealed(Sealing { compress: false, encrypt: true });
     let outbox = open(&config);
     outbox.writer("a").unwrap().append(vec![sample("1"), sample("2")]).await.unwrap();
     outbox.reader("a").unwrap().confirm(2);
@@ -163,7 +171,7 @@ async fn outbox_redelivery_skips_confirmed_events_whose_encryption_key_is_gone()
 /// An attacker who can write to the disk and fix the checksum still cannot alter an event. Only that block is lost.
 #[tokio::test]
 async fn forged_encrypted_block_loses_only_its_own_events() {
-    let (_dir, config) = sealed(false, true);
+    let (_dir, config) = sealed(Sealing { compress: false, encrypt: true });
     let outbox = open(&config);
     for n in 0..3_000 {
         outbox.writer("a").unwrap().append(vec![Event { data: vec![7; 1000].into(), ..reading(n) }]).await.unwrap();
@@ -193,7 +201,7 @@ async fn forged_encrypted_block_loses_only_its_own_events() {
 
 #[tokio::test]
 async fn thinning_works_on_compressed_blocks() {
-    let (_dir, mut config) = sealed(true, true);
+    let (_dir, mut config) = sealed(Sealing { compress: true, encrypt: true });
     config.outbox.max_bytes = 6 << 20;
     config.lanes[0].on_full = OnFull::Thin;
     let outbox = open(&config);

@@ -223,7 +223,9 @@ async fn flooding_sender_leaves_outbox_capacity_for_others() {
             assert_eq!(quiet.append(of_device("quiet", 20)).await.unwrap().accepted, 20, "{restart}");
         }
         outbox.close().await;
-        drop((loud, quiet, outbox));
+        drop(loud);
+        drop(quiet);
+        drop(outbox);
         if restart == "after a restart" {
             stores(&config, "a").iter().for_each(|store| fs::remove_file(store.join("seal")).unwrap());
         }

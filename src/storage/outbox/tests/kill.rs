@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::native::faults;
+use tidegate_common::sys::BoxError;
 
 /// Environment variable that passes the data directory to the child process.
 pub(super) const CHILD_DIR: &str = "TIDEGATE_TEST_KILL_DIR";
@@ -127,7 +128,7 @@ impl AckHistory {
     }
 
     /// Records the output of the child process of `round`. Fails if a sequence number was used twice.
-    pub(super) fn hear<'l>(&mut self, round: u64, lines: impl Iterator<Item = &'l str>) -> Result<(), String> {
+    pub(super) fn hear<'l>(&mut self, round: u64, lines: impl Iterator<Item = &'l str>) -> Result<(), BoxError> {
         let seed = self.seed;
         for line in lines.filter(|l| l.starts_with("A ") || l.starts_with("C ")) {
             let fields: Vec<u64> = line.split(' ').skip(1).map_while(|f| f.parse().ok()).collect();
@@ -141,7 +142,9 @@ impl AckHistory {
                             let start = |text: &Bytes| text.slice(..text.len().min(40));
                             let (before, now) = (start(&before), start(&now));
                             let seq = first + i;
-                            return Err(format!("seed {seed}: sequence {seq} was given twice: {before:?}, {now:?}"));
+                            return Err(
+                                format!("seed {seed}: sequence {seq} was given twice: {before:?}, {now:?}").into()
+                            );
                         }
                     }
                 }
@@ -152,7 +155,7 @@ impl AckHistory {
     }
 
     /// Checks that the outbox in `dir` has every acknowledged event at its sequence number and reports no losses.
-    pub(super) async fn judge(&mut self, dir: &Path) -> Result<(), String> {
+    pub(super) async fn judge(&mut self, dir: &Path) -> Result<(), BoxError> {
         let (confirmed, last) = (self.confirmed, self.acknowledged.keys().next_back().copied().unwrap_or(0));
         let outbox = open(&child_config(dir));
         let mut reader = outbox.reader("a").unwrap();
@@ -174,7 +177,7 @@ impl AckHistory {
             self.acknowledged.retain(|seq, _| *seq >= from);
             return Ok(());
         };
-        Err(format!("seed {}: {wrong}", self.seed))
+        Err(format!("seed {}: {wrong}", self.seed).into())
     }
 
     /// Returns the total number of acknowledged events.

@@ -74,7 +74,9 @@ async fn outbox_returns_events_of_all_sizes_in_order_across_restart() {
     assert_eq!(outbox.status()[0].backlog_events, 800);
     outbox.close().await;
     assert_eq!(writer.append(vec![ours("late")]).await, Err(AppendError::Closed));
-    drop((outbox, writer, reader));
+    drop(outbox);
+    drop(writer);
+    drop(reader);
 
     let outbox = open(&config);
     let mut reader = outbox.reader("a").unwrap();
@@ -130,7 +132,8 @@ async fn repeated_event_gets_original_receipt_even_after_restart() {
     assert_eq!(writer.append(vec![Event { id_is_ours: true, ..sample("1") }]).await.unwrap(), durable(1, 0, 7, 7));
     // Confirmed and drained, the ids must still be known.
     outbox.reader("a").unwrap().confirm(7);
-    drop((outbox, writer));
+    drop(outbox);
+    drop(writer);
     for _ in 0..2 {
         let outbox = open(&config);
         tokio::time::sleep(Duration::from_millis(250)).await; // lets maintenance run
@@ -152,7 +155,8 @@ async fn outbox_stores_reused_event_id_with_different_content_as_new_event() {
     let one_request = vec![reading(1), reading(2), reading(1), later(reading(1)), untimed(3)];
     let stored = AppendReceipt { accepted: 5, repeated: 1, first: 1, last: 4 };
     assert_eq!(writer.append(one_request).await.unwrap(), stored);
-    drop((outbox, writer));
+    drop(outbox);
+    drop(writer);
     for (next, value) in [(5, 5), (6, 6)] {
         let outbox = open(&config);
         let writer = outbox.writer("a").unwrap();
@@ -205,7 +209,8 @@ async fn confirmed_position_survives_restart_and_never_passes_last_event() {
     reader.confirm(6);
     reader.confirm(3);
     assert_eq!(reader.first_unconfirmed(), 7);
-    drop((outbox, reader));
+    drop(outbox);
+    drop(reader);
     let outbox = open(&config);
     let reader = outbox.reader("a").unwrap();
     assert_eq!(reader.first_unconfirmed(), 7);
@@ -354,7 +359,8 @@ async fn outbox_metrics_count_its_activity() {
     writer.append(vec![sample("3")]).await.unwrap();
     outbox.reader("a").unwrap().confirm(1);
     outbox.close().await;
-    drop((outbox, writer));
+    drop(outbox);
+    drop(writer);
     let text = metrics.text().unwrap();
     for line in [
         "tidegate_outbox_committed_events_total{lane=\"a\"} 3",
@@ -444,7 +450,8 @@ async fn lane_can_be_added_live_and_removed_lane_still_drains() {
     assert_eq!(read_all(&mut readers[1], 1).await.len(), 2);
     readers[1].confirm(2);
     outbox.close().await;
-    drop((readers, outbox));
+    drop(readers);
+    drop(outbox);
     assert_eq!(open(&config).status().len(), 1, "it is delivered and gone");
 }
 

@@ -14,6 +14,7 @@ use super::faults::{event, number};
 use super::*;
 use crate::native::faults;
 use crate::testing::power_cuts::{self, Disk, Recording};
+use tidegate_common::sys::BoxError;
 
 /// Environment variable that passes the directory, the seed and the sync to skip to the child process.
 const CHILD: &str = "TIDEGATE_TEST_CUTS_FROM";
@@ -119,7 +120,7 @@ fn record(seed: u64, without: &str) -> (Recording, AckHistory) {
 }
 
 /// Simulates `cuts` power failures at different moments and returns the first problem found.
-async fn cut(recording: &Recording, account: &AckHistory, cuts: u64) -> Result<(), String> {
+async fn cut(recording: &Recording, account: &AckHistory, cuts: u64) -> Result<(), BoxError> {
     for cut in recording.cuts(cuts) {
         judge(account, &cut.root, recording.seed, cut.moment).await.map_err(|e| format!("{}: {e}", cut.name))?;
     }
@@ -127,7 +128,7 @@ async fn cut(recording: &Recording, account: &AckHistory, cuts: u64) -> Result<(
 }
 
 /// Opens and checks the outbox as it was left when the write log had length `cut`.
-async fn judge(account: &AckHistory, place: &Path, seed: u64, cut: u64) -> Result<(), String> {
+async fn judge(account: &AckHistory, place: &Path, seed: u64, cut: u64) -> Result<(), BoxError> {
     let opened = Outbox::open(&settings(place, seed), &Clock::system(), &Metrics::default());
     let outbox = opened.map_err(|e| format!("it does not start: {e}"))?;
     let mut reader = outbox.reader("a").unwrap();
@@ -139,20 +140,20 @@ async fn judge(account: &AckHistory, place: &Path, seed: u64, cut: u64) -> Resul
     let missing = acknowledged().filter(|(_, seq, n)| *seq >= from && stored.get(seq) != Some(n)).count();
     // The outbox may be full, so confirm what was read to free space.
     reader.confirm(reader.last_durable());
-    let next = outbox.writer("a").unwrap().append(vec![event(1)]).await.map_err(|e| e.to_string())?.first;
+    let next = outbox.writer("a").unwrap().append(vec![event(1)]).await?.first;
     let lost = outbox.status().remove(0).lost;
     outbox.close().await;
     if missing > 0 {
-        return Err(format!("{missing} of {} acknowledged events are missing; {lost:?}", acknowledged().count()));
+        return Err(format!("{missing} of {} acknowledged events are missing; {lost:?}", acknowledged().count()).into());
     }
     if from > confirmed.unwrap_or(0) + 1 {
-        return Err(format!("{from} is taken for the first unconfirmed one, and {confirmed:?} was confirmed"));
+        return Err(format!("{from} is taken for the first unconfirmed one, and {confirmed:?} was confirmed").into());
     }
     if let Some((_, seq, _)) = acknowledged().find(|(_, seq, _)| *seq >= next) {
-        return Err(format!("sequence {next} is used again, {seq} was acknowledged"));
+        return Err(format!("sequence {next} is used again, {seq} was acknowledged").into());
     }
     if !lost.is_empty() {
-        return Err(format!("nothing was damaged, and {lost:?} is reported"));
+        return Err(format!("nothing was damaged, and {lost:?} is reported").into());
     }
     Ok(())
 }

@@ -20,7 +20,8 @@ async fn commit_spanning_two_segments_survives_power_loss() {
     writer.append(vec![ours("first")]).await.unwrap();
     let durable = writer.append((0..3000).map(|_| ours(vec![7; 1000])).collect()).await.unwrap();
     assert_eq!(durable.last, 3001);
-    drop((outbox, writer));
+    drop(outbox);
+    drop(writer);
     assert_eq!(stores(&config, "a").len(), 2, "the second commit fills one store and begins another");
     cut_power(&config, 0, 0);
 

@@ -16,6 +16,7 @@ use std::process::{Child, Command, Stdio};
 use super::kill::{AckHistory, CHILD_DIR, CHILD_WITHOUT, Dice};
 use super::*;
 use crate::testing::mounted;
+use tidegate_common::sys::BoxError;
 
 const DISK_BYTES: u64 = 256 << 20;
 /// An emulated processor on a busy machine is slow.
@@ -122,7 +123,7 @@ impl Drop for Running {
 }
 
 /// Switches the machine off `cuts` times and returns the first problem found.
-async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), String> {
+async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), BoxError> {
     let machine = Machine::build();
     let place = machine.dir.path().join("fs");
     fs::create_dir(&place).unwrap();
@@ -154,12 +155,12 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Result<(), String> {
         }
         drop(running);
         if let Err(wrong) = account.hear(round, machine.said().lines()) {
-            return Err(format!("after cut {round}: {wrong}"));
+            return Err(format!("after cut {round}: {wrong}").into());
         }
         if round % 3 == 2 || round + 1 >= cuts {
             let _file_system = mounted("loop", &machine.dir.path().join("data"), &place);
             if let Err(wrong) = account.judge(&place).await {
-                return Err(format!("after cut {round}: {wrong}"));
+                return Err(format!("after cut {round}: {wrong}").into());
             }
         }
     }

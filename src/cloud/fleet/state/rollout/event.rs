@@ -240,9 +240,9 @@ pub enum InvalidEventError {
     #[error("the rollout targets {0} gateway groups, but the limit is {GROUPS_MAX}")]
     Groups(usize),
     #[error("{0}")]
-    Model(String),
+    Model(model::ModelListError),
     #[error("{0}")]
-    Gates(&'static str),
+    Gates(tidegate_fleet::gates::GatesError),
     #[error("a rollout delivers either a configuration document or a model, not both")]
     Both,
     #[error(transparent)]

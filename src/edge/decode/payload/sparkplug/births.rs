@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::proto::{self, METRICS, Metric, Scalar};
-use crate::payload::json::Result;
+use crate::payload::error::{DecodeError, Result};
 
 /// Memory limit in bytes for cached Sparkplug birth messages. Fits about 170,000 metrics with 30-byte names.
 pub const BYTES_MAX: usize = 16 << 20;
@@ -59,7 +59,8 @@ impl Birth {
 
     /// Reads the payload of an NBIRTH or DBIRTH, whose metrics may take up to `bytes_max` bytes of memory.
     pub fn read(payload: &Bytes, bytes_max: usize) -> Result<Self> {
-        let (mut definitions, mut bytes_left) = (Vec::new(), bytes_max);
+        let mut definitions = Vec::new();
+        let mut bytes_left = bytes_max;
         collect(payload, "", 0, &mut definitions, &mut bytes_left)?;
         Ok(Self::new(definitions))
     }
@@ -83,9 +84,7 @@ fn collect(message: &Bytes, prefix: &str, depth: usize, all: &mut Vec<Definition
         let metric = proto::decode::<Metric>(&metric?).ok();
         let Some(metric) = metric.filter(|metric| !metric.name.is_empty()) else { continue };
         let path = [prefix, &String::from_utf8_lossy(&metric.name)].concat();
-        *bytes_left = bytes_left
-            .checked_sub(path.len() + METRIC_BYTES)
-            .ok_or("the metric names take too much memory; define fewer metrics in one birth")?;
+        *bytes_left = bytes_left.checked_sub(path.len() + METRIC_BYTES).ok_or(DecodeError::BirthTooLarge)?;
         if let Some(template) = &metric.template_value {
             collect(template, &format!("{path}{MEMBER_SEPARATOR}"), proto::deeper(depth)?, all, bytes_left)?;
         }
@@ -147,7 +146,8 @@ impl Progress {
     /// is a message that MQTT delivered again.
     pub fn advance(&mut self, seq: Option<u64>, is_node_birth: bool) -> Option<u64> {
         if is_node_birth {
-            (self.last_seq, self.has_gap) = (seq, false);
+            self.last_seq = seq;
+            self.has_gap = false;
             return None;
         }
         let last = self.last_seq.replace(seq?)?;
@@ -223,7 +223,8 @@ impl Births {
             *bytes += node.bytes();
             nodes.push((key, node.bytes()));
         }
-        let (mut total, mut evicted) = (self.bytes, Vec::new());
+        let mut total = self.bytes;
+        let mut evicted = Vec::new();
         while total > BYTES_MAX - BYTES_MAX / 16
             && let Some((bytes, nodes)) = owners.values_mut().max_by_key(|(bytes, _)| *bytes)
             && let Some((key, freed)) = nodes.pop()

@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::json::Result;
+use super::error::Result;
 use super::{MessageContext, error_extension, set_extension, with_json};
 use births::{Birth, Births, Node, Progress};
 use saved::SavedBirths;
@@ -79,7 +79,8 @@ impl Sparkplug {
         let saved = SavedBirths::load(data_dir.join(DIR), &mut lock(&self.births));
         *lock(&self.saved) = Some(saved);
         let _ = self.publish.set(Box::new(publish));
-        let (this, stopping) = (self.clone(), tasks.stopping().clone());
+        let this = self.clone();
+        let stopping = tasks.stopping().clone();
         tasks.spawn_contained("sparkplug births", async move {
             let saving = async {
                 loop {
@@ -121,7 +122,8 @@ impl Sparkplug {
         let topic = Topic::parse(&context.message.topic);
         let payload = render::inflate(&raw.data, bytes_max);
         let birth = topic.map(|topic| self.birth_for(topic, &payload, context, bytes_max)).transpose()?;
-        let (payload, message) = (payload?, topic.map(|topic| topic.message));
+        let payload = payload?;
+        let message = topic.map(|topic| topic.message);
         let is_counted = !context.message.retain && !matches!(message, Some("NCMD" | "DCMD" | "NDEATH"));
         let key = topic.filter(|_| is_counted).map(|topic| cache_key(topic, context)).unwrap_or_default();
         let seq = proto::decode::<proto::Payload>(&payload)?.seq;

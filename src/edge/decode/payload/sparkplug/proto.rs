@@ -3,16 +3,13 @@
 //! Lists and nested messages are decoded one at a time, on demand. Otherwise two bytes of an empty metric would take
 //! two hundred bytes of memory.
 
+use crate::payload::error::{DecodeError, Result};
 use bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
-use prost::{DecodeError, Message};
-
-use crate::payload::json::Result;
+use prost::{DecodeError as ProtobufError, Message};
 
 /// Maximum nesting depth of templates and property sets. The JSON then stays below 128 levels.
 const DEPTH_MAX: usize = 16;
-
-const INVALID: &str = "not Sparkplug B";
 
 /// Names of the data types, indexed by their numbers (§6.4.16).
 #[rustfmt::skip]
@@ -201,23 +198,19 @@ pub fn has_extension(message: &Bytes, last: u32) -> bool {
 /// Returns the next nesting level, or an error if it would exceed the limit.
 pub fn deeper(depth: usize) -> Result<usize> {
     if depth == DEPTH_MAX {
-        return Err(format!("templates or properties are nested deeper than {DEPTH_MAX}; flatten them"));
+        return Err(DecodeError::TooDeep { depth_max: DEPTH_MAX });
     }
     Ok(depth + 1)
 }
 
-pub fn invalid(reason: impl std::fmt::Display) -> String {
-    format!("{INVALID}: {reason}; check the topic filter of the [[mapping]]")
-}
-
-/// Returns whether `error` is about the encoding, and not about a limit.
-pub fn is_invalid(error: &str) -> bool {
-    error.starts_with(INVALID)
+pub fn invalid(reason: impl std::fmt::Display) -> DecodeError {
+    DecodeError::NotSparkplug { reason: reason.to_string() }
 }
 
 /// Encodes the command that makes an edge node repeat its birth messages.
 pub fn rebirth_command(now_ms: u64) -> Bytes {
-    let (name, timestamp) = ("Node Control/Rebirth".into(), Some(now_ms));
+    let name = "Node Control/Rebirth".into();
+    let timestamp = Some(now_ms);
     let metric = Metric { name, timestamp, datatype: 11, boolean_value: Some(true), ..Metric::default() };
     let mut payload = Payload { timestamp, ..Payload::default() }.encode_to_vec();
     prost::encoding::message::encode(METRICS, &metric, &mut payload);
@@ -225,7 +218,7 @@ pub fn rebirth_command(now_ms: u64) -> Bytes {
 }
 
 /// Returns the number, wire type and encoded value of each field. Ends after the first error.
-fn fields(mut rest: &[u8]) -> impl Iterator<Item = std::result::Result<(u32, WireType, &[u8]), DecodeError>> {
+fn fields(mut rest: &[u8]) -> impl Iterator<Item = std::result::Result<(u32, WireType, &[u8]), ProtobufError>> {
     std::iter::from_fn(move || {
         let mut input = Some(std::mem::take(&mut rest)).filter(Buf::has_remaining)?;
         Some(decode_key(&mut input).and_then(|(number, wire_type)| {

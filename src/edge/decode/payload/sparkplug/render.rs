@@ -13,7 +13,8 @@ use super::proto::{
     self, DataSet, DataSetValue, MetaData, Metric, Parameter, Payload, PropertyValue, Scalar, Template,
 };
 use super::topic::Topic;
-use crate::payload::json::{JsonWriter, Result, too_large};
+use crate::payload::error::{DecodeError, Result};
+use crate::payload::json::JsonWriter;
 
 /// The `uuid` with which Eclipse Tahu and Ignition mark a payload whose `body` is another, compressed payload.
 const COMPRESSED: &str = "SPBV1.0_COMPRESSED";
@@ -48,7 +49,7 @@ pub fn inflate(payload: &Bytes, bytes_max: usize) -> Result<Bytes> {
         if body.starts_with(&[0x1f, 0x8b]) { Box::new(GzDecoder::new(body)) } else { Box::new(ZlibDecoder::new(body)) };
     let mut inner = Vec::new();
     decoder.take(bytes_max as u64 + 1).read_to_end(&mut inner).map_err(proto::invalid)?;
-    if inner.len() > bytes_max { Err(too_large(bytes_max)) } else { Ok(inner.into()) }
+    if inner.len() > bytes_max { Err(DecodeError::TooLarge { bytes_max }) } else { Ok(inner.into()) }
 }
 
 /// Converts a payload that is not compressed into at most `bytes_max` bytes of JSON.
@@ -127,7 +128,7 @@ impl Renderer<'_> {
         self.array(message, proto::METRICS, &mut |out, metric| {
             let start = out.json.position();
             match out.metric(metric, prefix, depth) {
-                Err(reason) if proto::is_invalid(&reason) => {
+                Err(DecodeError::NotSparkplug { .. }) => {
                     out.json.rewind(start);
                     out.json.open(b'{')?;
                     out.raw(metric, "a metric cannot be decoded")?;
@@ -199,7 +200,7 @@ impl Renderer<'_> {
 
     fn template(&mut self, message: &Bytes, prefix: &str, depth: usize) -> Result {
         if prefix.len() > PATH_BYTES_MAX {
-            return Err(format!("the name of a template exceeds the limit of {PATH_BYTES_MAX} bytes; shorten it"));
+            return Err(DecodeError::TemplateNameTooLong { bytes_max: PATH_BYTES_MAX });
         }
         let template: Template = self.decode(message, 5)?;
         self.json.key("value")?.open(b'{')?;
@@ -241,7 +242,8 @@ impl Renderer<'_> {
     }
 
     fn properties(&mut self, message: &Bytes, depth: usize) -> Result {
-        let (depth, mut keys) = (proto::deeper(depth)?, proto::list(message, proto::PROPERTY_KEYS));
+        let depth = proto::deeper(depth)?;
+        let mut keys = proto::list(message, proto::PROPERTY_KEYS);
         self.has_extension |= proto::has_extension(message, 2);
         self.json.open(b'{')?;
         for value in proto::list(message, proto::PROPERTY_VALUES) {

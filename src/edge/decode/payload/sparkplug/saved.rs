@@ -49,7 +49,8 @@ impl SavedBirths {
         saved
     }
 
-    /// Writes the nodes that have changed and deletes those that are gone, with blocking I/O. Returns the bytes written.
+    /// Writes the nodes that have changed and deletes those that are gone, with blocking I/O. Returns the bytes
+    /// written.
     pub fn save(&mut self, mut nodes: HashMap<String, Arc<Node>>) -> io::Result<usize> {
         // Delete first: if a write fails, no names are better than outdated ones.
         let outdated = self.nodes.iter().filter(|(key, node)| nodes.get(*key) != Some(*node));

@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pulsar::message::proto::{CommandConsumerStatsResponse, MessageIdData};
 
-use super::{ChannelState, Effect, LinkChannel, LinkCore, send};
-use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
-use tidegate_pulsar::wire::requests::{self, Start};
+use tidegate_pulsar::wire::requests::Start;
 
 /// Initial rewind, in seconds, when searching a topic for its newest readable message. If none is found, the whole
 /// topic is read.
@@ -46,6 +44,14 @@ pub struct LastMessageSearch {
     request_id: u64,
     /// Time of the next backlog request. `None` while no reader is open or no search is running.
     check_at: Option<Instant>,
+}
+
+/// What the link does after the broker has reported the backlog.
+pub enum SearchStep {
+    Wait,
+    ReadFrom(Start),
+    /// The search has ended with the newest readable message, if there is one.
+    Finished(Option<Bytes>),
 }
 
 impl LastMessageSearch {
@@ -89,54 +95,39 @@ impl LastMessageSearch {
     pub fn deadline(&self) -> Option<Instant> {
         self.check_at
     }
-}
 
-impl LinkCore {
-    pub(super) fn request_backlog(&mut self, now: Instant, out: &mut Vec<Effect>) {
-        let ChannelState::Open { wire, id, .. } = self.slot(LinkChannel::Inbox).state else { return };
-        if self.search.check_at.is_none_or(|at| at > now) {
-            return;
-        }
-        let request = self.next_id();
-        (self.search.request_id, self.search.check_at) = (request, Some(now + REQUEST_TIMEOUT));
-        out.push(send(wire, requests::consumer_stats(id, request)));
+    pub fn is_check_due(&self, now: Instant) -> bool {
+        self.check_at.is_some_and(|at| at <= now)
+    }
+
+    /// Records a request for the backlog. Without a response, it is repeated at `deadline`.
+    pub fn await_backlog(&mut self, request_id: u64, deadline: Instant) {
+        self.request_id = request_id;
+        self.check_at = Some(deadline);
+    }
+
+    /// Makes the search ignore a late backlog response for a reader that is replaced.
+    pub fn cancel_check(&mut self) {
+        self.request_id = 0;
+        self.check_at = None;
     }
 
     /// Handles a consumer stats response, in which a backlog of zero means that the reader has reached the end of the
     /// topic. The count covers unacknowledged messages, but not those that the broker skipped.
-    pub(super) fn handle_backlog(
-        &mut self,
-        answer: &CommandConsumerStatsResponse,
-        now: Instant,
-        out: &mut Vec<Effect>,
-    ) {
-        if self.search.check_at.is_none() || answer.request_id != self.search.request_id {
-            return;
+    pub fn handle_backlog(&mut self, answer: &CommandConsumerStatsResponse, now: Instant) -> SearchStep {
+        if self.check_at.is_none() || answer.request_id != self.request_id {
+            return SearchStep::Wait;
         }
         if answer.msg_backlog != Some(0) {
-            self.search.check_at = Some(now + BACKLOG_CHECK_DELAY);
-            return;
+            self.check_at = Some(now + BACKLOG_CHECK_DELAY);
+            return SearchStep::Wait;
         }
-        let found = self.search.found.take();
-        if self.search.stage == Stage::Rewound && (found.is_some() || self.search.whole) {
-            self.search = LastMessageSearch::default();
-            let service = self.slot(LinkChannel::Inbox).service.clone();
-            out.extend(service.map(|at| match found {
-                Some(bytes) => Effect::Inbox(at, bytes),
-                None => Effect::Empty(at),
-            }));
-            return;
+        let found = self.found.take();
+        if self.stage == Stage::Rewound && (found.is_some() || self.whole) {
+            *self = Self::default();
+            return SearchStep::Finished(found);
         }
-        self.search.whole = self.search.stage == Stage::Rewound;
-        let start = self.search.rewind();
-        self.read_inbox_from(start, now, out);
-    }
-
-    /// Replaces the reader of the desired-state topic with one that starts at `start`, on the same connection.
-    pub(super) fn read_inbox_from(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
-        // Ignore a late backlog response for the previous reader.
-        (self.search.request_id, self.search.check_at) = (0, None);
-        self.close_channel(LinkChannel::Inbox, out);
-        self.reopen_inbox(start, now, out);
+        self.whole = self.stage == Stage::Rewound;
+        SearchStep::ReadFrom(self.rewind())
     }
 }

@@ -4,9 +4,9 @@
 //! message; the second starts at that message. A message published in between is either the last one or follows it.
 //! `last_message` handles a last message that cannot be read.
 //!
-//! Observed on Pulsar 4.0.7 (checked by tests/fleet/control_link.rs): a reader's start position is inclusive, even without a
-//! batch index. After an unload or a restart the broker still returns the last message ID, although its ledger is
-//! closed.
+//! Observed on Pulsar 4.0.7 (checked by tests/fleet/control_link.rs): a reader's start position is inclusive, even
+//! without a batch index. After an unload or a restart the broker still returns the last message ID, although its
+//! ledger is closed.
 
 use std::time::Instant;
 
@@ -111,7 +111,7 @@ impl LinkCore {
     }
 
     fn connection_to(&mut self, address: &BrokerAddress, out: &mut Vec<Effect>) -> u64 {
-        if let Some(wire) = self.connections.iter().find(|w| w.address == *address) {
+        if let Some(wire) = self.connections.iter().find(|connection| connection.address == *address) {
             return wire.id;
         }
         let id = self.next_id();
@@ -126,11 +126,12 @@ impl LinkCore {
         let reader = |id: u64| format!("inbox.{}.{id}", self.name);
         let slot = &self.slots[channel as usize];
         let ChannelState::Opening(step) = &slot.state else { return };
-        let up = self.connections.iter().any(|w| w.id == step.wire && w.up);
+        let up = self.connections.iter().any(|connection| connection.id == step.wire && connection.up);
         if step.request.is_some() || !up {
             return;
         }
-        let (wire, topic) = (step.wire, slot.topic.as_str());
+        let wire = step.wire;
+        let topic = slot.topic.as_str();
         let command = match &step.phase {
             OpenPhase::Lookup(lookup) => lookup.request(request),
             OpenPhase::Producer { id } => {
@@ -180,14 +181,12 @@ impl LinkCore {
             OpenPhase::Lookup(mut lookup) => match lookup.handle_response(&broker, answer)? {
                 Some(address) => {
                     let id = self.next_id();
-                    Ok(NextStep::At(
-                        address,
-                        match channel {
-                            LinkChannel::Inbox => OpenPhase::ReaderAtEnd { id },
-                            LinkChannel::Commands => OpenPhase::Consumer { id },
-                            LinkChannel::Reports => OpenPhase::Producer { id },
-                        },
-                    ))
+                    let phase = match channel {
+                        LinkChannel::Inbox => OpenPhase::ReaderAtEnd { id },
+                        LinkChannel::Commands => OpenPhase::Consumer { id },
+                        LinkChannel::Reports => OpenPhase::Producer { id },
+                    };
+                    Ok(NextStep::At(address, phase))
                 }
                 None => Ok(NextStep::At(lookup.next().clone(), OpenPhase::Lookup(lookup))),
             },
@@ -222,11 +221,13 @@ impl LinkCore {
     /// Opens a new reader of the desired-state topic at `start`, on the same connection as the previous reader.
     pub(super) fn reopen_inbox(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
         let wire = self.slot(LinkChannel::Inbox).state.wire();
-        let Some(BrokerConnection { id: wire, address, .. }) = self.connections.iter().find(|w| Some(w.id) == wire)
+        let Some(BrokerConnection { id: wire, address, .. }) =
+            self.connections.iter().find(|connection| Some(connection.id) == wire)
         else {
             return;
         };
-        let (wire, service) = (*wire, address.clone());
+        let wire = *wire;
+        let service = address.clone();
         let phase = OpenPhase::ReaderAt { id: self.next_id(), start };
         self.slot_mut(LinkChannel::Inbox).state = ChannelState::Opening(Step { wire, service, phase, request: None });
         self.proceed(LinkChannel::Inbox, now, out);

@@ -4,12 +4,15 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use pulsar::message::proto::CommandConsumerStatsResponse;
 use pulsar::message::proto::{CommandSendError, CommandSendReceipt, MessageIdData, command_ack::AckType};
 
+use super::last_message::SearchStep;
 use super::unacked::{self, AckInstruction, EntryStatus, Key};
 use super::{ChannelState, Effect, LinkChannel, LinkCore, SentReport, send};
 use crate::link::unpack::Incoming;
 use crate::link::{COMMANDS_MAX, REPORTS_MAX, ReportError};
+use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::requests::{self, Start};
 use tidegate_pulsar::wire::{EntryError, LinkError};
@@ -47,9 +50,17 @@ impl LinkCore {
         match content {
             Ok(mut messages) if is_newest => {
                 let service = self.slot(LinkChannel::Inbox).service.clone();
-                out.extend(messages.pop().zip(service).map(|(bytes, at)| Effect::Inbox(at, bytes)));
+                if let Some(bytes) = messages.pop()
+                    && let Some(service) = service
+                {
+                    out.push(Effect::Inbox(service, bytes));
+                }
             }
-            Ok(mut messages) => messages.pop().into_iter().for_each(|bytes| self.search.keep(bytes)),
+            Ok(mut messages) => {
+                if let Some(bytes) = messages.pop() {
+                    self.search.keep(bytes);
+                }
+            }
             Err(cause) if is_newest => {
                 self.skipped = Some(unacked::key(&entry.id));
                 out.push(Effect::Unreadable(LinkChannel::Inbox, cause));
@@ -68,9 +79,11 @@ impl LinkCore {
     fn commands(&mut self, entry: Entry, content: Result<Vec<Bytes>, EntryError>, now: Instant, out: &mut Vec<Effect>) {
         let messages = match content {
             Ok(messages) if !messages.is_empty() => messages,
-            nothing => {
+            empty_or_unreadable => {
                 out.push(send(entry.wire, requests::ack(entry.consumer, AckType::Individual, entry.id.clone())));
-                out.extend(nothing.err().map(|cause| Effect::Unreadable(LinkChannel::Commands, cause)));
+                if let Err(cause) = empty_or_unreadable {
+                    out.push(Effect::Unreadable(LinkChannel::Commands, cause));
+                }
                 return self.return_permits(LinkChannel::Commands, &entry, now, out);
             }
         };
@@ -161,8 +174,47 @@ impl LinkCore {
 
     fn take_sent(&mut self, wire: u64, producer: u64, seq: u64) -> Option<SentReport> {
         let ChannelState::Open { wire: at, id, .. } = self.slot(LinkChannel::Reports).state else { return None };
-        let index = self.sent.iter().position(|s| s.seq == seq).filter(|_| (at, id) == (wire, producer))?;
+        if at != wire || id != producer {
+            return None;
+        }
+        let index = self.sent.iter().position(|report| report.seq == seq)?;
         self.sent.remove(index)
+    }
+
+    pub(super) fn request_backlog(&mut self, now: Instant, out: &mut Vec<Effect>) {
+        let ChannelState::Open { wire, id, .. } = self.slot(LinkChannel::Inbox).state else { return };
+        if !self.search.is_check_due(now) {
+            return;
+        }
+        let request = self.next_id();
+        self.search.await_backlog(request, now + REQUEST_TIMEOUT);
+        out.push(send(wire, requests::consumer_stats(id, request)));
+    }
+
+    pub(super) fn handle_backlog(
+        &mut self,
+        answer: &CommandConsumerStatsResponse,
+        now: Instant,
+        out: &mut Vec<Effect>,
+    ) {
+        match self.search.handle_backlog(answer, now) {
+            SearchStep::Wait => {}
+            SearchStep::ReadFrom(start) => self.read_inbox_from(start, now, out),
+            SearchStep::Finished(found) => {
+                let Some(at) = self.slot(LinkChannel::Inbox).service.clone() else { return };
+                out.push(match found {
+                    Some(bytes) => Effect::Inbox(at, bytes),
+                    None => Effect::Empty(at),
+                });
+            }
+        }
+    }
+
+    /// Replaces the reader of the desired-state topic with one that starts at `start`, on the same connection.
+    pub(super) fn read_inbox_from(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
+        self.search.cancel_check();
+        self.close_channel(LinkChannel::Inbox, out);
+        self.reopen_inbox(start, now, out);
     }
 }
 

@@ -78,7 +78,8 @@ impl UnackedCommands {
                 return EntryStatus::InProgress { permits };
             }
             // The entry was redelivered after a reconnect, so its permits now belong to the new consumer.
-            (entry.consumer, entry.permits) = (consumer, permits);
+            entry.consumer = consumer;
+            entry.permits = permits;
             return EntryStatus::InProgress { permits: 0 };
         }
         if self.acked.contains(&key) {
@@ -126,7 +127,8 @@ impl UnackedCommands {
 
     /// Cancels the scheduled redelivery, because the next consumer receives all unacknowledged entries anyway.
     pub fn disconnected(&mut self) {
-        (self.redeliver_at, self.owed) = (None, 0);
+        self.redeliver_at = None;
+        self.owed = 0;
     }
 
     /// Returns the time at which [`UnackedCommands::due`] must be called next.
@@ -136,7 +138,9 @@ impl UnackedCommands {
 
     /// If redelivery is due, returns the number of flow permits to send with the request.
     pub fn due(&mut self, now: Instant) -> Option<i32> {
-        self.redeliver_at.filter(|at| *at <= now)?;
+        if self.redeliver_at? > now {
+            return None;
+        }
         self.redeliver_at = None;
         Some(std::mem::take(&mut self.owed))
     }

@@ -548,15 +548,17 @@ fn text(bytes: &[u8]) -> u64 {
 /// meantime.
 fn last_message(asked: &CommandGetLastMessageId, is_open: bool, odd: Option<UnreadableLast>, end: u64) -> BaseCommand {
     let entry_id = if odd == Some(UnreadableLast::Named) { end } else { end.wrapping_sub(1) };
-    match is_open {
-        true if odd == Some(UnreadableLast::Refused) => error(asked.request_id, ServerError::UnknownError),
-        true => answer(Type::GetLastMessageIdResponse, |c| {
+    if !is_open {
+        error(asked.request_id, ServerError::MetadataError)
+    } else if odd == Some(UnreadableLast::Refused) {
+        error(asked.request_id, ServerError::UnknownError)
+    } else {
+        answer(Type::GetLastMessageIdResponse, |c| {
             c.get_last_message_id_response = Some(CommandGetLastMessageIdResponse {
                 last_message_id: MessageIdData { ledger_id: 1, entry_id, ..MessageIdData::default() },
                 request_id: asked.request_id,
                 consumer_mark_delete_position: None,
             });
-        }),
-        false => error(asked.request_id, ServerError::MetadataError),
+        })
     }
 }

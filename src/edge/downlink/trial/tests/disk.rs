@@ -66,7 +66,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn stored_pushed_document_with_altered_or_missing_bytes_is_reported_damaged(at in any::<prop::sample::Index>(), flip in 1..=255u8, noise in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn stored_pushed_document_with_altered_or_missing_bytes_is_reported_damaged(
+        at in any::<prop::sample::Index>(),
+        flip in 1..=255u8,
+        noise in prop::collection::vec(any::<u8>(), 0..300)
+    ) {
         let dir = tempfile::tempdir().unwrap();
         let slots = Slots::open(dir.path()).unwrap();
         let (digest, text) = document(12);

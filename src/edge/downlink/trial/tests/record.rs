@@ -56,7 +56,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn trial_record_round_trips_and_detects_any_damage(record in any_record(), at in any::<prop::sample::Index>(), flip in 1..=255u8) {
+    fn trial_record_round_trips_and_detects_any_damage(
+        record in any_record(),
+        at in any::<prop::sample::Index>(),
+        flip in 1..=255u8
+    ) {
         let bytes = record.encode();
         prop_assert!(bytes.len() <= RECORD_BYTES_MAX);
         prop_assert_eq!(TrialRecord::decode(&bytes), Ok(record));

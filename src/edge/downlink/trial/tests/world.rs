@@ -271,10 +271,10 @@ impl World {
     }
 
     fn look(&mut self, generation: u64, place: ConfigSource) {
-        let Some((own, runs, _, connected)) = &mut self.running else { return };
+        let Some((running_generation, runs, _, connected)) = &mut self.running else { return };
         *connected = false;
         if *runs == place {
-            (*own, self.looking) = (generation, None);
+            (*running_generation, self.looking) = (generation, None);
         } else if self.disk.holds(&place) {
             self.looking = Some((generation, place, false));
         } else {

@@ -74,7 +74,7 @@ pub async fn put(
     let content_type = match head.headers.get(CONTENT_TYPE).map(HeaderValue::to_str) {
         None => None,
         Some(Ok(text)) => {
-            check_content_type(text).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
+            check_content_type(text).map_err(|e| Rejection::new(RejectionKind::BadRequest, e.to_string()))?;
             Some(text.to_owned())
         }
         Some(Err(_)) => {

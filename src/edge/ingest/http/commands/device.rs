@@ -92,7 +92,7 @@ pub async fn result(
     body: &mut Incoming,
 ) -> Result<FullResponse, Rejection> {
     let body = read_small_body(shared, who, body, ANSWER_BYTES_MAX as u64).await?;
-    let outcome = parse(&body).map_err(|e| Rejection::new(RejectionKind::MalformedBody, e))?;
+    let outcome = parse(&body).map_err(|error| Rejection::new(RejectionKind::MalformedBody, error.to_string()))?;
     let status = match with_commit_timeout(shared.gateway.commands.answer(device, id, &outcome)).await? {
         AnswerResult::Accepted(counted) => counted.status,
         AnswerResult::Duplicate(closed) => closed.outcome.status,

@@ -166,10 +166,11 @@ proptest! {
         let (sim, mut store) = store(room);
         for (version, whole, activate) in steps {
             let before = store.model_dir(&name()).unwrap().active();
-            let done = match whole {
-                true => install(&mut store, family, version).map(Some),
-                false => begin(&mut store, &family[version as usize - 1], &none()).map(|_| None),
-            };
+            let done = if whole {
+install(&mut store, family, version).map(Some)
+} else {
+begin(&mut store, &family[version as usize - 1], &none()).map(|_| None)
+};
             match done {
                 Ok(Some(proven)) if activate => store.activate(&proven).unwrap(),
                 Ok(_) => {

@@ -77,9 +77,8 @@ pub fn fetch<D: Disk>(
     family: &[Published],
     version: u64,
 ) -> Result<(VerifiedVersion, usize), StoreError> {
-    let mut assembling = match begin(store, &family[version as usize - 1], &all(family))? {
-        None => return Ok((store.verify(&name(), version, &trust())?, 0)),
-        Some(assembling) => assembling,
+    let Some(mut assembling) = begin(store, &family[version as usize - 1], &all(family))? else {
+        return Ok((store.verify(&name(), version, &trust())?, 0));
     };
     let places = lacking(&assembling);
     for (pack, place) in &places {

@@ -117,10 +117,7 @@ impl World<'_> {
     ) -> Result<Option<VerifiedVersion>, StoreError> {
         let begun = begin(&mut self.store, &self.family[version as usize - 1], &all(self.family));
         self.forget_if_a_sync_was_refused(version);
-        let mut assembling = match begun? {
-            None => return self.store.verify(&name(), version, &trust()).map(Some),
-            Some(assembling) => assembling,
-        };
+        let Some(mut assembling) = begun? else { return self.store.verify(&name(), version, &trust()).map(Some) };
         assert!(!self.whole.contains(&version), "a whole version is begun again");
         let committed = self.committed.entry(version).or_default().clone();
         let mut places = lacking(&assembling);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{Payload, number};
+use super::{Payload, Violation, number};
 use crate::broker::ConnectionId;
 use crate::broker::tests::{ack, connect, pid, v311};
 use crate::packet::{Connect, Packet, PacketId, Publish, QoS, ReasonCode, Version};
@@ -140,7 +140,7 @@ impl Device {
     }
 
     /// Handles one packet, deferring its acknowledgment if `lazy`. An error means that the broker violated a guarantee.
-    pub fn read(&mut self, packet: Packet, lazy: bool) -> Result<Option<Observation>, String> {
+    pub fn read(&mut self, packet: Packet, lazy: bool) -> Result<Option<Observation>, Violation> {
         let Some(link) = self.link.as_mut() else { return Ok(None) };
         match packet {
             Packet::Connack(connack) => {
@@ -167,7 +167,7 @@ impl Device {
             Packet::Pubcomp(answer) => {
                 // "Not found" means that the previous PUBCOMP was lost (MQTT 5.0 §3.7.2.1).
                 if ![ReasonCode::SUCCESS, ReasonCode::PACKET_ID_NOT_FOUND].contains(&answer.reason) {
-                    return Err(format!("PUBCOMP {:?}", answer.reason));
+                    return Err(format!("PUBCOMP {:?}", answer.reason).into());
                 }
                 let known = self.unacked.iter().position(|(p, rel)| p.packet_id == Some(answer.packet_id) && *rel);
                 self.unacked.remove(known.ok_or("PUBCOMP for nothing")?);
@@ -175,7 +175,7 @@ impl Device {
             Packet::Publish(publish) => return self.delivered(*publish, lazy),
             Packet::Pubrel(answer) => {
                 if answer.reason != ReasonCode::SUCCESS {
-                    return Err(format!("PUBREL {:?}", answer.reason));
+                    return Err(format!("PUBREL {:?}", answer.reason).into());
                 }
                 self.held.remove(&answer.packet_id);
                 link.to_server.push_back(Packet::Pubcomp(answer));
@@ -185,14 +185,14 @@ impl Device {
         Ok(None)
     }
 
-    fn answered(&mut self, id: PacketId, reason: ReasonCode, qos: QoS) -> Result<Option<Observation>, String> {
+    fn answered(&mut self, id: PacketId, reason: ReasonCode, qos: QoS) -> Result<Option<Observation>, Violation> {
         let Some(link) = self.link.as_mut() else { return Ok(None) };
         if link.unanswered[qos as usize].pop_front() != Some(id) {
-            return Err(format!("answer for {id} out of order"));
+            return Err(format!("answer for {id} out of order").into());
         }
         let at = self.unacked.iter().position(|(p, _)| p.packet_id == Some(id)).ok_or("answer for nothing")?;
         if self.unacked[at].0.qos != qos {
-            return Err(format!("answer of the wrong kind for {id}"));
+            return Err(format!("answer of the wrong kind for {id}").into());
         }
         let payload = number(&self.unacked[at].0.payload);
         if reason.is_error() {
@@ -208,17 +208,17 @@ impl Device {
         Ok(Some(Observation::Acknowledged(payload)))
     }
 
-    fn delivered(&mut self, publish: Publish, lazy: bool) -> Result<Option<Observation>, String> {
+    fn delivered(&mut self, publish: Publish, lazy: bool) -> Result<Option<Observation>, Violation> {
         let Some(link) = self.link.as_mut() else { return Ok(None) };
         let payload = number(&publish.payload);
         let mut new = true;
         if let Some(id) = publish.packet_id {
             if link.to_ack.iter().any(|(_, known)| *known == id) {
-                return Err(format!("packet id {id} of {payload} is under way already"));
+                return Err(format!("packet id {id} of {payload} is under way already").into());
             }
             if let Some(held) = self.held.get(&id) {
                 if *held != payload || publish.qos != ExactlyOnce {
-                    return Err(format!("packet id {id} is that of {held}, and now of {payload}"));
+                    return Err(format!("packet id {id} is that of {held}, and now of {payload}").into());
                 }
                 new = false;
             }

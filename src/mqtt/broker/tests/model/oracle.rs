@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::{Payload, SHARED_TOPIC};
+use super::{Payload, SHARED_TOPIC, Violation};
 use crate::broker::record::Millis;
 use crate::packet::QoS;
 use crate::topic::Filter;
@@ -105,11 +105,11 @@ impl Oracle {
         &mut self,
         device: usize,
         now: Millis,
-        clean: bool,
-        expiry_s: u32,
+        request: SessionRequest,
         present: bool,
         log: usize,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
+        let SessionRequest { clean, expiry_s } = request;
         let expected = match &self.sessions[device] {
             OracleKnowledge::None(_) => Some(false),
             OracleKnowledge::Open => None,
@@ -121,7 +121,7 @@ impl Oracle {
         };
         let expected = if clean { Some(false) } else { expected };
         if expected.is_some_and(|e| e != present) {
-            return Err(format!("session present: {present}, although {:?}", self.sessions[device]));
+            return Err(format!("session present: {present}, although {:?}", self.sessions[device]).into());
         }
         let known = std::mem::replace(&mut self.sessions[device], OracleKnowledge::Open);
         let (number, subscriptions) = match known {
@@ -214,24 +214,24 @@ impl Oracle {
         topic: String,
         qos: QoS,
         is_shared: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         let times = self.delivered.entry((to.0, to.1, payload, is_shared)).or_default();
         times.1 += 1;
         times.0 += u32::from(qos == QoS::ExactlyOnce);
         if times.0 > 1 {
-            return Err(format!("{payload} came twice with QoS 2 to device {}", to.0));
+            return Err(format!("{payload} came twice with QoS 2 to device {}", to.0).into());
         }
         if is_shared && qos == QoS::ExactlyOnce && !self.repeated.contains(&payload) {
             let first = *self.once.entry(payload).or_insert((to.0, to.1));
             if first != to {
-                return Err(format!("{payload} came with QoS 2 to {first:?} and to {to:?}, who share"));
+                return Err(format!("{payload} came with QoS 2 to {first:?} and to {to:?}, who share").into());
             }
         }
         // Inherited messages may be older than those that the member already received.
         if times.1 == 1 && !is_shared && !self.repeated.contains(&payload) {
             let last = self.order.entry((to.0, to.1, from.0, topic, from.1, qos)).or_default();
             if payload < *last {
-                return Err(format!("{payload} came after {last} to device {}", to.0));
+                return Err(format!("{payload} came after {last} to device {}", to.0).into());
             }
             *last = payload;
         }
@@ -282,14 +282,16 @@ impl Oracle {
     }
 
     /// Checks that every owed message was delivered, except for the `given_up` that the broker counted as dropped.
-    pub fn settle(&self, now: Millis, given_up: u64) -> Result<(), String> {
+    pub fn settle(&self, now: Millis, given_up: u64) -> Result<(), Violation> {
         let lasts = |(device, number): (usize, u64)| self.alive(device, now).is_some_and(|s| s.number == number);
         let has = |device: usize, payload: Payload, shared: bool| {
             self.delivered.keys().any(|&(d, _, p, s)| (d, p, s) == (device, payload, shared))
         };
         let mut missing = Vec::new();
         for payload in &self.acknowledged {
-            let Some(debt) = self.debts.get(payload) else { return Err(format!("{payload} was never handed out")) };
+            let Some(debt) = self.debts.get(payload) else {
+                return Err(format!("{payload} was never handed out").into());
+            };
             let owed = debt.each.iter().filter(|&&to| lasts(to) && !has(to.0, *payload, false));
             missing.extend(owed.map(|(device, _)| (*payload, *device)));
             if debt.one_of.iter().any(|&to| lasts(to)) && debt.begun.iter().all(|&to| lasts(to)) {
@@ -298,7 +300,7 @@ impl Oracle {
             }
         }
         if missing.len() as u64 > given_up {
-            return Err(format!("acknowledged and missing (payload, device), {given_up} given up: {missing:?}"));
+            return Err(format!("acknowledged and missing (payload, device), {given_up} given up: {missing:?}").into());
         }
         Ok(())
     }
@@ -315,4 +317,11 @@ impl Oracle {
         may.extend(certain.is_none().then_some(0));
         may
     }
+}
+
+/// The session that a CONNECT asks for.
+#[derive(Clone, Copy)]
+pub struct SessionRequest {
+    pub clean: bool,
+    pub expiry_s: u32,
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::device::{Device, Link, Observation, Storing};
 use super::faults::InjectedFault;
-use super::oracle::Oracle;
-use super::{FILTERS, Op, Payload, SHARED_TOPIC, Site, TOPICS, number};
+use super::oracle::{Oracle, SessionRequest};
+use super::{FILTERS, Op, Payload, SHARED_TOPIC, Site, TOPICS, Violation, number};
 use crate::broker::record::{BrokerRecord, Millis};
 use crate::broker::tests::{Today, anonymous, busy, filter, full, limits, message};
 use crate::broker::{
@@ -16,10 +16,25 @@ use crate::packet::{Disconnect, Packet, PacketId, Publish, QoS, ReasonCode, Subs
 use crate::record_codec;
 use QoS::{AtLeastOnce, AtMostOnce, ExactlyOnce};
 
-pub type Outcome = Result<(), String>;
+pub type Outcome = Result<(), Violation>;
 
 /// Subscription identifier that marks shared deliveries in [`Site::Both`], where the topic alone is ambiguous.
 const SHARE_ID: u32 = 1;
+
+/// What a PUBLISH does to the retained message of its topic.
+#[derive(Clone, Copy, PartialEq)]
+enum Retention {
+    None,
+    Set,
+    Clear,
+}
+
+/// Whether the outbox stores a message, and whether the broker is told the result.
+#[derive(Clone, Copy)]
+struct StoreStep {
+    ok: bool,
+    tell: bool,
+}
 
 fn is_shared(site: Site, publish: &Publish) -> bool {
     match site {
@@ -101,9 +116,17 @@ impl World {
             }
             Op::Subscribe { device, filter, qos } => self.ask(device, filter, Some(qos)),
             Op::Unsubscribe { device, filter } => self.ask(device, filter, None),
-            Op::Publish { device, topic, qos, retain, empty } => self.publish(device, topic, qos, retain, empty),
+            Op::Publish { device, topic, qos, retain, empty } => {
+                // An empty payload has no number: only retained QoS 0 messages are cleared with it.
+                let retention = match (retain, empty && qos == AtMostOnce) {
+                    (false, _) => Retention::None,
+                    (true, false) => Retention::Set,
+                    (true, true) => Retention::Clear,
+                };
+                self.publish(device, topic, qos, retention);
+            }
             Op::Server { device, packets } => self.server(device, packets)?,
-            Op::Store { device, pick, count, ok, tell } => self.store(device, pick, count, ok, tell)?,
+            Op::Store { device, pick, count, ok, tell } => self.store(device, pick, count, StoreStep { ok, tell })?,
             Op::Take { device, max_bytes } => self.take(device, max_bytes)?,
             Op::Client { device, packets, lazy } => self.client(device, packets, lazy)?,
             Op::Acknowledge { device, pick } => self.devices[device].acknowledge(pick),
@@ -189,7 +212,7 @@ impl World {
                 return Err("a kicked connection still counts".into());
             }
         }
-        self.oracle.connected(device, self.now, clean, expiry_s, present, self.log.len())?;
+        self.oracle.connected(device, self.now, SessionRequest { clean, expiry_s }, present, self.log.len())?;
         if !present && !clean {
             // Always deliver this CONNACK. A client that misses an unrequested new session later mistakes it for the
             // old one, and the MQTT specification does not prevent that.
@@ -226,10 +249,10 @@ impl World {
         });
     }
 
-    fn publish(&mut self, device: usize, topic: usize, qos: QoS, retain: bool, empty: bool) {
+    fn publish(&mut self, device: usize, topic: usize, qos: QoS, retention: Retention) {
         let payload = Payload::try_from(self.published.len()).unwrap();
-        // An empty payload has no number: only retained QoS 0 messages are cleared with it.
-        let clear = empty && retain && qos == AtMostOnce;
+        let retain = retention != Retention::None;
+        let clear = retention == Retention::Clear;
         let text = if clear { String::new() } else { format!("{payload}") };
         let publish = Publish { retain, packet_id: None, ..message(TOPICS[topic], qos, &text) };
         if self.devices[device].publish(publish, usize::from(self.limits.receive_max)) && !clear {
@@ -258,7 +281,7 @@ impl World {
                     };
                     let reaction = self.broker.packet(self.now, id, other);
                     if let Some((why, _)) = &reaction.close {
-                        return Err(format!("device {device} was cut off: {why:?}"));
+                        return Err(format!("device {device} was cut off: {why:?}").into());
                     }
                     self.shell(Some(device), reaction);
                     if let Some((name, qos)) = asked {
@@ -286,7 +309,7 @@ impl World {
         let tight =
             reaction.replies.iter().any(|p| matches!(p, Packet::Puback(a) if a.reason == ReasonCode::QUOTA_EXCEEDED));
         if let Some((why, _)) = &reaction.close {
-            return Err(format!("device {device} was cut off: {why:?}"));
+            return Err(format!("device {device} was cut off: {why:?}").into());
         }
         self.answer(device, &repeated, reaction)?;
         let PublishOutcome::New { message, name } = published else { return Ok(()) };
@@ -309,14 +332,15 @@ impl World {
 
     /// Asks the broker whether the message is retained, since tight limits may have prevented that.
     fn is_retained(&self, topic: &str, payload: Payload) -> bool {
-        match self.broker.retained.get(topic) {
+        match self.broker.retained.messages.get(topic) {
             Some((kept, _)) => number(&kept.message.payload) == payload,
             None => payload == 0,
         }
     }
 
     /// Completes or fails the storing of some of a client's messages.
-    fn store(&mut self, device: usize, pick: usize, count: usize, ok: bool, tell: bool) -> Outcome {
+    fn store(&mut self, device: usize, pick: usize, count: usize, storage: StoreStep) -> Outcome {
+        let StoreStep { ok, tell } = storage;
         let Some(link) = self.devices[device].link.as_mut() else { return Ok(()) };
         let id = link.id;
         let (mut results, mut told) = (Vec::new(), Vec::new());
@@ -358,7 +382,7 @@ impl World {
 
     /// Returns the packet IDs received but not released on this connection, whose PUBREC may be repeated.
     fn received(&self, id: ConnectionId) -> Vec<PacketId> {
-        let session = self.broker.slot_of(id).and_then(|slot| self.broker.sessions.get(slot));
+        let session = self.broker.sessions.slot_of(id).and_then(|slot| self.broker.sessions.table.get(slot));
         session.map(|s| s.inbound.received().map(|(id, _)| id).collect()).unwrap_or_default()
     }
 
@@ -381,7 +405,8 @@ impl World {
         }
         self.shell(Some(device), reaction);
         for (index, (payload, topic, retain)) in handed_out.iter().enumerate() {
-            // The last message of a batch is retained, but a crash in the middle of its records restores an earlier one.
+            // The last message of a batch is retained, but a crash in the middle of its records restores an earlier
+            // one.
             let was_retained =
                 handed_out[index..].iter().any(|(later, on, _)| on == topic && self.is_retained(on, *later));
             if *retain && (was_retained || self.limits.max_retained > 2) {
@@ -400,7 +425,7 @@ impl World {
         self.shell(Some(device), reaction);
         let under_way = self.devices[device].link.as_ref().map_or(0, |l| l.under_way);
         if under_way > window {
-            return Err(format!("{under_way} messages under way to device {device}, which takes {window}"));
+            return Err(format!("{under_way} messages under way to device {device}, which takes {window}").into());
         }
         Ok(())
     }
@@ -424,7 +449,7 @@ impl World {
                 Some(Observation::Delivered { payload, topic, qos, retain: false }) if payload != 0 => {
                     let (from, known, sent) = *self.published.get(payload as usize).ok_or("nobody sent this")?;
                     if known != topic {
-                        return Err(format!("{payload} was sent to {known} and came from {topic}"));
+                        return Err(format!("{payload} was sent to {known} and came from {topic}").into());
                     }
                     let to = (device, self.devices[device].session);
                     self.oracle.delivered(to, (from, sent), payload, topic, qos, is_shared)?;
@@ -504,7 +529,7 @@ impl World {
     fn same_state(&self) -> Outcome {
         let (live, replayed) = (state(&self.broker), state(&self.replayed(self.log.len())));
         if live != replayed {
-            return Err(format!("the records do not give the state again:\n{live:#?}\n{replayed:#?}"));
+            return Err(format!("the records do not give the state again:\n{live:#?}\n{replayed:#?}").into());
         }
         Ok(())
     }
@@ -513,7 +538,7 @@ impl World {
     fn check(&self) -> Outcome {
         let (counts, limits) = (self.broker.counts(), &self.limits);
         let (mut queued, mut bytes) = (0, 0);
-        for (_, session) in self.broker.sessions.from(0) {
+        for (_, session) in self.broker.sessions.table.from(0) {
             queued += session.outgoing.len();
             bytes += session.outgoing.bytes + session.connection.as_ref().map_or(0, |c| c.unreliable.bytes);
             if session.outgoing.len() > limits.max_queued {
@@ -521,23 +546,23 @@ impl World {
             }
             let ids: Vec<_> = session.waiting().map(|d| d.id).collect();
             if !ids.is_sorted() {
-                return Err(format!("a queue is not in order: {ids:?}"));
+                return Err(format!("a queue is not in order: {ids:?}").into());
             }
         }
         if (queued, bytes) != (counts.queued, counts.queued_bytes) {
-            return Err(format!("{queued} messages of {bytes} bytes wait, but {counts:?}"));
+            return Err(format!("{queued} messages of {bytes} bytes wait, but {counts:?}").into());
         }
-        if !self.broker.owners_are_consistent() {
+        if !self.broker.sessions.owners_are_consistent() {
             return Err("it is not known whose sessions there are".into());
         }
-        let [booked, there] = self.broker.tracked_and_actual_usage();
+        let [booked, there] = self.broker.sessions.tracked_and_actual_usage();
         if booked != there {
-            return Err(format!("booked as waiting: {booked:?}, but there is {there:?}"));
+            return Err(format!("booked as waiting: {booked:?}, but there is {there:?}").into());
         }
         // A started QoS 2 delivery outlives its connection, and after a crash it is unknown which ones had started.
         let shares = limits.guaranteed_bytes * self.devices.len();
         if counts.queue_budget_bytes > limits.max_total_bytes + shares || counts.retained > limits.max_retained {
-            return Err(format!("{counts:?}"));
+            return Err(format!("{counts:?}").into());
         }
         Ok(())
     }
@@ -563,7 +588,7 @@ impl World {
             let times = self.outbox.iter().filter(|p| **p == payload).count();
             let (.., qos) = self.published[payload as usize];
             if times == 0 || (qos == ExactlyOnce && times > 1) {
-                return Err(format!("{payload} is {times} times in the outbox"));
+                return Err(format!("{payload} is {times} times in the outbox").into());
             }
         }
         self.nothing_waits()?;
@@ -574,12 +599,12 @@ impl World {
     /// reconnects.
     fn all_are_awake(&self) -> Outcome {
         for (device, link) in self.devices.iter().enumerate().filter_map(|(n, d)| Some((n, d.link.as_ref()?))) {
-            let session = self.broker.slot_of(link.id).and_then(|slot| self.broker.sessions.get(slot));
+            let session = self.broker.sessions.slot_of(link.id).and_then(|slot| self.broker.sessions.table.get(slot));
             let Some((session, connection)) = session.and_then(|s| Some((s, s.connection.as_ref()?))) else { continue };
             let open = session.outgoing.in_flight.len() < connection.window;
             let waits = !connection.unreliable.messages.is_empty() || open && !session.outgoing.queue.is_empty();
             if waits && !link.awake {
-                return Err(format!("something waits for device {device}, and nobody has told it"));
+                return Err(format!("something waits for device {device}, and nobody has told it").into());
             }
         }
         Ok(())
@@ -588,7 +613,7 @@ impl World {
     fn nothing_waits(&self) -> Outcome {
         match self.broker.counts() {
             counts if counts.queued == 0 => Ok(()),
-            counts => Err(format!("something is stuck: {counts:?}")),
+            counts => Err(format!("something is stuck: {counts:?}").into()),
         }
     }
 
@@ -612,7 +637,7 @@ impl World {
                 self.client(device, 100, false)?;
                 self.devices[device].acknowledge(0);
                 self.server(device, 100)?;
-                self.store(device, 0, 100, true, true)?;
+                self.store(device, 0, 100, StoreStep { ok: true, tell: true })?;
                 self.take(device, 10_000)?;
             }
         }
@@ -621,10 +646,10 @@ impl World {
 
     fn look_at_retained(&mut self) -> Outcome {
         for topic in TOPICS {
-            let found = self.broker.retained.get(topic).map_or(0, |(kept, _)| number(&kept.message.payload));
+            let found = self.broker.retained.messages.get(topic).map_or(0, |(kept, _)| number(&kept.message.payload));
             let may = self.oracle.may_be_retained(topic);
             if !may.contains(&found) {
-                return Err(format!("retained on {topic}: {found}, not one of {may:?}"));
+                return Err(format!("retained on {topic}: {found}, not one of {may:?}").into());
             }
         }
         Ok(())
