@@ -176,10 +176,8 @@ ENV
 cat >"$root/etc/tidegate/cloud.env" <<ENV
 TIDEGATE_HTTP_LISTEN=${cloud#http://}
 TIDEGATE_PULSAR_SERVICE=pulsar://127.0.0.1:1
-TIDEGATE_MODELS_DIR=$root/var/lib/tidegate-cloud/models
+TIDEGATE_CLOUD_DATA_DIR=$root/var/lib/tidegate-cloud
 ENV
-# No variable sets a sink's directory, so write a custom configuration file.
-sed "s|^#dir = \"./tidegate-events\"|dir = \"$root/var/lib/tidegate-cloud/events\"|" config/cloud.toml >"$root/etc/tidegate/cloud.toml"
 exits 0 --role edge --binary "$work/v1" --start && says "is running: $edge/readyz responds"
 [ -e "$MANAGER/tidegate-edge.enabled" ] || no "not enabled"
 post

@@ -307,10 +307,8 @@ make_config() {
   example=$here/../config/$role.toml
   [ -r "$example" ] || example=$root/usr/share/doc/tidegate/$role.toml
   [ -r "$example" ] || refuse "the example config/$role.toml is missing from the release; unpack the whole release"
-  sed -e 's|^#data_dir = .*|data_dir = "/var/lib/tidegate"|' \
-    -e 's|^#dir = "./tidegate-broker"|dir = "/var/lib/tidegate-cloud/broker"|' \
-    -e 's|^#dir = "./tidegate-events"|dir = "/var/lib/tidegate-cloud/events"|' \
-    -e 's|^#dir = "./tidegate-models"|dir = "/var/lib/tidegate-cloud/models"|' "$example" >"$config.new"
+  sed -e 's|^#data_dir = "./tidegate-data"|data_dir = "/var/lib/tidegate"|' \
+    -e 's|^#data_dir = "./tidegate-cloud-data"|data_dir = "/var/lib/tidegate-cloud"|' "$example" >"$config.new"
   own "root:$user" 0640 "$config.new"
   mv "$config.new" "$config"
   say "created $config from the example"

@@ -30,7 +30,10 @@ use tidegate_pulsar::provision::observe::{Policies as NamespacePolicies, Tenant}
 const WRITER_THREADS: usize = 8;
 const READER_THREADS: usize = 2;
 
-/// Room for an entry's metadata beyond `broker.message_max`, in bytes, as in Pulsar.
+/// Maximum size of a message or batch. It is Pulsar's default, so that all messages can move to a cluster.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 5 << 20;
+
+/// Room for an entry's metadata beyond [`MESSAGE_BYTES_MAX`], in bytes, as in Pulsar.
 pub const PADDING_BYTES: usize = 10 << 10;
 
 /// Memory for entries that wait for the disk, in bytes. Connections are not read while it is used up.
@@ -86,7 +89,7 @@ impl Broker {
             disk_errors: Default::default(),
         };
         let broker = Self {
-            publish_memory: Arc::new(Semaphore::new(PUBLISH_BYTES.max(3 * settings.message_max as usize))),
+            publish_memory: Arc::new(Semaphore::new(PUBLISH_BYTES.max(3 * MESSAGE_BYTES_MAX))),
             receive_memory: Semaphore::new(2 * RECEIVE_BYTES),
             settings,
             cluster,
@@ -303,7 +306,7 @@ impl Broker {
             Err(_) => (true, Some(limits(-1))),
         };
         let topic_max = self.store.catalog.get::<usize>(&Kind::MessageMax.of(name.base())).filter(|max| *max > 0);
-        let chunk_max = self.settings.message_max as usize + PADDING_BYTES;
+        let chunk_max = MESSAGE_BYTES_MAX + PADDING_BYTES;
         let message_max = topic_max.unwrap_or(usize::MAX).min(chunk_max);
         Policies { deduplicates, retention: retention.unwrap_or(limits(0)), message_max, chunk_max }
     }

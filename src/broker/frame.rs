@@ -93,7 +93,7 @@ pub fn put(out: &mut BytesMut, kind: Type, command: &impl Message, payload_bytes
     let kind = kind as i32;
     let size = int32::encoded_len(1, &kind) + message::encoded_len(kind.cast_unsigned(), command);
     out.reserve(8 + size);
-    out.put_u32((4 + size + payload_bytes) as u32); // bounded by `broker.message_max`
+    out.put_u32((4 + size + payload_bytes) as u32); // bounded by `MESSAGE_BYTES_MAX`
     out.put_u32(size as u32);
     int32::encode(1, &kind, out);
     message::encode(kind.cast_unsigned(), command, out);

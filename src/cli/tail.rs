@@ -425,15 +425,15 @@ mod tests {
     #[test]
     fn tail_takes_address_and_token_from_configuration() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, models) = (dir.path().join("cloud.toml"), dir.path().join("models"));
+        let (file, data_dir) = (dir.path().join("cloud.toml"), dir.path().join("cloud-data"));
         let rest = "[[lane]]\nname = \"telemetry\"\n[[sink]]\nkind = \"files\"\n";
-        let text = format!("[http]\nlisten = \"127.0.0.1:8912\"\n[models]\ndir = {models:?}\n{rest}");
+        let text = format!("[http]\nlisten = \"127.0.0.1:8912\"\n[cloud]\ndata_dir = {data_dir:?}\n{rest}");
         std::fs::write(&file, text).unwrap();
-        local_token::LocalToken::load(&models);
+        local_token::LocalToken::load(&data_dir);
         let tail = StreamFollower::new(TailArgs { at: CloudArgs::new(None, Some(file), None), ..args("") }).unwrap();
         assert_eq!(tail.cloud, "http://127.0.0.1:8912");
         assert!(tail.token.is_some());
-        assert_eq!(tail.token, local_token::read(&models).unwrap());
+        assert_eq!(tail.token, local_token::read(&data_dir).unwrap());
     }
 
     #[test]

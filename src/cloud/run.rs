@@ -91,7 +91,7 @@ impl RunningCloud {
         let metrics = Metrics::of_process(&clock);
         spans::start(&spans, collector(config, http.port()), &clock, &metrics);
         let (monitors, control) = start(&tasks, config, listener, clock, &metrics)?;
-        refusals::start(&tasks, Side::Cloud, &config.models.dir, &metrics);
+        refusals::start(&tasks, Side::Cloud, &config.cloud.data_dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
         Ok(Self { http, tasks, metrics, control, spans, monitors })
     }

@@ -51,6 +51,7 @@ pub fn edge() -> String {
 /// Generates a `cloud.toml` that documents every key and its default.
 pub fn cloud() -> String {
     let mut out = head("the cloud side", "cloud");
+    section::<cloud::Cloud>(&mut out, Header::Table);
     section::<cloud::Pulsar>(&mut out, Header::Table);
     section::<cloud::Broker>(&mut out, Header::Table);
     section::<cloud::Cluster>(&mut out, Header::ArrayInComment);

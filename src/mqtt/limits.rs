@@ -4,6 +4,12 @@ use crate::broker::{Limits, MemoryLimit};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{CONNECTION_BYTES, SESSION_BYTES};
 
+/// Topic aliases per client in each direction. A device uses a few topics, and each alias costs memory.
+const TOPIC_ALIASES_MAX: u16 = 16;
+
+/// A retained message counts as more than this, so `mqtt.max_retained_bytes` also bounds their number.
+const RETAINED_BYTES_MIN: u64 = 128;
+
 /// Number of subscriptions per connection that may match the same message. A typical client needs one to ten.
 ///
 /// Multiplied by `identity.max_connections` to get a credential's limit.
@@ -28,7 +34,7 @@ pub fn limits(config: &EdgeConfig) -> Limits {
     Limits {
         receive_max: mqtt.receive_max,
         max_packet: clamp(mqtt.max_packet, u32::MAX),
-        topic_alias_max: mqtt.topic_alias_max,
+        topic_alias_max: TOPIC_ALIASES_MAX,
         keep_alive_max_s: clamp(mqtt.keep_alive_max.as_secs(), u16::MAX),
         session_expiry_max_s: clamp(mqtt.session_expiry_max.as_secs(), u32::MAX),
         max_sessions: mqtt.max_sessions,
@@ -41,7 +47,7 @@ pub fn limits(config: &EdgeConfig) -> Limits {
             guaranteed: clamp(SESSION_BYTES, usize::MAX),
             shared: clamp(mqtt.max_state_bytes, usize::MAX),
         },
-        max_retained: mqtt.max_retained,
+        max_retained: clamp(mqtt.max_retained_bytes / RETAINED_BYTES_MIN, usize::MAX),
         max_retained_bytes: clamp(mqtt.max_retained_bytes, usize::MAX),
         deny_subscribe: config.hidden_topics().into(),
     }

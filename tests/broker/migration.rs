@@ -148,12 +148,12 @@ impl Server {
     fn write_cloud_toml(&self, pulsar: &str, sinks: &[&str]) -> PathBuf {
         let mut toml = format!(
             "[pulsar]\n{pulsar}\ntenant = \"{TENANT}\"\n[broker]\nlisten = \"127.0.0.1:{}\"\ndir = {:?}\n\
-             [http]\nlisten = \"{}\"\n[models]\ndir = {:?}\n[control]\ncontroller_key = {:?}\n\
+             [http]\nlisten = \"{}\"\n[cloud]\ndata_dir = {:?}\n[control]\ncontroller_key = {:?}\n\
              [[lane]]\nname = \"telemetry\"\npartitions = 2\n[[lane]]\nname = \"foreign\"\npartitions = 1\n",
             self.broker_port,
             self.path("broker"),
             self.http,
-            self.path("models"),
+            self.path("cloud-data"),
             self.path("controller.key"),
         );
         for sink in sinks {

@@ -79,7 +79,7 @@ impl ConfigWorkspace {
 }
 
 const PRESS: &str =
-    "[uplink]\npulsar = [\"pulsar+ssl://broker.example\"]\nwindow = \"8MiB\"\n\n[log]\nlevel = \"warn\"\n";
+    "[uplink]\npulsar = [\"pulsar+ssl://broker.example\"]\nbatch_bytes = \"2MiB\"\n\n[log]\nlevel = \"warn\"\n";
 
 #[test]
 fn cli_creates_key_and_signs_document_that_gateway_accepts() {
@@ -94,7 +94,7 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     let checked = desk.ok(&["check", "./press.toml"]);
     assert_eq!(
         checked,
-        "press.toml: ok (document, without a version)\n  sets log.level, uplink.pulsar, uplink.window\n"
+        "press.toml: ok (document, without a version)\n  sets log.level, uplink.batch_bytes, uplink.pulsar\n"
     );
     desk.ok(&["check", "./press.toml", "--config", "./edge.toml"]);
     let signed = desk.ok(&[
@@ -122,13 +122,13 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     assert_eq!(
         diff,
         "uplink.pulsar: [\"pulsar://127.0.0.1:6650\"] → [\"pulsar+ssl://broker.example:6651\"]\n\
-         uplink.window: \"4MiB\" → \"8MiB\"\nlog.level: \"info\" → \"warn\"\n"
+         uplink.batch_bytes: \"128KiB\" → \"2MiB\"\nlog.level: \"info\" → \"warn\"\n"
     );
-    desk.write("next.toml", &PRESS.replace("8MiB", "16MiB").replace("[log]", "token = \"new-s3cret\"\n[log]"));
+    desk.write("next.toml", &PRESS.replace("2MiB", "3MiB").replace("[log]", "token = \"new-s3cret\"\n[log]"));
     let diff = desk.ok(&["diff", "./press.toml", "./next.toml"]);
-    assert_eq!(diff, "uplink.token: (not in the document) → (secret)\nuplink.window: \"8MiB\" → \"16MiB\"\n");
+    assert_eq!(diff, "uplink.token: (not in the document) → (secret)\nuplink.batch_bytes: \"2MiB\" → \"3MiB\"\n");
     let diff = desk.ok(&["diff", "./press.toml", "./next.toml", "--config", "./edge.toml"]);
-    assert_eq!(diff, "uplink.token: (secret) → (another secret)\nuplink.window: \"8MiB\" → \"16MiB\"\n");
+    assert_eq!(diff, "uplink.token: (secret) → (another secret)\nuplink.batch_bytes: \"2MiB\" → \"3MiB\"\n");
     assert_eq!(desk.ok(&["diff", "./press.toml", "./press.toml"]), "no difference\n");
 }
 

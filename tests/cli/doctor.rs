@@ -171,11 +171,11 @@ fn doctor_queries_running_gateway_without_disturbing_it() {
 #[test]
 fn doctor_recognizes_cloud_waiting_for_pulsar_as_port_owner() {
     let dir = tempfile::tempdir().unwrap();
-    let [events, models] = ["events", "models"].map(|name| dir.path().join(name));
+    let [events, data_dir] = ["events", "cloud-data"].map(|name| dir.path().join(name));
     let closed = free_port();
     let text = format!(
         "[pulsar]\nservice = \"pulsar://127.0.0.1:{closed}\"\nadmin = \"http://127.0.0.1:{closed}\"\n\
-         [[sink]]\nkind = \"files\"\ndir = {events:?}\n[models]\ndir = {models:?}\n"
+         [[sink]]\nkind = \"files\"\ndir = {events:?}\n[cloud]\ndata_dir = {data_dir:?}\n"
     );
     let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", dir.path(), &text);
     cloud.wait_for("to answer", Duration::from_secs(30), |cloud| cloud.get("/healthz").is_some());

@@ -17,8 +17,8 @@ listen = "127.0.0.1:$http_port"
 [pulsar]
 service = "pulsar://127.0.0.1:$port"
 admin = "http://127.0.0.1:$web_port"
-[models]
-dir = "$work/models"
+[cloud]
+data_dir = "$work/cloud-data"
 [[lane]]
 name = "telemetry"
 partitions = 1

@@ -47,8 +47,8 @@ service = "pulsar://127.0.0.1:$port"
 admin = "http://127.0.0.1:$web_port"
 [http]
 listen = "127.0.0.1:$cloud_port"
-[models]
-dir = "$work/models"
+[cloud]
+data_dir = "$work/cloud-data"
 [[sink]]
 kind = "files"
 dir = "$work/events"

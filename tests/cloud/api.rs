@@ -40,7 +40,7 @@ fn running_with(change: impl FnOnce(&mut CloudConfig)) -> RunningCloud {
     config.pulsar.service = format!("pulsar://127.0.0.1:{}", free_port()); // nobody listens there
     config.http = Http { listen: ([127, 0, 0, 1], 0).into(), ..Http::default() };
     config.sinks = vec![Sink::Files(FilesSink { dir: dir.path().to_owned(), ..FilesSink::default() })];
-    config.models.dir = dir.path().join("models");
+    config.cloud.data_dir = dir.path().join("cloud-data");
     change(&mut config);
     let listener = cloud::api::bind(&config.http).unwrap();
     let (tasks, address) = (Tasks::new(), listener.local_addr());
@@ -51,7 +51,7 @@ fn running_with(change: impl FnOnce(&mut CloudConfig)) -> RunningCloud {
 impl RunningCloud {
     /// Returns the authorization header with the local token.
     fn token(&self) -> String {
-        let token = std::fs::read_to_string(self.config.models.dir.join("local.token")).unwrap();
+        let token = std::fs::read_to_string(self.config.cloud.data_dir.join("local.token")).unwrap();
         format!("authorization: Bearer {}\r\n", token.trim())
     }
 }

@@ -183,7 +183,7 @@ async fn unauthorized_assignment_is_rejected_and_reported_once() {
 async fn pushed_document_is_committed_only_if_health_command_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let flag = dir.path().join("healthy");
-    let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\nhealth_timeout = \"4s\"\n");
+    let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\n");
     let mut site = start_site("trial-health", "8s", &health).await;
     let sick = site.push_document("[uplink]\nbatch_events = 11\n").await;
     let (outcome, reason, detail) = site.outcome(sick).await;

@@ -152,14 +152,14 @@ fn local_client_without_token_may_send_events_but_no_commands() {
 #[test]
 fn command_api_rejects_conflicting_oversized_and_malformed_commands() {
     let dir = tempfile::tempdir().unwrap();
-    let edge = edge(dir.path(), "[commands]\nmax_waiting = 3\nmax_bytes = \"64KiB\"\nmax_command = \"20KiB\"\n");
+    let edge = edge(dir.path(), "[commands]\nmax_waiting = 3\nmax_bytes = \"64KiB\"\n");
     let command = json!({ "id": "a", "name": "open", "data": 1 });
     assert_eq!(send(&edge, "d", &command).status, 201);
     assert_eq!(send(&edge, "d", &command).status, 200);
     let detail = send(&edge, "d", &json!({ "id": "a", "name": "open", "data": 2 })).problem(409, "id-conflict");
     assert!(detail.contains("\"a\""), "{detail}");
-    send(&edge, "d", &json!({ "name": "n", "data": "x".repeat(21 << 10) })).problem(413, "command-too-large");
-    send(&edge, "d", &json!({ "name": "n", "data": "x".repeat(99 << 10) })).problem(413, "body-too-large");
+    send(&edge, "d", &json!({ "name": "n", "data": "x".repeat(65 << 10) })).problem(413, "command-too-large");
+    send(&edge, "d", &json!({ "name": "n", "data": "x".repeat(150 << 10) })).problem(413, "body-too-large");
     send(&edge, "d", &json!({ "nam": "n" })).problem(400, "malformed-body");
     send(&edge, "a%2Fb", &json!({ "name": "n" })).problem(400, "bad-request");
     let form = call(&edge, "POST", "/v1/devices/d/commands", &[("content-type", "text/plain")], "{}");

@@ -141,7 +141,7 @@ async fn silent_modbus_device_with_its_own_connection_holds_up_no_other() {
 #[ignore = "needs pymodbus"]
 async fn units_on_one_serial_port_are_read_although_one_is_silent() {
     let device = ModbusDevice::start("pymodbus", "rtu", &[]);
-    let keys = |unit| format!("{ALIKE}unit = {unit}\nparity = \"even\"");
+    let keys = |unit| format!("{ALIKE}unit = {unit}\nserial = \"9600 8E1\"");
     let mut gateway =
         Gateway::builder().sections(&(device.table("silent", &keys(2)) + &device.table("alive", &keys(1)))).start();
     wait_for_reads(&mut gateway, "alive", 20);

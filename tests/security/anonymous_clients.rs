@@ -288,13 +288,13 @@ fn support_bundle_includes_protected_cloud_status_but_not_its_token() {
 #[test]
 fn doctor_reports_world_readable_clickhouse_password_file() {
     let dir = tempfile::tempdir().unwrap();
-    let [file, password, models] = ["cloud.toml", "password", "models"].map(|name| dir.path().join(name));
+    let [file, password, data_dir] = ["cloud.toml", "password", "cloud-data"].map(|name| dir.path().join(name));
     fs::write(&password, "secret").unwrap();
     fs::set_permissions(&password, fs::Permissions::from_mode(0o644)).unwrap();
     let closed = format!("127.0.0.1:{}", free_port());
     let config = format!(
         "[http]\nlisten = \"127.0.0.1:{}\"\n[pulsar]\nservice = \"pulsar://{closed}\"\nadmin = \"http://{closed}\"\n\
-         [models]\ndir = {models:?}\n[[sink]]\nkind = \"clickhouse\"\nurl = \"http://{closed}\"\n\
+         [cloud]\ndata_dir = {data_dir:?}\n[[sink]]\nkind = \"clickhouse\"\nurl = \"http://{closed}\"\n\
          password_file = {password:?}\n",
         free_port()
     );
@@ -302,6 +302,6 @@ fn doctor_reports_world_readable_clickhouse_password_file() {
     for when in ["before the first start", "after it"] {
         let (_, out, _) = run(Path::new(BINARY), &["doctor", "--json", "--config", file.to_str().unwrap()]);
         assert!(out.contains("password is readable by all users"), "{when}: {out}");
-        fs::create_dir_all(&models).unwrap();
+        fs::create_dir_all(&data_dir).unwrap();
     }
 }

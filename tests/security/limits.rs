@@ -115,17 +115,23 @@ async fn per_device_connection_limit_shows_in_log_metrics_and_doctor() {
 async fn gateway_reports_each_exceeded_http_limit_with_the_client_address() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!(
-        "max_body = \"4KiB\"\nmax_batch = 2\n[gateway]\nid = \"gate\"\ndata_dir = {:?}\n[state]\nmax_keys = 1\n\
-         [commands]\nmax_waiting = 1\n[identity]\nmode = \"open\"\n",
+        "max_body = \"4KiB\"\nmax_batch = 2\n[gateway]\nid = \"gate\"\ndata_dir = {:?}\n[state]\n\
+         max_bytes = \"64KiB\"\n[commands]\nmax_waiting = 1\n[identity]\nmode = \"open\"\n",
         dir.path().join("data")
     );
     let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
     process.wait_ready(SOON);
     let (large, padding) = (format!("\"{}\"", "x".repeat(5000)), "x-padding: x\r\n".repeat(200));
+    // Each key counts as more than 256 bytes, so the store holds these once but not twice.
+    let entries = |prefix: &str| {
+        let entries = (0..140).map(|n| serde_json::json!({ "key": format!("{prefix}{n}"), "value": 1 }));
+        entries.collect::<serde_json::Value>().to_string()
+    };
     for (head, headers, body, status) in [
         ("POST /v1/devices/a/events", "", large.as_str(), 413),
         ("POST /v1/devices/a/events", "content-type: application/x-ndjson\r\n", "{}\n{}\n{}\n", 413),
-        ("POST /v1.0/state/store", "", r#"[{"key":"a","value":1},{"key":"b","value":1}]"#, 507),
+        ("POST /v1.0/state/store", "", entries("a").as_str(), 204),
+        ("POST /v1.0/state/store", "", entries("b").as_str(), 507),
         ("POST /v1/devices/a/commands", "", r#"{"name":"stop"}"#, 201),
         ("POST /v1/devices/a/commands", "", r#"{"name":"stop"}"#, 429),
         ("GET /healthz", padding.as_str(), "", 431),
@@ -133,7 +139,7 @@ async fn gateway_reports_each_exceeded_http_limit_with_the_client_address() {
         let answer = Http::over(TcpStream::connect(address(&process)).await.unwrap()).call(head, headers, body).await;
         assert_eq!(answer.status, status, "{head}: {answer:?}");
     }
-    let limits = ["http.max_body", "http.max_batch", "state.max_keys", "commands.max_waiting", "http-head"];
+    let limits = ["http.max_body", "http.max_batch", "state.max_bytes", "commands.max_waiting", "http-head"];
     assert_reported(&mut process, &limits.map(|limit| (limit, "127.0.0.1")));
 }
 
@@ -142,7 +148,7 @@ async fn gateway_reports_each_exceeded_mqtt_limit_with_the_affected_client() {
     let (dir, mqtt) = (tempfile::tempdir().unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], free_port())));
     let config = format!(
         "[gateway]\nid = \"gate\"\ndata_dir = {:?}\n[mqtt]\nlisten = \"{mqtt}\"\nmax_packet = \"4KiB\"\nmax_queued = 1\n\
-         max_retained = 1\n",
+         max_retained_bytes = 400\n",
         dir.path().join("data")
     );
     let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
@@ -161,7 +167,7 @@ async fn gateway_reports_each_exceeded_mqtt_limit_with_the_affected_client() {
     sender.publish_and_wait(&"a/".repeat(200), "1").await;
     let refused = [
         ("mqtt.max_queued", "sleeper"),
-        ("mqtt.max_retained", "sender"),
+        ("mqtt.max_retained_bytes", "sender"),
         ("mqtt.max_packet", "127.0.0.1"),
         ("mqtt-fields", "sender"),
     ];
@@ -218,7 +224,7 @@ async fn doctor_needs_no_token_to_report_exceeded_cloud_api_limits() {
     for limit in limits {
         assert!(metrics.contains(&format!("tidegate_limit_refused_total{{limit=\"{limit}\"}} 1\n")), "{limit}");
     }
-    wait_for_file(&mut process, &dir.path().join("models"), &limits);
+    wait_for_file(&mut process, &dir.path().join("cloud-data"), &limits);
     assert_told(&process, &limits.map(|limit| (limit, "127.0.0.1")));
 }
 

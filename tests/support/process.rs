@@ -56,9 +56,10 @@ impl Tidegate {
         let path = dir.join(format!("{mode}.toml"));
         // Turn MQTT off unless the test configures it, so that tests do not compete for port 1883.
         let mqtt = if mode == "edge" && !config.contains("[mqtt]") { "[mqtt]\nlisten = \"off\"\n\n" } else { "" };
-        let needs_dir = mode == "cloud" && !config.contains("[models]");
-        let models = if needs_dir { format!("[models]\ndir = {:?}\n\n", dir.join("models")) } else { String::new() };
-        fs::write(&path, format!("{mqtt}{models}[http]\nlisten = \"{http}\"\n\n{config}"))
+        let needs_dir = mode == "cloud" && !config.contains("[cloud]");
+        let cloud =
+            if needs_dir { format!("[cloud]\ndata_dir = {:?}\n\n", dir.join("cloud-data")) } else { String::new() };
+        fs::write(&path, format!("{mqtt}{cloud}[http]\nlisten = \"{http}\"\n\n{config}"))
             .expect("write the configuration");
         (path, http)
     }
@@ -83,8 +84,11 @@ impl Tidegate {
     /// Reads the local token file. Returns an empty string if the process has not written it yet.
     pub fn token(&self) -> String {
         let text = fs::read_to_string(&self.config).unwrap();
-        let key = if self.mode == "cloud" { "[models]\ndir = " } else { "data_dir = " };
-        let dir = text.split(key).nth(1).and_then(|rest| rest.lines().next()).expect("a configuration of the tests");
+        let dir = text
+            .split("data_dir = ")
+            .nth(1)
+            .and_then(|rest| rest.lines().next())
+            .expect("a configuration of the tests");
         let dir: PathBuf = serde_json::from_str(dir).unwrap();
         fs::read_to_string(dir.join("local.token")).unwrap_or_default().trim().to_owned()
     }

@@ -87,13 +87,13 @@ impl Site {
             "[pulsar]\nservice = {:?}\nadmin = {:?}\ntenant = {:?}\n\n[[lane]]\nname = \"telemetry\"\n\n\
              [[sink]]\nkind = \"files\"\ndir = {:?}\n{sink}\n\n\
              [control]\ncontroller_key = {:?}\n\
-             {control}\n\n[models]\ndir = {:?}\n{models}\n",
+             {control}\n\n[cloud]\ndata_dir = {:?}\n\n[models]\n{models}\n",
             self.broker.service_url(),
             self.broker.admin_url(),
             self.tenant,
             dir.join("events"),
             self.path("controller.key"),
-            dir.join("models"),
+            dir.join("cloud-data"),
         );
         self.clouds.push(start_cloud_revoking(&dir, &toml, &revoked));
     }

@@ -181,14 +181,14 @@ async fn gateway_delivers_bridges_and_takes_a_push_through_a_proxy_once_its_pass
     let password = factory.path("password");
     fs::write(&password, format!("{PASSWORD}-outdated\n")).unwrap();
     let keys = format!(
-        "{PULSAR}\nproxy_user = \"gw\"\nproxy_password_file = {password:?}\n\
+        "{PULSAR}\nproxy_password_file = {password:?}\n\
          [[bridge]]\nname = \"far\"\nurl = \"mqtt://mqtt.example:{}\"\n[log]\nlevel = \"debug\"",
         mosquitto.port()
     );
     let mut command = factory.tidegate("edge", &keys);
     join(&factory.path("edge.toml"), &fake_token());
     // There is no ca_file, so the broker's CA must come from the system's store.
-    command.env("HTTPS_PROXY", factory.proxy()).env("SSL_CERT_FILE", factory.path("ca.pem"));
+    command.env("HTTPS_PROXY", format!("gw@{}", factory.proxy())).env("SSL_CERT_FILE", factory.path("ca.pem"));
     let _gateway = factory.spawn(&mut command, "edge.log");
     let state = || (factory.curl("/v1/status", &[]), factory.read("edge.log"));
     eventually("a status", WITHIN, state, |(status, _)| !status.is_empty()).await;

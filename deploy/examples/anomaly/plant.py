@@ -143,7 +143,7 @@ class Plant:
         self.tidegate("keys", "bundle", "--config", str(provision), *signing)
         self.cloud = self._process("cloud", "cloud", config, cloud)
         # Every command that changes something in the cloud needs this token, including those in train.py.
-        os.environ["TIDEGATE_CLOUD_TOKEN_FILE"] = str(self.directory / "models" / "local.token")
+        os.environ["TIDEGATE_CLOUD_TOKEN_FILE"] = str(self.directory / "cloud-data" / "local.token")
         self.cloud.wait_ready()
         created = self.tidegate("gateways", "token", "create", "--group", GROUP, "--cloud", self.cloud.url)
         for name, port in zip(GATEWAYS, edges, strict=True):
@@ -225,7 +225,7 @@ class Plant:
 
 def cloud_config(service: str, admin: int, directory: Path) -> str:
     """Returns cloud.toml. Files rotate every second, because training reads only closed files."""
-    names = ("lake", "models", "controller.key", "bundle.json", "join.secret")
+    names = ("lake", "cloud-data", "controller.key", "bundle.json", "join.secret")
     quoted = {name: json.dumps(str(directory / name)) for name in names}
     return f"""[pulsar]
 service = "{service}"
@@ -250,8 +250,8 @@ controller_key = {quoted["controller.key"]}
 bundle_file = {quoted["bundle.json"]}
 secret_file = {quoted["join.secret"]}
 
-[models]
-dir = {quoted["models"]}
+[cloud]
+data_dir = {quoted["cloud-data"]}
 """
 
 

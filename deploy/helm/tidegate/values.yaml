@@ -66,6 +66,9 @@ cloud:
   # sink must be PostgreSQL, ClickHouse, or files with a bucket and `shared = true`. See docs/how-to/large-fleets.md.
   replicas: 1
   config: |
+    [cloud]
+    data_dir = "/var/lib/tidegate-cloud"
+
     [pulsar]
     service = "pulsar://pulsar.example:6650"
     admin = "http://pulsar.example:8080"
@@ -80,10 +83,6 @@ cloud:
 
     [[sink]]
     kind = "files"
-    dir = "/var/lib/tidegate-cloud/events"
-
-    [models]
-    dir = "/var/lib/tidegate-cloud/models"
 
     [log]
     format = "json"

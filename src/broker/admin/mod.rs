@@ -187,7 +187,7 @@ async fn route(call: &Call<'_>, path: &[&str]) -> Outcome {
         ("GET", ["brokers", "configuration", "runtime"]) => Ok(json!({
             "clusterName": cluster,
             "brokerDeduplicationMaxNumberOfProducers": PRODUCERS_MAX.to_string(),
-            "maxMessageSize": call.broker.settings.message_max.to_string(),
+            "maxMessageSize": crate::broker::MESSAGE_BYTES_MAX.to_string(),
         })),
         ("GET", ["clusters"]) => Ok(json!([cluster])),
         ("GET", ["clusters", name]) if name == cluster => Ok(json!({})),

@@ -149,7 +149,7 @@ async fn handshake(
     let connected = newer::Connected {
         server_version: VERSION.to_owned(),
         protocol_version: Some(connect.protocol_version().min(PROTOCOL_VERSION)),
-        max_message_size: i32::try_from(broker.settings.message_max).ok(),
+        max_message_size: i32::try_from(crate::broker::MESSAGE_BYTES_MAX).ok(),
         features: newer::Features { partitions_without_creation: true },
     };
     let response = match &admitted {
@@ -174,7 +174,7 @@ async fn read(
 ) -> io::Result<()> {
     let peer = &session.peer;
     let settings = &session.broker.settings;
-    let frame_max = settings.message_max as usize + PADDING_BYTES + COMMAND_BYTES_MAX;
+    let frame_max = crate::broker::MESSAGE_BYTES_MAX + PADDING_BYTES + COMMAND_BYTES_MAX;
     let ping_after = client_pings_after + settings.keep_alive;
     let silence_max = ping_after + settings.keep_alive;
     let mut keep_alive = KeepAlive::new(Instant::now());

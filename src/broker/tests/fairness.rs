@@ -138,11 +138,10 @@ async fn partitioned_topic_backlog_leaves_disk_space_for_other_topics() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn broker_rejects_chunk_too_large_for_consumers() {
-    let mut site = Site::start().await;
-    site.config.broker.message_max = 1 << 10;
-    site.restart().await;
+    let site = Site::start().await;
     let (mut producer, _) = site.producer().await.unwrap();
-    let (metadata, data) = (MessageMetadata { num_chunks_from_msg: Some(2), ..Default::default() }, vec![0; 20_000]);
+    let metadata = MessageMetadata { num_chunks_from_msg: Some(2), ..Default::default() };
+    let data = vec![0; crate::broker::MESSAGE_BYTES_MAX + 19_000];
     frame::message(producer.0.output(), CommandSend { producer_id: 1, ..Default::default() }, |out| {
         metadata.encode(out).unwrap();
         &data

@@ -77,7 +77,7 @@ pub struct SendArgs {
     /// Media type of the --file content
     #[arg(long, value_name = "TYPE", default_value = "application/octet-stream", requires = "file")]
     content_type: String,
-    /// Discard the command after this time, such as 30s, 1h or 7d [default: commands.expiry]
+    /// Discard the command after this time, such as 30s, 1h or 7d [default: 7d]
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
     /// Wait up to this long for the device's result

@@ -10,7 +10,7 @@ use crate::shared::error::{CliError, EXIT_FAILED};
 use crate::shared::remote::RemoteArgs;
 use crate::shared::table::table;
 use crate::shared::terminal::print;
-use tidegate_config::modbus::{ByteOrder, DataType, Modbus, Parity, Span, Table, Value};
+use tidegate_config::modbus::{ByteOrder, DataType, Modbus, Parity, SerialSettings, Span, Table, Value};
 use tidegate_config::units::parse_duration;
 use tidegate_edge::ingest::modbus::registers::decode;
 use tidegate_edge::ingest::modbus::{self, Line};
@@ -117,7 +117,13 @@ pub fn run(ModbusCommand::Read(args): &ModbusCommand) -> Result<(), CliError> {
     }
     let url =
         args.device.parse().map_err(|reason| CliError::usage(format!("{reason}, or name a gateway with --gateway")))?;
-    let device = Modbus { url, unit: unit.unwrap_or(1), baud, parity, stop_bits, timeout, ..Modbus::default() };
+    let device = Modbus {
+        url,
+        unit: unit.unwrap_or(1),
+        serial: SerialSettings { baud, parity, stop_bits },
+        timeout,
+        ..Modbus::default()
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::internal)?;
     let read = runtime.block_on(modbus::read(&mut Line::default(), &device, span));
     show(None, &read.map_err(|error| CliError { code: EXIT_FAILED, message: error.to_string() })?);

@@ -45,7 +45,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     }
     let listen = config.http.listen;
     let api = LocalCloud::of(&config);
-    let dir = config.models.dir.clone();
+    let dir = config.cloud.data_dir.clone();
     checks.push(Check::blocking("process", move || process_findings(listen, &api, &dir)));
     let settings = config.clone();
     let file = target.file.clone();
@@ -70,7 +70,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         Sink::Postgres(table) => database(table.clone()),
         Sink::ClickHouse(table) => {
             let table = table.clone();
-            Check::blocking("database", move || database_findings(&table.url, clickhouse::check(&table)))
+            Check::blocking("database", move || database_findings(&table.url.to_string(), clickhouse::check(&table)))
         }
     }));
     let is_in_sink = |dir: &PathBuf| {
@@ -201,12 +201,12 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
 }
 
 /// Checks the directories of the file sinks and the files that the configuration names. Without a file sink, checks the
-/// models directory instead.
+/// data directory instead.
 fn file_permissions(config: &CloudConfig) -> Check {
     let sink_dir = |sink: &Sink| if let Sink::Files(files) = sink { Some(files.dir.clone()) } else { None };
     let mut dirs: Vec<_> = config.sinks.iter().filter_map(sink_dir).collect();
     if dirs.is_empty() {
-        dirs.push(config.models.dir.clone());
+        dirs.push(config.cloud.data_dir.clone());
     }
     let mut files = files_of(config);
     // The files are checked once, for the owner of the first directory.

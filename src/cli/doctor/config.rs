@@ -202,7 +202,7 @@ fn edge_summary(config: &EdgeConfig) -> String {
 fn on_disk(config: &EdgeConfig) -> String {
     let events = format_size(config.outbox.max_bytes);
     let mqtt = format_size(config.mqtt.disk_bytes_max());
-    let dead = format_size(config.outbox.max_dead_letter_bytes);
+    let dead = format_size(tidegate_config::edge::Outbox::DEAD_LETTER_BYTES_MAX);
     format!("on disk at most: events {events}, dead letters {dead}, MQTT sessions {mqtt}")
 }
 
@@ -261,11 +261,11 @@ mod tests {
             err,
             "warning: TIDEGATE_HTTP_LISTN: has no effect: there is no such key; did you mean TIDEGATE_HTTP_LISTEN?\n"
         );
-        let (_, out, _) = on("[[sink]]\nkind = \"files\"\ndir = \"/d\"\nlevel = 9", None, &env);
+        let (_, out, _) = on("[[sink]]\nkind = \"files\"\ndir = \"/d\"\nrotate_after = \"9s\"", None, &env);
         assert_eq!(
             out,
             "a.toml: ok (cloud): 1 lane from pulsar://127.0.0.1:6650 to files in /d\n  \
-             lane telemetry: 4 partitions\n  sink files: /d\n  sink.level = 9\n"
+             lane telemetry: 4 partitions\n  sink files: /d\n  sink.rotate_after = \"9s\"\n"
         );
     }
 
@@ -371,11 +371,11 @@ mod tests {
         .unwrap();
         let to = path.clone();
         let writer =
-            tidegate_common::sys::tasks::thread("writer", move || std::fs::write(to, "[uplink]\nwindow = 1\n"))
+            tidegate_common::sys::tasks::thread("writer", move || std::fs::write(to, "[uplink]\nlinger = 1\n"))
                 .unwrap();
         let report = check(Some(&path), None, &Env::empty());
         writer.join().unwrap().unwrap();
-        assert!(report.err.contains("pipe:2:10: uplink.window: "), "{report:?}");
+        assert!(report.err.contains("pipe:2:10: uplink.linger: "), "{report:?}");
     }
 
     #[test]

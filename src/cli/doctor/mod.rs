@@ -197,7 +197,7 @@ fn act_as_service_of(loaded: &LoadedConfig) -> Result<UserGuard, CliError> {
     };
     let sinks =
         config.sinks.iter().filter_map(|sink| if let Sink::Files(files) = sink { Some(&files.dir) } else { None });
-    let mut guards = sinks.chain([&config.models.dir]).map(|dir| act_as_service(dir));
+    let mut guards = sinks.chain([&config.cloud.data_dir]).map(|dir| act_as_service(dir));
     guards.find(|guard| guard.as_ref().map_or(true, UserGuard::is_active)).unwrap_or_else(|| Ok(UserGuard::default()))
 }
 

@@ -12,10 +12,9 @@ const INSTALLED_DATA_DIR: &str = "/var/lib/tidegate-cloud";
 
 /// The keys that `config/cloud.toml` sets once the installer or the package has put it in place.
 const EXAMPLE: &str = r#"
-    broker = { dir = "/var/lib/tidegate-cloud/broker" }
+    cloud = { data_dir = "/var/lib/tidegate-cloud" }
     lane = [{ name = "telemetry" }]
-    sink = [{ kind = "files", dir = "/var/lib/tidegate-cloud/events" }]
-    models = { dir = "/var/lib/tidegate-cloud/models" }
+    sink = [{ kind = "files" }]
 "#;
 
 /// Returns whether `text` sets the same keys as the installed example. Its comments differ between releases.
@@ -31,7 +30,7 @@ pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> S
     let certificate = certificate_keys();
     let broker = match pulsar {
         Some(pulsar) => cluster_keys(pulsar),
-        None => embedded_broker_keys(args, &data),
+        None => embedded_broker_keys(args),
     };
     let issuer = match &args.token_command {
         Some(program) => format!("token_command = [{}]\n", quoted(&program.to_string_lossy())),
@@ -43,14 +42,14 @@ pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> S
          # {CONFIG_DIR} is the directory of this file. After a change, \"tidegate doctor config\" says whether \
          gateways\n\
          # need a new trust bundle.\n\n\
+         [cloud]\ndata_dir = \"{data}\"\n\n\
          [pulsar]\ntenant = {tenant}\n{broker}\n\
          [http]\nlisten = \"{api}\"\nanonymous_view = false\n\n\
          [tls]\n{certificate}\n\
          [[lane]]\nname = \"telemetry\"\n\n\
-         [[sink]]\nkind = \"files\"\ndir = \"{data}/events\"\n\n\
+         [[sink]]\nkind = \"files\"\n\n\
          [control]\noperators_file = \"{CONFIG_DIR}/{OPERATORS_FILE}\"\n{controller}\n\
-         [join]\nbundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\n{secret}{issuer}required = true\n\n\
-         [models]\ndir = \"{data}/models\"\n",
+         [join]\nbundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\n{secret}{issuer}required = true\n",
         tenant = quoted(&args.tenant),
         api = args.listen(args.api_port()),
         controller = file_key("controller_key", "controller.key"),
@@ -76,11 +75,11 @@ fn cluster_keys(pulsar: &cloud::Pulsar) -> String {
 }
 
 /// Returns the key of `[pulsar]` that selects the embedded broker, and the section `[broker]`.
-fn embedded_broker_keys(args: &InitArgs, data: &str) -> String {
+fn embedded_broker_keys(args: &InitArgs) -> String {
     format!(
         "service = \"embedded\"\n\n\
          [broker]\nlisten = \"127.0.0.1:{local_port}\"\ntls_listen = \"{tls_listen}\"\n\
-         {certificate}{secret}dir = \"{data}/broker\"\n",
+         {certificate}{secret}",
         local_port = args.local_port,
         tls_listen = args.listen(args.broker_port().unwrap_or_default()),
         certificate = certificate_keys(),

@@ -71,8 +71,8 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
 /// Returns the names of the operators who have lost their token.
 fn end_operator_tokens(config: &CloudConfig) -> Result<Vec<String>, CliError> {
     let Some(file) = &config.control.operators_file else {
-        let file = config.models.dir.join(local_token::FILE);
-        let _service = act_as_service(&config.models.dir)?;
+        let file = config.cloud.data_dir.join(local_token::FILE);
+        let _service = act_as_service(&config.cloud.data_dir)?;
         files::remove_if_exists(&file).map_err(|e| CliError::cannot_write(&file, &e))?;
         return Ok(Vec::new());
     };

@@ -61,7 +61,11 @@ impl LocalProcess {
             }
             LoadedConfig::Cloud(config) => {
                 let names_operators = config.control.operators_file.is_some();
-                Self::new(cloud_scheme(&config), config.http.listen, (!names_operators).then_some(&config.models.dir))
+                Self::new(
+                    cloud_scheme(&config),
+                    config.http.listen,
+                    (!names_operators).then_some(&config.cloud.data_dir),
+                )
             }
         })
     }
@@ -193,7 +197,8 @@ mod tests {
     fn local_token_is_sent_to_configured_cloud_listen_address() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cloud.toml");
-        fs::write(&file, format!("[http]\nlisten = \"192.0.2.1:8911\"\n[models]\ndir = {:?}\n", dir.path())).unwrap();
+        fs::write(&file, format!("[http]\nlisten = \"192.0.2.1:8911\"\n[cloud]\ndata_dir = {:?}\n", dir.path()))
+            .unwrap();
         LocalToken::load(dir.path());
         assert!(token("http://192.0.2.1:8911", Some(&file), Mode::Cloud).unwrap().is_some());
         assert_eq!(token("http://192.0.2.2:8911", Some(&file), Mode::Cloud).unwrap(), None);

@@ -76,8 +76,8 @@ impl LocalCloud {
 /// or `TIDEGATE_CLOUD_TOKEN` gives, or else that of the first administrator.
 fn cloud_token(config: &CloudConfig) -> Option<String> {
     if config.control.operators_file.is_none() {
-        let _service = service_user::act_as_owner(&config.models.dir).ok()?;
-        return local_token::read(&config.models.dir).ok()?;
+        let _service = service_user::act_as_owner(&config.cloud.data_dir).ok()?;
+        return local_token::read(&config.cloud.data_dir).ok()?;
     }
     // The service's user may be unable to read these files.
     let _root = service_user::act_as_root();

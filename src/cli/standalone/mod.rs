@@ -263,7 +263,7 @@ fn first_cloud_toml(edge: &EdgeConfig) -> String {
          secret_file = \"{CONFIG_DIR}/{SECRET_FILE}\"\n\n\
          [http]\n#listen = \"127.0.0.1:8900\"\n\n\
          {lanes}[[sink]]\nkind = \"files\"\ndir = \"{CONFIG_DIR}/events\"\n\n\
-         [models]\ndir = \"{CONFIG_DIR}/cloud\"\n"
+         [cloud]\ndata_dir = \"{CONFIG_DIR}/cloud\"\n"
     )
 }
 

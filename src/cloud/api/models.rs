@@ -74,8 +74,7 @@ pub async fn accept_upload<B: Buf>(
 ) -> Result<Response, Problem> {
     let (["models", name, "versions"], by) = (request.path, request.by) else { return Err(no_handler(request)) };
     let full = |max| {
-        let text =
-            format!("the limit of {max} concurrent model uploads is reached (models.uploads_max); try again later");
+        let text = format!("the limit of {max} concurrent model uploads is reached; try again later");
         Problem::unavailable(text).for_limit(Limit::ModelUploads)
     };
     let _permit = models.upload_permit().map_err(full)?;

@@ -37,7 +37,7 @@ impl Operators {
     pub fn of(config: &CloudConfig) -> Self {
         match &config.control.operators_file {
             Some(path) => Self::File(path.clone()),
-            None => Self::Local(LocalToken::load(&config.models.dir)),
+            None => Self::Local(LocalToken::load(&config.cloud.data_dir)),
         }
     }
 

@@ -215,7 +215,7 @@ impl Control {
             clock: clock.clone(),
             name: random::hex16(),
             key: Mutex::new(key.map(Arc::new)),
-            snapshot_dir: config.models.dir.clone(),
+            snapshot_dir: config.cloud.data_dir.clone(),
             pulsar: config.pulsar.clone(),
             metrics: ControlMetrics::new(metrics),
             state: Mutex::new(shared),

@@ -125,14 +125,14 @@ impl Proxy {
             ),
             (401 | 407, _, None) => of_proxy(
                 format!("the proxy {self} requires a login ({answer})"),
-                "set uplink.proxy_user and uplink.proxy_password_file",
+                "write http://USER@host:port as the proxy, and set uplink.proxy_password_file",
             ),
             // tinyproxy 1.11.1 answers a wrong password with 401, and a server that it cannot reach with 500.
             (401 | 407, _, Some(user)) => of_proxy(
                 format!("the proxy {self} rejected the login of {user:?} ({answer})"),
                 match &self.password {
                     Password::Text(text) if !text.is_empty() => format!("check user and password in {}", self.source),
-                    _ => "check uplink.proxy_user and uplink.proxy_password_file".to_owned(),
+                    _ => "check the user in the proxy's address, and uplink.proxy_password_file".to_owned(),
                 },
             ),
             (403, ..) if port != 443 => of_server(

@@ -63,8 +63,8 @@ limits! {
         "send smaller requests, or raise http.max_body";
     HttpBodyTime, Edge, "http.body_timeout", "the time to send a request body",
         "send smaller requests, or raise http.body_timeout";
-    HttpInflated, Edge, "http.max_inflated", "the size of a decompressed request body",
-        "send smaller requests, or raise http.max_inflated";
+    HttpInflated, Edge, "http-inflated", "the size of a decompressed request body",
+        "send smaller requests, or raise http.max_body";
     HttpBatch, Edge, "http.max_batch", "events in one request",
         "send smaller requests, or raise http.max_batch";
     HttpMemory, Edge, "http.max_memory", "memory for request bodies",
@@ -81,14 +81,12 @@ limits! {
         "cancel commands, or raise commands.max_waiting";
     CommandBytes, Edge, "commands.max_bytes", "the size of all commands and device configurations",
         "cancel commands, or raise commands.max_bytes";
-    CommandSize, Edge, "commands.max_command", "the size of a command or device configuration",
-        "send less data, or raise commands.max_command";
-    StateKeys, Edge, "state.max_keys", "keys in the state store, in total or per client",
-        "delete keys, or raise state.max_keys";
+    CommandSize, Edge, "command-size", "the size of a command or device configuration",
+        "send less data, or raise commands.max_bytes";
     StateBytes, Edge, "state.max_bytes", "the size of the state store, in total or per client",
         "delete keys, or raise state.max_bytes";
-    StateValue, Edge, "state.max_value", "the size of a value in the state store",
-        "split the value, or raise state.max_value";
+    StateValue, Edge, "state-value", "the size of a value in the state store",
+        "split the value, or raise state.max_bytes";
     StateTransaction, Edge, "state-transaction", "the size of a transaction in the state store",
         "split the transaction";
     MqttConnections, Edge, "mqtt.max_connections", "MQTT connections, in total or from one address",
@@ -99,16 +97,16 @@ limits! {
         "send smaller packets, or raise mqtt.max_packet";
     MqttInFlight, Edge, "mqtt.receive_max", "unfinished QoS 2 messages of one client",
         "let the client send fewer at a time, or raise mqtt.receive_max";
-    MqttAliases, Edge, "mqtt.topic_alias_max", "topic aliases of one client",
-        "let the client use fewer, or raise mqtt.topic_alias_max";
+    MqttAliases, Edge, "mqtt-topic-aliases", "topic aliases of one client",
+        "let the client use fewer";
     MqttSessions, Edge, "mqtt.max_sessions", "MQTT sessions",
         "raise mqtt.max_sessions";
     MqttSessionState, Edge, "mqtt.max_state_bytes", "memory for subscriptions, wills and other session state",
         "raise mqtt.max_state_bytes";
     MqttOverlap, Edge, "mqtt-overlap", "subscriptions of one device that match the same message",
         "raise identity.max_connections";
-    MqttRetained, Edge, "mqtt.max_retained", "the number or size of retained messages",
-        "delete retained messages, or raise mqtt.max_retained or mqtt.max_retained_bytes";
+    MqttRetained, Edge, "mqtt.max_retained_bytes", "the size of retained messages",
+        "delete retained messages, or raise mqtt.max_retained_bytes";
     MqttQueue, Edge, "mqtt.max_queued", "the number or size of messages that wait for one subscriber",
         "let the subscriber catch up, or raise mqtt.max_queued or mqtt.max_queued_bytes";
     MqttQueueBytes, Edge, "mqtt.max_queued_bytes", "the size of QoS 0 messages that wait for one subscriber",
@@ -145,8 +143,8 @@ limits! {
         "wait for a replay to finish, or stop one";
     Rollouts, Cloud, "rollouts", "running rollouts",
         "wait for a rollout to finish, or abort one";
-    ModelUploads, Cloud, "models.uploads_max", "concurrent model uploads",
-        "raise models.uploads_max";
+    ModelUploads, Cloud, "model-uploads", "concurrent model uploads",
+        "upload fewer models at a time";
     ModelSize, Cloud, "models.max_bytes", "the size of a model",
         "make the model smaller, or raise models.max_bytes";
     Models, Cloud, "model-catalog", "models in the catalog",
@@ -160,8 +158,8 @@ limits! {
         "let consumers catch up, raise broker.disk_max, or revoke the gateway if it was stolen";
     BrokerRoleClients, Cloud, "broker-role-clients", "one role's connections, producers or consumers at the broker",
         "give each gateway its own role, or revoke the gateway if it was stolen";
-    BrokerMessage, Cloud, "broker.message_max", "the size of a message to the embedded broker",
-        "send smaller messages, or raise broker.message_max";
+    BrokerMessage, Cloud, "broker-message", "the size of a message to the embedded broker",
+        "send smaller messages";
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::CloudConfig;
+use super::{Cloud, CloudConfig};
 use crate::shared::rules::first_duplicate;
 use crate::syntax::env::Env;
 use crate::syntax::names::PULSAR_NAME;
@@ -26,25 +26,25 @@ section! {
         /// URL of Pulsar's admin API, `http://` or `https://`. Used by `tidegate broker provision`, and to read
         /// subscription positions that a broker does not report over the binary protocol.
         admin: String = "http://127.0.0.1:8080".into(), key(ADMIN_URL);
-        /// Pulsar tenant that holds all of Tidegate's namespaces and topics. Must match `uplink.tenant` on the
+        /// Tenant that holds all of Tidegate's namespaces and topics. Must match `uplink.tenant` on the
         /// gateways.
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
         /// Names of the Pulsar clusters that the tenant may use. Its topics exist in all of them.
         clusters: Vec<String> = vec!["standalone".into()], key(List(PULSAR_NAME, 16));
-        /// Name of the Pulsar subscription from which the cloud processes consume events. The default sink, "files",
+        /// Name of the subscription from which the cloud processes consume events. The default sink, "files",
         /// uses this name as is. Other sinks use `<subscription>-<sink name>`.
         subscription: String = "tidegate-cloud".into(), key(PULSAR_NAME);
-        /// Authentication token for Pulsar. Prefer `token_file`, which keeps the secret out of this file.
+        /// Authentication token for the broker. Prefer `token_file`, which keeps the secret out of this file.
         token: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
-        /// File that contains the authentication token for Pulsar. It is reread for every connection, so the token can
-        /// be rotated without a restart.
+        /// File that contains the authentication token for the broker. It is reread for every connection, so the token
+        /// can be rotated without a restart.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/token\"");
-        /// PEM file with the CA certificates used to verify Pulsar's TLS certificate. If not set, the system's CAs are
-        /// trusted.
+        /// PEM file with the CA certificates used to verify the broker's TLS certificate. If not set, the system's CAs
+        /// are trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-        /// How long Pulsar retains events after they have been consumed, which limits how far back a replay can go.
+        /// How long the broker retains events after they have been consumed, which limits how far back a replay can go.
         retention: Duration = 7 * DAY, key(Time(Duration::from_secs(60), 3650 * DAY));
-        /// Maximum size of the consumed events that Pulsar retains per topic.
+        /// Maximum size of the consumed events that the broker retains per topic.
         retention_bytes: u64 = 10 * GIB, key(Size(MIB, 1024 * TIB));
     }
 }
@@ -76,7 +76,8 @@ section! {
         /// needs no token, and the certificate's common name is its role.
         client_ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/clients-ca.pem\"");
         /// Directory for the messages, topics and subscriptions.
-        dir: PathBuf = "./tidegate-broker".into(), key(FilePath);
+        dir: PathBuf = Cloud::default().broker_dir(),
+            key(FilePath).default_note("`broker` in `cloud.data_dir`").example("\"/srv/broker\"");
         /// File with the key that signs tokens (HS256), at least 32 random bytes. If set, every client needs a token
         /// and permissions for its role. If not set, any program on this machine may do everything.
         secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/broker.secret\"");
@@ -93,8 +94,6 @@ section! {
         /// Maximum size of all messages on disk. Near this limit, the oldest acknowledged messages are deleted before
         /// their retention time ends. At the limit, producers are refused until consumers catch up.
         disk_max: u64 = 50 * GIB, key(Size(MIB, 1024 * TIB));
-        /// Maximum size of a message or batch.
-        message_max: u64 = 5 * MIB, key(Size(1 << 10, 64 * MIB));
         /// Idle time after which the broker pings a client. It closes the connection after twice this time. For a
         /// gateway, the time starts once its own ping is overdue (`uplink.keep_alive`).
         keep_alive: Duration = 30 * SECOND, key(Time(SECOND, 3600 * SECOND));

@@ -26,10 +26,10 @@ section! {
     "history" => History {
         /// Whether this process keeps history and sends alerts.
         enabled: bool = true, key(Flag);
-        /// Directory for the history and the state of alerts.
+        /// Directory for the history and the state of alerts. Several cloud processes need one that they share.
         dir: Option<PathBuf> = None, key(Optional(FilePath))
-            .default_note("`_history` in the directory of the files sink")
-            .example("\"/var/lib/tidegate-cloud/history\"");
+            .default_note("`history` in `cloud.data_dir`")
+            .example("\"/srv/history\"");
         /// How long the hourly values are kept. Quarter hours are kept for 31 days, and minutes for two.
         keep_for: Duration = 1830 * DAY, key(Time(DAY, 7300 * DAY));
         /// Maximum size of the history. At this size, or at a quarter of the free disk space, the gateways with the
@@ -196,7 +196,16 @@ impl CloudConfig {
     /// Returns the directory of history and alerts, if they are on.
     pub fn history_dir(&self) -> Option<PathBuf> {
         let files = self.local_files().filter(|_| self.history.enabled)?;
-        Some(self.history.dir.clone().unwrap_or_else(|| files.dir.join("_history")))
+        // Earlier builds kept it among the events. It may be the only copy of old values, so it stays in use.
+        let former = files.dir.join("_history");
+        if self.history.dir.is_none() && former.is_dir() {
+            return Some(former);
+        }
+        Some(self.configured_history_dir())
+    }
+
+    fn configured_history_dir(&self) -> PathBuf {
+        self.history.dir.clone().unwrap_or_else(|| self.cloud.data_dir.join("history"))
     }
 
     /// Returns the rules that apply, with the default ones.
@@ -223,7 +232,7 @@ pub(crate) fn add_copy(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) 
     }
     config.sinks.push(Sink::Files(FilesSink {
         name: COPY.into(),
-        dir: config.history.dir.clone().unwrap_or_else(|| config.models.dir.join(COPY)).join("events"),
+        dir: config.configured_history_dir().join("events"),
         keep_for: Some(COPY_KEPT_FOR),
         max_bytes: Some(config.history.max_bytes),
         ..FilesSink::default()

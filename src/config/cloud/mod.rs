@@ -1,12 +1,14 @@
 //! The keys of `cloud.toml` and the rules between them.
 
 mod broker;
+mod data_dir;
 pub mod history;
 mod rules;
 mod sections;
 pub(crate) mod sinks;
 
 pub use self::broker::{Broker, Cluster, Pulsar};
+pub use self::data_dir::Cloud;
 use self::history::{AlertRule, History, Receiver};
 pub use self::sections::{Control, Http, Join, Lane, Models, Trace};
 pub use self::sinks::{ClickHouseSink, FilesSink, PostgresSink, Sink};
@@ -15,16 +17,18 @@ use crate::shared::tls::Tls;
 use crate::syntax::env::Env;
 use crate::syntax::reader::ConfigReader;
 use crate::syntax::table::{Section, changes, variables_of};
+pub use crate::syntax::urls::ClickHouseAddress;
 use crate::syntax::urls::EMBEDDED;
 
-pub(crate) const SECTIONS: [&str; 15] = [
-    "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "alert", "notify", "control", "join",
-    "models", "trace", "log",
+pub(crate) const SECTIONS: [&str; 16] = [
+    "cloud", "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "alert", "notify", "control",
+    "join", "models", "trace", "log",
 ];
 
 /// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]
 pub struct CloudConfig {
+    pub cloud: Cloud,
     pub pulsar: Pulsar,
     /// Whether `pulsar.service` was `"embedded"`. The URLs in `pulsar` are then those of `broker.listen`.
     pub is_embedded: bool,
@@ -50,6 +54,7 @@ pub struct CloudConfig {
 impl Default for CloudConfig {
     fn default() -> Self {
         Self {
+            cloud: Cloud::default(),
             pulsar: Pulsar::default(),
             is_embedded: false,
             broker: Broker::default(),
@@ -75,6 +80,7 @@ impl CloudConfig {
     pub(crate) fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
         let default = Self::default();
         Self {
+            cloud: reader.section(),
             pulsar: reader.section(),
             is_embedded: false,
             broker: reader.section(),
@@ -96,6 +102,7 @@ impl CloudConfig {
 
     /// Fills in what the result of [`Self::read_keys`] implies, and checks the files and the rules between keys.
     pub(crate) fn complete(&mut self, reader: &mut ConfigReader<'_>, env: &Env) {
+        data_dir::resolve(self, reader);
         broker::resolve_embedded(self, reader, env);
         rules::check(self, reader);
         history::add_copy(self, reader);
@@ -114,8 +121,9 @@ impl CloudConfig {
     pub fn effective(&self) -> Vec<String> {
         let default = Self::default();
         let embedded = Pulsar { service: EMBEDDED.into(), admin: default.pulsar.admin.clone(), ..self.pulsar.clone() };
-        let mut lines = changes(if self.is_embedded { &embedded } else { &self.pulsar }, &default.pulsar);
-        lines.extend(changes(&self.broker, &default.broker));
+        let mut lines = changes(&self.cloud, &default.cloud);
+        lines.extend(changes(if self.is_embedded { &embedded } else { &self.pulsar }, &default.pulsar));
+        lines.extend(changes(&self.broker, &Broker { dir: self.cloud.broker_dir(), ..default.broker }));
         lines.extend(self.clusters.iter().map(Cluster::describe));
         lines.extend(changes(&self.http, &default.http));
         lines.extend(changes(&self.tls, &default.tls));
@@ -143,6 +151,7 @@ fn or_default<T>(tables: Vec<T>, default: Vec<T>) -> Vec<T> {
 /// Returns the names of all environment variables that override keys of `cloud.toml`.
 pub(crate) fn variables() -> Vec<String> {
     [
+        variables_of::<Cloud>(),
         variables_of::<Pulsar>(),
         variables_of::<Broker>(),
         variables_of::<Http>(),

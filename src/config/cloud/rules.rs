@@ -87,7 +87,7 @@ fn check_join(join: &Join, reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Checks that the files in `[control]` are readable and that its settings are consistent.
+/// Checks that the files in `[control]` are readable.
 fn check_control(control: &Control, reader: &mut ConfigReader<'_>) {
     for (key, path) in [
         ("controller_key", &control.controller_key),
@@ -95,10 +95,5 @@ fn check_control(control: &Control, reader: &mut ConfigReader<'_>) {
         ("operators_file", &control.operators_file),
     ] {
         check_readable(KeyPath::of::<Control>(key), path.as_deref(), reader);
-    }
-    if control.absent_after < control.present_for {
-        let text = "is less than present_for: a gateway would be both online and offline; write at least the value of \
-                    present_for";
-        reader.error(KeyPath::of::<Control>("absent_after"), text);
     }
 }

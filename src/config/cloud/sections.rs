@@ -36,7 +36,7 @@ section! {
     "lane" => Lane {
         /// Name of the lane, as configured on the gateways.
         name: String = "telemetry".into(), key(LANE_NAME).required();
-        /// Number of partitions of the lane's Pulsar topic. It can be increased later, but never decreased.
+        /// Number of partitions of the lane's topic. It can be increased later, but never decreased.
         partitions: u32 = 4, key(Count(1, 1024));
     }
 }
@@ -54,18 +54,26 @@ section! {
         /// File that lists the operators who may make changes. It is reread for every request. Each line is either
         /// `name = "SHA-256 of the token"` or `name = { role = "operator", token = "…" }`; see
         /// docs/reference/operators.md.
-        /// If not set, changes require the token in the file `local.token` in `models.dir`, which root and the service
-        /// user can read. The `tidegate` CLI on this machine uses it automatically, and the operator's name is recorded
-        /// as unverified.
+        /// If not set, changes require the token in the file `local.token` in `cloud.data_dir`, which root and the
+        /// service user can read. The `tidegate` CLI on this machine uses it automatically, and the operator's name is
+        /// recorded as unverified.
         operators_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/operators.toml\"");
-        /// How long a gateway counts as online after its last status report. This is extended to twice the gateway's
-        /// announced report interval if that is longer.
-        present_for: Duration = Duration::from_secs(180), key(Time(Duration::from_secs(1), DAY));
         /// How long a rollout waits for an offline gateway before continuing without it, measured from the gateway's
         /// last report. This applies to a gateway that was already offline when its wave started, and it rejoins the
         /// rollout when it is back. A gateway that goes offline after receiving the change is always waited for,
-        /// because the change may be the cause.
+        /// because the change may be the cause. A gateway counts as online for three minutes after a report, or for
+        /// this time if it is shorter, but always for twice its announced report interval.
         absent_after: Duration = Duration::from_secs(900), key(Time(Duration::from_secs(1), 30 * DAY));
+    }
+}
+
+impl Control {
+    /// Returns how long a gateway counts as online after its last report, unless it reports less often than that.
+    pub fn present_for(&self) -> Duration {
+        /// A gateway checks once a minute whether to report, so this allows for two reports that are lost or late.
+        const PRESENT_FOR: Duration = Duration::from_secs(180);
+        // A gateway must not be both online and absent.
+        PRESENT_FOR.min(self.absent_after)
     }
 }
 
@@ -87,11 +95,11 @@ section! {
         /// the PEM private key for its `tokenPublicKey`. Whoever can read it can also create superuser tokens; use
         /// `token_command` to keep it elsewhere. The embedded broker uses `broker.secret_file`.
         token_key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/pulsar.key\"");
-        /// Program and arguments that print a token for Pulsar, instead of `token_key_file`. The role and the lifetime
-        /// in seconds are appended as arguments. The program needs an absolute path and runs without a shell.
+        /// Program and arguments that print a token for the broker, instead of `token_key_file`. The role and the
+        /// lifetime in seconds are appended as arguments. The program needs an absolute path and runs without a shell.
         token_command: Vec<String> = Vec::new(), key(List(Text(4096), 64)).example("[\"/usr/local/bin/pulsar-token\"]");
         /// How long a gateway's token for the broker is valid. A gateway renews it after a third of this time, so
-        /// delivery to Pulsar continues for at least two thirds of it without a cloud process.
+        /// delivery to the broker continues for at least two thirds of it without a cloud process.
         token_lifetime: Duration = 30 * DAY, key(Time(3 * SECOND, 365 * DAY));
     }
 }
@@ -99,11 +107,6 @@ section! {
 section! {
     /// `[models]`: publishing machine learning models to gateways.
     "models" => Models {
-        /// Directory that holds models while they are uploaded and verified. These temporary files are unnamed and
-        /// disappear when the process exits. Allow space for `uploads_max` plus four models of `max_bytes` each. If
-        /// `control.operators_file` is not set, the file `local.token` is stored here too. So is a snapshot of the
-        /// gateways' reports, which speeds up a start and may be deleted.
-        dir: PathBuf = "./tidegate-models".into(), key(FilePath);
         /// Maximum size of a model file. Larger models are rejected.
         max_bytes: u64 = GIB, key(Size(1, GIB));
         /// Allowed URL prefixes for downloading model files, each ending with a slash. If the list is empty, downloads
@@ -113,8 +116,6 @@ section! {
         /// PEM file with the CA certificates used to verify the servers in `sources`. If not set, the system's CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-        /// Maximum number of concurrent model uploads over HTTP. Further uploads are told to retry later.
-        uploads_max: u32 = 4, key(Count(1, 64));
     }
 }
 

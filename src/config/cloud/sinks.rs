@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::Cloud;
 use crate::shared::rules::{check_readable, check_unique_names};
 use crate::syntax::names::{ACCESS_KEY, LANE_NAME, REGION, TABLE_NAME};
 use crate::syntax::reader::{ConfigReader, KeyPath, TableReader};
 use crate::syntax::table::{Key, Section, changes, key, section};
 use crate::syntax::units::{DAY, MIB, SECOND, TIB};
-use crate::syntax::urls::{BucketUrl, CLICKHOUSE_URL, PostgresUrl};
+use crate::syntax::urls::{BucketUrl, ClickHouseAddress, ClickHouseUrl, PostgresUrl};
 use crate::syntax::value_types::{Count, FilePath, Flag, OneOf, Optional, Size, Time};
 
 /// Maximum size of an object that S3 accepts in a single PutObject request.
@@ -63,9 +64,7 @@ impl Sink {
         match (self, other) {
             (Self::Files(a), Self::Files(b)) => a.dir == b.dir,
             (Self::Postgres(a), Self::Postgres(b)) => a.url == b.url && a.table == b.table,
-            (Self::ClickHouse(a), Self::ClickHouse(b)) => {
-                a.url == b.url && a.database == b.database && a.table == b.table
-            }
+            (Self::ClickHouse(a), Self::ClickHouse(b)) => a.url == b.url && a.table == b.table,
             _ => false,
         }
     }
@@ -75,11 +74,12 @@ section! {
     /// `[[sink]]`: a destination where events are stored permanently. You can configure several sinks. Each one
     /// receives every event, and a slow sink does not delay the others.
     "sink" => FilesSink {
-        /// Unique name of the sink. A renamed sink gets a new subscription and starts over with the events that Pulsar
-        /// still retains.
+        /// Unique name of the sink. A renamed sink gets a new subscription and starts over with the events that the
+        /// broker still retains.
         name: String = FILES.into(), key(LANE_NAME);
         /// Directory for the event files. Each lane gets its own subdirectory.
-        dir: PathBuf = "./tidegate-events".into(), key(FilePath);
+        dir: PathBuf = Cloud::default().events_dir(),
+            key(FilePath).default_note("`events` in `cloud.data_dir`").example("\"/srv/events\"");
         /// Age at which completed files are deleted. If neither this nor `max_bytes` is set, nothing is ever deleted.
         keep_for: Option<Duration> = None, key(Optional(Time(SECOND, 7300 * DAY))).example("\"365d\"");
         /// Maximum size of the files of all lanes. Beyond it, the oldest are deleted.
@@ -88,10 +88,8 @@ section! {
         rotate_bytes: u64 = 128 * MIB, key(Size(64 << 10, TIB));
         /// Age at which a file is closed and a new one is started, even if it is smaller than `rotate_bytes`.
         rotate_after: Duration = Duration::from_secs(3600), key(Time(SECOND, 30 * DAY));
-        /// Maximum time from receiving an event until it is synced to disk and acknowledged to Pulsar.
+        /// Maximum time from receiving an event until it is synced to disk and acknowledged to the broker.
         commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));
-        /// Zstandard compression level. Higher levels produce smaller files and use more CPU.
-        level: i32 = 3, key(Count(1, 19));
         /// URL of an S3 or S3-compatible bucket, made of the server, the bucket name and an optional key prefix.
         /// Completed files are uploaded there and then deleted locally. See docs/reference/sinks.md.
         bucket: Option<String> = None,
@@ -116,7 +114,7 @@ section! {
     /// `[[sink]]`: stores events in a PostgreSQL table, which is created on the first start. See
     /// docs/reference/sinks.md.
     "sink" => PostgresSink {
-        /// Unique name of the sink. A renamed sink starts over with the events that Pulsar still retains.
+        /// Unique name of the sink. A renamed sink starts over with the events that the broker still retains.
         name: String = "postgres".into(), key(LANE_NAME);
         /// Connection URL of the database, without a password. For a remote host, TLS with certificate verification is
         /// the default. Append `?sslmode=disable` to turn TLS off, or `?sslmode=require` to turn it on, also with
@@ -137,7 +135,7 @@ section! {
         /// Number of buffered rows that triggers a write. Batches grow larger while the previous write is still
         /// running.
         batch: u32 = 5000, key(Count(1, 50_000));
-        /// Maximum time from receiving an event until it is written and acknowledged to Pulsar. It can take longer
+        /// Maximum time from receiving an event until it is written and acknowledged to the broker. It can take longer
         /// while the previous write is still running.
         commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));
     }
@@ -146,14 +144,12 @@ section! {
 section! {
     /// `[[sink]]`: stores events in a ClickHouse table, using ClickHouse's HTTP interface.
     "sink" => ClickHouseSink {
-        /// Unique name of the sink. A renamed sink starts over with the events that Pulsar still retains.
+        /// Unique name of the sink. A renamed sink starts over with the events that the broker still retains.
         name: String = "clickhouse".into(), key(LANE_NAME);
-        /// URL of the ClickHouse server's HTTP interface, `http://` or `https://`.
-        url: String = String::new(), key(CLICKHOUSE_URL).required().example("\"http://127.0.0.1:8123\"");
-        /// Name of the ClickHouse database, which must already exist.
-        database: String = "default".into(), key(TABLE_NAME);
-        /// User name for logging in to ClickHouse.
-        user: String = "default".into(), key(TABLE_NAME);
+        /// URL of the ClickHouse server's HTTP interface, `http://` or `https://`, without a password. The user and
+        /// the database, which must already exist, are "default" unless the URL names them.
+        url: ClickHouseAddress = ClickHouseAddress::of_server(String::new()),
+            key(ClickHouseUrl).required().example("\"http://tidegate@127.0.0.1:8123/tidegate\"");
         /// File that contains the ClickHouse password, reread for every connection.
         password_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/clickhouse\"");
         /// PEM file with the CA certificates used to verify the ClickHouse server. If not set, the system's CAs are
@@ -164,7 +160,7 @@ section! {
         table: String = "events".into(), key(TABLE_NAME);
         /// Number of buffered rows that triggers an insert. ClickHouse performs best with few, large inserts.
         batch: u32 = 100_000, key(Count(1, 1_000_000));
-        /// Maximum time from receiving an event until it is inserted and acknowledged to Pulsar.
+        /// Maximum time from receiving an event until it is inserted and acknowledged to the broker.
         commit_after: Duration = Duration::from_secs(2), key(Time(Duration::from_millis(1), 60 * SECOND));
     }
 }

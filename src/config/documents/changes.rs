@@ -1,6 +1,6 @@
 //! Compares a new configuration with the running one and determines which changes apply without a restart. [pure]
 
-use crate::edge::{EdgeConfig, Http, Identity, Mqtt, Outbox};
+use crate::edge::{EdgeConfig, Http, Mqtt, Outbox};
 use crate::shared::log::Log;
 use crate::syntax::table::{Section, changes};
 
@@ -41,7 +41,6 @@ impl Changes {
         collect_restart_changes(&live.http, &new.http, &mut needs_restart);
         collect_restart_changes(&live.mqtt, &new.mqtt, &mut needs_restart);
         collect_restart_changes(&live.tls, &new.tls, &mut needs_restart);
-        collect_restart_changes(&live.identity, &new.identity, &mut needs_restart);
         collect_restart_changes(&live.commands, &new.commands, &mut needs_restart);
         collect_restart_changes(&live.state, &new.state, &mut needs_restart);
         collect_restart_changes(&live.outbox, &new.outbox, &mut needs_restart);
@@ -121,23 +120,20 @@ impl EdgeConfig {
             max_sessions: new.mqtt.max_sessions,
             max_queued: new.mqtt.max_queued,
             max_queued_bytes: new.mqtt.max_queued_bytes,
-            max_retained: new.mqtt.max_retained,
             ..self.mqtt
         };
         let http = Http {
             header_timeout: new.http.header_timeout,
             body_timeout: new.http.body_timeout,
             max_body: new.http.max_body,
-            max_inflated: new.http.max_inflated,
             max_batch: new.http.max_batch,
             allowed_hosts: new.http.allowed_hosts,
             dapr_pubsubs: new.http.dapr_pubsubs,
             ..self.http
         };
-        let identity = Identity { audit_bytes: self.identity.audit_bytes, ..new.identity };
         let outbox = Outbox { max_bytes: new.outbox.max_bytes, ..self.outbox };
         let log = Log { level: new.log.level, ..self.log };
-        let Self { lanes, mappings, bridges, modbus, inferences, uplink, downlink, joined, .. } = new;
+        let Self { lanes, mappings, bridges, modbus, inferences, uplink, downlink, joined, identity, .. } = new;
         Self {
             lanes,
             mappings,
@@ -200,7 +196,7 @@ mod tests {
 
         let mut new = now.clone();
         new.identity.max_events_per_second = 5;
-        new.identity.audit_bytes += 1;
+        new.outbox.max_event -= 1;
         new.outbox.max_bytes += 1;
         let changes = Changes::between(&now, &new);
         assert_eq!(changes.applied_live(), ["identity", "outbox.max_bytes"]);

@@ -18,7 +18,7 @@ const NOT_SET: &str = "(not set)";
 /// One difference: a changed key, or an added, removed or reordered table of an array such as `[[lane]]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The changed item, for example `uplink.window`, `lane alarms.types` or `lane alarms`.
+    /// The changed item, for example `uplink.linger`, `lane alarms.types` or `lane alarms`.
     pub key: String,
     /// The old value in TOML syntax, with secrets hidden.
     pub old: String,
@@ -318,11 +318,12 @@ mod tests {
 
     #[test]
     fn config_diff_lists_every_change_and_hides_secrets() {
-        let old = "[http]\nmax_batch = 5\n[uplink]\ntoken = \"old-s3cret\"\nwindow = \"4MiB\"\n[document]\nversion = \
+        let old = "[http]\nmax_batch = 5\n[uplink]\ntoken = \"old-s3cret\"\nbatch_bytes = \"1MiB\"\n[document]\n\
+                   version = \
                    3\n\
                    [[lane]]\nname = \"b\"\ntypes = [\"x\"]\n[[lane]]\nname = \"c\"\ntypes = [\"y\"]\n[[lane]]\nname = \
                    \"a\"\n";
-        let new = "[http]\nmax_body = \"8MiB\"\n[uplink]\ntoken = \"new-s3cret\"\nwindow = \"8MiB\"\n[document]\n\
+        let new = "[http]\nmax_body = \"8MiB\"\n[uplink]\ntoken = \"new-s3cret\"\nbatch_bytes = \"2MiB\"\n[document]\n\
                    version = 4\n\
                    [[lane]]\nname = \"c\"\ntypes = [\"y\", \"z\"]\n[[lane]]\nname = \"b\"\ntypes = [\"x\"]\n\
                    [[lane]]\nname = \"d\"\nmqtt = [\"+/alarm\"]\n[[lane]]\nname = \"a\"\n";
@@ -335,7 +336,7 @@ mod tests {
                 "lane d: (not in the document) → { name = \"d\", mqtt = [\"+/alarm\"] }",
                 "lane in this order: b, c, a → c, b, d, a",
                 "uplink.token: (secret) → (another secret)",
-                "uplink.window: \"4MiB\" → \"8MiB\"",
+                "uplink.batch_bytes: \"1MiB\" → \"2MiB\"",
                 "http.max_batch: 5 → (not in the document)",
             ]
         );

@@ -53,7 +53,7 @@ impl LocalConfig {
         EdgeSource::new(Document::load(path).ok()?).data_dir(env)
     }
 
-    /// Returns where the local value of `key`, such as `uplink.window`, is from: "variable", "local file", "joining" or
+    /// Returns where the local value of `key`, such as `uplink.linger`, is from: "variable", "local file", "joining" or
     /// "default".
     pub fn source_of(&self, key: &str) -> &'static str {
         let (section, name) = key.split_once(['.', ' ']).unwrap_or((key, ""));

@@ -89,7 +89,7 @@ const RULES: [(&str, Rule); 19] = [
     ("lane", Rule::All),
     // The inbox topic belongs to the tenant: with another tenant, the gateway would deliver events but never receive
     // configuration again. A proxy gets its password and sees all that has no TLS, including tokens.
-    ("uplink", Rule::Except(&["tenant", "proxy", "proxy_user", "proxy_password_file"])),
+    ("uplink", Rule::Except(&["tenant", "proxy", "proxy_password_file"])),
     ("trace", Rule::All),
     // The log format must suit the site's log collector.
     ("log", Rule::Except(&["format"])),

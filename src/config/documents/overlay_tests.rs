@@ -11,7 +11,7 @@ fn local_text() -> String {
     "[gateway]\nid = \"press-7\"\ndata_dir = \"/data\"\nhardware_id = \"rack-3\"\n\
          [http]\nlisten = \"127.0.0.1:8001\"\nmax_batch = 77\n\
          [mqtt]\nlisten = \"127.0.0.1:8002\"\nws_listen = \"127.0.0.1:8003\"\n\
-         [uplink]\npulsar = [\"pulsar://own\"]\ntenant = \"own\"\ntoken_file = \"/token\"\nwindow = \"8MiB\"\n\
+         [uplink]\npulsar = [\"pulsar://own\"]\ntenant = \"own\"\ntoken_file = \"/token\"\nbatch_bytes = \"1MiB\"\n\
          [downlink]\n\
          allowed_files = [\"/nowhere/ca.pem\"]\nallowed_servers = [\"pulsar+ssl://a\"]\n\
          [log]\nformat = \"json\"\n[[lane]]\nname = \"own\"\n"
@@ -39,8 +39,8 @@ fn pushed_document_overrides_only_the_keys_it_sets() {
     let config = overlaid.config;
     assert_eq!((config.http.max_body, config.http.max_batch), (8 << 20, 77));
     assert_eq!(
-        (config.uplink.pulsar.as_slice(), config.uplink.window),
-        (["pulsar+ssl://new:6651".to_owned()].as_slice(), 8 << 20)
+        (config.uplink.pulsar.as_slice(), config.uplink.batch_bytes),
+        (["pulsar+ssl://new:6651".to_owned()].as_slice(), 1 << 20)
     );
     // Setting one of two mutually exclusive keys replaces the other.
     assert_eq!(
@@ -94,8 +94,8 @@ fn config_errors_name_pushed_document_or_local_file_as_their_source() {
              [downlink], [models], [model], [trace], [log]",
         ),
         (
-            "[uplink]\nwindow = \"1KiB\"",
-            "pushed.toml:2:10: uplink.window: 1KiB is out of range; write a size from 64KiB to 1GiB",
+            "[uplink]\nbatch_bytes = \"1B\"",
+            "pushed.toml:2:15: uplink.batch_bytes: 1B is out of range; write a size from 1KiB to 4MiB",
         ),
         (
             "[uplink]\npulsar = []",
@@ -144,14 +144,14 @@ fn config_errors_name_pushed_document_or_local_file_as_their_source() {
 
 #[test]
 fn environment_variable_overrides_pushed_document_with_warning() {
-    let env = Env::of([("TIDEGATE_UPLINK_WINDOW", "2MiB"), ("TIDEGATE_DOCUMENT_VERSION", "99")]);
-    let overlaid = over_in("[uplink]\nwindow = \"16MiB\"\n[document]\nversion = 1", &env).unwrap();
-    assert_eq!((overlaid.config.uplink.window, overlaid.header.version), (2 << 20, Some(1)));
+    let env = Env::of([("TIDEGATE_UPLINK_BATCH_BYTES", "2MiB"), ("TIDEGATE_DOCUMENT_VERSION", "99")]);
+    let overlaid = over_in("[uplink]\nbatch_bytes = \"3MiB\"\n[document]\nversion = 1", &env).unwrap();
+    assert_eq!((overlaid.config.uplink.batch_bytes, overlaid.header.version), (2 << 20, Some(1)));
     let warnings: Vec<String> = overlaid.warnings.iter().map(ToString::to_string).collect();
     assert!(
         warnings.iter().any(|w| w
-            == "pushed.toml:2:10: uplink.window: has no effect here: TIDEGATE_UPLINK_WINDOW is set on this \
-                gateway and overrides it"),
+            == "pushed.toml:2:15: uplink.batch_bytes: has no effect here: TIDEGATE_UPLINK_BATCH_BYTES is set on \
+                this gateway and overrides it"),
         "{warnings:?}"
     );
 }
@@ -176,7 +176,7 @@ fn document_check_off_the_gateway_only_warns_when_validity_depends_on_local_conf
     let says = "unless the gateway's local configuration resolves it: ";
     for (text, warning) in [
         ("[tls]\ncertificate_file = \"/c\"", "p:2:20: tls.certificate_file: "),
-        ("[uplink]\nwindow = \"64KiB\"", "p:2:10: uplink.window: "),
+        ("[http]\nmax_memory = \"1MiB\"", "p:2:14: http.max_memory: "),
         ("[[mapping]]\ntopic = \"a\"\nlane = \"own\"", "p:3:8: mapping.lane: "),
     ] {
         let found = warnings(text);
@@ -214,7 +214,7 @@ fn said() -> impl Strategy<Value = String> {
         "uplink.pulsar = [\"pulsar://b\"]",
         "uplink.token = \"t\"",
         "uplink.token_file = \"/t\"",
-        "uplink.window = \"16MiB\"",
+        "uplink.batch_bytes = \"3MiB\"",
         "uplink.cluster = \"west\"",
         "lane = [{ name = \"a\" }]",
         "lane = []",

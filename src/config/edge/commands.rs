@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::syntax::names::TopicFilter;
 use crate::syntax::reader::{ConfigReader, KeyPath};
 use crate::syntax::table::{key, section};
-use crate::syntax::units::{DAY, GIB, KIB, MIB, SECOND};
+use crate::syntax::units::{GIB, KIB, MIB, SECOND};
 use crate::syntax::value_types::{Count, Size, Time};
 
 section! {
@@ -20,14 +20,17 @@ section! {
         /// Maximum number of pending commands per device.
         max_waiting: usize = 100, key(Count(1, 10_000));
         /// Maximum size of the pending commands of all devices together. They take up to six times as much disk space
-        /// in gateway.data_dir/commands.
+        /// in gateway.data_dir/commands. One command may have 64 KiB, or 1/256 of this value if that is more.
         max_bytes: u64 = 16 * MIB, key(Size(64 * KIB, GIB));
-        /// Maximum size of one command.
-        max_command: u64 = 64 * KIB, key(Size(KIB, 4 * MIB));
-        /// Time after which a pending command expires, unless the command sets its own expiry.
-        expiry: Duration = Duration::from_secs(7 * 86_400), key(Time(SECOND, DAY * 3650));
         /// Maximum time that an HTTP long poll is held open.
         max_wait: Duration = Duration::from_secs(60), key(Time(SECOND, Duration::from_secs(3600)));
+    }
+}
+
+impl Commands {
+    /// Returns the maximum size of one command, which grows with `max_bytes` from 64 KiB to 4 MiB.
+    pub fn max_command(&self) -> u64 {
+        (self.max_bytes / 256).max(64 * KIB)
     }
 }
 

@@ -27,10 +27,10 @@ section! {
         allowed_servers: Vec<String> = Vec::new(),
             key(List(ServerPattern, 256)).example("[\"pulsar+ssl://*.example.com\"]");
         /// Time limit for testing a configuration pushed from the cloud. It is reverted unless the gateway connects to
-        /// Pulsar and gets an event confirmed within this time.
+        /// the broker and gets an event confirmed within this time.
         trial_timeout: Duration = Duration::from_secs(85),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
-        /// How long the cloud may be unreachable before the gateway tries older Pulsar settings. Applies only while a
+        /// How long the cloud may be unreachable before the gateway tries older broker settings. Applies only while a
         /// pushed configuration is running. The gateway tries the previous configuration's settings, then this file's,
         /// each for `trial_timeout`. If that fails, the wait doubles, up to one day. The connection for control
         /// messages keeps the settings with which it finds the gateway's assignment.
@@ -38,12 +38,9 @@ section! {
             key(Time(Duration::from_secs(5), Duration::from_secs(86_400)));
         /// Program and arguments of a health check that must exit with code 0 before a pushed configuration is kept.
         /// The program needs an absolute path and runs without a shell. It is retried every 5 s while it fails.
+        /// A run that takes more than half of `trial_timeout` is killed with its child processes, and has failed.
         health_command: Vec<String> = Vec::new(),
             key(List(Text(4096), 64)).example("[\"/usr/local/bin/plant-check\", \"--quick\"]");
-        /// Timeout for one run of `health_command`. The program and its child processes are then killed, and the run
-        /// counts as failed.
-        health_timeout: Duration = Duration::from_secs(20),
-            key(Time(Duration::from_millis(100), Duration::from_secs(600)));
     }
     joined {
         /// The public keys of the trust bundle, by role.
@@ -60,14 +57,14 @@ section! {
     }
 }
 
+impl Downlink {
+    /// Returns the time limit for one run of `health_command`. It leaves time for a further run within a trial.
+    pub fn health_timeout(&self) -> Duration {
+        self.trial_timeout / 2
+    }
+}
+
 /// Validates the health check command in `[downlink]`.
 pub(super) fn check(downlink: &Downlink, reader: &mut ConfigReader<'_>) {
-    if downlink.health_command.is_empty() {
-        return;
-    }
     check_program(KeyPath::of::<Downlink>("health_command"), &downlink.health_command, reader);
-    if downlink.health_timeout >= downlink.trial_timeout {
-        let text = "is not shorter than trial_timeout, within which the health command must succeed; make it shorter";
-        reader.error(KeyPath::of::<Downlink>("health_timeout"), text);
-    }
 }

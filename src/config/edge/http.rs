@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::syntax::names::HOST_NAME;
+use crate::syntax::reader::{ConfigReader, KeyPath};
 use crate::syntax::table::{key, section};
-use crate::syntax::units::{GIB, KIB, MIB};
+use crate::syntax::units::{GIB, KIB, MIB, format_size};
 use crate::syntax::value_types::{Address, Count, List, OrOff, Size, Text, Time};
 
 section! {
@@ -29,10 +30,8 @@ section! {
         /// Timeout for receiving the body of a request.
         body_timeout: Duration = Duration::from_secs(30),
             key(Time(Duration::from_millis(100), Duration::from_secs(3600)));
-        /// Maximum size of a request body as sent, before decompression.
+        /// Maximum size of a request body as sent. After decompression, it may be four times as large.
         max_body: u64 = 16 * MIB, key(Size(KIB, GIB));
-        /// Maximum size of a request body after decompression.
-        max_inflated: u64 = 64 * MIB, key(Size(KIB, GIB));
         /// Maximum number of events in one request.
         max_batch: usize = 10_000, key(Count(1, 1_000_000));
         /// Maximum memory for all request bodies being processed. Further requests are rejected with status 503. One
@@ -41,5 +40,33 @@ section! {
         /// Names of the Dapr pub/sub components that programs may publish to. An empty list allows any name. See
         /// docs/reference/dapr.md.
         dapr_pubsubs: Vec<String> = Vec::new(), key(List(Text(256), 64)).example("[\"pubsub\"]");
+    }
+}
+
+impl Http {
+    /// Returns the maximum size of a request body after decompression.
+    pub fn max_inflated(&self) -> u64 {
+        /// Lets a sender gain from compression, and bounds what a small hostile body can cost.
+        const FACTOR: u64 = 4;
+        (FACTOR * self.max_body).min(GIB)
+    }
+}
+
+/// Checks that the largest body fits into memory, and reports the key that the operator has set.
+pub(super) fn check(http: &Http, reader: &mut ConfigReader<'_>) {
+    let body_key = KeyPath::of::<Http>("max_body");
+    let memory_key = KeyPath::of::<Http>("max_memory");
+    if http.max_body <= http.max_memory || reader.has_error(body_key) || reader.has_error(memory_key) {
+        return;
+    }
+    let body = format_size(http.max_body);
+    let memory = format_size(http.max_memory);
+    let consequence = "such a body would never fit into memory";
+    if reader.is_set(memory_key) {
+        let fault = format!("{memory} is less than {body_key} ({body}): {consequence}");
+        reader.error(memory_key, format!("{fault}; increase this value or change the other key"));
+    } else {
+        let fault = format!("{body} is more than {memory_key} ({memory}): {consequence}");
+        reader.error(body_key, format!("{fault}; decrease this value or change the other key"));
     }
 }

@@ -1,12 +1,11 @@
 //! The `[identity]` section: who may connect to a gateway, and what they may do.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use crate::syntax::names::TopicFilter;
 use crate::syntax::table::{key, section};
-use crate::syntax::units::{DAY, GIB, KIB, MIB, SECOND};
-use crate::syntax::value_types::{Count, FilePath, Flag, List, OneOf, Optional, Size, Text, Time};
+use crate::syntax::units::GIB;
+use crate::syntax::value_types::{Count, FilePath, Flag, List, OneOf, Optional, Size, Text};
 
 section! {
     /// `[identity]`: authentication, permissions and rate limits of devices, for both HTTP and MQTT.
@@ -64,12 +63,8 @@ section! {
         /// Maximum number of bytes per second from all devices together. 0 means no limit.
         total_bytes_per_second: u64 = 0, key(Size(0, 64 * GIB));
         /// Number of failed logins after which a user name is locked out at one client address for one second. Each
-        /// further failure doubles the lockout, up to `lockout_max`. Valid tokens, JWTs and certificates always work.
+        /// further failure doubles the lockout, up to five minutes. Valid tokens, JWTs and certificates always work.
         lockout_after: u32 = 5, key(Count(1, 1000));
-        /// Maximum time for which a user name is locked out at one address after failed logins.
-        lockout_max: Duration = Duration::from_secs(300), key(Time(SECOND, DAY));
-        /// Maximum disk space for the audit log of denied access, which is stored in gateway.data_dir/audit.
-        audit_bytes: u64 = 4 * MIB, key(Size(64 * KIB, GIB));
     }
 }
 

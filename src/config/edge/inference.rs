@@ -51,8 +51,6 @@ section! {
         /// Maximum time that an event waits for its score before it is stored without one.
         latency_max: Duration = Duration::from_millis(100),
             key(Time(Duration::from_millis(1), Duration::from_secs(10)));
-        /// Maximum number of events scored in one run of the model.
-        batch_max: usize = 64, key(Count(1, 4096));
         /// Percentage of events that are also scored by the shadow version, a model version that runs only for
         /// comparison with the active one. Events are selected by their source and ID.
         shadow_share: u8 = 100, key(Count(0_u8, 100));

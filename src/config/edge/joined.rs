@@ -46,7 +46,7 @@ pub struct Joined {
     pub cluster: String,
     pub standby: Vec<String>,
     pub shard: u16,
-    /// The value of `uplink.retry_min` in milliseconds, or 0.
+    /// The time in milliseconds over which the gateway spreads its reconnects, or 0.
     pub retry_min_ms: u64,
     pub has_token: bool,
     pub root_keys: Vec<String>,
@@ -124,9 +124,6 @@ impl Joined {
             (uplink("standby"), self.standby.join(",")),
         ]);
         values.retain(|_, text| !text.is_empty());
-        if self.retry_min_ms > 0 {
-            values.insert(uplink("retry_min"), format!("{}ms", self.retry_min_ms));
-        }
         if !self.broker_cas.is_empty() {
             values.insert(uplink("ca_file"), file(CA_FILE));
         }

@@ -17,10 +17,10 @@ use tidegate_common::event::pattern;
 pub(crate) const MATCHES_NOTHING: &str = "";
 
 section! {
-    /// `[[lane]]`: an ordered queue of events with its own sequence numbers, Pulsar topic and limits. Each event goes
+    /// `[[lane]]`: an ordered queue of events with its own sequence numbers, topic and limits. Each event goes
     /// to the first lane that matches its type. The last lane must have no `types` and receives all remaining events.
     "lane" => Lane {
-        /// Name of the lane, also used in its Pulsar topic: 1 to 32 lower-case letters, digits or `-`.
+        /// Name of the lane, also used in its topic: 1 to 32 lower-case letters, digits or `-`.
         name: String = "telemetry".into(), key(LANE_NAME).required();
         /// Event types that go to this lane. `*` matches any sequence of characters. An empty list matches all
         /// remaining events.
@@ -37,9 +37,9 @@ section! {
         /// cloud.
         on_full: OnFull = OnFull::Refuse,
             key(OneOf(&[("refuse", OnFull::Refuse), ("drop-oldest", OnFull::DropOldest), ("thin", OnFull::Thin)]));
-        /// Priority of the lane, where 1 is the highest. New events of higher-priority lanes are sent to Pulsar first,
-        /// and priority 1 is exempt from the uplink's `max_per_day`, `max_per_month` and `quiet_hours`. When the shared
-        /// disk budget is used up, lower-priority lanes are evicted first if their `on_full` allows it. See
+        /// Priority of the lane, where 1 is the highest. New events of higher-priority lanes are sent to the broker
+        /// first, and priority 1 is exempt from the uplink's `max_per_day`, `max_per_month` and `quiet_hours`. When the
+        /// shared disk budget is used up, lower-priority lanes are evicted first if their `on_full` allows it. See
         /// docs/reference/link.md.
         priority: u32 = 5, key(Count(1, 9));
         /// Relative share of the bandwidth among lanes of the same priority, and among lanes that are sending a

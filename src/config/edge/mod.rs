@@ -15,7 +15,6 @@ pub mod modbus;
 mod models;
 mod mqtt;
 mod outbox;
-mod size_limits;
 mod state;
 mod trace;
 mod uplink;
@@ -156,6 +155,7 @@ impl EdgeConfig {
         match &self.joined {
             Some(joined) => {
                 self.gateway.id.clone_from(&joined.gateway);
+                self.uplink.retry_min_ms = joined.retry_min_ms;
                 joined.add_keys_to(&mut self.downlink);
             }
             None => gateway::default_to_host_name(&mut self.gateway, reader, env),
@@ -181,7 +181,7 @@ impl EdgeConfig {
         modbus::check(&self.modbus, reader);
         commands::check(&self.commands, reader);
         lane::check(&self.lanes, reader);
-        size_limits::check(self, reader);
+        http::check(&self.http, reader);
         mqtt::check(&self.mqtt, &self.outbox, reader);
         uplink::rules::check(&self.uplink, reader);
         uplink::proxy::check(self, reader);

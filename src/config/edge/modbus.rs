@@ -14,7 +14,7 @@ use crate::syntax::table::{key, section};
 use crate::syntax::units::{DAY, format_duration};
 use crate::syntax::urls::is_host;
 use crate::syntax::value_error::{ValueError, echo};
-use crate::syntax::value_types::{Count, Flag, List, OneOf, Resource, Text, Time, ValueType, quoted, wrong_type};
+use crate::syntax::value_types::{Count, Flag, List, Resource, Text, Time, ValueType, quoted, wrong_type};
 
 /// Maximum number of registers in one read (Modbus Application Protocol 1.1b3, §6.3).
 pub const REGISTERS_MAX: u16 = 125;
@@ -68,12 +68,9 @@ section! {
         /// Whether the device takes turns on one connection with the others at its `tcp://` address. Turn it off only
         /// if that address answers several requests at once, which a converter to RTU cannot.
         share_connection: bool = true, key(Flag);
-        /// Speed of the serial port, in bits per second.
-        baud: u32 = 9600, key(Count(300, 4_000_000));
-        /// Parity of the serial port. It always has 8 data bits.
-        parity: Parity = Parity::None, key(OneOf(Parity::NAMES));
-        /// Number of stop bits of the serial port.
-        stop_bits: u8 = 1, key(Count(1, 2));
+        /// Settings of the serial port: the speed in bits per second, then 8 data bits, the parity (N, E or O) and 1 or
+        /// 2 stop bits.
+        serial: SerialSettings = SerialSettings { baud: 9600, parity: Parity::None, stop_bits: 1 }, key(SerialText);
     }
 }
 
@@ -95,10 +92,6 @@ impl Modbus {
         let interval = format_duration(self.interval);
         let values: Vec<&str> = self.values.iter().map(|value| value.name.as_str()).collect();
         format!("modbus {name}: unit {unit} at {url}, every {interval}: {}", values.join(", "))
-    }
-
-    pub fn serial_settings(&self) -> SerialSettings {
-        SerialSettings { baud: self.baud, parity: self.parity, stop_bits: self.stop_bits }
     }
 }
 
@@ -433,6 +426,40 @@ impl ValueType for Url {
     }
 }
 
+/// Value type for [`SerialSettings`] in their usual notation, such as "9600 8N1".
+struct SerialText;
+
+impl ValueType for SerialText {
+    type Value = SerialSettings;
+
+    fn expected(&self) -> String {
+        "a speed from 300 to 4000000 and a frame such as \"9600 8N1\", \"19200 8E1\" or \"9600 8O2\"".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<SerialSettings, ValueError> {
+        let invalid = || self.invalid(text, "is not the setting of a serial port");
+        let (speed, frame) = text.trim().split_once(' ').ok_or_else(invalid)?;
+        let Ok(baud @ 300..=4_000_000) = speed.parse::<u32>() else { return Err(invalid()) };
+        let &[b'8', parity, stop_bits @ (b'1' | b'2')] = frame.trim().as_bytes() else { return Err(invalid()) };
+        let parity = match parity.to_ascii_uppercase() {
+            b'N' => Parity::None,
+            b'E' => Parity::Even,
+            b'O' => Parity::Odd,
+            _ => return Err(invalid()),
+        };
+        Ok(SerialSettings { baud, parity, stop_bits: stop_bits - b'0' })
+    }
+
+    fn render(&self, value: &SerialSettings) -> Option<String> {
+        let parity = match value.parity {
+            Parity::None => 'N',
+            Parity::Even => 'E',
+            Parity::Odd => 'O',
+        };
+        Some(quoted(&format!("{} 8{parity}{}", value.baud, value.stop_bits)))
+    }
+}
+
 /// Value type for a [`Value`].
 struct ValueTable;
 
@@ -505,18 +532,13 @@ pub(crate) fn check(devices: &[Modbus], reader: &mut ConfigReader<'_>) {
         if device.unit == 0 && !matches!(device.url, Endpoint::Tcp(_)) {
             reader.error(key("unit"), "is 0, the broadcast address of RTU, which no device answers; write 1 to 247");
         }
-        let differs = |other: &&Modbus| other.url == device.url && other.serial_settings() != device.serial_settings();
+        let differs = |other: &&Modbus| other.url == device.url && other.serial != device.serial;
         if !matches!(device.url, Endpoint::Serial(_)) {
-            for name in ["baud", "parity", "stop_bits"] {
-                if reader.is_set(key(name)) {
-                    reader.warn(key(name), "has no effect without a serial port; remove it");
-                }
+            if reader.is_set(key("serial")) {
+                reader.warn(key("serial"), "has no effect without a serial port; remove it");
             }
         } else if let Some(Modbus { name, .. }) = devices[..index].iter().find(differs) {
-            reader.error(
-                key("url"),
-                format!("is also the port of {name:?}; give both the same baud, parity and stop_bits"),
-            );
+            reader.error(key("url"), format!("is also the port of {name:?}; give both the same value for serial"));
         }
     }
 }

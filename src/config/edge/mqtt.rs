@@ -43,8 +43,6 @@ section! {
         /// Receive Maximum: how many unacknowledged QoS 1 and 2 messages a client may have in flight to the gateway.
         /// Further QoS 1 messages are delayed, not rejected.
         receive_max: u16 = 100, key(Count(1, 65_535));
-        /// Maximum number of topic aliases per client in each direction (MQTT 5.0). 0 disables aliases.
-        topic_alias_max: u16 = 16, key(Count(0, 65_535));
         /// Maximum time for which a session is kept after its client disconnects. Choose more than the site's longest
         /// shutdown.
         session_expiry_max: Duration = Duration::from_secs(90 * 86_400), key(Time(Duration::ZERO, DAY * 3650));
@@ -65,12 +63,10 @@ section! {
         /// topic aliases. Each session gets another 1 KiB. This is the only limit on subscriptions: 32 MiB holds about
         /// 35,000, and one device may use three quarters of it.
         max_state_bytes: u64 = 32 * MIB, key(Size(64 * KIB, STATE_BYTES_MAX));
-        /// Maximum number of retained messages. `max_retained_bytes` is usually reached first.
-        max_retained: usize = 100_000, key(Count(0, 10_000_000));
-        /// Maximum total size of all retained messages.
+        /// Maximum total size of all retained messages, counting about 250 bytes of overhead for each.
         max_retained_bytes: u64 = 16 * MIB, key(Size(0, 64 * GIB));
         /// Handling of messages whose topic matches no `[[mapping]]` and no lane's `mqtt` list. "upstream" also sends
-        /// them to Pulsar; "local" delivers them only to local subscribers.
+        /// them to the cloud; "local" delivers them only to local subscribers.
         unmapped: UnmappedPolicy = UnmappedPolicy::Upstream,
             key(OneOf(&[("upstream", UnmappedPolicy::Upstream), ("local", UnmappedPolicy::Local)]));
         /// MQTT topic on which events received over HTTP are also published to local subscribers. {device} and {type}

@@ -8,7 +8,7 @@ use crate::syntax::units::{GIB, KIB, MIB, TIB};
 use crate::syntax::value_types::{FilePath, Flag, OneOf, Optional, Size, Time};
 
 section! {
-    /// `[outbox]`: the disk queue that holds events until Pulsar has confirmed them.
+    /// `[outbox]`: the disk queue that holds events until the broker has confirmed them.
     "outbox" => Outbox {
         /// Maximum disk space for all lanes together. Each lane's `on_full` decides what happens when it is used up.
         max_bytes: u64 = 2 * GIB, key(Size(16 * MIB, 64 * TIB));
@@ -19,8 +19,8 @@ section! {
         /// startup.
         durability: Durability = Durability::Disk,
             key(OneOf(&[("disk", Durability::Disk), ("os", Durability::Os)]));
-        /// Maximum size of one event as stored on disk. Pulsar accepts messages of up to 5 MiB by default. If its
-        /// `maxMessageSize` is lower, events that exceed it become dead letters.
+        /// Maximum size of one event as stored on disk. The broker accepts messages of up to 5 MiB by default. If
+        /// Pulsar's `maxMessageSize` is lower, events that exceed it become dead letters.
         max_event: u64 = 4 * MIB, key(Size(KIB, 4 * MIB));
         /// Compress events on disk with zstd. Similar readings shrink to a fifth or less, which also reduces flash
         /// wear. Once this key or `key_file` has been used, Tidegate versions without that feature can no longer open
@@ -38,11 +38,13 @@ section! {
         /// How long duplicates are detected. An event with the same subject, source, ID and content as an earlier one
         /// is not stored again, and gets the same response. "0s" disables deduplication.
         dedup_window: Duration = Duration::from_secs(600), key(Time(Duration::ZERO, Duration::from_secs(86_400)));
-        /// Maximum disk space for dead letters, in addition to `max_bytes`. Dead letters are events that Pulsar will
-        /// never accept, for example because they are too large. The oldest is deleted when the space is used up. Use
-        /// `tidegate outbox dead-letters` to list and retry them.
-        max_dead_letter_bytes: u64 = 16 * MIB, key(Size(MIB, 64 * GIB));
     }
+}
+
+impl Outbox {
+    /// Disk space for dead letters, in addition to `max_bytes`. It holds four events of the largest size, and the
+    /// operator retries or drops them long before it is used up.
+    pub const DEAD_LETTER_BYTES_MAX: u64 = 16 * MIB;
 }
 
 /// The point at which an event is acknowledged to its sender.

@@ -257,8 +257,8 @@ mod tests {
                 "edge.toml:2:9: is not valid TOML: the value after = is missing\n  |\n2 | listen =\n  |         ^",
                 "edge.toml:4:1: is not valid TOML: the same key is written twice; keep one of them\n  |\n4 | max_batch \
                  = 2\n  | ^^^^^^^^^",
-                "edge.toml:5:16: is not valid TOML: strings must be quoted\n  |\n5 | body_timeout = 30s\n  |           \
-                      ^^^",
+                "edge.toml:5:16: is not valid TOML: strings must be quoted\n  |\n\
+                 5 | body_timeout = 30s\n  |                ^^^",
             ]
         );
     }

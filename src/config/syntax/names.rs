@@ -33,7 +33,7 @@ pub(crate) const GATEWAY_ID: NameRule = NameRule {
 
 /// Explains why `topic`, which is made from a name, cannot be created, if it looks like a partition.
 pub(crate) fn partition_mark(topic: &str) -> Option<&'static str> {
-    topic.contains("-partition-").then_some("would put -partition- into a topic's name, which Pulsar reserves")
+    topic.contains("-partition-").then_some("would put -partition- into a topic's name, which the broker reserves")
 }
 
 /// Turns any non-empty text into a gateway name: shortens it, and replaces the characters that are not allowed.

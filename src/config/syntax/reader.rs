@@ -271,6 +271,13 @@ impl<'d> ConfigReader<'d> {
         self.warnings.push(Warning(Problem { location, key: path.to_string(), text: text.into() }));
     }
 
+    /// Replaces the message for the unknown `key`, if the file has it. This is for a key that has moved.
+    pub(crate) fn explain_unknown_key(&mut self, key: &str, text: &str) {
+        if let Some(problem) = self.problems.iter_mut().find(|problem| problem.key == key) {
+            text.clone_into(&mut problem.text);
+        }
+    }
+
     /// Returns whether `path` was set explicitly, in the file or in the environment.
     pub(crate) fn is_set(&self, path: KeyPath) -> bool {
         self.locations.contains_key(&path)

@@ -3,10 +3,12 @@
 //! A URL that contains `user:password@` is rejected without being quoted in the error.
 
 use std::error::Error as _;
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
+use super::names::TABLE_NAME;
 use super::secret::Secret;
 use super::suggest::closest;
 use super::value_error::ValueError;
@@ -91,11 +93,11 @@ pub(crate) const COLLECTOR_URL: ServerUrl = ServerUrl {
     confused_with: None,
 };
 
-pub(crate) const CLICKHOUSE_URL: ServerUrl = ServerUrl {
+const CLICKHOUSE_SERVER: ServerUrl = ServerUrl {
     expected: "a server's address such as \"http://127.0.0.1:8123\"",
     plain: Scheme { name: "http", default_port: CLICKHOUSE_PORT },
     tls: Scheme { name: "https", default_port: CLICKHOUSE_PORT },
-    credentials: "them as user and password_file",
+    credentials: "the password as password_file",
     confused_with: None,
 };
 
@@ -214,8 +216,8 @@ impl ValueType for ProxyUrl {
     }
 
     fn parse_text(&self, text: &str) -> Result<Proxy, ValueError> {
-        if text.contains('@') {
-            let remedy = "write http://host:port and give them as proxy_user and proxy_password_file";
+        if has_password(text) {
+            let remedy = "write http://USER@host:port and give the password as proxy_password_file";
             return Err(ValueError::new("contains credentials", remedy));
         }
         Proxy::parse(text, PROXY_KEY).map_err(|error| ValueError::without_remedy(error.to_string()))
@@ -344,6 +346,69 @@ impl ValueType for BucketUrl {
     }
 }
 
+/// A database in ClickHouse, and the user who logs in to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClickHouseAddress {
+    /// The server's HTTP interface, as `scheme://host:port`.
+    pub server: String,
+    pub user: String,
+    pub database: String,
+}
+
+/// The user and the database that every ClickHouse server has.
+const CLICKHOUSE_DEFAULT: &str = "default";
+
+impl ClickHouseAddress {
+    /// Returns the address of the default database on `server`, for the default user.
+    pub fn of_server(server: String) -> Self {
+        Self { server, user: CLICKHOUSE_DEFAULT.to_owned(), database: CLICKHOUSE_DEFAULT.to_owned() }
+    }
+}
+
+/// Leaves out the default user and the default database.
+impl fmt::Display for ClickHouseAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.user == CLICKHOUSE_DEFAULT {
+            f.write_str(&self.server)?;
+        } else {
+            f.write_str(&self.server.replacen("://", &format!("://{}@", self.user), 1))?;
+        }
+        if self.database != CLICKHOUSE_DEFAULT {
+            write!(f, "/{}", self.database)?;
+        }
+        Ok(())
+    }
+}
+
+/// Value type for `http://user@host:port/database`, in which user, port and database are optional.
+pub(crate) struct ClickHouseUrl;
+
+impl ValueType for ClickHouseUrl {
+    type Value = ClickHouseAddress;
+
+    fn expected(&self) -> String {
+        CLICKHOUSE_SERVER.expected()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<ClickHouseAddress, ValueError> {
+        let Some((scheme, rest)) = text.split_once("://").filter(|_| !has_password(text)) else {
+            // The server's type explains what is wrong with a URL that has a password or no scheme.
+            return CLICKHOUSE_SERVER.parse_text(text).map(ClickHouseAddress::of_server);
+        };
+        let (user, rest) = rest.split_once('@').unwrap_or((CLICKHOUSE_DEFAULT, rest));
+        let (server, database) = rest.trim_end_matches('/').split_once('/').unwrap_or((rest, CLICKHOUSE_DEFAULT));
+        Ok(ClickHouseAddress {
+            server: CLICKHOUSE_SERVER.parse_text(&format!("{scheme}://{server}"))?,
+            user: TABLE_NAME.parse_text(user)?,
+            database: TABLE_NAME.parse_text(database)?,
+        })
+    }
+
+    fn render(&self, value: &ClickHouseAddress) -> Option<String> {
+        Some(quoted(&value.to_string()))
+    }
+}
+
 /// Value type for `postgres://user@host:port/database`. A missing `sslmode` is set to `disable` for local hosts and
 /// `require` otherwise.
 pub(crate) struct PostgresUrl;
@@ -386,6 +451,12 @@ impl ValueType for PostgresUrl {
     fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
     }
+}
+
+/// Returns whether the part of `url` before an `@` has more than a user name.
+fn has_password(url: &str) -> bool {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    rest.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'))
 }
 
 /// Returns whether `host` is a Unix socket or a loopback address.

@@ -1,6 +1,7 @@
 //! Loads whole configuration files and checks the exact messages that an operator sees.
 
 mod confinement;
+mod data_dir;
 mod inference;
 mod joined;
 mod modbus;
@@ -77,8 +78,8 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     ),
     (
         "[http]\nmax_batch = -0x5",
-        &["edge.toml:2:13: is not valid TOML: integers with a radix cannot be signed\n  |\n2 | max_batch = -0x5\n  | \
-                         ^"],
+        &["edge.toml:2:13: is not valid TOML: integers with a radix cannot be signed\n  |\n\
+           2 | max_batch = -0x5\n  |             ^"],
     ),
     (
         "[http]\nmax_batch = 0",
@@ -184,17 +185,13 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     ),
     (
         "[http]\nmax_body = \"128MiB\"",
-        &[
-            "edge.toml:2:12: http.max_body: 128MiB is more than http.max_inflated (64MiB): such a body would be \
-             rejected even if uncompressed; decrease this value or change the other key",
-            "edge.toml:2:12: http.max_body: 128MiB is more than http.max_memory (64MiB): such a body would never fit \
-             into memory; decrease this value or change the other key",
-        ],
+        &["edge.toml:2:12: http.max_body: 128MiB is more than http.max_memory (64MiB): such a body would never fit \
+             into memory; decrease this value or change the other key"],
     ),
     (
-        "[uplink]\nwindow = \"64KiB\"",
-        &["edge.toml:2:10: uplink.window: 64KiB is less than uplink.batch_bytes (128KiB): such a batch could never \
-             be sent; increase this value or change the other key"],
+        "[http]\nmax_memory = \"1MiB\"",
+        &["edge.toml:2:14: http.max_memory: 1MiB is less than http.max_body (16MiB): such a body would never fit \
+             into memory; increase this value or change the other key"],
     ),
     (
         "[uplink]\npulsar = [\"pulsar+ssl://a\"]\nca_file = \"/nowhere/ca.pem\"",
@@ -223,7 +220,7 @@ const BAD_CLOUD: &[(&str, &[&str])] = &[
         &["cloud.toml:1:1: sink.kind: is missing; write \"files\" or \"postgres\" or \"clickhouse\""],
     ),
     (
-        "[[sink]]\nkind = \"files\"\ndir = \"a\"\n[[sink]]\nkind = \"files\"\ndir = \"a\"\nlevel = 3",
+        "[[sink]]\nkind = \"files\"\ndir = \"a\"\n[[sink]]\nkind = \"files\"\ndir = \"a\"",
         &["cloud.toml:6:7: sink.dir: a is the directory of an earlier [[sink]]; choose another"],
     ),
     (

@@ -1,5 +1,6 @@
 //! Loads `[[modbus]]` tables.
 
+use crate::edge::modbus::{Parity, SerialSettings};
 use crate::edge::{EdgeConfig, Modbus};
 use crate::syntax::document::Document;
 use crate::syntax::env::Env;
@@ -25,7 +26,7 @@ fn modbus_values_are_shown_as_toml_that_reads_back() {
 #[test]
 fn invalid_modbus_device_is_rejected_with_line_and_remedy() {
     let value = |keys: &str| format!("values = [\n{{ name = \"t\", address = 65535, {keys} }}]");
-    let second = "values = []\n[[modbus]]\nname = \"b\"\nurl = \"rtu:///dev/x\"\nbaud = 1200\nvalues = []";
+    let second = "values = []\n[[modbus]]\nname = \"b\"\nurl = \"rtu:///dev/x\"\nserial = \"1200 8N1\"\nvalues = []";
     for (url, keys, expected) in [
         ("plc:502", value("bit = 1"), "f:3:7: modbus.url: \"plc:502\" is not the address"),
         ("tcp://plc", value("type = \"float\""), "f:5:39: modbus.values: unknown variant `float`"),
@@ -42,9 +43,16 @@ fn invalid_modbus_device_is_rejected_with_line_and_remedy() {
         ("tcp://plc", value("scale_register = 65429") + "\nmax_registers = 100", "less than the 107 that \"t\" needs"),
         ("tcp://plc", value("unit = 3"), "write the unit identifier beside url"),
         ("rtu:///dev/x", value("bit = 1") + "\nunit = 0", "broadcast"),
-        ("rtu:///dev/x", second.to_owned(), "the same baud"),
+        ("rtu:///dev/x", second.to_owned(), "the same value for serial"),
+        ("rtu:///dev/x", value("bit = 1") + "\nserial = \"9600 7E1\"", "is not the setting of a serial port"),
     ] {
         let errors = load(url, &keys).unwrap_err().to_string();
         assert!(errors.contains(expected), "{errors}");
     }
+}
+
+#[test]
+fn serial_settings_are_read_in_their_usual_notation() {
+    let device = load("rtu:///dev/x", "values = []\nserial = \"19200 8E2\"").unwrap();
+    assert_eq!(device.serial, SerialSettings { baud: 19_200, parity: Parity::Even, stop_bits: 2 });
 }

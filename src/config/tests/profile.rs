@@ -18,11 +18,11 @@ fn overlaid(local: &str, text: &str, env: Env) -> (EdgeConfig, Vec<String>) {
 #[test]
 fn pushed_profile_sets_only_the_keys_that_nobody_has_set() {
     let env = Env::of([("TIDEGATE_UPLINK_KEEP_ALIVE", "10s")]);
-    let pushed = "[uplink]\nprofile = \"metered\"\nprogress_interval = \"2min\"\n";
+    let pushed = "[uplink]\nprofile = \"metered\"\nheartbeat_interval = \"2min\"\n";
     let uplink = overlaid("[uplink]\nretry_max = \"5min\"\n", pushed, env).0.uplink;
-    let set = [uplink.keep_alive, uplink.progress_interval, uplink.retry_max];
+    let set = [uplink.keep_alive, uplink.heartbeat_interval, uplink.retry_max];
     assert_eq!(set.map(|time| time.as_secs()), [10, 120, 300]);
-    assert_eq!([uplink.linger, uplink.heartbeat_interval].map(|time| time.as_secs()), [60, 1800]);
+    assert_eq!([uplink.linger, uplink.progress_interval()].map(|time| time.as_secs()), [60, 1800]);
 }
 
 #[test]

@@ -40,11 +40,11 @@ fn config_warns_of_invalid_proxy_variable_and_of_local_bridge_behind_proxy() {
 
 #[test]
 fn pushed_document_can_exempt_hosts_but_cannot_choose_the_proxy() {
-    let text = "[uplink]\npulsar = [\"pulsar://own\"]\nproxy_user = \"u\"\nproxy_password_file = \"/p\"\n\
+    let text = "[uplink]\npulsar = [\"pulsar://own\"]\nproxy_password_file = \"/p\"\n\
                [[bridge]]\nname = \"a\"\nurl = \"mqtt://a.example\"";
     let local = local(text, &VARIABLES);
     let push = |text: &str| local.with(PushedDocument { name: "p", text });
-    for line in ["proxy = \"http://evil:1\"", "proxy = \"off\"", "proxy_user = \"a\"", "proxy_password_file = \"/p\""] {
+    for line in ["proxy = \"http://evil:1\"", "proxy = \"off\"", "proxy_password_file = \"/p\""] {
         let error = push(&format!("uplink.{line}")).unwrap_err().to_string();
         assert!(error.contains("is a local setting"), "{error}");
     }

@@ -29,7 +29,7 @@ use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::edge::{Identity, Mqtt};
+use tidegate_config::edge::Mqtt;
 use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::artifact::model::ModelName;
@@ -106,8 +106,7 @@ impl RunningEdge {
         let set = tokio::task::spawn_blocking(move || authenticator.set(&identity)).await;
         set.map_err(|e| format!("cannot read the files of [identity]: {e}"))?.map_err(|e| e.to_string())?;
         // Record the change now, because it stays in effect even if a later step fails.
-        let audit_bytes = self.config.identity.audit_bytes;
-        self.config.identity = Identity { audit_bytes, ..new.identity.clone() };
+        self.config.identity = new.identity.clone();
         Ok(())
     }
 

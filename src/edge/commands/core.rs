@@ -89,7 +89,7 @@ pub enum CommandRejection {
          wait until devices answer, or cancel some commands"
     )]
     Full { bytes: u64, max: u64 },
-    #[error("the payload is {bytes} bytes, but the limit is {max}; send less data, or raise commands.max_command")]
+    #[error("the payload is {bytes} bytes, but the limit is {max}; send less data, or raise commands.max_bytes")]
     TooLarge { bytes: u64, max: u64 },
     #[error(
         "device {device:?} is polled over Modbus, and Tidegate never writes to a machine; if a program of yours does, \

@@ -57,6 +57,9 @@ pub use mqtt_mirror::{Publisher, Retained};
 pub use topics::{TopicOwner, Topics};
 pub use watch::DeviceWatcher;
 
+/// Time after which a command expires unless it sets its own. A device that is off for a week still gets it.
+const EXPIRY: Duration = Duration::from_secs(7 * 86_400);
+
 #[cfg(test)]
 mod tests;
 
@@ -130,7 +133,7 @@ pub struct Request {
     pub name: String,
     pub content_type: Option<String>,
     pub payload: Bytes,
-    /// Time until the command expires. Defaults to `commands.expiry`.
+    /// Time until the command expires. Defaults to seven days.
     pub expires_in: Option<Duration>,
     /// Name of the sending identity: empty for an anonymous sender, `None` for a signed command from the cloud.
     pub sender: Option<String>,
@@ -178,7 +181,7 @@ impl Commands {
         let limits = Limits {
             waiting_max: commands.max_waiting,
             bytes_max: commands.max_bytes,
-            payload_bytes_max: commands.max_command,
+            payload_bytes_max: commands.max_command(),
         };
         let settings = persisted::settings(config.outbox.durability == Durability::Disk, commands.max_bytes);
         let dir = config.gateway.data_dir.join(DIR);
@@ -201,9 +204,9 @@ impl Commands {
             queue: PersistentState::new(core, journal, timeline),
             clock: clock.clone(),
             gateway: config.gateway.id.clone(),
-            expiry: commands.expiry,
+            expiry: EXPIRY,
             wait_max: commands.max_wait,
-            payload_bytes_max: commands.max_command,
+            payload_bytes_max: commands.max_command(),
             event_store,
             topics: Topics::new(config),
             watchers: watch::Watchers::default(),
@@ -435,7 +438,7 @@ impl Commands {
         self.0.wait_max
     }
 
-    /// Returns the maximum payload size (`commands.max_command`).
+    /// Returns the maximum payload size (see `commands.max_bytes`).
     pub fn payload_bytes_max(&self) -> u64 {
         self.0.payload_bytes_max
     }

@@ -36,6 +36,9 @@ use tidegate_common::sys::text::mask_tokens;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{self, IdentityMode};
 
+/// Disk space for the audit log of denied access: about 20,000 lines, which is little for any SD card.
+const AUDIT_BYTES_MAX: u64 = 4 << 20;
+
 /// Retry delay sent to clients while the devices file or JWT key file is unreadable.
 ///
 /// The gateway retries reading the file at the same interval.
@@ -160,7 +163,7 @@ impl Authenticator {
         counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
         let dir = config.gateway.data_dir.join("audit");
         let lost = counters.audit_lost.clone();
-        let audit = AuditLog::start(tasks, dir, config.identity.audit_bytes, clock.clone(), lost);
+        let audit = AuditLog::start(tasks, dir, AUDIT_BYTES_MAX, clock.clone(), lost);
         let local_token = LocalToken::load(&config.gateway.data_dir);
         let authenticator = Self::new(config, clock, counters, state, file_guard, local_token, audit)?;
         if is_bad {

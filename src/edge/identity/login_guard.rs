@@ -19,6 +19,9 @@ use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::security::login_throttle::{self, LoginThrottle};
 use tidegate_config::edge;
 
+/// The longest lockout. It allows a few hundred guesses a day, and a corrected device is back within minutes.
+const LOCKOUT_MAX: Duration = Duration::from_secs(300);
+
 /// Maximum number of passwords hashed concurrently. Each hash needs 7 MiB and one core.
 const HASHING_MAX: usize = 2;
 
@@ -61,7 +64,7 @@ impl LoginGuard {
         let queue = || Arc::new(Semaphore::new(HASHING_MAX));
         Ok(Arc::new(Self {
             started: Instant::now(),
-            throttle: Mutex::new(LoginThrottle::new(config.lockout_after, config.lockout_max)),
+            throttle: Mutex::new(LoginThrottle::new(config.lockout_after, LOCKOUT_MAX)),
             hasher: RandomState::new(),
             cache: PasswordCache::new()?,
             waiting: ConnectionLimit::new(WAITING_MAX),
@@ -74,7 +77,7 @@ impl LoginGuard {
 
     /// Applies new lockout settings, and ends all lockouts.
     pub(super) fn set(&self, config: &edge::Identity) {
-        *self.throttle() = LoginThrottle::new(config.lockout_after, config.lockout_max);
+        *self.throttle() = LoginThrottle::new(config.lockout_after, LOCKOUT_MAX);
     }
 
     /// Returns the number of pairs of address and name with failed logins.

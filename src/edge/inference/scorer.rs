@@ -21,6 +21,9 @@ use tidegate_config::edge::Inference;
 use tidegate_fleet::model_layout::{CURRENT, MODEL, SHADOW};
 use tidegate_fleet::report::ModelScores;
 
+/// Events in one run of a model. More gain little speed, and delay the first of them.
+const BATCH_MAX: usize = 64;
+
 /// Delay before retrying a version that failed to load. The cause may be transient, such as a busy disk.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
@@ -109,7 +112,7 @@ impl Scorer {
     ) -> Self {
         let settings = WorkerSettings {
             fields: FeatureExtractor::new(config),
-            batch_max: config.batch_max,
+            batch_max: BATCH_MAX,
             alive: Arc::new(AtomicUsize::new(0)),
         };
         Self {

@@ -65,7 +65,7 @@ impl Surroundings for Contact<'_> {
         let mut connection = match &self.own_cloud {
             Some(cloud) => Connection::InProcess(cloud.clone()),
             None if state.expects_tls() => Connection::open(address, &self.config.uplink, self.traffic).await?,
-            None => Connection::open_loopback(address, &self.config.uplink).await?,
+            None => Connection::open_loopback(address).await?,
         };
         let greeting = connection.greet(&state.bundle_version()).await?;
         Ok((connection, greeting))

@@ -101,13 +101,13 @@ pub struct TrustedConnection(Connection);
 
 impl Connection {
     /// Connects to a cloud on this machine, without TLS and without a proxy.
-    pub async fn open_loopback(address: &str, uplink: &Uplink) -> Result<Self, ContactError> {
+    pub async fn open_loopback(address: &str) -> Result<Self, ContactError> {
         if !is_loopback(address) {
             let text = format!("{address} is on the network, but has no CA; set up TLS there, and create a new token");
             return Err(ContactError::untrusted(text));
         }
         let connect = async {
-            let stream = timeout(uplink.connect_timeout, TcpStream::connect(address)).await??;
+            let stream = timeout(Uplink::CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
             Ok::<_, BoxError>(Http::over(stream, address).await?)
         };
         match connect.await {
@@ -118,12 +118,12 @@ impl Connection {
         }
     }
 
-    /// Connects to `address` (`host:port`) with the proxy and the time limit of `uplink`.
+    /// Connects to `address` (`host:port`) with the proxy of `uplink`.
     pub async fn open(address: &str, uplink: &Uplink, traffic: &ByteCounter) -> Result<Self, ContactError> {
         let (host, port) = split_address(address).ok_or_else(|| unreachable(address, "invalid address"))?;
         let name = ServerName::try_from(host.to_owned()).map_err(|e| unreachable(address, e))?;
         let connector = TlsConnector::from(client_config().map_err(|e| unreachable(address, e))?);
-        let limit = uplink.connect_timeout;
+        let limit = Uplink::CONNECT_TIMEOUT;
         let connect = async {
             let stream = match uplink.pulsar_proxy_rule().dial(host, port, traffic, limit).await {
                 Ok(stream) => stream,

@@ -415,8 +415,7 @@ impl State {
         }
         let key = self.asker().key.clone();
         self.update_predecessors();
-        // A value outside the key's range would make the configuration invalid.
-        let min = millis(Uplink::default().retry_min);
+        let min = millis(Uplink::default().retry_min());
         let max = millis(RETRY_MIN_MAX);
         let retry_min_ms = if retry_min_ms > min { retry_min_ms.min(max) } else { 0 };
         let grant = Some(Grant {

@@ -63,7 +63,7 @@ impl Membership {
             local: local.clone(),
             changed: handle.changed.clone(),
             schedule: Schedule::new(
-                RetrySchedule::between(local.config().uplink.retry_min, local.config().uplink.retry_max),
+                RetrySchedule::between(local.config().uplink.retry_min(), local.config().uplink.retry_max),
                 Instant::now(),
             ),
             outbox,
@@ -329,7 +329,7 @@ impl Task {
 
     fn failed(&mut self, state: Option<&State>, error: ContactError) {
         let config = self.local.config();
-        let retry = RetrySchedule::between(config.uplink.retry_min, config.uplink.retry_max);
+        let retry = RetrySchedule::between(config.uplink.retry_min(), config.uplink.retry_max);
         let delivery = self.delivery(state);
         self.schedule.failed(retry, delivery, error.retry_after, Instant::now());
         let problem = Some(error.text);

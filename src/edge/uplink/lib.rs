@@ -71,6 +71,13 @@ pub use route::{Route, Routes, SequenceIds};
 pub use shared_schedule::LinkUser;
 use shared_schedule::SharedSchedule;
 
+/// Time for the broker to confirm a batch, before the lane reconnects. Pulsar's own clients wait as long, and a large
+/// event gets more time.
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Data per lane that is sent but not yet confirmed. It holds the largest batch, and fills 50 Mbit/s over a satellite.
+const WINDOW_BYTES: usize = 4 << 20;
+
 /// Maximum time to wait for a lane task to stop. It sends what lingers, waits for receipts and closes its
 /// producer, which takes at most 5 s unless the disk hangs.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -306,16 +313,16 @@ impl Uplink {
             limits: batch::Limits {
                 batch_events: uplink.batch_events.max(1),
                 batch_bytes: bytes(uplink.batch_bytes),
-                window: bytes(uplink.window),
+                window: WINDOW_BYTES,
             },
             batch_bytes: uplink.batch_bytes,
             compression: uplink.compression,
             tag_secrets: tag_secrets(config),
-            receipt_timeout: uplink.receipt_timeout,
+            receipt_timeout: RECEIPT_TIMEOUT,
             busy_timeout: uplink.busy_timeout,
             failover_resend: uplink.resend_window(),
             cluster_changed: self.cluster_changed,
-            retry: RetrySchedule::between(uplink.retry_min, uplink.retry_max),
+            retry: RetrySchedule::between(uplink.retry_min(), uplink.retry_max),
             bulk: Default::default(),
             schedule,
             lingers: self.lingers.clone(),
@@ -339,10 +346,10 @@ fn tag_secrets(config: &EdgeConfig) -> BTreeMap<String, SharedSecret> {
 ///
 /// Changing a limit requires no reconnect, because [`SharedSchedule`] applies limits at run time.
 fn without_limits(uplink: &edge::Uplink) -> edge::Uplink {
-    let edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, .. } = edge::Uplink::default();
-    let edge::Uplink { linger, heartbeat_interval, progress_interval, .. } = edge::Uplink::default();
-    let uplink = edge::Uplink { linger, heartbeat_interval, progress_interval, ..uplink.clone() };
-    edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, ..uplink }
+    let edge::Uplink { max_rate, max_per_day, max_per_month, quiet_hours, .. } = edge::Uplink::default();
+    let edge::Uplink { linger, heartbeat_interval, .. } = edge::Uplink::default();
+    let uplink = edge::Uplink { linger, heartbeat_interval, ..uplink.clone() };
+    edge::Uplink { max_rate, max_per_day, max_per_month, quiet_hours, ..uplink }
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ pub enum BrokerMessage {
 
 /// A lane's handle for writing to one broker connection.
 pub struct Pipe {
-    /// Frames to write. The channel can be unbounded because every frame already counts against `uplink.window`.
+    /// Frames to write. The channel can be unbounded because every frame already counts against the lane's window.
     pub frames: mpsc::UnboundedSender<Bytes>,
     /// Total bytes written to the socket.
     pub written: Arc<AtomicU64>,

@@ -10,7 +10,7 @@ use super::*;
 /// Size of an event on the wire, in bytes.
 const EVENT: usize = 450;
 
-/// The defaults of `uplink.window` and `uplink.batch_bytes`.
+/// The window of a lane, and the default of `uplink.batch_bytes`.
 const WINDOW: usize = 4 << 20;
 const BATCH: usize = 128 << 10;
 

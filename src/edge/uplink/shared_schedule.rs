@@ -21,6 +21,9 @@ use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{BoxError, files};
 use tidegate_config::{EdgeConfig, edge};
 
+/// The share of the bandwidth that is guaranteed to older events, so that a backlog shrinks while new events go first.
+const BACKLOG_PERCENT: u32 = 30;
+
 /// Name of the file in `gateway.data_dir` that stores the data usage of the current day and month.
 const FILE: &str = "link-usage.json";
 /// The size is enough for thousands of lanes.
@@ -126,7 +129,7 @@ impl SharedSchedule {
         }
         // Earlier traffic falls under the earlier limits.
         state.count(&self.clock);
-        state.schedule.configure(uplink.backlog_share, uplink.max_rate);
+        state.schedule.configure(BACKLOG_PERCENT, uplink.max_rate);
         state.link.limits = DataLimits::from(uplink);
         for lane in &config.lanes {
             state.lane(&lane.name);

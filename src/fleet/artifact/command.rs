@@ -14,7 +14,7 @@ use tidegate_common::event::time::Timestamp;
 /// Maximum size of a device command's payload, in bytes.
 ///
 /// After two rounds of base64 encoding it takes about half of the message size limit. A gateway may set a lower limit
-/// (`commands.max_command`).
+/// (see `commands.max_bytes`).
 pub const PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 
 /// Maximum size of a command's JSON, in bytes.

@@ -412,9 +412,7 @@ impl PublishHandler<'_> {
             self.sessions.log_limit(now, slot, what, &message.topic, effects);
         }
         let reason_string = match what {
-            LimitKind::Retained => {
-                "the limit for retained messages is reached; see mqtt.max_retained, mqtt.max_retained_bytes"
-            }
+            LimitKind::Retained => "the limit for retained messages is reached; see mqtt.max_retained_bytes",
             _ => "the memory limit for session state is reached; see mqtt.max_state_bytes",
         };
         effects.reason_strings.push((id, reason_string));

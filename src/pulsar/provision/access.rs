@@ -154,7 +154,7 @@ fn create_topic(admin: &Admin, permission: &Permission) -> Result<Changed, Admin
 /// Revokes all of `role`'s permissions on the resources that [`grant`] covers.
 ///
 /// On Pulsar, the topics are then unloaded so that the change takes effect immediately, also for a producer that waits
-/// for exclusive access. Other gateways reconnect within `uplink.retry_min`. The embedded broker closes only the role's
+/// for exclusive access. Other gateways reconnect soon. The embedded broker closes only the role's
 /// clients.
 pub fn revoke(config: &CloudConfig, gateway: Gateway<'_>, role: &str) -> Result<Vec<RolePermissions>, ProvisionError> {
     for_each_cluster(config, gateway, |admin, permissions| {

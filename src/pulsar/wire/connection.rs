@@ -131,7 +131,7 @@ impl From<&edge::Uplink> for Connector {
             ca_file: uplink.ca_file.clone(),
             identity: uplink.certificate_file.clone().zip(uplink.key_file.clone()),
             proxy: uplink.pulsar_proxy_rule(),
-            connect_timeout: uplink.connect_timeout,
+            connect_timeout: edge::Uplink::CONNECT_TIMEOUT,
             keep_alive: Some(uplink.keep_alive),
             ..Self::default()
         }

@@ -339,7 +339,7 @@ impl DeadLetters {
         tracing::error!(
             lane = oldest.lane,
             seq = oldest.seq,
-            "deleted the oldest dead letter to make space for a new one (outbox.max_dead_letter_bytes)"
+            "deleted the oldest dead letter to make space for a new one"
         );
         Ok(())
     }

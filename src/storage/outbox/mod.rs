@@ -291,7 +291,11 @@ impl Outbox {
         let mut identity = Identity::open(&dir)?;
         inspect::prepare_keys(&dir, &mut identity, &codec, &letters)?;
         let meters = OutboxMetrics::new(metrics);
-        let dead = DeadLetters::new(letters, config.outbox.max_dead_letter_bytes, meters.dead_letters_dropped.clone());
+        let dead = DeadLetters::new(
+            letters,
+            tidegate_config::edge::Outbox::DEAD_LETTER_BYTES_MAX,
+            meters.dead_letters_dropped.clone(),
+        );
         let lanes = Lanes::default();
         let context = OutboxContext {
             identity,

@@ -73,9 +73,9 @@ pub struct Write {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Maximum number of keys (`state.max_keys`).
+    /// Maximum number of keys.
     pub keys_max: usize,
-    /// Maximum size of one value in bytes (`state.max_value`).
+    /// Maximum size of one value in bytes.
     pub value_bytes_max: u64,
     /// Maximum total size of all keys and values in bytes (`state.max_bytes`).
     pub bytes_max: u64,
@@ -91,11 +91,11 @@ pub enum WriteError {
          given"
     )]
     Exists { name: Arc<str> },
-    #[error("the value of {name:?} is {bytes} bytes, but the limit is {max}; split it, or raise state.max_value")]
+    #[error("the value of {name:?} is {bytes} bytes, but the limit is {max}; split it, or raise state.max_bytes")]
     ValueTooLarge { name: Arc<str>, bytes: u64, max: u64 },
     #[error("the transaction is {bytes} bytes, but the limit is {max}; split it into several transactions")]
     TooLarge { bytes: u64, max: u64 },
-    #[error("the state store would have more than {max} keys; delete some, let them expire, or raise state.max_keys")]
+    #[error("the state store would have more than {max} keys; delete some, let them expire, or raise state.max_bytes")]
     TooManyKeys { max: usize },
     #[error("the state store would exceed {max} bytes; delete some keys, or raise state.max_bytes")]
     Full { max: u64 },
@@ -218,7 +218,7 @@ impl StateTable {
         }
         let keys_left = (keys_max + gone).saturating_sub(self.values.len() + made);
         if made > gone && !SHARE.allows((usage.keys + made - gone) as u64, keys_left as u64) {
-            return Err(WriteError::ShareUsed { limit: "state.max_keys" });
+            return Err(WriteError::ShareUsed { limit: "state.max_bytes" });
         }
         Ok(())
     }

@@ -94,7 +94,11 @@ impl StateStore {
         journal: JournalMetrics,
     ) -> Result<Self, OpenError> {
         let state = &config.state;
-        let limits = Limits { keys_max: state.max_keys, value_bytes_max: state.max_value, bytes_max: state.max_bytes };
+        let limits = Limits {
+            keys_max: (state.max_bytes / core::KEY_BYTES) as usize,
+            value_bytes_max: state.max_value(),
+            bytes_max: state.max_bytes,
+        };
         let settings = persisted::settings(config.outbox.durability == Durability::Disk, state.max_bytes);
         let dir = config.gateway.data_dir.join(DIR);
         let mut core = StateTable::new(limits).with_anonymous(&config.gateway.id);

@@ -89,7 +89,7 @@ pub fn changes_len<'k>(changes: impl Iterator<Item = (&'k Key, Option<usize>)>) 
 }
 
 /// Encodes one change. The length fields cannot overflow: names are far below 64 KiB (`state::NAME_BYTES_MAX`), and
-/// `state.max_value` is at most 16 MiB.
+/// a value is at most 16 MiB.
 fn put(out: &mut FieldWriter, Change { key, set }: &Change) {
     [&key.app, &key.store, &key.name].into_iter().for_each(|text| out.text(text));
     let Some(Value { revision, expires, bytes }) = set else { return out.u64(0) };

@@ -112,7 +112,7 @@ fn after_kills_history_equals_a_rebuild_and_no_alert_is_lost() {
     assert!(receiver.alerts().iter().all(|alert| alert["labels"]["device"] != "old"), "a backlog raises no alarm");
 
     assert_eq!(site.clouds[0].terminate(PATIENCE), Some(0));
-    std::fs::remove_dir_all(site.path("cloud-0/events/_history")).unwrap();
+    std::fs::remove_dir_all(site.path("cloud-0/cloud-data/history")).unwrap();
     site.clouds[0].restart();
     assert_eq!(charts(&site), kept, "seed {}", random.seed());
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{eventually, now_ms, start_site};
 use crate::support::site::{PATIENCE, Site};
 
-const HISTORY: &str = "cloud-0/events/_history/history.db";
+const HISTORY: &str = "cloud-0/cloud-data/history/history.db";
 
 /// Returns a site whose cloud has one reading in its history, and is stopped.
 fn stopped_site(tenant: &str) -> Site {
@@ -52,7 +52,7 @@ fn cloud_quarantines_damaged_history_and_the_state_of_alerts_and_sinks() {
     tidegate_common::sys::files::remove_if_exists(&site.path(&format!("{HISTORY}-wal"))).unwrap();
     let files = [
         (HISTORY, damaged),
-        ("cloud-0/events/_history/alerts.json", br#"{"silences":"of a later version"}"#.to_vec()),
+        ("cloud-0/cloud-data/history/alerts.json", br#"{"silences":"of a later version"}"#.to_vec()),
         ("cloud-0/events/telemetry/state", b"TGSTATE2 of a later version".to_vec()),
         ("cloud-0/events/telemetry/state.log-1", b"its audit".to_vec()),
     ];
@@ -75,7 +75,7 @@ fn cloud_quarantines_damaged_history_and_the_state_of_alerts_and_sinks() {
 fn cloud_quarantines_empty_history_and_alerts_with_unknown_fields() {
     let mut site = stopped_site("history-empty");
     site.file(HISTORY, "");
-    site.file("cloud-0/events/_history/alerts.json", r#"{"version":7,"items":[1]}"#);
+    site.file("cloud-0/cloud-data/history/alerts.json", r#"{"version":7,"items":[1]}"#);
     site.clouds[0].restart();
     let page = wait_for_pump(&site);
     assert_eq!(page["quarantined"].as_array().unwrap().len(), 2, "{page}");

@@ -17,7 +17,7 @@ fn is(stage: &'static str) -> impl Fn(&serde_json::Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
-    let site = start_site("waves", 1, "present_for = \"5s\"\nabsent_after = \"5s\"");
+    let site = start_site("waves", 1, "absent_after = \"5s\"");
     let fleet = FakeGateways::start(&site);
     fleet.install(names(10), "plant-7");
     site.wait(0, "/v1/gateways?group=plant-7&state=present", |gateways| {

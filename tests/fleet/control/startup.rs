@@ -89,7 +89,7 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
     let payload = report("unset", &FakeGateway::default(), what).message(Some(&key_of("unset", false))).into();
     writer.write(OutgoingMessage { key: "unset".into(), properties: Vec::new(), payload }).await.unwrap();
     send_reports(&site, "busy", false, 1000).await;
-    let file = site.path("cloud-0/models/reports-0");
+    let file = site.path("cloud-0/cloud-data/reports-0");
     eventually("a snapshot", PATIENCE, || file.exists(), |exists| *exists).await;
     let unset = site.get(0, "/v1/gateways/unset");
     assert!(unset["last_seen_at"].is_string(), "{unset}");

@@ -74,7 +74,7 @@ async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
-    let site = start_site("waits", 1, "present_for = \"6s\"\nabsent_after = \"6s\"");
+    let site = start_site("waits", 1, "absent_after = \"6s\"");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["good", "deaf", "busy", "away"].map(str::to_owned), "plant-7");

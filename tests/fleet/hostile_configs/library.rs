@@ -287,19 +287,9 @@ fn limits() -> Vec<Entry> {
         ),
         document("window-of-one", |_| "[uplink]\nwindow = 1\n".into(), Becomes::Rejected("uplink.window")),
         document(
-            "receipts-within-a-second",
-            |_| "[uplink]\nreceipt_timeout = \"1s\"\n".into(),
-            Becomes::Tried(&["committed", "not-acknowledged"]),
-        ),
-        document(
             "receipts-at-once",
             |_| "[uplink]\nreceipt_timeout = \"0s\"\n".into(),
             Becomes::Rejected("uplink.receipt_timeout"),
-        ),
-        document(
-            "connected-within-100-ms",
-            |_| "[uplink]\nconnect_timeout = \"100ms\"\n".into(),
-            Becomes::Tried(&["committed", "not-connected", "not-acknowledged"]),
         ),
         document("tried-again-after-an-hour", |_| "[uplink]\nretry_max = \"1h\"\n".into(), COMMITTED),
         document("compressed", |_| "[uplink]\ncompression = \"lz4\"\n".into(), COMMITTED),
@@ -410,14 +400,16 @@ fn doors() -> Vec<Entry> {
         document(
             "bodies-of-a-kibibyte",
             |_| {
-                "[http]\nmax_body = \"1KiB\"\nmax_inflated = \"1KiB\"\nmax_batch = 1\nbody_timeout = \"100ms\"\nheader_timeout = \"100ms\"\n".into()
+                "[http]\nmax_body = \"1KiB\"\nmax_batch = 1\nbody_timeout = \"100ms\"\nheader_timeout = \"100ms\"\n"
+                    .into()
             },
             COMMITTED,
         ),
         document(
             "sessions-of-one",
             |_| {
-                "[mqtt]\nmax_sessions = 1\nmax_queued = 1\nmax_queued_bytes = \"1KiB\"\nmax_retained = 0\nkeep_alive_max = \"1s\"\n".into()
+                "[mqtt]\nmax_sessions = 1\nmax_queued = 1\nmax_queued_bytes = \"1KiB\"\nkeep_alive_max = \"1s\"\n"
+                    .into()
             },
             COMMITTED,
         ),

@@ -63,9 +63,7 @@ impl SimulatedFleet {
         let mut disks = tempfile::Builder::new();
         let disks = disks.prefix("tidegate-fleet-");
         let disks = if memory.is_dir() { disks.tempdir_in(memory) } else { disks.tempdir() }.unwrap();
-        let downlink = format!(
-            "[downlink]\ntrial_timeout = \"{confirm}s\"\nhealth_command = [\"/bin/true\"]\nhealth_timeout = \"2s\"\n"
-        );
+        let downlink = format!("[downlink]\ntrial_timeout = \"{confirm}s\"\nhealth_command = [\"/bin/true\"]\n");
         let token = site.admission().token(&[]);
         let settings = FleetSettings::new(site.broker.service_url(), TENANT, downlink, disks.path());
         let gateways = (0..fleet).map(|n| SimulatedGateway::new(&format!("gw-{n:05}"), &settings, &token)).collect();

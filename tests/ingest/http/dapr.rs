@@ -176,18 +176,17 @@ async fn dapr_transaction_is_atomic_and_bulk_get_returns_keys() {
 async fn dapr_state_over_limits_is_rejected_with_remedy() {
     let store = Store(HttpServer::start(|config| {
         config.state.stores = vec!["statestore".into()];
-        config.state.max_value = 1024;
-        config.state.max_keys = 2;
+        config.state.max_bytes = 64 << 10;
     }));
     let server = &store.0;
     fault(&server.get("/v1.0/state/other/k").await, 400, "ERR_STATE_STORE_NOT_FOUND");
     fault(&server.get("/v1.0/state/statestore/a%7C%7Cb").await, 400, "ERR_MALFORMED_REQUEST");
     fault(&server.post("/v1.0/state/statestore", JSON, "{}").await, 400, "ERR_MALFORMED_REQUEST");
     fault(&server.post("/v1.0-alpha1/state/statestore/query", JSON, "{}").await, 501, "ERR_STATE_STORE_NOT_SUPPORTED");
-    let large = store.save(json!([{"key": "a", "value": "x".repeat(2000)}])).await;
-    assert!(fault(&large, 413, "ERR_STATE_SAVE").contains("state.max_value"));
-    let many = store.save(json!([{"key": "a", "value": 1}, {"key": "b", "value": 1}, {"key": "c", "value": 1}])).await;
-    assert!(fault(&many, 507, "ERR_STATE_SAVE").contains("state.max_keys"));
+    let large = store.save(json!([{"key": "a", "value": "x".repeat(5000)}])).await;
+    assert!(fault(&large, 413, "ERR_STATE_SAVE").contains("state.max_bytes"));
+    let many = store.save((0..300).map(|n| json!({"key": format!("k{n}"), "value": 1})).collect()).await;
+    assert!(fault(&many, 507, "ERR_STATE_SAVE").contains("state.max_bytes"));
     // A short request whose response would exceed the memory budget for bodies.
     store.save(json!([{"key": "a", "value": "x".repeat(1000)}])).await;
     let keys = json!({"keys": vec!["a"; 100_000]}).to_string();

@@ -111,7 +111,6 @@ async fn unknown_path_returns_404_and_wrong_method_405() {
 async fn oversized_announced_chunked_or_inflated_body_returns_413() {
     let server = HttpServer::start(|c| {
         c.http.max_body = 1000;
-        c.http.max_inflated = 2000;
         c.http.max_batch = 3;
         c.outbox.max_event = 900;
     });
@@ -134,7 +133,7 @@ async fn oversized_announced_chunked_or_inflated_body_returns_413() {
     assert_eq!(reply.headers["connection"], "close");
     // Too large after decompression.
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-    gzip.write_all(&[b'1'; 2001]).unwrap();
+    gzip.write_all(&[b'1'; 4001]).unwrap();
     let reply = server.post("/v1/events", &format!("{JSON}content-encoding: gzip\r\n"), gzip.finish().unwrap()).await;
     reply.problem(413, "inflated-too-large");
     // Too many, and one too large.

@@ -44,7 +44,7 @@ fn small(config: &mut EdgeConfig) {
     (mqtt.max_packet, mqtt.receive_max) = (4096, 20);
     (mqtt.max_sessions, mqtt.session_expiry_max) = (300, Duration::from_secs(1));
     (mqtt.max_state_bytes, mqtt.max_queued, mqtt.max_queued_bytes) = (64 << 10, 50, 32 << 10);
-    (mqtt.max_retained, mqtt.max_retained_bytes, mqtt.max_total_bytes) = (200, 256 << 10, 16 << 20);
+    (mqtt.max_retained_bytes, mqtt.max_total_bytes) = (64 << 10, 16 << 20);
     mqtt.connect_timeout = Duration::from_secs(5);
 }
 

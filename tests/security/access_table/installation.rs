@@ -227,7 +227,8 @@ fn install(dir: &Path, broker: &Broker, [http, mqtt, api]: [u16; 3]) -> (PathBuf
     let controller = cloud.join("controller.key");
     fs::write(&controller, SecretKey::pem_of_seed(&[3; 32]).as_bytes()).unwrap();
     let config = format!(
-        "{}[http]\nlisten = \"{}\"\n[[sink]]\nkind = \"files\"\ndir = {:?}\ncommit_after = \"20ms\"\n[models]\ndir = {:?}\n\
+        "{}[http]\nlisten = \"{}\"\n[[sink]]\nkind = \"files\"\ndir = {:?}\ncommit_after = \"20ms\"\n\
+         [cloud]\ndata_dir = {:?}\n\
          [control]\ncontroller_key = {controller:?}\n",
         setup::cloud_toml(broker, &["telemetry"], 1)
             .replace("[pulsar]\n", &format!("[pulsar]\ntenant = \"{TENANT}\"\n")),

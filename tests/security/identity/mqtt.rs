@@ -284,7 +284,7 @@ async fn password_guessing_locks_out_the_address_but_tokens_still_work() {
     let (user, devices) = ("typed", device("a", ""));
     let hash = tidegate_identity::secrets::password_hash(b"right").unwrap();
     let devices = devices + &format!("[[device]]\nname = \"{user}\"\npassword = \"{hash}\"\n");
-    let mut gateway = start_gateway("mode = \"required\"\nlockout_after = 3\nlockout_max = \"30s\"", &devices, "");
+    let mut gateway = start_gateway("mode = \"required\"\nlockout_after = 3", &devices, "");
     let guess = |n: u32| with_password(Options::new("g"), user, &format!("guess {n}"));
     for n in 0..3 {
         assert_eq!(gateway.connack(guess(n)).await, 0x86);

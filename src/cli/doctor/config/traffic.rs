@@ -53,7 +53,7 @@ fn month_bytes(config: &EdgeConfig, rate: f64) -> f64 {
     let (first, further) = batch_bytes(uplink.compression);
     let first = first + if config.joined.is_some() { TAG_BYTES } else { 0.0 };
     let (interval, heartbeat) = if rate > 0.0 {
-        (uplink.heartbeat_interval.min(uplink.progress_interval), HEARTBEAT_BYTES + PROGRESS_BYTES)
+        (uplink.heartbeat_interval.min(uplink.progress_interval()), HEARTBEAT_BYTES + PROGRESS_BYTES)
     } else {
         (uplink.heartbeat_interval, HEARTBEAT_BYTES)
     };

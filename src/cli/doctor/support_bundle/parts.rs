@@ -152,7 +152,7 @@ fn cloud(config: &CloudConfig) -> ProcessInfo {
     let mut data = Vec::new();
     let mut secrets = secret(config.pulsar.token.as_ref(), config.pulsar.token_file.as_deref());
     secrets.extend(secret(None, config.trace.token_file.as_deref()));
-    secrets.extend(read_secret(&config.models.dir.join(local_token::FILE)));
+    secrets.extend(read_secret(&config.cloud.data_dir.join(local_token::FILE)));
     for sink in &config.sinks {
         match sink {
             Sink::Files(files) => {

@@ -61,7 +61,7 @@ pub enum PublishError {
     Message { bytes: usize, max: usize },
     #[error("another process is publishing this model version; check again later")]
     Busy,
-    #[error("cannot store the model in models.dir for verification: {0}; check the disk and upload it again")]
+    #[error("cannot store the model in cloud.data_dir for verification: {0}; check the disk and upload it again")]
     Disk(io::Error),
     #[error("the model catalog is unavailable: {0}; upload the model again later")]
     Catalog(String),

@@ -48,6 +48,9 @@ use tidegate_config::cloud;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_pulsar::names;
 
+/// Concurrent model uploads. Each takes disk space for a whole model, and further ones are told to retry.
+const UPLOADS_MAX: u32 = 4;
+
 /// Number of locks that prevent concurrent publishing of the same model.
 ///
 /// A hash of the model name selects the lock, so up to this many models can be published in parallel.
@@ -60,6 +63,8 @@ pub struct Models(Arc<Inner>);
 struct Inner {
     control: Control,
     config: cloud::Models,
+    /// The directory for the unnamed files that hold models while they are verified.
+    data_dir: std::path::PathBuf,
     tenant: String,
     cluster: Cluster,
     clock: Clock,
@@ -104,8 +109,9 @@ impl Models {
         tasks.spawn_contained("model catalog writer", work);
         let this = Self(Arc::new(Inner {
             control,
-            upload_permits: Arc::new(Semaphore::new(config.models.uploads_max as usize)),
+            upload_permits: Arc::new(Semaphore::new(UPLOADS_MAX as usize)),
             config: config.models.clone(),
+            data_dir: config.cloud.data_dir.clone(),
             tenant,
             cluster: cluster.clone(),
             clock: clock.clone(),

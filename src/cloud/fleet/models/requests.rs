@@ -58,7 +58,7 @@ impl Models {
 
     /// Returns the permit for one upload, or the limit of concurrent uploads if it is reached.
     pub(crate) fn upload_permit(&self) -> Result<OwnedSemaphorePermit, u32> {
-        self.0.upload_permits.clone().try_acquire_owned().map_err(|_| self.0.config.uploads_max)
+        self.0.upload_permits.clone().try_acquire_owned().map_err(|_| super::UPLOADS_MAX)
     }
 
     /// Receives a version of the model `name` from `body` and publishes it.
@@ -103,7 +103,7 @@ impl Models {
             incoming.drain().await;
             return Ok(stored);
         }
-        let file = incoming.file(manifest.size, &self.0.config.dir).await?;
+        let file = incoming.file(manifest.size, &self.0.data_dir).await?;
         Ok(self.publish(signed, file, by).await?)
     }
 }

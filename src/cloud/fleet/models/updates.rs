@@ -234,14 +234,13 @@ impl UpdateSession {
             self.report_published(&part.update, &stored).await;
             return Ok(());
         }
-        let config = &self.models.0.config;
         match url {
             Some(url) if part.parts == 1 => {
                 let file = self.fetch(url, signed.manifest().size).await?;
                 Box::pin(self.publish(&part.update, signed, file)).await
             }
             None if part.parts > 1 => {
-                let file = anonymous_file(&config.dir).map_err(PublishError::from)?;
+                let file = anonymous_file(&self.models.0.data_dir).map_err(PublishError::from)?;
                 self.incoming.insert(part.update.clone(), IncomingUpdate { signed, file, bytes: 0 });
                 Ok(())
             }
@@ -258,7 +257,8 @@ impl UpdateSession {
         let mut backoff = Backoff::default();
         for n in 1.. {
             let (url, config) = (url.to_owned(), self.models.0.config.clone());
-            let fetching = move || source::fetch(&url, &config, size);
+            let dir = self.models.0.data_dir.clone();
+            let fetching = move || source::fetch(&url, &config, &dir, size);
             let fetched = tokio::task::spawn_blocking(fetching).await;
             let fetched = fetched.map_err(|e| PublishError::Disk(std::io::Error::other(e)))?;
             match fetched {

@@ -141,7 +141,7 @@ pub async fn run(control: Control, stop: CancellationToken) {
             && log.should_log("")
         {
             let file = file.display();
-            tracing::warn!(%file, %error, "cannot save the reports, so the next start is slower; check models.dir");
+            tracing::warn!(%file, %error, "cannot save the reports, so the next start is slower; check cloud.data_dir");
         }
     }
 }

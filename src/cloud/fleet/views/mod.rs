@@ -85,7 +85,7 @@ fn change_view(state: &ControlState, change: &Change) -> ChangeView {
 
 impl Control {
     pub(crate) fn present_ms(&self) -> u64 {
-        millis(self.0.config.present_for)
+        millis(self.0.config.present_for())
     }
 
     /// Returns a page of the gateways that have reported, have an assignment or are listed in the keys topic,

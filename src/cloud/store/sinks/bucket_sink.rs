@@ -244,7 +244,7 @@ impl LaneSink for BucketSink {
             return Ok(Some(CommitStats::default()));
         }
         let failed = |source| BucketError::Io { action: "compress events of", path: self.lane.clone().into(), source };
-        let file = if lines.is_empty() { lines } else { compress(&lines, self.config.level).map_err(failed)? };
+        let file = if lines.is_empty() { lines } else { compress(&lines, super::COMPRESSION_LEVEL).map_err(failed)? };
         let mut commit = Commit { rows: Vec::new(), key: String::new(), file };
         for _ in 0..ATTEMPTS_MAX {
             if self.try_commit(&changes, &mut commit)? {

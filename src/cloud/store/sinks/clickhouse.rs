@@ -28,7 +28,7 @@ use tidegate_common::event::Timestamp;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_config::cloud::ClickHouseSink;
+use tidegate_config::cloud::{ClickHouseAddress, ClickHouseSink};
 
 /// Timeout of a ClickHouse request, long enough for a server that is busy merging.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -114,8 +114,8 @@ impl Server {
     /// Sends `query` with `data` as the request body and returns the response body.
     fn query(&self, query: &str, data: &[u8]) -> Result<String, ServerError> {
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
-        let ClickHouseSink { url, database, user, .. } = &self.config;
-        let address = format!("{url}/?database={}&query={}", encode(database), encode(query));
+        let ClickHouseAddress { server, database, user } = &self.config.url;
+        let address = format!("{server}/?database={}&query={}", encode(database), encode(query));
         let mut request = self.agent.post(address).header("x-clickhouse-user", user);
         if let Some(password) = &self.password {
             request = request.header("x-clickhouse-key", password);
@@ -133,7 +133,7 @@ impl Server {
     }
 
     fn failed(&self, action: &'static str) -> impl Fn(ServerError) -> ClickHouseError + use<> {
-        let url = self.config.url.clone();
+        let url = self.config.url.to_string();
         move |error| ClickHouseError::Failed { url: url.clone(), action, reason: error.reason }
     }
 }
@@ -230,12 +230,12 @@ impl Table {
 
     fn overtaken(&self) -> ClickHouseError {
         let ClickHouseSink { url, table, .. } = &self.server.config;
-        ClickHouseError::Overtaken { url: url.clone(), table: table.clone() }
+        ClickHouseError::Overtaken { url: url.to_string(), table: table.clone() }
     }
 
     fn invalid(&self, source: SnapshotError) -> ClickHouseError {
         let ClickHouseSink { url, table, .. } = &self.server.config;
-        ClickHouseError::Checkpoint { url: url.clone(), table: table.clone(), source }
+        ClickHouseError::Checkpoint { url: url.to_string(), table: table.clone(), source }
     }
 
     /// Inserts all buffered lines in one request. If ClickHouse rejects a row, bisects the batch to isolate that row.
@@ -441,7 +441,10 @@ mod tests {
                 ("200 OK", "")
             }
         });
-        let config = ClickHouseSink { url: format!("http://{address}"), ..ClickHouseSink::default() };
+        let config = ClickHouseSink {
+            url: ClickHouseAddress::of_server(format!("http://{address}")),
+            ..ClickHouseSink::default()
+        };
         for (is_stored, expected) in [(false, &["events"][..]), (true, &["events", "events_streams"][..])] {
             is_full.store(!is_stored, Ordering::Relaxed);
             let opened = open(&config, "tidegate-cloud", "lane", &Clock::set_to(0).0).unwrap();

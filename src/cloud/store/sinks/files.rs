@@ -97,7 +97,7 @@ impl LaneFiles {
         let dir = config.dir.join(lane);
         files::create_dir_durable(&dir).map_err(failed("cannot create directory", &dir))?;
         let (state, checkpoint) = recovery::recover(&dir)?;
-        let encoder = encoder(config.level).map_err(failed("cannot set up compression for", &dir))?;
+        let encoder = encoder(super::COMPRESSION_LEVEL).map_err(failed("cannot set up compression for", &dir))?;
         let config = retention::with_small_files(config);
         let clock = clock.clone();
         let state_stamp = state_stamp(&dir);

@@ -34,6 +34,9 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::{Pulsar, Sink};
 use tidegate_pulsar::wire::Payload;
 
+/// Zstandard's default level. Higher ones cost several times the CPU, and save little on readings.
+const COMPRESSION_LEVEL: i32 = 3;
+
 /// A deduplicated event, ready to be written to a sink.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {

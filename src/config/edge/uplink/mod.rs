@@ -19,9 +19,7 @@ use crate::syntax::secret::Secret;
 use crate::syntax::table::{key, section};
 use crate::syntax::units::{GIB, KIB, MIB, TIB};
 use crate::syntax::urls::{DirectHost, ProxyUrl, SERVICE_URL};
-use crate::syntax::value_types::{
-    Count, FilePath, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
-};
+use crate::syntax::value_types::{Count, FilePath, List, OneOf, Optional, OrOff, SecretText, Size, Time, TokenFile};
 use tidegate_common::net::proxy::Proxy;
 
 /// Valid range of the bandwidth limits, in bytes per second.
@@ -33,17 +31,18 @@ pub(super) const LINGER: Time = Time(Duration::ZERO, Duration::from_secs(600));
 /// Valid range of the times between reports. A gateway checks once a minute, and the cloud waits for at most two hours.
 const REPORT_INTERVAL: Time = Time(Duration::from_secs(60), Duration::from_secs(3600));
 
-/// Upper limit of `uplink.retry_min`.
+/// Bounds of [`Uplink::retry_min`].
+const RETRY_MIN_MIN: Duration = Duration::from_millis(800);
 pub const RETRY_MIN_MAX: Duration = Duration::from_secs(300);
 
 section! {
-    /// `[uplink]`: the connection that delivers events to Pulsar. A gateway that has joined gets the addresses, tenant,
-    /// cluster, token and CAs from the cloud, unless they are set here.
+    /// `[uplink]`: the connection that delivers events to the broker. A gateway that has joined gets the addresses,
+    /// tenant, cluster, token and CAs from the cloud, unless they are set here.
     "uplink" => Uplink {
         /// Service URLs of the Pulsar cluster (`pulsar://` or `pulsar+ssl://`), tried in turn. If the list is empty,
         /// events are only buffered on disk.
         pulsar: Vec<String> = Vec::new(), key(List(SERVICE_URL, 16)).example("[\"pulsar://127.0.0.1:6650\"]");
-        /// Pulsar tenant that events are delivered to. Must match `pulsar.tenant` in cloud.toml.
+        /// Tenant that events are delivered to. Must match `pulsar.tenant` in cloud.toml.
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
         /// Name of the Pulsar cluster. It is part of the producer name, so do not change it while events are waiting
         /// for delivery.
@@ -66,27 +65,27 @@ section! {
         /// outbox space per lane.
         failover_resend: Duration = Duration::from_secs(60),
             key(Time(Duration::ZERO, Duration::from_secs(3600)));
-        /// Authentication token for Pulsar. Prefer `token_file`, which keeps the secret out of this file.
+        /// Authentication token for the broker. Prefer `token_file`, which keeps the secret out of this file.
         token: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
-        /// File that contains the authentication token for Pulsar. It is reread for every connection, so the token can
-        /// be rotated without a restart.
+        /// File that contains the authentication token for the broker. It is reread for every connection, so the token
+        /// can be rotated without a restart.
         token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/token\"");
         /// PEM file with the CA certificates used to verify `pulsar+ssl://` brokers. If not set, the system's CAs are
         /// trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
         /// PEM file with the gateway's TLS client certificate, followed by any intermediate certificates. If no token
-        /// is set, the name in the certificate is the gateway's role in Pulsar. The file is reread for every
+        /// is set, the name in the certificate is the gateway's role in the broker. The file is reread for every
         /// connection.
         certificate_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.pem\"");
         /// PEM file with the private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.key\"");
-        /// HTTP proxy for the connections to Pulsar, to bridged brokers and to the trace collector. "off" ignores the
-        /// variables. A pushed document cannot set the proxy or its login. See docs/how-to/proxy.md.
+        /// HTTP proxy for the connections to the broker, to bridged MQTT brokers and to the trace collector. "off"
+        /// ignores the variables. For a login (Basic authentication), write `http://USER@host:port` and set
+        /// `proxy_password_file`.
+        /// A pushed document cannot set the proxy or its login. See docs/how-to/proxy.md.
         proxy: Option<Proxy> = None,
-            key(OrOff(ProxyUrl)).default_note("the variable HTTPS_PROXY").example("\"http://proxy.plant
-                .example:3128\"");
-        /// User name for logging in to the proxy (Basic authentication).
-        proxy_user: Option<String> = None, key(Optional(Text(256))).example("\"press-7\"");
+            key(OrOff(ProxyUrl)).default_note("the variable HTTPS_PROXY")
+                .example("\"http://proxy.plant.example:3128\"");
         /// File that contains the password for the proxy, reread for every connection.
         proxy_password_file: Option<PathBuf> = None,
             key(Optional(FilePath)).example("\"/etc/tidegate/proxy-password\"");
@@ -95,8 +94,8 @@ section! {
         no_proxy: Vec<String> = Vec::new(),
             key(List(DirectHost, 64)).example("[\"plant.example\", \"192.168.0.0/16\"]");
         /// "metered" suits a link that is paid by the byte. It changes the defaults of `linger` to 1min, `keep_alive`
-        /// to 200s, `retry_max` to 15min, and `heartbeat_interval` and `progress_interval` to 30min. See
-        /// docs/reference/link.md.
+        /// to 200s, `retry_max` to 15min, and `heartbeat_interval` to 30min. The audit then learns of new events every
+        /// 30 minutes instead of every minute. See docs/reference/link.md.
         profile: Profile = Profile::Default,
             key(OneOf(&[("default", Profile::Default), ("metered", Profile::Metered)]));
         /// How long events may wait on disk to be sent together, which takes far fewer bytes. Devices are acknowledged
@@ -105,19 +104,10 @@ section! {
         /// Maximum time between two reports to the cloud while nothing changes. The cloud shows the gateway as offline
         /// after twice this time without a report.
         heartbeat_interval: Duration = Duration::from_secs(300), key(REPORT_INTERVAL);
-        /// Maximum time until the audit learns how many events the gateway has acknowledged and delivered. Losses are
-        /// always reported within a minute.
-        progress_interval: Duration = Duration::from_secs(60), key(REPORT_INTERVAL);
-        /// Maximum number of events in one Pulsar batch.
+        /// Maximum number of events in one batch.
         batch_events: usize = 1000, key(Count(1, 100_000));
-        /// Maximum size of one Pulsar batch before compression.
+        /// Maximum size of one batch before compression.
         batch_bytes: u64 = 128 * KIB, key(Size(KIB, 4 * MIB));
-        /// Maximum amount of data per lane that is sent but not yet confirmed. A larger event is sent once nothing else
-        /// is in flight.
-        window: u64 = 4 * MIB, key(Size(64 * KIB, GIB));
-        /// Percentage of the bandwidth guaranteed to the backlog of older events, for example after an outage. New
-        /// events are sent first and may use the rest.
-        backlog_share: u32 = 30, key(Count(5, 90));
         /// Bandwidth limit for all lanes together, counting IP packets in both directions. This key, `max_per_day`,
         /// `max_per_month` and `quiet_hours` can be changed without interrupting delivery.
         max_rate: Option<u64> = None, key(Optional(RATE)).example("\"1Mbit/s\"");
@@ -134,20 +124,10 @@ section! {
         /// a ninth; "lz4" shrinks them to a fifth and needs a third less CPU time. See docs/reference/link.md.
         compression: Compression = Compression::Zstd,
             key(OneOf(&[("none", Compression::None), ("lz4", Compression::Lz4), ("zstd", Compression::Zstd)]));
-        /// Timeout for connecting to a broker, including the TLS handshake.
-        connect_timeout: Duration = Duration::from_secs(10),
-            key(Time(Duration::from_millis(100), Duration::from_secs(300)));
-        /// How long to wait for the broker to confirm a batch. After that, the gateway closes the connection and
-        /// reconnects.
-        receipt_timeout: Duration = Duration::from_secs(30),
-            key(Time(Duration::from_secs(1), Duration::from_secs(600)));
         /// How long the gateway waits while another connection uses its producer name. After that, it assumes a cloned
         /// disk and takes a new name. Keep it above twice the brokers' `keepAliveIntervalSeconds`.
         busy_timeout: Duration = Duration::from_secs(90),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
-        /// Time over which the first attempt to reconnect is spread, and the shortest delay between attempts. A gateway
-        /// that has joined gets about 1 s per 1,000 gateways from its cloud. A change of the network ends the delay.
-        retry_min: Duration = Duration::from_millis(800), key(Time(Duration::from_millis(800), RETRY_MIN_MAX));
         /// Maximum delay between connection attempts. Below it, the delay is at most a tenth of the outage so far.
         retry_max: Duration = Duration::from_secs(300),
             key(Time(Duration::from_millis(10), Duration::from_secs(3600)));
@@ -155,6 +135,10 @@ section! {
         /// firewall forgets a connection.
         keep_alive: Duration = Duration::from_secs(60),
             key(Time(Duration::from_secs(1), Duration::from_secs(1800)));
+    }
+    joined {
+        /// The time over which the cloud wants its gateways to spread their reconnects, or 0.
+        retry_min_ms: u64;
     }
 }
 
@@ -175,6 +159,25 @@ pub enum Compression {
 }
 
 impl Uplink {
+    /// Time limit for connecting to a server, including the TLS handshake. That takes three round trips, so it suffices
+    /// for a satellite link, and the next address is still tried soon.
+    pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// Returns the time over which the first attempt to reconnect is spread, and the shortest delay between attempts.
+    /// The cloud sets about 1 s per 1,000 gateways.
+    pub fn retry_min(&self) -> Duration {
+        Duration::from_millis(self.retry_min_ms).clamp(RETRY_MIN_MIN, RETRY_MIN_MAX)
+    }
+
+    /// Returns the maximum time until the audit learns how many events the gateway has acknowledged and delivered.
+    /// Losses are always reported within a minute.
+    pub fn progress_interval(&self) -> Duration {
+        match self.profile {
+            Profile::Default => Duration::from_secs(60),
+            Profile::Metered => Duration::from_secs(1800),
+        }
+    }
+
     /// Returns how long the events of `lane` may wait for others.
     pub fn linger_of(&self, lane: &Lane) -> Duration {
         if lane.priority == 1 { Duration::ZERO } else { lane.linger.unwrap_or(self.linger) }

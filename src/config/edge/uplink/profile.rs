@@ -20,5 +20,4 @@ pub(crate) fn apply(uplink: &mut Uplink, reader: &ConfigReader<'_>) {
     set_default("keep_alive", &mut uplink.keep_alive, 200);
     set_default("retry_max", &mut uplink.retry_max, 900);
     set_default("heartbeat_interval", &mut uplink.heartbeat_interval, 1800);
-    set_default("progress_interval", &mut uplink.progress_interval, 1800);
 }

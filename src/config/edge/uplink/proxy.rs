@@ -20,11 +20,10 @@ impl Uplink {
         ProxyRule::new(self.complete_proxy().map(|proxy| Proxy { takes_loopback: proxy.source == PROXY_KEY, ..proxy }))
     }
 
-    /// Returns the proxy with the login and the exceptions that the other keys give it.
+    /// Returns the proxy with the password and the exceptions that the other keys give it.
     fn complete_proxy(&self) -> Option<Proxy> {
         let proxy = self.proxy.clone()?;
         Some(Proxy {
-            user: self.proxy_user.clone().or(proxy.user),
             password: self.proxy_password_file.clone().map_or(proxy.password, Password::File),
             no_proxy: self.no_proxy.clone(),
             ..proxy
@@ -56,7 +55,9 @@ pub(crate) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     if let Some(file) = &uplink.proxy_password_file {
         match uplink.complete_proxy() {
             None => reader.warn(key, "has no effect without a proxy; set uplink.proxy"),
-            Some(Proxy { user: None, .. }) => reader.warn(key, "has no effect without a user; set uplink.proxy_user"),
+            Some(Proxy { user: None, .. }) => {
+                reader.warn(key, "has no effect without a user; write http://USER@host:port as the proxy")
+            }
             Some(_) if reader.checks_files() => check_token_file(key, file, "nothing passes the proxy", reader),
             Some(_) => {}
         }

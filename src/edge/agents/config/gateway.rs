@@ -131,8 +131,8 @@ pub trait Reconfigurable: Send + Sync + 'static {
 
     /// Runs the operator's health command (`downlink.health_command`).
     fn health(&self, local: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {
-        let (command, time) = (local.health_command.clone(), local.health_timeout);
-        async move { command::run(&command, &[], time, "downlink.health_timeout").await.map_err(|e| e.to_string()) }
+        let (command, time) = (local.health_command.clone(), local.health_timeout());
+        async move { command::run(&command, &[], time, "half of downlink.trial_timeout").await.map_err(|e| e.to_string()) }
     }
 }
 

@@ -67,7 +67,7 @@ impl Summary {
         Self {
             condition,
             positions: progress.iter().map(position).collect(),
-            progress_interval: uplink.progress_interval,
+            progress_interval: uplink.progress_interval(),
         }
     }
 
@@ -131,7 +131,7 @@ mod tests {
 
     fn metered() -> Uplink {
         let rarely = Duration::from_secs(1800);
-        Uplink { heartbeat_interval: rarely, progress_interval: rarely, ..Uplink::default() }
+        Uplink { heartbeat_interval: rarely, profile: tidegate_config::edge::Profile::Metered, ..Uplink::default() }
     }
 
     /// Checks once a minute, after `change`. Returns the minutes with a heartbeat.

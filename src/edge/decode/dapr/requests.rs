@@ -20,7 +20,7 @@ use tidegate_storage::state::{Action, Condition, Key, NAME_BYTES_MAX, Write};
 /// Separator that Dapr puts between the app ID and the key when storing state. Keys must not contain it.
 const SEPARATOR: &str = "||";
 
-/// Maximum number of keys that one call reads or writes. Equals the default of `state.max_keys`.
+/// Maximum number of keys that one call reads or writes. It exceeds what a store of the default size holds.
 const KEYS_MAX: usize = 100_000;
 
 /// Maximum length of an ETag, in bytes. ETags issued by the gateway have at most 20 digits.

@@ -48,10 +48,6 @@ pub const RECEIPT_MAX: Duration = Duration::from_secs(15);
 /// This lets a corrected configuration reach the gateway.
 const RETRY_MAX: Duration = Duration::from_secs(900);
 
-/// Upper bound on the connect timeout per address, regardless of `uplink.connect_timeout`, so that the next address is
-/// tried soon.
-const CONNECT_MAX: Duration = Duration::from_secs(30);
-
 /// Pulsar addresses, credentials and names that the control link connects with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -85,15 +81,12 @@ impl Settings {
         }
         Ok(Some(Self {
             addresses,
-            connector: Connector {
-                connect_timeout: uplink.connect_timeout.min(CONNECT_MAX),
-                ..Connector::from(uplink)
-            },
+            connector: Connector::from(uplink),
             broker_cas: config.joined.as_ref().map(|joined| joined.broker_cas.clone()).unwrap_or_default(),
             tenant: uplink.tenant.clone(),
             gateway: config.gateway.id.clone(),
             shard: Shard(config.joined.as_ref().map_or(0, |joined| joined.shard)),
-            retry: RetrySchedule::between(uplink.retry_min, uplink.retry_max.min(RETRY_MAX)),
+            retry: RetrySchedule::between(uplink.retry_min(), uplink.retry_max.min(RETRY_MAX)),
         }))
     }
 }
@@ -323,11 +316,11 @@ mod tests {
         assert!(Settings::of(&config, 0).unwrap().is_none());
         config.uplink.pulsar = vec!["pulsar://127.0.0.1:6650".to_owned()];
         let hours = Duration::from_secs(3600);
-        (config.uplink.retry_max, config.uplink.connect_timeout) = (hours, hours);
+        config.uplink.retry_max = hours;
         let settings = Settings::of(&config, 0).unwrap().unwrap();
-        assert_eq!((settings.retry.max, settings.connector.connect_timeout), (RETRY_MAX, CONNECT_MAX));
-        (config.uplink.retry_max, config.uplink.connect_timeout) = (Duration::from_millis(5), Duration::from_millis(7));
+        assert_eq!(settings.retry.max, RETRY_MAX);
+        config.uplink.retry_max = Duration::from_millis(5);
         let settings = Settings::of(&config, 0).unwrap().unwrap();
-        assert_eq!((settings.retry.max.as_millis(), settings.connector.connect_timeout.as_millis()), (5, 7));
+        assert_eq!(settings.retry.max.as_millis(), 5);
     }
 }

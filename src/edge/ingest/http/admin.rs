@@ -325,7 +325,7 @@ fn status(shared: &ServerState) -> FullResponse {
             limits: Limits {
                 connections_max: http.max_connections,
                 body_bytes_max: http.max_body,
-                inflated_bytes_max: http.max_inflated,
+                inflated_bytes_max: http.max_inflated(),
                 body_memory_bytes_max: http.max_memory,
                 batch_events_max: http.max_batch,
                 event_bytes_max: gateway.max_event,

@@ -149,7 +149,7 @@ async fn read_request(
     let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
     let raw = read_body(body, bounds, &mut lease).await?;
     let trace = trace::from_headers(&head.headers);
-    Ok(DecodeJob { raw, encoding, format, context, identity, lease, max_inflated: http.max_inflated, trace })
+    Ok(DecodeJob { raw, encoding, format, context, identity, lease, max_inflated: http.max_inflated(), trace })
 }
 
 /// Decodes the body and queues its events for the disk. Returns `None` for an empty batch.

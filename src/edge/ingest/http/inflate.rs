@@ -99,7 +99,7 @@ fn read_all(
             return Err(Rejection::new(
                 RejectionKind::InflatedTooLarge,
                 format!(
-                    "the body has more than {max} bytes once decompressed; send several requests, or raise http.max_inflated"
+                    "the body has more than {max} bytes once decompressed; send several requests, or raise http.max_body"
                 ),
             ));
         }

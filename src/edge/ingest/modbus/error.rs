@@ -52,7 +52,7 @@ pub enum ReadError {
     Echo,
     #[error("the reply is not Modbus TCP; if the converter passes RTU frames through, use a url with rtu+tcp://")]
     NotTcp,
-    #[error("the reply is cut or damaged; check the cable, and the line's baud, parity and stop_bits")]
+    #[error("the reply is cut or damaged; check the cable, and the speed and frame in the key serial")]
     Damaged,
     #[error("an earlier request is still without a reply")]
     Unanswered,

@@ -131,7 +131,7 @@ impl RtuLine {
 
     /// Returns the port, opened if necessary, once it may carry a request.
     async fn silent_port(&mut self, device: &Modbus) -> Result<Port, ReadError> {
-        if let Some(port) = self.port.take().filter(|port| port.settings == device.serial_settings()) {
+        if let Some(port) = self.port.take().filter(|port| port.settings == device.serial) {
             match self.wait_for_silence(&port, device).await {
                 // Many converters close a connection that is idle between two polls.
                 Err(ReadError::Closed) => {}
@@ -144,14 +144,14 @@ impl RtuLine {
                 OwnedFd::from(Sockets.connect(address, device.timeout).await?.into_std()?).into()
             }
         };
-        let port = Port { file, settings: device.serial_settings(), opened_at: Instant::now() };
+        let port = Port { file, settings: device.serial, opened_at: Instant::now() };
         self.wait_for_silence(&port, device).await?;
         Ok(port)
     }
 
     /// Discards input until none has arrived for the pause that is due.
     async fn wait_for_silence(&mut self, port: &Port, device: &Modbus) -> Result<(), ReadError> {
-        let frame_gap = (Duration::from_secs(FRAME_GAP_BITS.into()) / device.baud).max(FRAME_GAP_MIN);
+        let frame_gap = (Duration::from_secs(FRAME_GAP_BITS.into()) / device.serial.baud).max(FRAME_GAP_MIN);
         let pause = self.silence.max(device.delay).max(frame_gap);
         for _ in 0..NOISY_PAUSES_MAX {
             sleep(pause.max(device.connect_delay.saturating_sub(port.opened_at.elapsed()))).await;
@@ -219,14 +219,14 @@ fn open_serial(path: &Path, device: &Modbus) -> Result<File, ReadError> {
         })?;
         let mut settings = termios::tcgetattr(&port).map_err(|_| io::Error::other("it is not a serial port"))?;
         settings.make_raw();
-        settings.set_speed(device.baud)?;
+        settings.set_speed(device.serial.baud)?;
         settings.input_modes.remove(InputModes::IXOFF);
         let modes = &mut settings.control_modes;
         modes.insert(ControlModes::CLOCAL | ControlModes::CREAD);
         modes.remove(ControlModes::CRTSCTS);
-        modes.set(ControlModes::PARENB, device.parity != Parity::None);
-        modes.set(ControlModes::PARODD, device.parity == Parity::Odd);
-        modes.set(ControlModes::CSTOPB, device.stop_bits == 2);
+        modes.set(ControlModes::PARENB, device.serial.parity != Parity::None);
+        modes.set(ControlModes::PARODD, device.serial.parity == Parity::Odd);
+        modes.set(ControlModes::CSTOPB, device.serial.stop_bits == 2);
         termios::tcsetattr(&port, OptionalActions::Now, &settings)?;
         Ok(port)
     };

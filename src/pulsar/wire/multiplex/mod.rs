@@ -29,8 +29,7 @@ use tidegate_config::edge::Secret;
 /// Bytes that a channel buffers in each direction.
 const CHANNEL_BYTES: usize = 64 << 10;
 
-/// Users share a connection only if their `connect_timeout` is equal, so that a trial tests a new value. Longer
-/// timeouts than this count as equal, because the control link caps its own here.
+/// Users share a connection only if their `connect_timeout` is equal. Longer timeouts than this count as equal.
 const TIMEOUTS_EQUAL_FROM: Duration = Duration::from_secs(30);
 
 /// The shared connections of one gateway. Cheap to clone.

@@ -37,8 +37,8 @@ pub enum SourceError {
     Publish(#[from] PublishError),
 }
 
-/// Downloads `url`, which must have `size` bytes, into an anonymous file. Does blocking I/O.
-pub fn fetch(url: &str, config: &cloud::Models, size: u64) -> Result<File, SourceError> {
+/// Downloads `url`, which must have `size` bytes, into an anonymous file in `dir`. Does blocking I/O.
+pub fn fetch(url: &str, config: &cloud::Models, dir: &Path, size: u64) -> Result<File, SourceError> {
     let sources = &config.sources;
     if !sources.iter().filter_map(|source| url.strip_prefix(source.as_str())).any(stays_below) {
         return Err(SourceError::NotAllowed(url.chars().take(200).collect()));
@@ -47,7 +47,7 @@ pub fn fetch(url: &str, config: &cloud::Models, size: u64) -> Result<File, Sourc
         Some(path) => Box::new(file(url, path, sources)?),
         None => https(url, config.ca_file.as_deref())?,
     };
-    let mut to = anonymous_file(&config.dir).map_err(PublishError::from)?;
+    let mut to = anonymous_file(dir).map_err(PublishError::from)?;
     let failed = |e: io::Error| SourceError::Unreachable { url: url.to_owned(), why: e.to_string() };
     let found = io::copy(&mut from.take(size.saturating_add(1)), &mut to).map_err(failed)?;
     if found == size { Ok(to) } else { Err(PublishError::Size { found, size }.into()) }
@@ -115,8 +115,8 @@ mod tests {
     use super::*;
     use tidegate_common::sys::tasks;
 
-    fn config(dir: &Path, sources: &[String]) -> cloud::Models {
-        cloud::Models { dir: dir.to_owned(), sources: sources.to_vec(), ..cloud::CloudConfig::default().models }
+    fn config(sources: &[String]) -> cloud::Models {
+        cloud::Models { sources: sources.to_vec(), ..cloud::CloudConfig::default().models }
     }
 
     #[test]
@@ -129,8 +129,8 @@ mod tests {
         }
         std::os::unix::fs::symlink(outside.join("m"), inside.join("link")).unwrap();
         let url = |path: &Path| format!("file://{}", path.display());
-        let config = config(dir.path(), &[format!("{}/", url(&inside)), "https://models.example/a/".to_owned()]);
-        let fetched = |url: &str, size| fetch(url, &config, size);
+        let config = config(&[format!("{}/", url(&inside)), "https://models.example/a/".to_owned()]);
+        let fetched = |url: &str, size| fetch(url, &config, dir.path(), size);
         assert!(fetched(&url(&inside.join("m")), 5).is_ok());
         for refused in [
             url(&outside.join("m")),
@@ -196,9 +196,9 @@ mod tests {
         .unwrap();
         let (place, ca_file) = (format!("https://localhost:{port}/"), dir.path().join("ca.pem"));
         std::fs::write(&ca_file, made.cert.pem()).unwrap();
-        let mut config = config(dir.path(), std::slice::from_ref(&place));
+        let mut config = config(std::slice::from_ref(&place));
         config.ca_file = Some(ca_file);
-        let fetched = |config: &cloud::Models| fetch(&format!("{place}m"), config, 5);
+        let fetched = |config: &cloud::Models| fetch(&format!("{place}m"), config, dir.path(), 5);
         let mut text = String::new();
         let mut file = fetched(&config).unwrap();
         io::Seek::rewind(&mut file).unwrap();

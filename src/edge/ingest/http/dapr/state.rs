@@ -183,9 +183,6 @@ fn rejection(e: &StateError) -> Rejection {
     let rejection = Rejection::new(kind, e.to_string());
     match e {
         StateError::Refused(WriteError::TooLarge { .. }) => rejection.for_limit(Limit::StateTransaction),
-        StateError::Refused(WriteError::TooManyKeys { .. } | WriteError::ShareUsed { limit: "state.max_keys" }) => {
-            rejection.for_limit(Limit::StateKeys)
-        }
         _ => rejection,
     }
 }
