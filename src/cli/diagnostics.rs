@@ -23,18 +23,17 @@ impl OwnDiagnostics {
 }
 
 impl Diagnostics for OwnDiagnostics {
-    fn doctor(&self, running: &EdgeConfig) -> Result<Vec<u8>, String> {
-        let mut report = doctor::examine(&self.target());
-        let redactor = support_bundle::redactor(running);
+    fn doctor(&self, running: &EdgeConfig) -> Vec<u8> {
+        let (mut report, redactor) = (doctor::examine(&self.target()), support_bundle::redactor(running));
         for finding in &mut report.findings {
             finding.what = redactor.redact(&finding.what);
             finding.remedy = redactor.redact(&finding.remedy);
         }
-        Ok(report.json().into_bytes())
+        report.json().into_bytes()
     }
 
-    fn support_bundle(&self, _: &EdgeConfig) -> Result<Vec<u8>, String> {
-        support_bundle::of_running_gateway(&self.target()).map_err(|e| format!("cannot pack the bundle: {e}"))
+    fn support_bundle(&self, _: &EdgeConfig) -> std::io::Result<Vec<u8>> {
+        support_bundle::of_running_gateway(&self.target())
     }
 
     fn redact(&self, running: &EdgeConfig, text: &str) -> String {

@@ -25,7 +25,7 @@ use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::mqtt::{self, MqttContext, SharedBroker};
 use crate::ingest::router::Router;
 use crate::ingest::scoring::Scoring;
-use crate::upgrade;
+use crate::upgrade::programs::Programs;
 use tidegate_commands::Commands;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::logs::Logs;
@@ -52,7 +52,7 @@ use tidegate_membership::{InProcessCloud, Membership};
 use tidegate_mqtt::broker::Source;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
-use tidegate_storage::state::StateStore as Programs;
+use tidegate_storage::state::StateStore;
 use tidegate_uplink::{LinkUser, Uplink};
 
 /// Time limit for finishing in-flight requests at shutdown.
@@ -72,9 +72,11 @@ pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
     let archive = logs.archive().clone();
     let prepared = PreparedGateway::new(source, logs)?;
     let result = run(async {
-        let (stop, stop_during_restart) = (StopSignals::listen()?, StopSignals::listen()?);
+        let stop = StopSignals::listen()?;
+        let stop_during_restart = StopSignals::listen()?;
         let gateway = prepared.start().await?;
-        let (tasks, service) = (gateway.tasks(), Service::ready(&gateway.ingest, gateway.status_line()));
+        let tasks = gateway.tasks();
+        let service = Service::ready(&gateway.ingest, gateway.status_line());
         tokio::select! {
             biased;
             () = stop.requested(&tasks, service) => return exit_result(&tasks, gateway.stop().await),
@@ -150,7 +152,7 @@ pub struct Gateway {
     membership: Membership,
     outbox: Outbox,
     commands: Commands,
-    state_store: Programs,
+    state_store: StateStore,
     broker: SharedBroker,
     forwarder: EventForwarder,
 }
@@ -168,7 +170,8 @@ impl Gateway {
 
     /// Returns a function that formats the current status for the service manager.
     pub fn status_line(&self) -> impl Fn() -> String + Send + use<> {
-        let (outbox, links) = (self.outbox.clone(), self.links.clone());
+        let outbox = self.outbox.clone();
+        let links = self.links.clone();
         move || {
             let line = status_line::edge_line(&outbox.status(), &links.snapshot());
             status_line::with_membership(line, links.membership())
@@ -178,7 +181,8 @@ impl Gateway {
     /// Shuts down in order: ingest first, which finishes and commits in-flight requests, then the uplink, and the
     /// outbox last. Returns `false` if some tasks did not stop in time.
     pub async fn stop(&self) -> bool {
-        let in_time = self.ingest.stop(STOP_INGEST_MAX).await & self.uplink.stop(STOP_UPLINK_MAX).await;
+        let has_ingest_stopped = self.ingest.stop(STOP_INGEST_MAX).await;
+        let has_uplink_stopped = self.uplink.stop(STOP_UPLINK_MAX).await;
         self.forwarder.last_values().save().await;
         self.forwarder.sparkplug().save().await;
         self.commands.close().await;
@@ -186,37 +190,41 @@ impl Gateway {
         self.broker.close().await;
         self.outbox.close().await;
         self.spans.stop(STOP_SPANS_MAX).await;
-        in_time
+        has_ingest_stopped && has_uplink_stopped
     }
 }
 
 async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let PreparedGateway { source, plan, http: listener, mqtt, logs, own_cloud } = prepared;
-    let (config, clock) = (plan.startup.config.clone(), Clock::system());
+    let config = plan.startup.config.clone();
+    let clock = Clock::system();
     plan.log();
-    let (hang_up, http) = (listen_for_reloads()?, listener.local_addr());
+    let hang_up = listen_for_reloads()?;
     known_time::restore(&config.gateway.data_dir, &clock);
-    let (metrics, links, status) = (Metrics::of_process(&clock), Links::default(), Status::default());
-    let (ingest, uplink, spans) = (Tasks::new(), Tasks::new(), start_spans(&config, &clock, &metrics));
+    let metrics = Metrics::of_process(&clock);
+    let ingest = Tasks::new();
+    let spans = start_spans(&config, &clock, &metrics);
     let authenticator = Authenticator::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
     let Components { outbox, router, commands, state_store, broker, forwarder, local, bridges, modbus, inference } =
-        Components::open(&config, &clock, &metrics, (&ingest, &authenticator))?;
+        Components::open(&config, &clock, &metrics, &ingest, &authenticator)?;
     refusals::start(&ingest, Side::Edge, &config.gateway.data_dir, &metrics);
+    let links = Links::default();
+    let uplink = Tasks::new();
     let mut edge = RunningEdge {
         outbox: outbox.clone(),
-        router: router.clone(),
+        router,
         forwarder: forwarder.clone(),
         uplink: Uplink::new(links.clone(), clock.clone(), &metrics),
         bridges,
-        modbus: modbus.clone(),
+        modbus,
         inference: inference.clone(),
-        authenticator: authenticator.clone(),
+        authenticator,
         broker: broker.clone(),
         certificates: ClientCertificateMonitor::start(&ingest, &metrics),
         http: Settings::new(&config.http),
         logs,
-        clock: clock.clone(),
+        clock,
         tasks: ingest.clone(),
         uplink_tasks: uplink.clone(),
         config: config.clone(),
@@ -225,51 +233,63 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
         probes: Arc::default(),
         partly_applied: false,
     };
-    let mqtt_ctx = mqtt_context(&config, &edge, &commands, tls.clone());
+    let mqtt_context = mqtt_context(&config, &edge, &commands, tls.clone());
     edge.start().await.map_err(setup)?;
+    let http = listener.local_addr();
     log_started(&config, http);
-    let gateway = HttpContext {
-        gateway: config.gateway.id.clone(),
-        scoring: Scoring::new(inference.clone(), router.clone()),
-        router,
-        outbox: outbox.clone(),
-        links: links.clone(),
-        clock: clock.clone(),
-        metrics: metrics.clone(),
-        http: edge.http.clone(),
-        max_event: config.outbox.max_event,
-        commands: commands.clone(),
-        state: state_store.clone(),
-        upstream: forwarder.clone(),
-        local: Some(local),
-        authenticator,
-        tls,
-        bridges: edge.bridges.statuses(),
-        modbus: Some(modbus),
-        ready: Arc::new(AtomicBool::new(true)),
-        downlink: status.clone(),
-        vitals: vitals(&config.gateway.data_dir, &inference),
-    };
-    // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
-    // ready.
-    let context = agent_context(edge, &source, &gateway, own_cloud);
+    let http_context = http_context(&edge, &commands, &state_store, local, tls, &metrics);
+    // The config agent starts before the listeners, so that a ready gateway shows its committed configuration.
+    let context = agent_context(edge, &source, &http_context, own_cloud);
     let membership = context.membership.clone();
     plan.start_agents(source, context, &metrics, hang_up)?;
     watch_routes(&uplink);
     note_good_start(&ingest, &config.gateway.data_dir);
     inference.wait_until_loaded().await;
-    mqtt.start(&ingest, mqtt_ctx, &metrics);
-    listener.start(&ingest, gateway);
+    mqtt.start(&ingest, mqtt_context, &metrics);
+    listener.start(&ingest, http_context);
     Ok(Gateway { http, ingest, uplink, spans, links, membership, outbox, commands, state_store, broker, forwarder })
 }
 
+fn http_context(
+    edge: &RunningEdge,
+    commands: &Commands,
+    state_store: &StateStore,
+    local: LocalPublisher,
+    tls: Option<ServerTls>,
+    metrics: &Metrics,
+) -> HttpContext {
+    HttpContext {
+        gateway: edge.config.gateway.id.clone(),
+        scoring: Scoring::new(edge.inference.clone(), edge.router.clone()),
+        router: edge.router.clone(),
+        outbox: edge.outbox.clone(),
+        links: edge.uplink.links().clone(),
+        clock: edge.clock.clone(),
+        metrics: metrics.clone(),
+        http: edge.http.clone(),
+        max_event: edge.config.outbox.max_event,
+        commands: commands.clone(),
+        state: state_store.clone(),
+        upstream: edge.forwarder.clone(),
+        local: Some(local),
+        authenticator: edge.authenticator.clone(),
+        tls,
+        bridges: edge.bridges.statuses(),
+        modbus: Some(edge.modbus.clone()),
+        ready: Arc::new(AtomicBool::new(true)),
+        downlink: Status::default(),
+        vitals: vitals(&edge.config.gateway.data_dir, &edge.inference),
+    }
+}
+
 fn vitals(data_dir: &Path, inference: &Inference) -> Vitals {
-    Vitals::start(data_dir, inference.clone(), upgrade::programs::Programs::of(data_dir).fallback())
+    Vitals::start(data_dir, inference.clone(), Programs::of(data_dir).fallback())
 }
 
 /// Tells the launcher that this start has worked, after a while or at a clean stop.
 fn note_good_start(tasks: &Tasks, data_dir: &Path) {
-    let (programs, group) = (upgrade::programs::Programs::of(data_dir), tasks.clone());
+    let programs = Programs::of(data_dir);
+    let group = tasks.clone();
     tasks.spawn_contained("good start", async move {
         group.stopping().run_until_cancelled(tokio::time::sleep(GOOD_START)).await;
         if group.failure().is_none() {
@@ -328,8 +348,9 @@ fn agent_context(
     let gateway = gateway.clone();
     let health = Box::new(move || health::check(&gateway));
     let multiplexer = edge.uplink.multiplexer(&edge.uplink_tasks);
-    let link = Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
-    link.0.report_denials_to(edge.uplink.links().clone());
+    let (link, link_events) =
+        Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
+    link.report_denials_to(edge.uplink.links().clone());
     let inference = edge.inference.clone();
     let publisher = Arc::new(edge.broker.clone());
     let (links, traffic) = (edge.uplink.links().clone(), edge.uplink.counter(LinkUser::Control));
@@ -339,6 +360,7 @@ fn agent_context(
         tasks: edge.tasks.clone(),
         edge,
         link,
+        link_events,
         status,
         clock,
         commands,
@@ -353,7 +375,7 @@ struct Components {
     outbox: Outbox,
     router: Router,
     commands: Commands,
-    state_store: Programs,
+    state_store: StateStore,
     broker: SharedBroker,
     forwarder: EventForwarder,
     local: LocalPublisher,
@@ -368,14 +390,15 @@ impl Components {
         config: &EdgeConfig,
         clock: &Clock,
         metrics: &Metrics,
-        (tasks, authenticator): (&Tasks, &Authenticator),
+        tasks: &Tasks,
+        authenticator: &Authenticator,
     ) -> Result<Self, AppError> {
         let outbox = Outbox::open(config, clock, metrics).map_err(unavailable)?;
         let router = Router::new(&config.lanes, &outbox).map_err(setup)?;
         let journals = JournalMetricsFamily::new(metrics);
         let results = Arc::new(router.clone());
         let commands = Commands::open(config, clock, metrics, journals.of("commands"), results).map_err(unavailable)?;
-        let state_store = Programs::open(config, clock, metrics, journals.of("state")).map_err(unavailable)?;
+        let state_store = StateStore::open(config, clock, metrics, journals.of("state")).map_err(unavailable)?;
         let broker = SharedBroker::open(config, clock, &journals, authenticator).map_err(unavailable)?;
         let inference = Inference::new(config, metrics);
         let forwarder = EventForwarder::new(config, &router, clock.clone(), inference.clone());
@@ -384,7 +407,8 @@ impl Components {
         let scoring = Scoring::new(inference.clone(), router.clone());
         let modbus =
             ModbusDevices::new(&config.gateway.id, router.clone(), scoring, commands.clone(), clock.clone(), metrics);
-        let (retry_outbox, stopping) = (outbox.clone(), tasks.stopping().clone());
+        let retry_outbox = outbox.clone();
+        let stopping = tasks.stopping().clone();
         tasks.spawn_contained("dead letters", async move { retry_outbox.run_dead_letter_retries(stopping).await });
         tasks.spawn_contained("bridge values", forwarder.last_values().keep_saved(tasks.stopping().clone()));
         let saving = known_time::keep_saved(config.gateway.data_dir.clone(), clock.clone(), tasks.stopping().clone());
@@ -401,7 +425,8 @@ impl Components {
 }
 
 fn log_started(config: &EdgeConfig, http: SocketAddr) {
-    let (version, dir) = (env!("CARGO_PKG_VERSION"), config.gateway.data_dir.display());
+    let version = env!("CARGO_PKG_VERSION");
+    let dir = config.gateway.data_dir.display();
     tracing::info!(gateway = config.gateway.id, %http, data_dir = %dir, version, "edge started");
     if config.uplink.pulsar.is_empty() && config.joined.is_none() {
         tracing::warn!("no uplink is configured (uplink.pulsar); events are stored on disk but not delivered");

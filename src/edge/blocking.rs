@@ -1,9 +1,22 @@
 //! Runs blocking work, such as file I/O, off the threads of the runtime.
 
-/// Runs `work` on a blocking thread, and converts its error or panic to a message.
-pub async fn run_blocking<T: Send + 'static, E: std::fmt::Display + 'static>(
+use tokio::task::JoinError;
+
+/// The failure of work on a blocking thread.
+#[derive(Debug, thiserror::Error)]
+pub enum BlockingError<E> {
+    #[error("{0}")]
+    Failed(E),
+    /// The work has panicked, or the runtime is shutting down.
+    #[error("{0}")]
+    Aborted(JoinError),
+}
+
+pub async fn run_blocking<T: Send + 'static, E: Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, String> {
-    let joined = tokio::task::spawn_blocking(move || work().map_err(|e| e.to_string())).await;
-    joined.unwrap_or_else(|e| Err(e.to_string()))
+) -> Result<T, BlockingError<E>> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result.map_err(BlockingError::Failed),
+        Err(error) => Err(BlockingError::Aborted(error)),
+    }
 }

@@ -3,6 +3,8 @@
 //! The control link, inbox verification, trial state machine, files and reports are real. There is no outbox or uplink,
 //! so a report's receipt confirms a trial. A document containing [`BAD`] fails the operator's health check.
 
+use std::convert::Infallible;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -151,7 +153,7 @@ impl SimulatedGateway {
         let choice = StartupPlan::load(&source).unwrap();
         let (tasks, link_tasks, clock) = (Tasks::new(), Tasks::new(), Clock::system());
         let metrics = Metrics::default();
-        let (link, heard) =
+        let (link, link_events) =
             Link::start(&link_tasks, Multiplexer::new(&link_tasks), clock.clone(), ControlLinkMetrics::new(&metrics));
         let edge = Devices {
             config: choice.startup.config.clone(),
@@ -163,7 +165,8 @@ impl SimulatedGateway {
         let kept = AgentContext {
             edge,
             tasks: tasks.clone(),
-            link: (link.clone(), heard),
+            link: link.clone(),
+            link_events,
             status: Status::default(),
             clock,
             commands: self.place.commands.clone(),
@@ -221,8 +224,10 @@ struct Devices {
 
 impl Reconfigurable for Devices {
     type ReceiptMarks = ();
+    type Error = Infallible;
+    type HealthError = io::Error;
 
-    fn check(_: &EdgeConfig) -> Result<(), String> {
+    fn check(_: &EdgeConfig) -> Result<(), Infallible> {
         Ok(())
     }
 
@@ -242,26 +247,26 @@ impl Reconfigurable for Devices {
         Vec::new()
     }
 
-    async fn apply(&mut self, new: EdgeConfig, _: AddressAllowlist) -> Result<Changes, String> {
+    async fn apply(&mut self, new: EdgeConfig, _: AddressAllowlist) -> Result<Changes, Infallible> {
         let changes = Changes::between(&self.config, &new);
         self.config = new;
         Ok(changes)
     }
 
-    async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, String> {
+    async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, Infallible> {
         self.seen.tried.lock().unwrap().push((new.http.max_batch, Instant::now()));
         self.apply(new, AddressAllowlist::All).await
     }
 
-    async fn switch_uplink(&mut self, _: AddressAllowlist) -> Result<(), String> {
+    async fn switch_uplink(&mut self, _: AddressAllowlist) -> Result<(), Infallible> {
         Ok(())
     }
 
-    async fn set_allowlist(&mut self, _: AddressAllowlist) -> Result<(), String> {
+    async fn set_allowlist(&mut self, _: AddressAllowlist) -> Result<(), Infallible> {
         Ok(())
     }
 
-    async fn commit(&mut self) -> Result<(), String> {
+    async fn commit(&mut self) -> Result<(), Infallible> {
         self.seen.kept.lock().unwrap().push((self.config.http.max_batch, Instant::now()));
         Ok(())
     }
@@ -304,9 +309,9 @@ impl Reconfigurable for Devices {
         }
     }
 
-    fn health(&self, _: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {
+    fn health(&self, _: &Downlink) -> impl Future<Output = io::Result<()>> + Send + 'static {
         let is_bad = self.config.http.max_batch == BAD;
-        async move { if is_bad { Err("the devices do not answer".to_owned()) } else { Ok(()) } }
+        async move { if is_bad { Err(io::Error::other("the devices do not answer")) } else { Ok(()) } }
     }
 }
 

@@ -14,7 +14,7 @@ use tidegate_fleet::self_test::SelfTest;
 const SELF_TEST_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn read_file(path: &Path) -> Result<SelfTest, CliError> {
-    let invalid = |why: String| {
+    let invalid = |reason: &dyn std::fmt::Display| {
         CliError::usage(format!(
             "{}: the self-test {why}; docs/reference/model-reference.md describes the format",
             path.display()
@@ -36,10 +36,10 @@ pub(super) fn run(manifest: &Manifest, file: &Path) -> Result<(), CliError> {
     let test = manifest.self_test.as_ref();
     let refuse = |why: String| {
         let remedy = "if another program on the gateway runs it, pass --format opaque";
-        CliError::usage(format!("{}: a gateway cannot load this model: {why}\n({remedy})", file.display()))
+        CliError::usage(format!("{}: a gateway cannot load this model: {reason}\n({remedy})", file.display()))
     };
-    let bytes = engine::read(file).map_err(refuse)?;
-    engine::check_loadable(&bytes).map_err(refuse)?;
+    let bytes = engine::read(file).map_err(|error| refuse(&error))?;
+    engine::check_loadable(&bytes).map_err(|error| refuse(&error))?;
     if !cfg!(feature = "inference") {
         eprintln!(
             "warning: the model was not run, because this build of tidegate has no inference; gateways test it when \

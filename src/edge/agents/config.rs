@@ -1,298 +1,224 @@
 //! The config agent: feeds inputs to the trial state machine and performs its actions on the running gateway. It also
 //! reloads the local configuration on SIGHUP.
 //!
+//! Each part of the agent's state has a module of its own. The agent only decides in which order the parts act: in this
+//! file for its loop, in [`apply`] for changes to the gateway, and in [`control_messages`] for what the cloud sends.
+//!
 //! Architecture invariants:
 //! - No event is sent with a new configuration until the gateway has read its own assignment back with it.
 //! - Changes that a revert could not undo wait until the trial ends: which lane gets an event, which messages stay
 //!   local, and which events are evicted.
 //! - A revert to the local configuration uses the copy in memory, not the file.
 
+mod answer;
 mod apply;
+mod control_link;
 mod control_messages;
 pub mod device_access;
+mod device_commands;
+mod device_lists;
 mod disk_jobs;
+mod document_check;
 mod fallback_link;
 pub mod gateway;
 mod heartbeat;
-mod joined;
+mod inbox_reader;
+mod local_file;
+mod log_selection;
 mod models;
 mod probe;
-mod reopen;
 mod reporter;
 pub mod requests;
+mod storage;
+mod trial_driver;
 pub mod verified_addresses;
 pub mod witness;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep_until};
 
+use self::control_link::ControlLink;
+use self::device_access::ActivitySamples;
+use self::device_commands::{CommandQueue, ReturnedMessages};
+use self::disk_jobs::DiskJob;
+use self::fallback_link::FallbackSearch;
 use self::gateway::Reconfigurable;
+use self::inbox_reader::InboxReader;
+use self::local_file::LocalFile;
+pub use self::local_file::ReloadFn;
+use self::models::ModelReports;
+use self::probe::Proof;
+pub use self::reporter::HealthFn;
+use self::reporter::{HeartbeatFacts, ReportHeader, ReportKind, Reporter, SentReport};
+use self::requests::Requests;
+use self::storage::{Storage, StoredState};
+use self::trial_driver::TrialDriver;
+pub use self::trial_driver::policy;
+use self::verified_addresses::VerifiedAddresses;
+use self::witness::Checks;
 use super::models::Models;
 use super::startup::{AgentContext, ConfigInput, StartupPlan};
+use tidegate_common::event::Event;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::sd_notify;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::{ConfigErrors, EdgeConfig, LocalConfig};
-use tidegate_downlink::agent::command_receiver::{CommandReceiver, RejectedCommand};
 use tidegate_downlink::agent::metrics::ConfigMetrics;
-use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, status};
-use tidegate_downlink::link::{self, CommandAck, Link, LinkEvent};
-use tidegate_downlink::trial::{self, Action, AssignmentNumber, ConfigSource, Input, Millis, TrialPolicy};
-use tidegate_fleet::artifact::{GatewayRequest, Sha256Digest, TrustStore};
-use tidegate_fleet::health::Health;
+use tidegate_downlink::agent::{Inbox, StartupConfig, Status, status, trusted_now};
+use tidegate_downlink::link::LinkEvent;
+use tidegate_downlink::trial::{Action, AssignmentNumber, ConfigSource, Input};
+use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::report::ReportBody;
-use tidegate_membership::Membership;
-use tidegate_pulsar::wire::Address;
 
 /// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
 const RESULTS_MAX: usize = 32;
 
-/// Time limit for notifying the cloud that the gateway is shutting down.
-const LEAVE_MAX: Duration = Duration::from_secs(1);
-
-/// Number of configuration version numbers cached for the status page.
-///
-/// This covers the two configurations on disk, an incoming one, and one spare entry.
-const VERSIONS_MAX: usize = 4;
-
-/// Callback that reloads the local configuration from its file.
-pub type ReloadFn = Box<dyn Fn() -> Result<LocalConfig, ConfigErrors> + Send + Sync>;
-
-/// Callback that returns the gateway's problems and figures.
-pub type HealthFn = Box<dyn Fn() -> Health + Send + Sync>;
-
 /// Applies pushed configuration to the running gateway, then commits or reverts it.
 pub struct ConfigAgent<G: Reconfigurable> {
     edge: G,
-    /// Task group for background jobs. The Pulsar connection for control messages runs in a different group and may
-    /// outlive them.
-    tasks: Tasks,
-    local: LocalConfig,
-    reload: ReloadFn,
-    membership: Membership,
-    /// A change of the settings from joining that has not been applied yet.
-    joined_change: Option<joined::JoinedChange>,
-    machine: trial::Machine,
-    /// On-disk store for configuration pushed from the cloud. If it is `None`, pushed configuration is ignored.
-    store: Option<Arc<ConfigStore>>,
-    /// Whether the gateway was started with `--ignore-pushed`, and therefore never loads configuration pushed from the
-    /// cloud.
-    ignore_pushed: bool,
-    /// When to retry opening the on-disk configuration store after a failure, and the current backoff delay.
-    reopen: Option<(Instant, Duration)>,
-    inbox: Inbox,
-    /// Shares the trusted signing keys with the tasks that verify device commands and models.
-    trust: watch::Sender<Arc<TrustStore>>,
-    models: models::ModelReports,
-    link: Link,
-    settings: Option<link::Settings>,
-    /// Broker addresses known to lead to the right Pulsar cluster.
-    ///
-    /// The cloud's signed message for the running configuration was read from each of them.
-    verified_addresses: Vec<Address>,
-    /// Set while the gateway has lost contact with the cloud and is trying the Pulsar settings of an earlier
-    /// configuration.
-    fallback_search: Option<fallback_link::FallbackSearch>,
-    status: Status,
-    metrics: ConfigMetrics,
-    clock: Clock,
-    origin: Instant,
+    local: LocalFile,
     running: RunningConfig<G>,
-    /// Periodic samples of the number of accepted events, used to tell whether devices were active during the last
-    /// `downlink.trial_timeout`.
-    recent_activity: device_access::ActivitySamples,
-    connection: Connection,
-    /// The latest configuration received from the cloud, kept in memory until it is written to disk.
-    offered: Option<(trial::DocumentDigest, Bytes)>,
-    versions: VecDeque<(trial::DocumentDigest, u64)>,
-    /// A control message from the cloud that could not be written to disk, and when to retry it.
-    pending_message: Option<(Instant, control_messages::PendingInboxMessage)>,
-    /// The newest control message, if it was rejected. The next trust bundle may make it valid.
-    rejected_message: Option<control_messages::PendingInboxMessage>,
-    /// Sequence number of the next commit or revert to log. Prevents duplicate log lines.
-    next_decision: u64,
-    last_rejection: Option<status::RejectionStatus>,
-    inputs: mpsc::Sender<Input>,
-    jobs: mpsc::Sender<disk_jobs::DiskJob>,
-    commands: mpsc::Sender<(Bytes, CommandAck)>,
-    reporter: reporter::Reporter,
-    health: HealthFn,
-    requests: requests::Requests,
+    trial: TrialDriver,
+    storage: Storage,
+    activity: ActivitySamples,
+    control: ControlLink,
+    /// Set while the control link tries the settings of an earlier configuration.
+    fallback: Option<FallbackSearch>,
+    addresses: VerifiedAddresses,
+    reader: InboxReader,
+    commands: CommandQueue,
+    requests: Requests,
+    models: ModelReports,
+    reporter: Reporter,
+    status: Status,
+    clock: Clock,
+    /// The group for background jobs. The control link runs in another one, and outlives them.
+    tasks: Tasks,
 }
 
 struct RunningConfig<G: Reconfigurable> {
     source: ConfigSource,
     generation: u64,
-    /// Sequence number that the cloud gave this configuration. Set only while the configuration is being tested and can
-    /// be reverted.
+    /// The number of its assignment, while it is on trial.
     trial: Option<AssignmentNumber>,
-    /// Pulsar receipt counts when testing began. Only later receipts prove that this configuration can deliver events.
-    marks: Option<G::ReceiptMarks>,
-    /// Counts of accepted events and rejected requests at the start of a configuration test.
-    ///
-    /// They are the baseline for detecting locked-out devices. `None` if that check is skipped.
-    access_baseline: Option<device_access::AccessCounts>,
-    /// Cancels probes and health checks when this configuration is replaced.
-    cancel: CancellationToken,
-    /// Cancels the latest check that events reach Pulsar.
-    cancel_probe: CancellationToken,
+    proof: Proof<G>,
 }
 
-/// Last known state of the Pulsar connection that carries control messages to and from the cloud.
-#[derive(Default)]
-struct Connection {
-    /// Version counter of the connection settings. Connection events carry it, so that events from an outdated
-    /// connection can be recognized.
-    generation: u64,
-    /// The value of `generation` when the Pulsar settings last changed. Messages from older connections are ignored.
-    since: u64,
-    up: bool,
-    /// Highest sequence number of a verified control message received on this connection.
-    seen: AssignmentNumber,
-    notified: bool,
+impl<G: Reconfigurable> RunningConfig<G> {
+    fn is_on_trial(&self) -> bool {
+        self.trial.is_some()
+    }
 }
 
-/// The channels that [`ConfigAgent::run`] listens on, and the work queued for it during startup.
+/// The config agent's ends of its connections to the model agent.
+pub struct ModelAgentChannels {
+    /// Carries the trusted keys.
+    pub trust: watch::Sender<Arc<TrustStore>>,
+    /// Yields the model agent once it runs, or `None` if the gateway only verifies the models on disk.
+    pub started: oneshot::Receiver<Option<Models>>,
+    /// Carries the requests of a [`witness::Witness`].
+    pub checks: mpsc::Receiver<oneshot::Sender<Checks>>,
+}
+
+/// The channels that [`ConfigAgent::run`] listens on, and the work that the start has left for it.
 pub struct AgentInputs {
-    heard: mpsc::Receiver<LinkEvent>,
+    link_events: mpsc::Receiver<LinkEvent>,
     results: mpsc::Receiver<Input>,
-    rejected_commands: mpsc::Receiver<RejectedCommand>,
-    requests: mpsc::Receiver<GatewayRequest>,
-    checks: mpsc::Receiver<oneshot::Sender<witness::Checks>>,
-    sent: mpsc::Receiver<reporter::SentReport>,
-    startup: (u64, VecDeque<Action>, VecDeque<Input>),
+    returned: ReturnedMessages,
+    checks: mpsc::Receiver<oneshot::Sender<Checks>>,
+    sent_reports: mpsc::Receiver<SentReport>,
+    startup: StartupWork,
+}
+
+/// The actions and inputs that the state machine has queued while it chose the first configuration.
+struct StartupWork {
+    actions: VecDeque<Action>,
+    inputs: VecDeque<Input>,
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Creates the agent that applies configuration pushed from the cloud.
-    ///
-    /// `models` yields a handle to the model installer, or `None` if the gateway only verifies the models on disk.
+    /// Creates the agent, and starts the background tasks of its parts.
     pub fn new(
         plan: StartupPlan,
         input: ConfigInput,
         context: AgentContext<G>,
         inbox: Inbox,
-        trust: watch::Sender<Arc<TrustStore>>,
-        (models, checks): (oneshot::Receiver<Option<Models>>, mpsc::Receiver<oneshot::Sender<witness::Checks>>),
+        model_agent: ModelAgentChannels,
         metrics: ConfigMetrics,
     ) -> (Self, AgentInputs) {
-        let AgentContext { edge, tasks, link: (link, heard), status, clock, commands, membership, health, .. } =
-            context;
-        let StartupPlan { startup, store, ignore_pushed, origin } = plan;
-        let (results_tx, results) = mpsc::channel(RESULTS_MAX);
-        let jobs = disk_jobs::start(&tasks, store.clone(), results_tx.clone());
-        let (rejected, rejected_commands) = mpsc::channel(link::COMMANDS_MAX);
-        // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
-        let (commands_tx, commands_rx) = mpsc::channel(link::COMMANDS_MAX);
-        let ((requests, requests_rx), gateway) = (mpsc::channel(1), input.local.config().gateway.id.clone());
-        let offers = membership.clone();
-        let receiver = CommandReceiver {
-            commands: commands.clone(),
-            gateway,
-            clock: clock.clone(),
-            trust: trust.subscribe(),
-            rejected,
-            requests,
-            offer_bundle: Box::new(move |envelope| offers.offer_bundle(envelope)),
-        };
-        tasks.spawn_contained("commands from the cloud", receiver.run(commands_rx, tasks.stopping().clone()));
-        let (reporter, sent) = reporter::Reporter::start(&tasks, link.clone());
+        let StartupConfig { machine, source, generation, inputs, actions, decided_from, on_trial, .. } = plan.startup;
+        let (result_sender, results) = mpsc::channel(RESULTS_MAX);
+        let storage = Storage::start(&context.tasks, plan.store, plan.ignore_pushed, result_sender.clone());
+        let gateway = &input.local.config().gateway.id;
+        let (commands, returned) = CommandQueue::start(&context, gateway, model_agent.trust.subscribe());
+        let requests = Requests::new(&context, input.diagnostics);
+        let AgentContext { edge, tasks, link, link_events, status, clock, membership, health, .. } = context;
+        let (reporter, sent_reports) = Reporter::start(&tasks, link.clone(), health, metrics.clone());
         status.set_link(link.clone());
-        let StartupConfig { machine, source, generation, inputs, actions, decided_from, on_trial, .. } = startup;
-        let running = RunningConfig::new(source, generation, on_trial.then(|| trial_of(&machine, source)).flatten());
-        let mut agent = Self {
-            edge,
-            tasks,
-            local: input.local,
-            reload: input.reload,
-            membership,
-            joined_change: None,
-            machine,
-            reopen: (store.is_none() && !ignore_pushed).then(reopen::first),
-            store,
-            ignore_pushed,
-            inbox,
-            trust,
-            models: models::ModelReports::from_receiver(models),
-            link,
-            settings: None,
-            verified_addresses: Vec::new(),
-            fallback_search: None,
-            status,
-            metrics,
-            clock,
-            origin,
-            running,
-            recent_activity: device_access::ActivitySamples::default(),
-            connection: Connection::default(),
-            offered: None,
-            versions: VecDeque::new(),
-            pending_message: None,
-            rejected_message: None,
-            next_decision: decided_from,
-            last_rejection: None,
-            inputs: results_tx,
-            jobs,
-            commands: commands_tx,
-            reporter,
-            health,
-            requests: requests::Requests::new(commands, input.diagnostics),
+        let trial = TrialDriver::new(machine, decided_from, plan.origin, metrics);
+        let running = RunningConfig {
+            source,
+            generation,
+            trial: if on_trial { trial.number_on_trial(source) } else { None },
+            proof: Proof::new(tasks.clone(), result_sender),
         };
-        agent.verified_addresses = agent.stored_addresses(agent.machine.record().committed.source);
+        let addresses = VerifiedAddresses::new(storage.verified_addresses(trial.record().committed.source));
+        let agent = Self {
+            edge,
+            local: LocalFile::new(input.local, input.reload, membership),
+            running,
+            trial,
+            storage,
+            activity: ActivitySamples::default(),
+            control: ControlLink::new(link),
+            fallback: None,
+            addresses,
+            reader: InboxReader::new(inbox, model_agent.trust),
+            commands,
+            requests,
+            models: ModelReports::from_receiver(model_agent.started),
+            reporter,
+            status,
+            clock,
+            tasks,
+        };
         agent.export_status();
-        let startup = (generation, actions, inputs);
-        (agent, AgentInputs { heard, results, rejected_commands, requests: requests_rx, checks, sent, startup })
+        let startup = StartupWork { actions, inputs };
+        (agent, AgentInputs { link_events, results, returned, checks: model_agent.checks, sent_reports, startup })
     }
 
-    /// Runs the agent until the gateway stops accepting events, then notifies the cloud of the shutdown.
-    pub async fn run(mut self, mut hang_up: Signal, mut receivers: AgentInputs) -> Result<(), Infallible> {
+    /// Runs the agent until the gateway stops accepting events, then tells the cloud that it is leaving.
+    pub async fn run(mut self, mut hang_up: Signal, mut inputs: AgentInputs) -> Result<(), Infallible> {
         let stopping = self.tasks.stopping().clone();
-        let (mut cluster, links) = (self.edge.cluster(), self.edge.links());
-        let (generation, actions, inputs) = receivers.startup;
-        let applied = match self.running.trial {
-            // The gateway started with the committed configuration, so the candidate must still be applied.
-            Some(_) => {
-                let applied = self.apply(generation, self.running.source).await;
-                self.set_access_baseline(true);
-                applied
-            }
-            None => {
-                self.start_proof().await;
-                self.connect(generation);
-                Input::Applied { generation }
-            }
-        };
-        self.perform(actions).await;
-        for input in inputs.into_iter().chain([applied]) {
-            self.handle(input).await;
-        }
-        let membership = self.membership.clone();
+        let membership = self.local.membership().clone();
+        let mut cluster = self.edge.cluster();
+        let links = self.edge.links();
+        let applied = self.start_running_config().await;
+        self.finish_startup(inputs.startup, applied).await;
         loop {
             self.apply_joined_change().await;
             self.export_status();
-            let tick = self.machine.deadline().map(|at| self.origin + Duration::from_millis(at));
-            let present = self.reporter.next_presence();
-            let (unread, sample) = (self.pending_message.clone(), self.next_sample());
-            let reopen = self.reopen.map(|(at, _)| at);
+            let next_sample = self.activity.next_sample(self.local.config().downlink.trial_timeout);
             tokio::select! {
                 () = stopping.cancelled() => break,
-                Some(input) = receivers.results.recv() => self.handle(input).await,
-                Some(heard) = receivers.heard.recv() => self.handle_link_event(heard).await,
-                Some(RejectedCommand { bytes, reason, detail }) = receivers.rejected_commands.recv() => self.reject(&bytes, reason, detail),
-                Some(request) = receivers.requests.recv() => self.handle_request(request).await,
-                Some(answer) = receivers.checks.recv() => drop(answer.send(self.checks())),
-                Some(sent) = receivers.sent.recv() => self.handle_send_result(sent).await,
+                Some(input) = inputs.results.recv() => self.handle(input).await,
+                Some(event) = inputs.link_events.recv() => self.handle_link_event(event).await,
+                Some(command) = inputs.returned.rejected.recv() => {
+                    self.reject(&command.bytes, command.reason, &command.detail);
+                }
+                Some(request) = inputs.returned.requests.recv() => self.handle_request(request).await,
+                Some(answer) = inputs.checks.recv() => {
+                    // The witness may have stopped waiting.
+                    let _ = answer.send(self.checks());
+                }
+                Some(sent) = inputs.sent_reports.recv() => self.handle_sent_report(sent).await,
                 () = self.models.changed() => {
-                    self.update_model_link(); // the model agent may have just started
+                    // The model agent may have just started.
+                    self.update_model_link();
                     self.report_models();
                 }
                 () = cluster_changed(&mut cluster) => self.follow_cluster().await,
@@ -301,154 +227,179 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 Some(()) = hang_up.recv() => {
                     sd_notify::reloading();
                     self.reload_local_config().await;
-                    self.membership.reloaded(&self.local);
+                    membership.reloaded(self.local.current());
                     sd_notify::ready();
                 }
-                () = sleep_until(tick.unwrap_or_else(Instant::now)), if tick.is_some() => self.handle(Input::Tick).await,
-                () = sleep_until(unread.as_ref().map_or_else(Instant::now, |u| u.0)), if unread.is_some() => {
-                    if let Some((_, message)) = unread {
-                        self.handle_inbox_message(message).await;
-                    }
-                }
-                () = sleep_until(sample) => self.sample(),
-                () = sleep_until(reopen.unwrap_or_else(Instant::now)), if reopen.is_some() => self.reopen().await,
-                () = sleep_until(present.unwrap_or_else(Instant::now)), if present.is_some() => self.report_presence().await,
+                () = wait_until(self.trial.deadline()) => self.handle(Input::Tick).await,
+                () = wait_until(self.reader.postponed_until()) => self.handle_postponed_message().await,
+                () = sleep_until(next_sample) => self.activity.sample(&self.edge.device_access()),
+                () = wait_until(self.storage.reopen_at()) => self.reopen_storage().await,
+                () = wait_until(self.reporter.next_presence()) => self.report_presence().await,
             }
         }
-        let report = self.with_progress(self.report(ReportBody::Leaving));
-        let _ = timeout(LEAVE_MAX, self.link.report(&report)).await;
+        let header = self.report_header();
+        self.reporter.send_leaving(&header, self.edge.progress()).await;
         Ok(())
     }
 
-    fn now(&self) -> Millis {
-        millis(self.origin.elapsed())
+    /// Puts the configuration that the start has chosen into effect, and returns the result for the trial.
+    async fn start_running_config(&mut self) -> Input {
+        let generation = self.running.generation;
+        if self.running.is_on_trial() {
+            // The gateway has started with the committed configuration, so the candidate must still be applied.
+            let applied = self.apply(generation, self.running.source).await;
+            // It is unknown whether devices were active before the restart.
+            self.running.proof.mark_device_access(&self.edge);
+            return applied;
+        }
+        self.mark_receipts().await;
+        self.connect(generation);
+        Input::Applied { generation }
     }
 
-    /// Passes an input to the state machine that tests new configurations, and performs the resulting actions.
+    async fn finish_startup(&mut self, work: StartupWork, applied: Input) {
+        self.perform(work.actions).await;
+        for input in work.inputs {
+            self.handle(input).await;
+        }
+        self.handle(applied).await;
+    }
+
+    /// Tries to open a store that was unusable at startup, and continues from its state.
+    async fn reopen_storage(&mut self) {
+        let Some(StoredState { startup, inbox }) = self.storage.reopen::<G>(self.local.current()).await else { return };
+        let StartupConfig { machine, source, generation, inputs, actions, decided_from, on_trial, .. } = startup;
+        self.reader.restore(inbox);
+        self.trial.restore(machine, decided_from);
+        debug_assert_eq!(self.trial.number_on_trial(source).is_some(), on_trial);
+        let applied = self.apply(generation, source).await;
+        self.finish_startup(StartupWork { actions, inputs }, applied).await;
+        self.handle_postponed_message().await;
+    }
+
+    /// Passes an input to the trial's state machine, and performs the resulting actions.
     async fn handle(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
-            let before = status::running(self.machine.record());
-            let actions = self.machine.handle(self.now(), input);
-            self.log_decisions();
+            let before = status::running(self.trial.record());
+            let actions = self.trial.handle(input);
             inputs.extend(self.apply_if_committed().await);
-            if status::running(self.machine.record()) != before {
+            if status::running(self.trial.record()) != before {
                 self.reporter.request_presence();
             }
-            inputs.extend(self.perform(actions.into()).await);
+            inputs.extend(self.perform(actions).await);
         }
     }
 
-    /// Performs `actions` and returns the results that are available immediately. Other results arrive through the
-    /// input channel.
+    /// Performs `actions`, and returns the results that are known at once. The others arrive through a channel.
     async fn perform(&mut self, actions: VecDeque<Action>) -> Vec<Input> {
         let mut results = Vec::new();
         for action in actions {
             match action {
                 Action::Persist { write, record } => {
-                    self.submit_disk_job(disk_jobs::DiskJob::Persist { write, record }, &mut results)
+                    results.extend(self.storage.submit(DiskJob::Persist { write, record }));
                 }
                 Action::WriteSlot { slot, number, digest } => {
-                    let document = self.offered.as_ref().filter(|(of, _)| *of == digest).map(|(_, text)| text.clone());
-                    self.submit_disk_job(
-                        disk_jobs::DiskJob::WriteSlot { slot, number, digest, document },
-                        &mut results,
-                    );
+                    let document = self.trial.offered_document(digest);
+                    results.extend(self.storage.submit(DiskJob::WriteSlot { slot, number, digest, document }));
                 }
-                Action::Apply { generation, source: place } => results.push(self.apply(generation, place).await),
-                Action::TryFallbackLink { generation, source: place } => {
-                    results.extend(self.try_fallback_link(generation, place).await)
+                Action::Apply { generation, source } => results.push(self.apply(generation, source).await),
+                Action::TryFallbackLink { generation, source } => {
+                    if let Err(error) = self.try_fallback_link(generation, source).await {
+                        results.push(Input::NotApplied { generation, detail: error.to_string() });
+                    }
                 }
-                Action::Probe { probe } => self.probe(probe),
+                Action::Probe { probe } => {
+                    let event = self.probe_event();
+                    self.running.proof.start_probe(&self.edge, probe, event);
+                }
                 Action::CheckHealth { check } => self.check_health(check).await,
-                Action::Report(report) => {
-                    let seq = report.seq;
-                    let report = self.report(ReportBody::from(&report));
-                    self.reporter.send(report, reporter::ReportKind::Decision(seq));
+                Action::Report(decision) => {
+                    let report = self.report_header().with(ReportBody::from(&decision));
+                    self.reporter.send(report, ReportKind::Decision(decision.seq));
                 }
             }
         }
         results
     }
 
-    fn submit_disk_job(&self, job: disk_jobs::DiskJob, results: &mut Vec<Input>) {
-        // The state machine requests only one job of each kind at a time, so the queue has capacity.
-        if let Err(e) = self.jobs.try_send(job) {
-            results.push(e.into_inner().failed("the gateway is stopping"));
+    fn probe_event(&self) -> Event {
+        probe::event(&self.local.config().gateway.id, self.running.generation, self.clock.unix_ms())
+    }
+
+    fn checks(&self) -> Checks {
+        let was_busy = self.activity.was_busy(&self.edge.device_access());
+        Checks::new(&self.edge, self.control.link().clone(), self.probe_event(), was_busy)
+    }
+
+    fn report_header(&self) -> ReportHeader {
+        let (committed, trial) = status::running(self.trial.record());
+        ReportHeader {
+            gateway: self.local.config().gateway.id.clone(),
+            incarnation: self.edge.incarnation().to_owned(),
+            process: self.reporter.process().to_owned(),
+            at_ms: trusted_now(&self.clock).and_then(|now| u64::try_from(now.unix_ms()).ok()),
+            committed,
+            trial,
+            accepted: self.reader.inbox().accepted(),
         }
     }
 
-    fn log_decisions(&mut self) {
-        let record = self.machine.record();
-        for report in record.reports.iter().filter(|report| report.seq >= self.next_decision) {
-            let (number, outcome) = (report.number.to_string(), report.outcome.text());
-            let reason = report.failure.as_ref().map_or("", |failure| failure.reason.code());
-            self.metrics.count_decision(report.outcome, reason);
-            match &report.failure {
-                None if report.outcome == trial::Outcome::Committed => {
-                    tracing::info!(number, "the configuration pushed from the cloud is now permanent");
-                }
-                failure => {
-                    let why = failure.as_ref().map_or(String::new(), ToString::to_string);
-                    tracing::warn!(number, outcome, why, "the configuration pushed from the cloud was not adopted");
-                }
+    /// Sends a heartbeat if one is due, and any overdue reports. Then schedules the next check.
+    async fn report_presence(&mut self) {
+        self.assign_pending_models().await;
+        let facts = HeartbeatFacts {
+            uptime: self.trial.uptime(),
+            models: self.models.statuses(),
+            bundle: self.reader.trust().bundle_version().map(str::to_owned),
+        };
+        self.reporter.send_heartbeat_if_due(&self.report_header(), &self.edge, facts);
+        self.report_models();
+        self.reporter.resend_rejections();
+        self.reporter.schedule_presence(self.models.report_interval());
+    }
+
+    fn report_models(&mut self) {
+        let header = self.report_header();
+        self.models.report(&header, &mut self.reporter);
+    }
+
+    /// Marks a report as acknowledged, or arranges its retry.
+    async fn handle_sent_report(&mut self, sent: SentReport) {
+        let SentReport { report, kind, result } = sent;
+        if let Err(reason) = result {
+            tracing::debug!(%reason, ?kind, "cannot send a report to the cloud");
+            if matches!(kind, ReportKind::Model(_)) {
+                self.models.resend_all();
             }
+            self.reporter.handle_unsent(report, kind);
+            return;
         }
-        self.next_decision = record.next_report;
+        match kind {
+            ReportKind::Decision(seq) => self.handle(Input::ReportAcknowledged { seq }).await,
+            ReportKind::Model(seq) => self.models.acknowledged(seq),
+            ReportKind::Rejection | ReportKind::Transient => {}
+        }
     }
 
     /// Updates the status page and the metrics.
     fn export_status(&self) {
-        let record = self.machine.record();
-        self.metrics.committed.set(i64::try_from(record.committed.number.n).unwrap_or(i64::MAX));
-        self.metrics.on_trial.set(i64::from(self.machine.status() != trial::Status::Settled));
-        let version =
-            |digest: &trial::DocumentDigest| self.versions.iter().find(|(of, _)| of == digest).map(|(_, v)| *v);
-        let mut snapshot = status::of(&self.machine, self.now(), &self.inbox, version);
-        snapshot.refused = self.last_rejection.clone();
-        snapshot.local_only = self.ignore_pushed;
-        (snapshot.models, snapshot.models_wait_for) = self.models.status();
-        snapshot.open &= self.store.is_some();
+        self.trial.export_metrics();
+        let mut snapshot = self.trial.snapshot(self.reader.inbox());
+        snapshot.refused = self.reporter.last_rejection();
+        snapshot.local_only = self.storage.is_ignored();
+        snapshot.models = self.models.statuses();
+        snapshot.models_wait_for = self.models.delay_reason();
+        snapshot.open &= self.storage.is_open();
         self.status.set(snapshot);
-    }
-
-    fn remember_version(&mut self, digest: trial::DocumentDigest, version: Option<u64>) {
-        let Some(version) = version else { return };
-        self.versions.retain(|(of, _)| *of != digest);
-        if self.versions.len() >= VERSIONS_MAX {
-            self.versions.pop_front();
-        }
-        self.versions.push_back((digest, version));
-    }
-
-    /// Reports a rejected message, unless the same message was already reported for this reason.
-    fn reject(&mut self, bytes: &[u8], reason: &'static str, detail: String) {
-        if self.inbox.should_report(bytes, reason) {
-            self.report_rejection(reason, detail);
-        }
-    }
-
-    fn report_rejection(&mut self, reason: &'static str, detail: String) {
-        tracing::warn!(reason, detail, "rejected a control message from the cloud");
-        self.metrics.count_rejection(reason);
-        self.last_rejection = Some(status::RejectionStatus { reason: reason.to_owned(), detail: detail.clone() });
-        let report = self.report(ReportBody::Refused { reason: reason.to_owned(), detail });
-        self.reporter.send(report, reporter::ReportKind::Rejection);
     }
 }
 
-impl<G: Reconfigurable> RunningConfig<G> {
-    fn new(source: ConfigSource, generation: u64, trial: Option<AssignmentNumber>) -> Self {
-        let cancel = CancellationToken::new();
-        Self {
-            source,
-            generation,
-            trial,
-            marks: None,
-            access_baseline: None,
-            cancel_probe: cancel.child_token(),
-            cancel,
-        }
+/// Completes at `deadline`, or never if there is none.
+async fn wait_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }
 
@@ -460,23 +411,4 @@ async fn cluster_changed(cluster: &mut Option<watch::Receiver<usize>>) {
         return;
     }
     std::future::pending().await
-}
-
-fn trial_of(machine: &trial::Machine, source: ConfigSource) -> Option<AssignmentNumber> {
-    let candidate = machine.record().candidate.as_ref().map(|candidate| candidate.config);
-    candidate.filter(|config| config.source == source).map(|config| config.number)
-}
-
-/// Returns the timeouts and checks for testing a pushed configuration, based on the local `[downlink]` section.
-pub fn policy(local: &EdgeConfig) -> TrialPolicy {
-    let downlink = &local.downlink;
-    let timeout_ms = millis(downlink.trial_timeout);
-    let lost_after_ms = millis(downlink.lost_after);
-    // `health` is always on, because device access is always checked. The operator's health command runs after that
-    // check.
-    TrialPolicy { timeout_ms, health: true, lost_after_ms, ..TrialPolicy::default() }
-}
-
-fn sha256(digest: &trial::DocumentDigest) -> Sha256Digest {
-    Sha256Digest::from_bytes(*digest)
 }

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use super::config::gateway::Reconfigurable;
 use super::config::witness::Witness;
-use super::config::{self, ConfigAgent, verified_addresses};
+use super::config::{self, ConfigAgent, ModelAgentChannels, verified_addresses};
 use super::models::upgrade::Upgrades;
-use super::models::{Models, start_with_retry, verify_only};
+use super::models::{ModelUsers, Models, start_with_retry, verify_only};
 use crate::inference::Inference;
 use tidegate_commands::{Commands, Publisher};
 use tidegate_common::observe::metrics::Metrics;
@@ -23,8 +23,7 @@ use tidegate_downlink::agent::store::StoreError;
 use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, choose_startup_config, open_inbox};
 use tidegate_downlink::link::{Link, LinkEvent};
 use tidegate_downlink::trial::{ConfigSource, Machine, SlotContents, TrialPolicy};
-use tidegate_fleet::artifact::SecretKey;
-use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::artifact::{SecretKey, Sha256Digest, TrustStore};
 use tidegate_membership::Membership;
 use tidegate_uplink::{AddressAllowlist, Uplink};
 
@@ -43,9 +42,9 @@ pub struct ConfigInput {
 pub struct AgentContext<G> {
     pub edge: G,
     pub tasks: Tasks,
-    /// The Pulsar connection for control messages. It can outlive `tasks`, so that the cloud can still be notified of a
-    /// shutdown.
-    pub link: (Link, mpsc::Receiver<LinkEvent>),
+    /// The control link. It outlives `tasks`, so that the cloud can still be told of a shutdown.
+    pub link: Link,
+    pub link_events: mpsc::Receiver<LinkEvent>,
     pub status: Status,
     pub clock: Clock,
     pub commands: Commands,
@@ -67,52 +66,53 @@ pub struct StartupPlan {
     pub origin: Instant,
 }
 
-const STORE_UNUSABLE: &str = "running with the local configuration and ignoring pushed configuration until its files are usable (retried \
-     every minute)";
+const STORE_UNUSABLE: &str = "running with the local configuration and ignoring pushed configuration until its files \
+                              are usable (retried every minute)";
 
 impl StartupPlan {
     /// Chooses between the local configuration and one pushed from the cloud, based on the state saved before the
     /// restart.
-    pub fn load(source: &ConfigInput) -> Result<Self, AppError> {
-        let own = &source.local;
-        let (policy, origin) = (config::policy(own.config()), Instant::now());
-        if source.ignore_pushed {
+    pub fn load(input: &ConfigInput) -> Result<Self, AppError> {
+        let local = &input.local;
+        let policy = config::policy(local.config());
+        let origin = Instant::now();
+        if input.ignore_pushed {
             tracing::warn!(
                 "started with --ignore-pushed; running with the local configuration and ignoring all configuration \
                  from the cloud until the next start without this option"
             );
-            return Ok(Self::without_store(source, policy, origin));
+            return Ok(Self::without_store(input, policy, origin));
         }
         // A gateway with a full disk must still start, or it could never deliver the events that fill the disk.
-        let store = match ConfigStore::open(&own.config().gateway.data_dir) {
+        let store = match ConfigStore::open(&local.config().gateway.data_dir) {
             Ok(store) => store,
-            Err(e @ StoreError::InUse(_)) => return Err(AppError::Unavailable(e.to_string())),
+            Err(error @ StoreError::InUse(_)) => return Err(AppError::Unavailable(error.to_string())),
             Err(error) => {
                 tracing::error!(%error, "cannot open the directory that stores configuration pushed from the cloud; {STORE_UNUSABLE}");
-                return Ok(Self::without_store(source, policy, origin));
+                return Ok(Self::without_store(input, policy, origin));
             }
         };
         // Invalid `[identity]` files do not prevent the start: they only lock out the devices they list
-        // (`Authenticator::start`). Falling back to the local configuration could admit every client, or send events to a
-        // different Pulsar cluster.
+        // (`Authenticator::start`). Falling back to the local configuration could admit every client, or send events
+        // to a different Pulsar cluster.
         let can_start = |config: &EdgeConfig| Uplink::check(&config.uplink).map_err(|e| e.to_string());
-        match choose_startup_config(own, &store, policy, can_start) {
+        match choose_startup_config(local, &store, policy, can_start) {
             Ok(startup) => Ok(Self { startup, store: Some(Arc::new(store)), ignore_pushed: false, origin }),
             Err(error) => {
                 tracing::error!(%error, dir = %store.dir().display(), "cannot determine which configuration to run; {STORE_UNUSABLE}");
-                Ok(Self::without_store(source, policy, origin))
+                Ok(Self::without_store(input, policy, origin))
             }
         }
     }
 
     /// Starts from the local configuration alone, without access to any configuration pushed from the cloud.
-    fn without_store(source: &ConfigInput, policy: TrialPolicy, origin: Instant) -> Self {
+    fn without_store(input: &ConfigInput, policy: TrialPolicy, origin: Instant) -> Self {
         let nothing = SlotContents { record: Ok(None), slots: [None, None] };
         let (machine, _) = Machine::start(policy, &nothing, 0);
         Self {
-            startup: StartupConfig::local(machine, &source.local),
+            startup: StartupConfig::local(machine, &input.local),
             store: None,
-            ignore_pushed: source.ignore_pushed,
+            ignore_pushed: input.ignore_pushed,
             origin,
         }
     }
@@ -120,43 +120,33 @@ impl StartupPlan {
     /// Returns the broker addresses that events can be sent to at startup: those in the local file and those verified
     /// before the restart.
     pub fn address_allowlist(&self, local: &LocalConfig) -> AddressAllowlist {
-        let document = self.startup.machine.record().committed.source.digest().map(Sha256Digest::from_bytes);
-        let found = self.store.as_ref().zip(document).map(|(store, document)| store.verified_addresses(document));
-        verified_addresses::allowlist(local.config(), &self.startup.config, &found.unwrap_or_default())
+        let digest = self.startup.machine.record().committed.source.digest();
+        let verified = match (&self.store, digest) {
+            (Some(store), Some(digest)) => store.verified_addresses(Sha256Digest::from_bytes(digest)),
+            _ => Vec::new(),
+        };
+        verified_addresses::allowlist(local.config(), &self.startup.config, &verified)
     }
 
     /// Starts the background tasks that install models and apply configuration pushed from the cloud. They run in the
     /// ingest task group.
     pub fn start_agents<G: Reconfigurable>(
         self,
-        source: ConfigInput,
+        input: ConfigInput,
         context: AgentContext<G>,
         metrics: &Metrics,
         hang_up: Signal,
     ) -> Result<(), AppError> {
-        let inbox = self.inbox(&source.local)?;
-        let (local, tasks, ignore_pushed) = (&source.local, context.tasks.clone(), self.ignore_pushed);
+        let inbox = self.inbox(&input.local)?;
         let config_metrics = ConfigMetrics::new(metrics);
-        if let Some(joined) = &local.config().joined
+        if let Some(joined) = &input.local.config().joined
             && let Ok(key) = SecretKey::from_pem(joined.key.as_bytes())
         {
-            context.link.0.sign_with(key);
+            context.link.sign_with(key);
         }
-        let (trust, trusted) = watch::channel(Arc::new(inbox.trust().clone()));
-        let (model_tasks, config, metrics) = (tasks.clone(), local.config().clone(), metrics.clone());
-        let (inference, publisher) = (context.inference.clone(), context.publisher.clone());
-        let ((witness, checks), membership) = (Witness::new(), context.membership.clone());
-        let upgrades = Upgrades::new(&config, source.has_launcher, witness, move || membership.request_restart());
-        // Active models are verified and reported even if nothing was pushed. With `--ignore-pushed` they are verified
-        // but never changed.
-        let models = start_with_retry(&tasks, move || match ignore_pushed {
-            true => verify_only(&model_tasks, &config, trusted.borrow().clone(), &inference).map(|()| None),
-            false => {
-                let users = (inference.clone(), publisher.clone(), upgrades.clone());
-                Models::start(&model_tasks, &config, trusted.clone(), users, &metrics).map(Some)
-            }
-        });
-        let (agent, inputs) = ConfigAgent::new(self, source, context, inbox, trust, (models, checks), config_metrics);
+        let model_agent = start_model_agent(&input, &context, inbox.trust().clone(), metrics);
+        let tasks = context.tasks.clone();
+        let (agent, inputs) = ConfigAgent::new(self, input, context, inbox, model_agent, config_metrics);
         tasks.spawn("configuration", agent.run(hang_up, inputs));
         Ok(())
     }
@@ -168,13 +158,18 @@ impl StartupPlan {
     }
 
     pub fn log(&self) {
-        self.startup.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        for warning in &self.startup.warnings {
+            tracing::warn!("{warning}");
+        }
         let record = self.startup.machine.record();
         let number = record.committed.number.to_string();
         match (self.startup.source, &record.candidate) {
             (ConfigSource::Slot { .. }, Some(candidate)) if candidate.config.source == self.startup.source => {
-                tracing::warn!(number = %candidate.config.number, "started with a new configuration from the cloud that is still in its trial period and may be \
-                     rolled back");
+                tracing::warn!(
+                    number = %candidate.config.number,
+                    "started with a new configuration from the cloud that is still in its trial period and may be \
+                     rolled back"
+                );
             }
             (ConfigSource::Slot { .. }, _) => {
                 tracing::info!(
@@ -194,6 +189,35 @@ impl StartupPlan {
     }
 }
 
+/// Starts the model agent, also if nothing was ever pushed. With `--ignore-pushed`, the models are only verified.
+fn start_model_agent<G>(
+    input: &ConfigInput,
+    context: &AgentContext<G>,
+    trust: TrustStore,
+    metrics: &Metrics,
+) -> ModelAgentChannels {
+    let config = input.local.config().clone();
+    let (trust, trust_updates) = watch::channel(Arc::new(trust));
+    let (witness, checks) = Witness::new();
+    let membership = context.membership.clone();
+    let users = ModelUsers {
+        inference: context.inference.clone(),
+        publisher: context.publisher.clone(),
+        upgrades: Upgrades::new(&config, input.has_launcher, witness, move || membership.request_restart()),
+    };
+    let tasks = context.tasks.clone();
+    let metrics = metrics.clone();
+    let ignore_pushed = input.ignore_pushed;
+    let started = start_with_retry(&context.tasks, move || {
+        if ignore_pushed {
+            verify_only(&tasks, &config, trust_updates.borrow().clone(), &users.inference)?;
+            return Ok(None);
+        }
+        Models::start(&tasks, &config, trust_updates.clone(), users.clone(), &metrics).map(Some)
+    });
+    ModelAgentChannels { trust, started, checks }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -203,19 +227,20 @@ mod tests {
     #[test]
     fn committed_configuration_starts_despite_corrupt_devices_file() {
         let dir = tempfile::tempdir().unwrap();
-        let [own, devices] = ["edge.toml", "devices.toml"].map(|name| dir.path().join(name));
+        let [file, devices] = ["edge.toml", "devices.toml"].map(|name| dir.path().join(name));
         let gateway = format!("[gateway]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path());
-        std::fs::write(&own, format!("{gateway}[downlink]\nallowed_files = [{devices:?}]\n")).unwrap();
+        std::fs::write(&file, format!("{gateway}[downlink]\nallowed_files = [{devices:?}]\n")).unwrap();
         std::fs::write(&devices, "[[devi").unwrap();
         let document = format!("[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n");
-        let (number, digest) = (AssignmentNumber::from(3), Sha256Digest::of(document.as_bytes()).bytes());
+        let number = AssignmentNumber::from(3);
+        let digest = Sha256Digest::of(document.as_bytes()).bytes();
         let committed = Config { number, source: ConfigSource::Slot { slot: Slot::A, digest } };
         let store = ConfigStore::open(dir.path()).unwrap();
         store.write_slot(Slot::A, number, digest, document.as_bytes()).unwrap();
         store.persist(&TrialRecord { committed, settled: number, ..TrialRecord::default() }).unwrap();
         drop(store);
 
-        let local = LocalConfig::load(Some(&own), Env::empty()).unwrap();
+        let local = LocalConfig::load(Some(&file), Env::empty()).unwrap();
         let again = local.clone();
         let source = ConfigInput {
             local,

@@ -1,48 +1,63 @@
 //! Reconfigures the running edge without dropping connections. Changes that need a restart are returned to the caller
 //! instead of being applied.
 
+mod probe;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 
+use self::probe::{LaneReceiptMark, ProbeRun};
 use crate::agents::config::device_access::{AccessCounts, DeviceAccess};
-use crate::agents::config::gateway::{FeatureCheck, PROBE_TYPE, ProbeRequest, Reconfigurable};
+use crate::agents::config::gateway::{
+    FeatureCheck, FeatureError, ModbusRead, PROBE_TYPE, ProbeRequest, Reconfigurable,
+};
 use crate::inference::Inference;
-use crate::ingest::bridge::BridgeManager;
+use crate::ingest::bridge::{BridgeManager, BridgeStatuses};
 use crate::ingest::http_settings::Settings;
 use crate::ingest::modbus::ModbusDevices;
 use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
-use crate::ingest::router::Router;
-use tidegate_common::event::Event;
+use crate::ingest::router::{Router, RouterError};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::logs::archive::Archive;
-use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::observe::status::Links;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::random;
+use tidegate_common::sys::command;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::edge::Mqtt;
+use tidegate_config::edge::{Downlink, Identity};
 use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::report;
-use tidegate_identity::Authenticator;
-use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, OutboxWriter, Run};
-use tidegate_uplink::{AckCounters, AddressAllowlist, Lingers, LinkUser, Uplink};
+use tidegate_identity::{Authenticator, IdentityError};
+use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, Run};
+use tidegate_uplink::{AddressAllowlist, LinkUser, StartError, Uplink};
 
-/// Interval for polling Pulsar receipt counts while checking that a new configuration delivers events.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Number of polls between reports of why a lane has no receipt yet. A healthy broker responds within this time.
-const POLLS_PER_REPORT: u32 = 20;
+/// The reason why a configuration cannot be applied.
+#[derive(Debug, thiserror::Error)]
+pub enum ReconfigureError {
+    #[error(transparent)]
+    Uplink(#[from] StartError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("cannot read the files of [identity]: {0}")]
+    IdentityAborted(JoinError),
+    #[error(transparent)]
+    Lane(#[from] OpenError),
+    #[error("cannot open a lane: {0}")]
+    LaneAborted(JoinError),
+    #[error(transparent)]
+    Router(#[from] RouterError),
+    #[error("{0}")]
+    LogLevel(String),
+}
 
 /// The reconfigurable components of the edge, and the configuration in effect.
 pub struct RunningEdge {
@@ -76,7 +91,7 @@ pub struct RunningEdge {
 
 impl RunningEdge {
     /// Starts the uplink, inference, the bridges and the Modbus polls.
-    pub async fn start(&mut self) -> Result<(), String> {
+    pub async fn start(&mut self) -> Result<(), ReconfigureError> {
         self.configure_uplink().await?;
         self.inference.configure(&self.config).await;
         self.inference.start(&self.tasks);
@@ -88,9 +103,9 @@ impl RunningEdge {
         Ok(())
     }
 
-    async fn configure_uplink(&mut self) -> Result<(), String> {
+    async fn configure_uplink(&mut self) -> Result<(), ReconfigureError> {
         let allowed = self.allowlist.clone();
-        self.uplink.configure(&self.uplink_tasks, &self.config, allowed, &self.outbox).await.map_err(|e| e.to_string())
+        Ok(self.uplink.configure(&self.uplink_tasks, &self.config, allowed, &self.outbox).await?)
     }
 
     /// Exports the expiry of the client certificates presented to Pulsar and to bridged brokers.
@@ -101,10 +116,11 @@ impl RunningEdge {
     }
 
     /// Applies the `[identity]` section atomically.
-    async fn set_identity(&mut self, new: &EdgeConfig) -> Result<(), String> {
-        let (authenticator, identity) = (self.authenticator.clone(), new.identity.clone());
-        let set = tokio::task::spawn_blocking(move || authenticator.set(&identity)).await;
-        set.map_err(|e| format!("cannot read the files of [identity]: {e}"))?.map_err(|e| e.to_string())?;
+    async fn set_identity(&mut self, new: &EdgeConfig) -> Result<(), ReconfigureError> {
+        let authenticator = self.authenticator.clone();
+        let identity = new.identity.clone();
+        let set = tokio::task::spawn_blocking(move || authenticator.set(&identity));
+        set.await.map_err(ReconfigureError::IdentityAborted)??;
         // Record the change now, because it stays in effect even if a later step fails.
         self.config.identity = new.identity.clone();
         Ok(())
@@ -127,13 +143,14 @@ impl RunningEdge {
         }
     }
 
-    async fn open_lanes(&self, new: &EdgeConfig) -> Result<(), String> {
-        let (outbox, names) = (self.outbox.clone(), new.lanes.iter().map(|l| l.name.clone()).collect::<Vec<_>>());
+    async fn open_lanes(&self, new: &EdgeConfig) -> Result<(), ReconfigureError> {
+        let outbox = self.outbox.clone();
+        let names: Vec<String> = new.lanes.iter().map(|lane| lane.name.clone()).collect();
         let opened = tokio::task::spawn_blocking(move || names.iter().try_for_each(|name| outbox.add(name)));
-        opened.await.unwrap_or_else(|e| Err(OpenError(format!("cannot open a lane: {e}")))).map_err(|e| e.to_string())
+        Ok(opened.await.map_err(ReconfigureError::LaneAborted)??)
     }
 
-    async fn reconfigure(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, String> {
+    async fn reconfigure(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, ReconfigureError> {
         let mut changes = Changes::between(&self.config, &new);
         // The lanes that only a reverted document had have never been given an event.
         for lane in self.on_trial.take().iter().flat_map(|tried| &tried.lanes) {
@@ -146,7 +163,7 @@ impl RunningEdge {
             changes.mark_all_live();
         }
         // Do the fallible steps first. If one fails, at most an unused lane is left behind.
-        Uplink::check(&new.uplink).map_err(|e| e.to_string())?;
+        Uplink::check(&new.uplink)?;
         if changes.lanes {
             self.open_lanes(&new).await?;
         }
@@ -157,17 +174,17 @@ impl RunningEdge {
         self.set_limits(&changes, &new);
         self.outbox.set_policies(&new.lanes);
         if changes.lanes {
-            self.router.set(&new.lanes, &self.outbox).map_err(|e| e.to_string())?;
+            self.router.set(&new.lanes, &self.outbox)?;
         }
         if changes.log_level {
-            self.logs.set(&new.log.level).map_err(|e| e.to_string())?;
+            self.logs.set(&new.log.level).map_err(ReconfigureError::LogLevel)?;
         }
         if changes.mappings {
             self.forwarder.set(&new, &self.router);
         }
         if changes.lanes || changes.uplink || self.allowlist != allowed {
             self.allowlist = allowed.clone();
-            self.uplink.configure(&self.uplink_tasks, &new, allowed, &self.outbox).await.map_err(|e| e.to_string())?;
+            self.uplink.configure(&self.uplink_tasks, &new, allowed, &self.outbox).await?;
         }
         if changes.inferences {
             self.inference.configure(&new).await;
@@ -187,10 +204,12 @@ impl RunningEdge {
 
 impl Reconfigurable for RunningEdge {
     type ReceiptMarks = Vec<LaneReceiptMark>;
+    type Error = ReconfigureError;
+    type HealthError = std::io::Error;
 
-    fn check(config: &EdgeConfig) -> Result<(), String> {
-        Uplink::check(&config.uplink).map_err(|e| e.to_string())?;
-        Authenticator::check(&config.identity).map_err(|e| e.to_string())
+    fn check(config: &EdgeConfig) -> Result<(), ReconfigureError> {
+        Uplink::check(&config.uplink)?;
+        Ok(Authenticator::check(&config.identity)?)
     }
 
     fn desired_config(&self) -> &EdgeConfig {
@@ -213,7 +232,7 @@ impl Reconfigurable for RunningEdge {
 
     fn progress(&self) -> Vec<report::LaneProgress> {
         let lanes = self.outbox.status().into_iter().zip(self.outbox.readers());
-        let each = report::RUNS_MAX / lanes.len().max(1);
+        let runs_max = report::RUNS_MAX / lanes.len().max(1);
         let of_run = |(run, last): (&Run, u64)| report::RunProgress {
             id: run.id.to_string(),
             first: run.first,
@@ -232,8 +251,8 @@ impl Reconfigurable for RunningEdge {
             let recent = runs.recent(lane.last);
             report::LaneProgress {
                 confirmed: lane.confirmed,
-                runs: recent[recent.len().saturating_sub(each)..].iter().copied().map(of_run).collect(),
-                losses: self.outbox.losses(&lane.lane, each).into_iter().map(of_loss).collect(),
+                runs: recent[recent.len().saturating_sub(runs_max)..].iter().copied().map(of_run).collect(),
+                losses: self.outbox.losses(&lane.lane, runs_max).into_iter().map(of_loss).collect(),
                 lane: lane.lane,
             }
         };
@@ -264,29 +283,11 @@ impl Reconfigurable for RunningEdge {
     ///
     /// The larger of the old and the new disk budget applies. So do the larger data limits, without which the
     /// control link may be unable to connect, or a lane to deliver.
-    async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, String> {
+    async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, ReconfigureError> {
         let changes = Changes::between(&self.config, &new);
-        Uplink::check(&new.uplink).map_err(|e| e.to_string())?;
+        Uplink::check(&new.uplink)?;
         self.open_lanes(&new).await?;
-        let EdgeConfig { lanes, mappings, uplink, mqtt, .. } = &self.config;
-        let mut first = EdgeConfig {
-            lanes: lanes.clone(),
-            mappings: mappings.clone(),
-            uplink: uplink.clone(),
-            mqtt: Mqtt { unmapped: mqtt.unmapped, ..new.mqtt.clone() },
-            ..new.clone()
-        };
-        first.outbox.max_bytes = new.outbox.max_bytes.max(self.config.outbox.max_bytes);
-        let larger = |old: Option<u64>, new: Option<u64>| Some(old?.max(new?));
-        first.uplink.max_per_day = larger(uplink.max_per_day, new.uplink.max_per_day);
-        first.uplink.max_per_month = larger(uplink.max_per_month, new.uplink.max_per_month);
-        for lane in &mut first.lanes {
-            if let Some(next) = new.lanes.iter().find(|next| next.name == lane.name) {
-                lane.max_per_day = larger(lane.max_per_day, next.max_per_day);
-                lane.max_per_month = larger(lane.max_per_month, next.max_per_month);
-            }
-        }
-        self.reconfigure(first, self.allowlist.clone()).await?;
+        self.reconfigure(provisional_config(&self.config, &new), self.allowlist.clone()).await?;
         // That has retired the lanes of an earlier trial.
         self.open_lanes(&new).await?;
         self.on_trial = Some(new);
@@ -295,29 +296,30 @@ impl Reconfigurable for RunningEdge {
 
     /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`
     /// addresses.
-    async fn switch_uplink(&mut self, allowed: AddressAllowlist) -> Result<(), String> {
+    async fn switch_uplink(&mut self, allowed: AddressAllowlist) -> Result<(), ReconfigureError> {
         let Some(new) = &self.on_trial else { return Ok(()) };
         self.partly_applied = true;
-        (self.config.uplink, self.allowlist) = (new.uplink.clone(), allowed);
+        self.config.uplink = new.uplink.clone();
+        self.allowlist = allowed;
         self.configure_uplink().await?;
         self.export_certificates();
         self.partly_applied = false;
         Ok(())
     }
 
-    async fn commit(&mut self) -> Result<(), String> {
+    async fn commit(&mut self) -> Result<(), ReconfigureError> {
         match self.on_trial.take() {
             Some(new) => self.apply(new, self.allowlist.clone()).await.map(drop),
             None => Ok(()),
         }
     }
 
-    async fn set_allowlist(&mut self, allowed: AddressAllowlist) -> Result<(), String> {
+    async fn set_allowlist(&mut self, allowed: AddressAllowlist) -> Result<(), ReconfigureError> {
         self.allowlist = allowed;
         self.configure_uplink().await
     }
 
-    async fn apply(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, String> {
+    async fn apply(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, ReconfigureError> {
         let changes = self.reconfigure(new, allowed).await?;
         self.modbus.refuse_commands();
         Ok(changes)
@@ -333,40 +335,25 @@ impl Reconfigurable for RunningEdge {
             names.extend(lanes.iter().map(|lane| lane.name.clone()).filter(is_new));
             names.dedup();
         }
-        let mark = |lane: String| {
-            let acknowledged = self.uplink.acknowledged(&lane);
-            LaneReceiptMark { from: acknowledged.events(), lane, acknowledged }
-        };
-        names.into_iter().map(mark).collect()
+        names.into_iter().map(|lane| LaneReceiptMark::new(lane, &self.uplink)).collect()
     }
 
     fn check_features(&self, committed: &EdgeConfig, coming: &[ModelName]) -> FeatureCheck {
         let config = self.desired_config();
-        let bridges = config.bridges.iter().filter(|bridge| !committed.bridges.contains(bridge));
+        let devices = changed_sections(&config.modbus, &committed.modbus);
+        let devices: Vec<String> = devices.map(|device| device.name.clone()).collect();
+        let bridges = changed_sections(&config.bridges, &committed.bridges);
         let bridges: Vec<String> = bridges.map(|bridge| bridge.name.clone()).collect();
-        let models = config.inferences.iter().filter(|section| !committed.inferences.contains(section));
-        let models = models
-            .map(|section| section.model.clone())
-            .filter(|model| coming.iter().all(|name| name.as_str() != model));
-        let (models, inference, statuses) =
-            (models.collect::<Vec<_>>(), self.inference.clone(), self.bridges.statuses());
-        let devices = config.modbus.iter().filter(|device| !committed.modbus.contains(device));
-        let (devices, modbus) = (devices.map(|device| device.name.clone()).collect::<Vec<_>>(), self.modbus.clone());
+        let models = changed_sections(&config.inferences, &committed.inferences);
+        let mut models: Vec<String> = models.map(|section| section.model.clone()).collect();
+        models.retain(|model| coming.iter().all(|name| name.as_str() != model));
+        let modbus = self.modbus.clone();
+        let statuses = self.bridges.statuses();
+        let inference = self.inference.clone();
         Box::new(move || {
-            if let Some((name, status)) =
-                modbus.statuses().iter().find(|(name, own)| devices.contains(name) && own.reads == 0)
-            {
-                return Err(format!("modbus {name}: {}", status.problem.as_deref().unwrap_or("no reply yet")));
-            }
-            for (name, status) in statuses.snapshot().into_iter().filter(|(name, _)| bridges.contains(name)) {
-                if !status.connected {
-                    return Err(format!(
-                        "bridge {name}: {}",
-                        status.last_error.as_deref().unwrap_or("not connected yet")
-                    ));
-                }
-            }
-            models.iter().try_fold(true, |all, model| Ok(inference.has_scored(model)? && all))
+            check_modbus(&modbus, &devices)?;
+            check_bridges(&statuses, &bridges)?;
+            check_models(&inference, &models)
         })
     }
 
@@ -374,9 +361,10 @@ impl Reconfigurable for RunningEdge {
         Some(self.authenticator.clone())
     }
 
-    fn read_modbus(&self, device: &str, unit: Option<u8>, span: Span) -> BoxFuture<'static, Result<Vec<u16>, String>> {
-        let (devices, device) = (self.modbus.clone(), device.to_owned());
-        Box::pin(async move { devices.read(&device, unit, span).await.map_err(|e| e.to_string()) })
+    fn read_modbus(&self, device: &str, unit: Option<u8>, span: Span) -> Option<ModbusRead> {
+        let devices = self.modbus.clone();
+        let device = device.to_owned();
+        Some(Box::pin(async move { devices.read(&device, unit, span).await }))
     }
 
     fn log(&self) -> Archive {
@@ -384,7 +372,9 @@ impl Reconfigurable for RunningEdge {
     }
 
     fn device_access(&self) -> DeviceAccess {
-        let (outbox, authenticator, probes) = (self.outbox.clone(), self.authenticator.clone(), self.probes.clone());
+        let outbox = self.outbox.clone();
+        let authenticator = self.authenticator.clone();
+        let probes = self.probes.clone();
         // Polled devices need no credential, so their events do not show that clients are admitted.
         let modbus = self.modbus.clone();
         DeviceAccess::new(move || {
@@ -395,97 +385,68 @@ impl Reconfigurable for RunningEdge {
     }
 
     fn probe(&self, from: &Self::ReceiptMarks, probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static {
-        let lane = |mark: &LaneReceiptMark| {
-            let writer = self.outbox.writer(&mark.lane)?;
-            // Each lane's probe event gets its own ID.
-            let event = Some(Event { id: random::uuid_v7(), ..probe.event.clone() });
-            Some(ProbedLane { writer, acknowledged: mark.acknowledged.clone(), from: mark.from, event })
-        };
-        let lanes: Vec<ProbedLane> = from.iter().filter_map(lane).collect();
-        let run = ProbeRun {
-            lanes,
-            probes: self.probes.clone(),
-            outbox: self.outbox.clone(),
-            links: self.uplink.links().clone(),
-            lingers: self.uplink.lingers().clone(),
-        };
-        run.until_acknowledged(probe)
+        ProbeRun::new(self, from, &probe.event).until_acknowledged(probe)
+    }
+
+    fn health(&self, local: &Downlink) -> impl Future<Output = Result<(), Self::HealthError>> + Send + 'static {
+        let line = local.health_command.clone();
+        let time = local.health_timeout;
+        async move { command::run(&line, &[], time, "downlink.health_timeout").await.map_err(std::io::Error::other) }
     }
 }
 
-/// A lane's count of events confirmed by Pulsar when the test of a new configuration began.
-pub struct LaneReceiptMark {
-    lane: String,
-    acknowledged: AckCounters,
-    from: u64,
-}
-
-/// A running check that events reach Pulsar, with the lanes that still need a receipt.
-struct ProbeRun {
-    lanes: Vec<ProbedLane>,
-    probes: Arc<AtomicU64>,
-    outbox: Outbox,
-    links: Links,
-    lingers: Lingers,
-}
-
-/// A lane being checked for delivery to Pulsar. It passes once its count of confirmed events exceeds `from`.
-struct ProbedLane {
-    writer: OutboxWriter,
-    acknowledged: AckCounters,
-    from: u64,
-    event: Option<Event>,
-}
-
-impl ProbeRun {
-    /// Waits until Pulsar has confirmed an event on every lane, then reports success. Meanwhile, reports why a receipt
-    /// is missing.
-    async fn until_acknowledged(mut self, probe: ProbeRequest) {
-        let mut reported = None;
-        for poll in 1_u32.. {
-            self.lanes.retain(|lane| lane.acknowledged.events() <= lane.from);
-            if self.lanes.is_empty() {
-                return probe.acknowledged().await;
-            }
-            self.lingers.flush();
-            let refused = self.append().await.err();
-            let reason = refused.or_else(|| (poll % POLLS_PER_REPORT == 0).then(|| self.failure()).flatten());
-            if let Some(detail) = reason.filter(|reason| reported.as_ref() != Some(reason)) {
-                reported = Some(detail.clone());
-                probe.report_delay(detail).await;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+/// Returns the configuration that runs during a trial of `new`. See [`RunningEdge::apply_provisionally`].
+fn provisional_config(running: &EdgeConfig, new: &EdgeConfig) -> EdgeConfig {
+    let mut config = new.clone();
+    config.lanes.clone_from(&running.lanes);
+    config.mappings.clone_from(&running.mappings);
+    config.uplink.clone_from(&running.uplink);
+    config.mqtt.unmapped = running.mqtt.unmapped;
+    config.outbox.max_bytes = new.outbox.max_bytes.max(running.outbox.max_bytes);
+    config.uplink.max_per_day = larger_limit(running.uplink.max_per_day, new.uplink.max_per_day);
+    config.uplink.max_per_month = larger_limit(running.uplink.max_per_month, new.uplink.max_per_month);
+    for lane in &mut config.lanes {
+        if let Some(new_lane) = new.lanes.iter().find(|new_lane| new_lane.name == lane.name) {
+            lane.max_per_day = larger_limit(lane.max_per_day, new_lane.max_per_day);
+            lane.max_per_month = larger_limit(lane.max_per_month, new_lane.max_per_month);
         }
     }
+    config
+}
 
-    /// Appends a test event to each connected lane that has no backlog, so that Pulsar has something to confirm.
-    ///
-    /// A backlog serves as proof too. If the broker turns out to have the whole backlog already, no receipt arrives,
-    /// and the test event is appended after all. The lane must be connected first: in a lane without a Pulsar topic,
-    /// the event would stay forever, even after the configuration is reverted.
-    async fn append(&mut self) -> Result<(), String> {
-        let (status, links) = (self.outbox.status(), self.links.snapshot());
-        let is_up = |name: &str| links.get(name).is_some_and(|link| link.state == LinkState::Up);
-        for lane in &mut self.lanes {
-            let backlog = status.iter().find(|s| s.lane == lane.writer.lane()).map_or(0, |s| s.backlog_events);
-            if backlog == 0
-                && is_up(lane.writer.lane())
-                && let Some(event) = lane.event.take()
-            {
-                // Count the probe before it is stored, so that it is never mistaken for a device's event.
-                self.probes.fetch_add(1, Ordering::Relaxed);
-                lane.writer.append(vec![event]).await.map_err(|e| e.to_string())?;
-            }
+/// Returns the larger of two data limits. `None` is no limit.
+fn larger_limit(first: Option<u64>, second: Option<u64>) -> Option<u64> {
+    Some(first?.max(second?))
+}
+
+/// Returns the sections of `new` that are added or changed.
+fn changed_sections<'c, T: PartialEq>(new: &'c [T], committed: &'c [T]) -> impl Iterator<Item = &'c T> {
+    new.iter().filter(|section| !committed.contains(section))
+}
+
+fn check_modbus(modbus: &ModbusDevices, devices: &[String]) -> Result<(), FeatureError> {
+    for (name, status) in modbus.statuses() {
+        if devices.contains(&name) && status.reads == 0 {
+            return Err(FeatureError::Modbus { name, problem: status.problem });
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    /// Describes why the first remaining lane has no receipt yet.
-    fn failure(&self) -> Option<String> {
-        let name = self.lanes.first()?.writer.lane();
-        let links = self.links.snapshot();
-        let link = links.get(name).filter(|link| link.state != LinkState::Up);
-        let error = link.and_then(|link| link.paused_by.as_deref().or(link.last_error.as_deref()));
-        Some(format!("lane {name}: {}", error.unwrap_or("no receipt yet")))
+fn check_bridges(statuses: &BridgeStatuses, bridges: &[String]) -> Result<(), FeatureError> {
+    for (name, status) in statuses.snapshot() {
+        if bridges.contains(&name) && !status.connected {
+            return Err(FeatureError::Bridge { name, problem: status.last_error });
+        }
     }
+    Ok(())
+}
+
+/// Returns whether each of the `models` has scored an event.
+fn check_models(inference: &Inference, models: &[String]) -> Result<bool, FeatureError> {
+    let mut have_scored = true;
+    for name in models {
+        have_scored &= inference.has_scored(name).map_err(|error| FeatureError::Model { name: name.clone(), error })?;
+    }
+    Ok(have_scored)
 }

@@ -7,26 +7,45 @@ use tidegate_storage::outbox::LaneStatus;
 
 /// Formats the status line: whether events are accepted, the size of the backlog, and the state of the uplink.
 pub fn edge_line(lanes: &[LaneStatus], links: &BTreeMap<String, LinkStatus>) -> String {
-    let refusing = lanes.iter().find_map(|lane| Some((&lane.lane, lane.refusing.as_ref()?)));
-    let taking =
-        refusing.map_or("accepting events".to_owned(), |(lane, why)| format!("lane {lane} is rejecting events: {why}"));
-    let (events, bytes) = lanes.iter().fold((0, 0), |(n, b), lane| (n + lane.backlog_events, b + lane.backlog_bytes));
-    let down = links.iter().find(|(_, link)| matches!(link.state, LinkState::Down | LinkState::Connecting));
-    let link = match down {
-        Some((lane, LinkStatus { last_error: Some(error), .. })) => format!("uplink of lane {lane} is down: {error}"),
-        Some((lane, _)) => format!("lane {lane} is connecting"),
-        None if links.values().all(|link| link.state == LinkState::Off) => "no uplink is configured".to_owned(),
-        None => match links.iter().find_map(|(lane, link)| Some((lane, link.paused_by.as_ref()?))) {
-            Some((lane, why)) => format!("lane {lane} is paused: {why}"),
-            None => "link up".to_owned(),
-        },
-    };
-    let waiting = match events {
+    format!("{}; {}; {}", describe_ingest(lanes), describe_backlog(lanes), describe_uplink(links))
+}
+
+fn describe_ingest(lanes: &[LaneStatus]) -> String {
+    for lane in lanes {
+        if let Some(reason) = &lane.refusing {
+            return format!("lane {} is rejecting events: {reason}", lane.lane);
+        }
+    }
+    "accepting events".to_owned()
+}
+
+fn describe_backlog(lanes: &[LaneStatus]) -> String {
+    let events: u64 = lanes.iter().map(|lane| lane.backlog_events).sum();
+    let bytes: u64 = lanes.iter().map(|lane| lane.backlog_bytes).sum();
+    match events {
         0 => "no backlog".to_owned(),
         1 => format!("1 event waiting ({} KiB)", bytes.div_ceil(1024)),
         _ => format!("{events} events waiting ({} KiB)", bytes.div_ceil(1024)),
-    };
-    format!("{taking}; {waiting}; {link}")
+    }
+}
+
+fn describe_uplink(links: &BTreeMap<String, LinkStatus>) -> String {
+    let down = links.iter().find(|(_, link)| matches!(link.state, LinkState::Down | LinkState::Connecting));
+    if let Some((lane, link)) = down {
+        return match &link.last_error {
+            Some(error) => format!("uplink of lane {lane} is down: {error}"),
+            None => format!("lane {lane} is connecting"),
+        };
+    }
+    if links.values().all(|link| link.state == LinkState::Off) {
+        return "no uplink is configured".to_owned();
+    }
+    for (lane, link) in links {
+        if let Some(limit) = &link.paused_by {
+            return format!("lane {lane} is paused: {limit}");
+        }
+    }
+    "link up".to_owned()
 }
 
 /// Adds why the gateway cannot join or renew its credentials, if it cannot.
@@ -68,7 +87,8 @@ mod tests {
         says(
             &[lane(1000, Some("the disk is full"))],
             link(LinkState::Connecting, None),
-            "lane telemetry is rejecting events: the disk is full; 1000 events waiting (98 KiB); lane telemetry is connecting",
+            "lane telemetry is rejecting events: the disk is full; 1000 events waiting (98 KiB); \
+             lane telemetry is connecting",
         );
     }
 }

@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
+use super::error::{EngineError, ModelFileError};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
 
@@ -13,10 +14,10 @@ pub const FILE_BYTES_MAX: u64 = 32 << 20;
 /// A loaded model, ready to run. It stays on the thread that loaded it.
 pub trait Engine {
     /// Scores `count` rows, stored consecutively in `rows`. The result is not validated.
-    fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String>;
+    fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, EngineError>;
 
     /// Like [`Engine::run`], but returns all columns of the output that holds the score, row by row.
-    fn run_all_columns(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
+    fn run_all_columns(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, EngineError> {
         self.run(rows, count)
     }
 
@@ -48,7 +49,7 @@ pub struct ModelShape {
 }
 
 /// Function that loads an [`Engine`] from the contents of a model file.
-pub type EngineFactory = fn(&[u8], &ModelShape) -> Result<Box<dyn Engine>, String>;
+pub type EngineFactory = fn(&[u8], &ModelShape) -> Result<Box<dyn Engine>, EngineError>;
 
 /// Default engine factory, which runs ONNX models with the tract library.
 #[cfg(feature = "inference")]
@@ -56,7 +57,7 @@ pub const BUILT_IN: EngineFactory = super::onnx::open;
 
 /// Stub for builds without the `inference` feature. It always returns an error.
 #[cfg(not(feature = "inference"))]
-pub const BUILT_IN: EngineFactory = |_, _| Err("this build of tidegate does not support inference".to_owned());
+pub const BUILT_IN: EngineFactory = |_, _| Err(EngineError::NotBuiltIn);
 
 #[cfg(feature = "inference")]
 pub use super::onnx::gap_rule;
@@ -68,29 +69,33 @@ pub fn gap_rule(_: &[u8]) -> GapRule {
 }
 
 /// Checks that a gateway can load the ONNX model in `bytes`. A build without inference sees only the file's structure.
-pub fn check_loadable(bytes: &[u8]) -> Result<(), String> {
+pub fn check_loadable(bytes: &[u8]) -> Result<(), EngineError> {
     super::model_file::check(bytes)?;
     #[cfg(feature = "inference")]
     catch_panic(|| super::onnx::try_out(bytes))?;
     Ok(())
 }
 
-pub fn read(path: &Path) -> Result<Vec<u8>, String> {
-    files::read_at_most(path, FILE_BYTES_MAX)
-        .map_err(|e| format!("cannot read model file {}: {e}", path.display()))?
-        .ok_or_else(|| format!("model file {} exceeds the limit of {FILE_BYTES_MAX} bytes", path.display()))
-}
-
-/// Runs the engine and checks that it returns exactly one score per row. Scores may be NaN or infinite.
-pub fn run(engine: &mut dyn Engine, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
-    let scores = engine.run(rows, count)?;
-    match scores.len() {
-        given if given == count => Ok(scores),
-        given => Err(format!("the model returned {given} scores for {count} rows")),
+pub fn read(path: &Path) -> Result<Vec<u8>, ModelFileError> {
+    match files::read_at_most(path, FILE_BYTES_MAX) {
+        Ok(Some(bytes)) => Ok(bytes),
+        Ok(None) => Err(ModelFileError::TooLarge { path: path.to_owned() }),
+        Err(source) => Err(ModelFileError::Io { path: path.to_owned(), source }),
     }
 }
 
-pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work))
-        .unwrap_or_else(|panic| Err(format!("the model panicked: {}", panic_message(panic.as_ref()))))
+/// Runs the engine and checks that it returns exactly one score per row. Scores may be NaN or infinite.
+pub fn run(engine: &mut dyn Engine, rows: &[f32], count: usize) -> Result<Vec<f32>, EngineError> {
+    let scores = engine.run(rows, count)?;
+    if scores.len() != count {
+        return Err(EngineError::ScoreCount { scores: scores.len(), rows: count });
+    }
+    Ok(scores)
+}
+
+pub(super) fn catch_panic<T, E: From<EngineError>>(work: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(result) => result,
+        Err(panic) => Err(EngineError::Panicked(panic_message(panic.as_ref()).to_string()).into()),
+    }
 }

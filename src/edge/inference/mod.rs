@@ -16,6 +16,7 @@
 pub mod annotate;
 pub mod circuit_breaker;
 pub mod engine;
+mod error;
 pub mod failure;
 pub mod features;
 #[cfg(feature = "inference")]
@@ -50,6 +51,7 @@ use futures_util::future::join_all;
 use tokio::sync::Notify;
 
 use self::engine::EngineFactory;
+pub use self::error::{EngineError, LoadError, ModelFileError, NotScoringError, UnhealthyError};
 use self::metrics::InferenceMetrics;
 pub use self::pending::{Alarm, PendingEvents, ScoredEvents};
 use self::scorer::Scorer;
@@ -143,19 +145,20 @@ impl Inference {
 
     /// Spawns the task that loads changed model versions. Polling begins when the first model is configured.
     pub fn start(&self, tasks: &Tasks) {
-        let (this, group) = (self.clone(), tasks.clone());
+        let inference = self.clone();
+        let group = tasks.clone();
         tasks.spawn("inference", async move {
             let polling = async {
-                this.0.changed.notified().await;
-                let watcher = this.clone();
+                inference.0.changed.notified().await;
+                let watcher = inference.clone();
                 polls::start(&group, "model versions", POLL_INTERVAL, move || {
                     if watcher.scorers().iter().any(|scorer| scorer.needs_poll()) {
                         watcher.0.changed.notify_one();
                     }
                 });
                 loop {
-                    this.0.changed.notified().await;
-                    join_all(this.scorers().iter().map(|scorer| scorer.poll())).await;
+                    inference.0.changed.notified().await;
+                    join_all(inference.scorers().iter().map(|scorer| scorer.poll())).await;
                 }
             };
             tokio::select! {
@@ -172,13 +175,12 @@ impl Inference {
     pub async fn configure(&self, edge: &EdgeConfig) {
         let before = self.scorers();
         let scorer = |section: &config::Inference| {
-            let same = before.iter().find(|scorer| scorer.config == *section);
-            same.cloned().unwrap_or_else(|| {
-                Arc::new(
-                    Scorer::new(section, &self.0.models, (self.0.engine_factory, &self.0.verifier), &self.0.metrics)
-                        .replacing(before.iter().find(|former| former.config.model == section.model)),
-                )
-            })
+            if let Some(unchanged) = before.iter().find(|scorer| scorer.config == *section) {
+                return unchanged.clone();
+            }
+            let former = before.iter().find(|former| former.config.model == section.model);
+            let scorer = Scorer::new(section, &self.0.models, self.0.engine_factory, &self.0.verifier, &self.0.metrics);
+            Arc::new(scorer.replacing(former))
         };
         let scorers: Vec<_> = edge.inferences.iter().map(scorer).collect();
         let loaded = tokio::time::timeout(LOAD_WAIT_MAX, join_all(scorers.iter().map(|scorer| scorer.poll()))).await;
@@ -187,10 +189,10 @@ impl Inference {
         }
         let is_gone = |scorer: &&Arc<Scorer>| scorers.iter().all(|new| new.config.model != scorer.config.model);
         before.iter().filter(is_gone).for_each(|scorer| scorer.metrics.clear_versions());
-        let any = !scorers.is_empty();
+        let has_models = !scorers.is_empty();
         *self.0.scorers.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(scorers);
-        self.0.has_models.store(any, Ordering::Release);
-        if any {
+        self.0.has_models.store(has_models, Ordering::Release);
+        if has_models {
             self.0.changed.notify_one();
         }
     }
@@ -199,7 +201,7 @@ impl Inference {
     ///
     /// The error explains why the version should be reverted. Returns `Ok` immediately if the model is not configured
     /// for inference.
-    pub async fn check(&self, model: &str, version: u64, observe_for: Duration) -> Result<(), String> {
+    pub async fn check(&self, model: &str, version: u64, observe_for: Duration) -> Result<(), UnhealthyError> {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
             scorer.check(version, observe_for).await?;
         }
@@ -207,7 +209,7 @@ impl Inference {
     }
 
     /// Like [`Inference::check`], but for the shadow version.
-    pub async fn check_shadow(&self, model: &str, version: u64, observe_for: Duration) -> Result<(), String> {
+    pub async fn check_shadow(&self, model: &str, version: u64, observe_for: Duration) -> Result<(), UnhealthyError> {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
             scorer.check_shadow(version, observe_for).await?;
         }
@@ -215,14 +217,16 @@ impl Inference {
     }
 
     /// Returns whether `model` has scored an event since it was configured. The error says why it cannot.
-    pub fn has_scored(&self, model: &str) -> Result<bool, String> {
-        let scorers = self.scorers();
-        let mut own = scorers.iter().filter(|scorer| scorer.config.model == model);
-        own.try_fold(true, |all, scorer| Ok(scorer.has_scored().map_err(|why| format!("model {model}: {why}"))? && all))
+    pub fn has_scored(&self, model: &str) -> Result<bool, NotScoringError> {
+        let mut has_scored = true;
+        for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
+            has_scored &= scorer.has_scored()?;
+        }
+        Ok(has_scored)
     }
 
     /// Returns each model that does not score its events, with the reason.
-    pub fn problems(&self) -> Vec<(String, String)> {
+    pub fn problems(&self) -> Vec<(String, NotScoringError)> {
         self.scorers().iter().filter_map(|scorer| Some((scorer.config.model.clone(), scorer.problem()?))).collect()
     }
 

@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
+use super::error::EngineError;
+
 /// The operators of `ai.onnx.ml` that tract has, or that `ml_operators` and `leaf_folding` replace.
 const ML_OPERATORS: [&str; 12] = [
     "ArrayFeatureExtractor",
@@ -71,34 +73,34 @@ struct ValueInfo {
 
 /// Checks that the file is an ONNX model with its weights and one input, and that the operators of at least one output
 /// are known. The error says how to export it instead.
-pub fn check(bytes: &[u8]) -> Result<(), String> {
-    let graph = Model::decode(bytes).ok().and_then(|model| model.graph).ok_or("the file is not an ONNX model")?;
+pub fn check(bytes: &[u8]) -> Result<(), EngineError> {
+    let graph = Model::decode(bytes).ok().and_then(|model| model.graph).ok_or(EngineError::NotOnnx)?;
     if graph.constants.iter().any(|constant| constant.data_location == EXTERNAL) {
-        return Err("its weights are in a second file; join them with onnx.save(onnx.load(FILE), FILE)".to_owned());
+        return Err(EngineError::ExternalWeights);
     }
     let is_constant = |input: &&ValueInfo| graph.constants.iter().any(|constant| constant.name == input.name);
     let inputs = graph.inputs.iter().filter(|input| !is_constant(input)).count();
     if inputs != 1 {
-        return Err(format!(
-            "the model has {inputs} inputs; export it with a single input that takes all fields as columns"
-        ));
+        return Err(EngineError::InputCount(inputs));
     }
+    let Some(unknown) = graph.nodes.iter().find(|node| !has_known_operator(node)) else { return Ok(()) };
     // Nodes come after those that they read from.
-    let (mut blocked, mut unknown) = (BTreeSet::new(), None);
+    let mut incomputable = BTreeSet::new();
     for node in &graph.nodes {
-        let is_known = match node.domain.as_str() {
-            "" | "ai.onnx" => true,
-            domain => domain == "ai.onnx.ml" && ML_OPERATORS.contains(&node.operator.as_str()),
-        };
-        unknown = unknown.or((!is_known).then_some(&node.operator));
-        if !is_known || node.inputs.iter().any(|input| blocked.contains(input)) {
-            blocked.extend(&node.outputs);
+        if !has_known_operator(node) || node.inputs.iter().any(|input| incomputable.contains(input)) {
+            incomputable.extend(&node.outputs);
         }
     }
-    match unknown.filter(|_| graph.outputs.iter().all(|output| blocked.contains(&output.name))) {
-        Some(name) => {
-            Err(format!("gateways lack the operator {name}; see \"Known exports\" in docs/reference/inference.md"))
-        }
-        None => Ok(()),
+    if graph.outputs.iter().all(|output| incomputable.contains(&output.name)) {
+        return Err(EngineError::UnknownOperator(unknown.operator.clone()));
+    }
+    Ok(())
+}
+
+fn has_known_operator(node: &Node) -> bool {
+    match node.domain.as_str() {
+        "" | "ai.onnx" => true,
+        "ai.onnx.ml" => ML_OPERATORS.contains(&node.operator.as_str()),
+        _ => false,
     }
 }

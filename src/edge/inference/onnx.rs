@@ -4,6 +4,7 @@ use tract_onnx::prelude::*;
 use tract_onnx::tract_hir::infer::Factoid;
 
 use super::engine::{Engine, GapRule, ModelShape};
+use super::error::EngineError;
 use super::{ml_operators, model_file, trees};
 
 /// Maximum width of an input that is tried out, which limits the memory for its row.
@@ -23,12 +24,11 @@ struct Onnx {
 }
 
 /// Loads an ONNX model from `bytes`. The model must have exactly one input, with `shape.columns` columns.
-pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
+pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, EngineError> {
     model_file::check(bytes)?;
-    let mut parsed = parse(bytes).map_err(|e| error_text(&e))?;
+    let mut parsed = parse(bytes)?;
     let output = select_output(&mut parsed, shape.output.as_deref())?;
-    let declared =
-        parsed.input_fact(0).map_err(|e| error_text(&e))?.shape.dims().map(|dim| dim.concretize()).collect::<Vec<_>>();
+    let declared = parsed.input_fact(0)?.shape.dims().map(|dim| dim.concretize()).collect::<Vec<_>>();
     let fixed = fixed_rows(&declared, shape.columns)?;
     let batched = if fixed { None } else { prepare(parsed.clone(), shape, true).ok() };
     let single = batched.is_none();
@@ -42,8 +42,8 @@ pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String>
 /// Checks that a gateway can load the model in `bytes` and score a row, with at least one of its outputs.
 ///
 /// A model that does not declare its number of columns is only parsed.
-pub fn try_out(bytes: &[u8]) -> Result<(), String> {
-    let parsed = parse(bytes).map_err(|e| error_text(&e))?;
+pub fn try_out(bytes: &[u8]) -> Result<(), EngineError> {
+    let parsed = parse(bytes)?;
     let width = parsed.input_fact(0).ok().and_then(|input| input.shape.dims().last()?.concretize()?.to_i64().ok());
     let Some(columns) = width.and_then(|n| usize::try_from(n).ok()).filter(|n| *n <= COLUMNS_MAX) else {
         return Ok(());
@@ -52,8 +52,12 @@ pub fn try_out(bytes: &[u8]) -> Result<(), String> {
         let shape = ModelShape { columns, output: parsed.outlet_label(*output).map(str::to_owned), column: None };
         open(bytes, &shape)?.run(&vec![0.0; columns], 1).map(drop)
     };
-    let mut results = parsed.outputs.iter().rev().map(score);
-    results.next().ok_or("the model has no output")?.or_else(|error| results.find(Result::is_ok).unwrap_or(Err(error)))
+    let (last, earlier) = parsed.outputs.split_last().ok_or(EngineError::NoOutput)?;
+    let result = score(last);
+    if result.is_err() && earlier.iter().rev().any(|output| score(output).is_ok()) {
+        return Ok(());
+    }
+    result
 }
 
 /// Returns how the tree ensembles of the ONNX model in `bytes` handle missing values.
@@ -73,66 +77,58 @@ fn parse(bytes: &[u8]) -> TractResult<InferenceModel> {
 }
 
 /// Reduces the model to the output `name`, or to its last output. Returns the name of that output.
-fn select_output(model: &mut InferenceModel, name: Option<&str>) -> Result<String, String> {
-    let last = model.outputs.last().copied().ok_or("the model has no output")?;
+fn select_output(model: &mut InferenceModel, name: Option<&str>) -> Result<String, EngineError> {
+    let last = model.outputs.last().copied().ok_or(EngineError::NoOutput)?;
     let Some(name) = name else {
-        model.set_output_outlets(&[last]).map_err(|e| error_text(&e))?;
+        model.set_output_outlets(&[last])?;
         return Ok(model.outlet_label(last).unwrap_or_default().to_owned());
     };
     if model.set_output_names([name]).is_err() {
-        let known: Vec<&str> = model.outputs.iter().filter_map(|output| model.outlet_label(*output)).collect();
-        return Err(format!("the model has no output {name:?}; choose one of {known:?}"));
+        let known = model.outputs.iter().filter_map(|output| model.outlet_label(*output)).map(str::to_owned).collect();
+        return Err(EngineError::UnknownOutput { name: name.to_owned(), known });
     }
     Ok(name.to_owned())
 }
 
 /// Checks the declared input shape against `columns`, and returns whether the model is limited to one row per run.
-fn fixed_rows(declared: &[Option<TDim>], columns: usize) -> Result<bool, String> {
+fn fixed_rows(declared: &[Option<TDim>], columns: usize) -> Result<bool, EngineError> {
     let known: Vec<Option<i64>> = declared.iter().map(|dim| dim.as_ref().and_then(|dim| dim.to_i64().ok())).collect();
-    match known[..] {
-        [] => Ok(false),
-        [rows, width] => {
-            if let Some(width) = width.filter(|width| usize::try_from(*width) != Ok(columns)) {
-                return Err(format!(
-                    "the model's input has {width} columns, but inference.fields or the self-test has {columns}"
-                ));
-            }
-            match rows {
-                None => Ok(false),
-                Some(1) => Ok(true),
-                Some(rows) => Err(format!(
-                    "the model has a fixed batch size of {rows} rows; export it with a batch size of 1 or a dynamic \
-                     one"
-                )),
-            }
-        }
-        _ => Err(format!("the model's input has {} dimensions; export it with two, rows and columns", known.len())),
+    let (rows, width) = match known[..] {
+        [] => return Ok(false),
+        [rows, width] => (rows, width),
+        _ => return Err(EngineError::InputDimensions(known.len())),
+    };
+    if let Some(width) = width
+        && usize::try_from(width) != Ok(columns)
+    {
+        return Err(EngineError::InputColumns { declared: width, given: columns });
+    }
+    match rows {
+        None => Ok(false),
+        Some(1) => Ok(true),
+        Some(rows) => Err(EngineError::FixedBatch(rows)),
     }
 }
 
-fn prepare(model: InferenceModel, shape: &ModelShape, batched: bool) -> Result<RunnableOnnx, String> {
+fn prepare(model: InferenceModel, shape: &ModelShape, batched: bool) -> Result<RunnableOnnx, EngineError> {
     let rows = if batched { model.symbols.sym("N").to_dim() } else { 1.to_dim() };
     let input = InferenceFact::dt_shape(f32::datum_type(), [rows, shape.columns.to_dim()]);
-    model
-        .with_input_fact(0, input)
-        .and_then(|m| m.into_optimized())
-        .and_then(|m| m.into_runnable())
-        .map_err(|e| error_text(&e))
+    Ok(model.with_input_fact(0, input)?.into_optimized()?.into_runnable()?)
 }
 
 impl Engine for Onnx {
-    fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
+    fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, EngineError> {
         self.run_rows(rows, count, |numbers, width, scores| {
             let column = self.column.unwrap_or(width - 1);
             if column >= width {
-                return Err(format!("the model's output has {width} columns, but inference.column is {column}"));
+                return Err(EngineError::OutputColumn { width, column });
             }
             scores.extend(numbers.iter().skip(column).step_by(width));
             Ok(())
         })
     }
 
-    fn run_all_columns(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
+    fn run_all_columns(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, EngineError> {
         self.run_rows(rows, count, |numbers, _, all| {
             all.extend_from_slice(numbers);
             Ok(())
@@ -152,31 +148,33 @@ impl Onnx {
         &self,
         rows: &[f32],
         count: usize,
-        keep: impl Fn(&[f32], usize, &mut Vec<f32>) -> Result<(), String>,
-    ) -> Result<Vec<f32>, String> {
+        keep: impl Fn(&[f32], usize, &mut Vec<f32>) -> Result<(), EngineError>,
+    ) -> Result<Vec<f32>, EngineError> {
         if rows.len() != count * self.columns {
-            return Err("the row width does not match the model's input".to_owned());
+            return Err(EngineError::RowWidth);
         }
         let mut kept = Vec::with_capacity(count);
         let batch = if self.single { 1 } else { count };
         for rows in rows.chunks((batch * self.columns).max(1)) {
-            let input = Tensor::from_shape(&[batch, self.columns], rows).map_err(|e| error_text(&e))?;
-            let output = self.plan.run(tvec!(input.into_tvalue())).map_err(|e| error_text(&e))?;
-            let output = output.first().ok_or("the model returned no output")?;
-            let output = output.cast_to::<f32>().map_err(|e| error_text(&e))?;
+            let input = Tensor::from_shape(&[batch, self.columns], rows)?;
+            let output = self.plan.run(tvec!(input.into_tvalue()))?;
+            let output = output.first().ok_or(EngineError::NoResult)?;
+            let output = output.cast_to::<f32>()?;
             let width = match output.shape() {
                 [rows] if *rows == batch => 1,
                 [rows, width] if *rows == batch && *width > 0 => *width,
-                shape => return Err(format!("the model's output has the unexpected shape {shape:?} for {batch} rows")),
+                shape => return Err(EngineError::OutputShape { shape: shape.to_vec(), rows: batch }),
             };
-            keep(output.as_slice::<f32>().map_err(|e| error_text(&e))?, width, &mut kept)?;
+            keep(output.as_slice::<f32>()?, width, &mut kept)?;
         }
         Ok(kept)
     }
 }
 
-/// Formats a tract error and its causes as one line of limited length.
-fn error_text(e: &TractError) -> String {
-    const CHARACTERS_MAX: usize = 400;
-    format!("{e:#}").replace('\n', " ").chars().take(CHARACTERS_MAX).collect()
+impl From<TractError> for EngineError {
+    /// Formats the error and its causes as one line of limited length.
+    fn from(error: TractError) -> Self {
+        const CHARACTERS_MAX: usize = 400;
+        Self::Runtime(format!("{error:#}").replace('\n', " ").chars().take(CHARACTERS_MAX).collect())
+    }
 }

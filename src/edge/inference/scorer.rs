@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::engine::{self, EngineFactory, ModelShape};
+use super::error::{LoadError, NotScoringError, UnhealthyError};
 use super::failure::ScoreError;
 use super::features::FeatureExtractor;
 use super::metrics::{InferenceMetrics, RoleMetrics, ScorerMetrics};
 use super::score_stats::{ScoreRecord, ScoreStats};
 use super::self_test;
 use super::verifier::VerifierSlot;
-use super::worker::{Loader, Worker, WorkerSettings, WorkerStats};
+use super::worker::{Loader, Worker, WorkerSettings};
 use tidegate_common::event::Event;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Inference;
@@ -71,7 +72,7 @@ struct Slot {
 struct LoadResult {
     version: u64,
     /// Time and reason of the failure, if the attempt failed.
-    failed: Option<(Instant, String)>,
+    failed: Option<(Instant, Arc<LoadError>)>,
 }
 
 impl LoadResult {
@@ -93,11 +94,6 @@ impl Slot {
     }
 }
 
-fn describe_unscored(count: u64, why: ScoreError) -> String {
-    let remedy = if matches!(why, ScoreError::Features(_)) { "; compare inference.fields with the events" } else { "" };
-    format!("the last {count} events got no score ({}){remedy}", why.name())
-}
-
 fn version_at(link: &Path) -> Option<u64> {
     std::fs::read_link(link).ok()?.to_str()?.parse().ok()
 }
@@ -107,7 +103,8 @@ impl Scorer {
     pub fn new(
         config: &Inference,
         models: &Path,
-        (engine_factory, verifier): (EngineFactory, &VerifierSlot),
+        engine_factory: EngineFactory,
+        verifier: &VerifierSlot,
         metrics: &InferenceMetrics,
     ) -> Self {
         let settings = WorkerSettings {
@@ -155,7 +152,10 @@ impl Scorer {
         let mut streak = self.streak.lock().unwrap_or_else(PoisonError::into_inner);
         match active.map_or(Err(ScoreError::NoModel), |record| record.outcome) {
             Ok(_) => *streak = Streak { scored_at: Some(Instant::now()), unscored: None },
-            Err(why) => streak.unscored = Some((streak.unscored.map_or(1, |(count, _)| count + 1), why)),
+            Err(cause) => {
+                let earlier = streak.unscored.map_or(0, |(events, _)| events);
+                streak.unscored = Some((earlier + 1, cause));
+            }
         }
         drop(streak);
         self.stats.lock().unwrap_or_else(PoisonError::into_inner).count(active, shadow, above);
@@ -175,27 +175,40 @@ impl Scorer {
     }
 
     /// Returns whether an event has been scored. Fails if none has, and the reason is not just that none has arrived.
-    pub fn has_scored(&self) -> Result<bool, String> {
-        match (self.streak(), self.active()) {
-            (Streak { scored_at: Some(_), .. }, _) => Ok(true),
-            (Streak { unscored: Some((count, why)), .. }, Some(_)) => Err(describe_unscored(count, why)),
-            (_, Some(_)) if self.expects_events => Err("no event matches its new types".to_owned()),
-            (_, Some(_)) => Ok(false),
-            (_, None) => Err(self.why_not_loaded()),
+    pub fn has_scored(&self) -> Result<bool, NotScoringError> {
+        let streak = self.streak();
+        if streak.scored_at.is_some() {
+            return Ok(true);
         }
+        if self.active().is_none() {
+            return Err(self.why_not_loaded());
+        }
+        if let Some((events, cause)) = streak.unscored {
+            return Err(NotScoringError::Unscored { events, cause });
+        }
+        if self.expects_events {
+            return Err(NotScoringError::NoEvents);
+        }
+        Ok(false)
     }
 
     /// Returns why the latest events got no score, if many in a row did not.
-    pub fn problem(&self) -> Option<String> {
-        let (count, why) = self.streak().unscored.filter(|(count, _)| *count >= UNSCORED_MAX)?;
-        Some(if self.active().is_some() { describe_unscored(count, why) } else { self.why_not_loaded() })
+    pub fn problem(&self) -> Option<NotScoringError> {
+        let (events, cause) = self.streak().unscored?;
+        if events < UNSCORED_MAX {
+            return None;
+        }
+        if self.active().is_none() {
+            return Some(self.why_not_loaded());
+        }
+        Some(NotScoringError::Unscored { events, cause })
     }
 
-    fn why_not_loaded(&self) -> String {
+    fn why_not_loaded(&self) -> NotScoringError {
         match self.active.last_load.try_lock().as_deref() {
-            Ok(Some(LoadResult { failed: Some((_, why)), .. })) => format!("it cannot be loaded: {why}"),
-            Ok(None) => "no version is active on this gateway; check the name, and roll the model out first".to_owned(),
-            _ => "it is still loading".to_owned(),
+            Ok(Some(LoadResult { failed: Some((_, error)), .. })) => NotScoringError::Load(error.clone()),
+            Ok(None) => NotScoringError::NoVersion,
+            _ => NotScoringError::Loading,
         }
     }
 
@@ -226,47 +239,38 @@ impl Scorer {
     /// `observe_for`.
     ///
     /// The error explains why the version should not be used. The check passes if no events arrive.
-    pub async fn check(&self, version: u64, observe_for: Duration) -> Result<(), String> {
+    pub async fn check(&self, version: u64, observe_for: Duration) -> Result<(), UnhealthyError> {
         self.check_in(&self.active, version, observe_for).await
     }
 
     /// Like [`Scorer::check`], but for the shadow version.
-    pub async fn check_shadow(&self, version: u64, observe_for: Duration) -> Result<(), String> {
+    pub async fn check_shadow(&self, version: u64, observe_for: Duration) -> Result<(), UnhealthyError> {
         self.check_in(&self.shadow, version, observe_for).await
     }
 
-    async fn check_in(&self, slot: &Slot, version: u64, observe_for: Duration) -> Result<(), String> {
+    async fn check_in(&self, slot: &Slot, version: u64, observe_for: Duration) -> Result<(), UnhealthyError> {
         self.poll().await;
         let failed = slot.last_load.lock().await.as_ref().and_then(|seen| seen.failed.clone());
-        if let Some((_, reason)) = failed {
-            return Err(reason);
+        if let Some((_, error)) = failed {
+            return Err(UnhealthyError::Load(error));
         }
         let Some(worker) = slot.worker().filter(|worker| worker.version == version) else {
-            return Err(format!(
-                "model version {version} is not verified, or the model's symlink points to another version"
-            ));
+            return Err(UnhealthyError::NotLoaded(version));
         };
         let started = Instant::now();
-        loop {
-            let WorkerStats { scored, failed, late } = worker.stats();
-            let all = scored + failed + late;
-            if all >= CHECKED_EVENTS || started.elapsed() >= observe_for {
-                return match () {
-                    () if failed * 2 > all => {
-                        Err(format!("the model returned no finite score for {failed} of its first {all} events"))
-                    }
-                    () if late * 2 > all => {
-                        let max = self.config.latency_max.as_millis();
-                        Err(format!(
-                            "the model returned no score within {max} ms (inference.latency_max) for {late} of its \
-                             first {all} events"
-                        ))
-                    }
-                    () => Ok(()),
-                };
-            }
+        let mut stats = worker.stats();
+        while stats.events() < CHECKED_EVENTS && started.elapsed() < observe_for {
             tokio::time::sleep(CHECK_INTERVAL).await;
+            stats = worker.stats();
         }
+        let events = stats.events();
+        if stats.failed * 2 > events {
+            return Err(UnhealthyError::Failing { failed: stats.failed, events });
+        }
+        if stats.late * 2 > events {
+            return Err(UnhealthyError::Slow { late: stats.late, events, latency_max: self.config.latency_max });
+        }
+        Ok(())
     }
 
     async fn poll_link(&self, link: &str, slot: &Slot, metrics: &RoleMetrics) {
@@ -291,18 +295,18 @@ impl Scorer {
                 }
                 *last_load = Some(LoadResult { version, failed: None });
             }
-            Err(reason) => {
+            Err(error) => {
                 let before = slot.worker().map(|worker| worker.version);
                 tracing::warn!(
                     model = self.config.model,
                     version,
                     link,
-                    reason,
+                    reason = error.to_string(),
                     still_loaded = before,
                     "cannot load the model version"
                 );
                 metrics.load_failures.inc();
-                *last_load = Some(LoadResult { version, failed: Some((Instant::now(), reason)) });
+                *last_load = Some(LoadResult { version, failed: Some((Instant::now(), Arc::new(error))) });
             }
         }
     }
@@ -332,19 +336,21 @@ impl Scorer {
     }
 
     /// Starts a worker for a version that passes its self-test. Also returns warnings about what remains untested.
-    async fn load(&self, version: u64) -> Result<(Arc<Worker>, Vec<String>), String> {
+    async fn load(&self, version: u64) -> Result<(Arc<Worker>, Vec<String>), LoadError> {
         let path = self.dir.join(version.to_string()).join(MODEL);
         let shape = ModelShape {
             columns: self.settings.fields.columns(),
             output: self.config.output.clone(),
             column: self.config.column,
         };
-        let (open, verifier, config) = (self.engine_factory, self.verifier.clone(), self.config.clone());
+        let open = self.engine_factory;
+        let verifier = self.verifier.clone();
+        let config = self.config.clone();
         let (warn, mut warnings) = oneshot::channel();
         let load: Loader = Box::new(move || {
             let bytes = engine::read(&path)?;
-            let proofs = verifier.get().ok_or("no model verifier is installed yet")?;
-            let test = proofs.check(&config.model, version, &bytes)?;
+            let verifier = verifier.get().ok_or(LoadError::NoVerifier)?;
+            let test = verifier.check(&config.model, version, &bytes)?;
             let mut engine = open(&bytes, &shape)?;
             if let Some(test) = &test {
                 self_test::run_as_configured(test, &config, engine.as_mut(), &bytes, open)?;

@@ -4,6 +4,7 @@
 //! the value that it uses for a gap.
 
 use super::engine::{self, Engine, EngineFactory, GapRule, ModelShape, catch_panic};
+use super::error::EngineError;
 use tidegate_config::edge::Inference;
 use tidegate_config::inference::Missing;
 use tidegate_fleet::self_test::{Answer, Mismatch, SelfTest};
@@ -11,15 +12,53 @@ use tidegate_fleet::self_test::{Answer, Mismatch, SelfTest};
 /// Prefix of all error messages from a model's self-test.
 const FAILED: &str = "the self-test failed";
 
-/// Returns whether a model was refused because of its self-test, given the error from loading it.
-pub fn is_failure(error: &str) -> bool {
-    error.starts_with(FAILED)
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum SelfTestError {
+    #[error("{FAILED}: its rows have {width} values, but inference.fields lists {fields}; list the fields of training")]
+    FieldCount { width: usize, fields: usize },
+    #[error(
+        "{FAILED}: {field:?} is column {column} of inference.fields, but was column {trained} in training; list the \
+         fields in the order of training"
+    )]
+    FieldOrder { field: String, column: usize, trained: usize },
+    #[error("{FAILED}: cannot compute the output {output:?}: {error}")]
+    Engine { output: String, error: EngineError },
+    #[error(
+        "{FAILED}: output {output:?} has {actual} values per row, but the self-test has {expected}; give all columns \
+         of the output"
+    )]
+    ColumnCount { output: String, actual: usize, expected: usize },
+    #[error(
+        "{FAILED} for {wrong_rows} of {rows} rows: row {}, output {output:?}, column {}: expected {}, got {}; {cause}",
+        .example.row,
+        .example.column,
+        .example.expected,
+        .example.actual
+    )]
+    WrongAnswers { output: String, wrong_rows: usize, rows: usize, example: Mismatch, cause: LikelyCause },
+}
+
+/// The likely cause of wrong answers, with its remedy.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum LikelyCause {
+    #[error("each row alone is right, so export a model that scores the rows of a batch separately")]
+    Batching,
+    #[error(
+        "only rows with a gap differ, and the model received {0} for each gap (see \"Missing values\" in \
+         docs/reference/inference.md)"
+    )]
+    GapValue(f32),
+    #[error("check the export (see \"Known exports\" in docs/reference/inference.md)")]
+    Export,
 }
 
 /// Runs a self-test on a model file without a gateway's configuration.
-pub fn run(test: &SelfTest, bytes: &[u8], open: EngineFactory) -> Result<(), String> {
+pub fn run(test: &SelfTest, bytes: &[u8], open: EngineFactory) -> Result<(), SelfTestError> {
     let gap = test.missing.unwrap_or(f32::NAN);
-    test.outputs.iter().try_for_each(|output| load_and_compare(test, output, gap, bytes, open))
+    for (name, answers) in &test.outputs {
+        OutputTest { test, name, answers, gap }.load_and_compare(bytes, open)?;
+    }
+    Ok(())
 }
 
 /// Runs a model's self-test with the input settings from `config`. `serving` is the engine that will score events.
@@ -29,24 +68,23 @@ pub fn run_as_configured(
     serving: &mut dyn Engine,
     bytes: &[u8],
     open: EngineFactory,
-) -> Result<(), String> {
-    let (width, fields) = (test.width(), config.fields.len());
-    if width != fields {
-        return Err(format!(
-            "{FAILED}: its rows have {width} values, but inference.fields lists {fields}; list the fields of training"
-        ));
+) -> Result<(), SelfTestError> {
+    if test.width() != config.fields.len() {
+        return Err(SelfTestError::FieldCount { width: test.width(), fields: config.fields.len() });
     }
     if let Some((field, column, trained)) = test.misplaced_field(&config.fields) {
-        return Err(format!(
-            "{FAILED}: {field:?} is column {column} of inference.fields, but was column {trained} in training; list \
-             the fields in the order of training"
-        ));
+        return Err(SelfTestError::FieldOrder { field: field.to_owned(), column, trained });
     }
     let gap = config.missing.map(Missing::value).or(test.missing).unwrap_or(f32::NAN);
-    test.outputs.iter().try_for_each(|output| match serving.output_name() == Some(output.0.as_str()) {
-        true => compare(test, output, gap, serving),
-        false => load_and_compare(test, output, gap, bytes, open),
-    })
+    for (name, answers) in &test.outputs {
+        let output = OutputTest { test, name, answers, gap };
+        if serving.output_name() == Some(name.as_str()) {
+            output.compare(serving)?;
+        } else {
+            output.load_and_compare(bytes, open)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns warnings about cases that a model's self-test does not cover, such as missing input values.
@@ -115,63 +153,60 @@ fn untested_gaps(gap_rule: GapRule) -> String {
     )
 }
 
-/// The name of a model output and its expected values.
-type Output<'t> = (&'t String, &'t Vec<Answer>);
-
-fn load_and_compare(
-    test: &SelfTest,
-    output: Output<'_>,
+/// The part of a self-test that concerns one output of the model.
+struct OutputTest<'t> {
+    test: &'t SelfTest,
+    name: &'t str,
+    answers: &'t [Answer],
+    /// The value that stands for a missing input.
     gap: f32,
-    bytes: &[u8],
-    open: EngineFactory,
-) -> Result<(), String> {
-    let shape = ModelShape { columns: test.width(), output: Some(output.0.clone()), column: None };
-    let mut engine = catch_panic(|| open(bytes, &shape)).map_err(|why| cannot_compute(output.0, &why))?;
-    compare(test, output, gap, engine.as_mut())
 }
 
-/// Checks that the model produces the self-test's expected outputs.
-///
-/// Runs the rows individually and as a batch, because a gateway does both.
-fn compare(test: &SelfTest, (name, answers): Output<'_>, gap: f32, engine: &mut dyn Engine) -> Result<(), String> {
-    let (rows, count, width) = (test.rows(gap), test.inputs.len(), test.width().max(1));
-    let columns = answers.first().map_or(0, |answer| answer.columns().len());
-    for batch in [1, count.max(1)] {
-        let mut actual = Vec::new();
-        for rows in rows.chunks(batch * width) {
-            let values = catch_panic(|| engine.run_all_columns(rows, batch));
-            actual.extend(values.map_err(|why| cannot_compute(name, &why))?);
-        }
-        if actual.len() != count * columns {
-            return Err(format!(
-                "{FAILED}: output {name:?} has {} values per row, but the self-test has {columns}; give all columns \
-                 of the output",
-                actual.len() / count.max(1)
-            ));
-        }
-        let mismatches = test.mismatches(answers, &actual);
-        // A row without a gap goes first, so that gaps are blamed only if nothing else differs.
-        let Some(&Mismatch { row, column, expected, actual, has_gap }) = mismatches.iter().min_by_key(|m| m.has_gap)
-        else {
-            continue;
-        };
-        let remedy = match (batch > 1, has_gap) {
-            (true, _) => "each row alone is right, so export a model that scores the rows of a batch separately".into(),
-            (false, true) => format!(
-                "only rows with a gap differ, and the model received {gap} for each gap (see \"Missing values\" in \
-                 docs/reference/inference.md)"
-            ),
-            (false, false) => "check the export (see \"Known exports\" in docs/reference/inference.md)".to_owned(),
-        };
-        return Err(format!(
-            "{FAILED} for {} of {count} rows: row {row}, output {name:?}, column {column}: expected {expected}, got \
-             {actual}; {remedy}",
-            mismatches.len()
-        ));
+impl OutputTest<'_> {
+    fn load_and_compare(&self, bytes: &[u8], open: EngineFactory) -> Result<(), SelfTestError> {
+        let shape = ModelShape { columns: self.test.width(), output: Some(self.name.to_owned()), column: None };
+        let mut engine = catch_panic(|| open(bytes, &shape)).map_err(|error| self.cannot_compute(error))?;
+        self.compare(engine.as_mut())
     }
-    Ok(())
-}
 
-fn cannot_compute(output: &str, why: &str) -> String {
-    format!("{FAILED}: cannot compute the output {output:?}: {why}")
+    /// Checks that the model gives the expected answers. It gets the rows singly and as a batch, as on a gateway.
+    fn compare(&self, engine: &mut dyn Engine) -> Result<(), SelfTestError> {
+        let rows = self.test.inputs.len();
+        let columns = self.answers.first().map_or(0, |answer| answer.columns().len());
+        for batch_rows in [1, rows.max(1)] {
+            let actual = self.compute(engine, batch_rows)?;
+            let output = self.name.to_owned();
+            if actual.len() != rows * columns {
+                let actual = actual.len() / rows.max(1);
+                return Err(SelfTestError::ColumnCount { output, actual, expected: columns });
+            }
+            let mismatches = self.test.mismatches(self.answers, &actual);
+            let wrong_rows = mismatches.len();
+            // A row without a gap goes first, so that gaps are blamed only if nothing else differs.
+            let Some(example) = mismatches.into_iter().min_by_key(|mismatch| mismatch.has_gap) else { continue };
+            let cause = if batch_rows > 1 {
+                LikelyCause::Batching
+            } else if example.has_gap {
+                LikelyCause::GapValue(self.gap)
+            } else {
+                LikelyCause::Export
+            };
+            return Err(SelfTestError::WrongAnswers { output, wrong_rows, rows, example, cause });
+        }
+        Ok(())
+    }
+
+    /// Returns all columns of the output for all rows, which the model gets in batches of `batch_rows`.
+    fn compute(&self, engine: &mut dyn Engine, batch_rows: usize) -> Result<Vec<f32>, SelfTestError> {
+        let mut values = Vec::new();
+        for batch in self.test.rows(self.gap).chunks(batch_rows * self.test.width().max(1)) {
+            let result = catch_panic(|| engine.run_all_columns(batch, batch_rows));
+            values.extend(result.map_err(|error| self.cannot_compute(error))?);
+        }
+        Ok(values)
+    }
+
+    fn cannot_compute(&self, error: EngineError) -> SelfTestError {
+        SelfTestError::Engine { output: self.name.to_owned(), error }
+    }
 }

@@ -4,6 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use tidegate_fleet::self_test::SelfTest;
+use tidegate_models::store::VerifyError;
 
 /// Confirms that model files match their signed manifests.
 pub trait ModelVerifier: Send + Sync {
@@ -12,7 +13,7 @@ pub trait ModelVerifier: Send + Sync {
 
     /// Checks that `bytes` match the model version's signed manifest and that the model is meant for scoring.
     /// Returns the manifest's self-test.
-    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<Option<SelfTest>, String>;
+    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<Option<SelfTest>, VerifyError>;
 }
 
 /// Shared slot for the [`ModelVerifier`], empty until one is installed.

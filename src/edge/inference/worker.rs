@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::circuit_breaker::{BreakerTicket, CircuitBreaker};
 use super::engine::{self, Engine, catch_panic};
+use super::error::LoadError;
 use super::failure::ScoreError;
 use super::features::FeatureExtractor;
 use tidegate_common::sys::tasks::thread;
@@ -31,7 +32,7 @@ const WORKERS_MAX: usize = 6;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Closure that creates the engine. It runs on the worker's thread.
-pub type Loader = Box<dyn FnOnce() -> Result<Box<dyn Engine>, String> + Send>;
+pub type Loader = Box<dyn FnOnce() -> Result<Box<dyn Engine>, LoadError> + Send>;
 
 /// The score of one event, or the reason why there is none.
 pub type Outcome = Result<f32, ScoreError>;
@@ -51,6 +52,12 @@ pub struct WorkerStats {
     pub failed: u64,
     /// Events that were not scored before their deadline.
     pub late: u64,
+}
+
+impl WorkerStats {
+    pub fn events(self) -> u64 {
+        self.scored + self.failed + self.late
+    }
 }
 
 #[derive(Clone)]
@@ -86,32 +93,31 @@ pub struct PendingScores {
 impl Worker {
     /// Spawns a thread that loads the model and warms it up on rows of zeros. If the future is dropped, the thread
     /// exits once loading ends.
-    pub async fn start(version: u64, load: Loader, settings: WorkerSettings) -> Result<Arc<Self>, String> {
-        let alive = ThreadCountGuard::new(&settings.alive)
-            .ok_or("too many threads of earlier model versions are stuck; restart the gateway")?;
+    pub async fn start(version: u64, load: Loader, settings: WorkerSettings) -> Result<Arc<Self>, LoadError> {
+        let alive = ThreadCountGuard::new(&settings.alive).ok_or(LoadError::StuckThreads)?;
         let (queue, jobs) = sync_channel(QUEUE_MAX);
         let (ready, is_ready) = oneshot::channel();
         let run = move || {
             let _alive = alive;
-            let loaded = catch_panic(|| warm_up(load()?, settings.fields.columns()));
-            let (engine, result) = match loaded {
-                Ok(engine) => (Some(engine), Ok(())),
-                Err(reason) => (None, Err(reason)),
-            };
-            let is_awaited = ready.send(result).is_ok();
-            if let Some(engine) = engine.filter(|_| is_awaited) {
-                serve(engine, &jobs, &settings);
+            match catch_panic(|| warm_up(load()?, settings.fields.columns())) {
+                Ok(engine) => {
+                    if ready.send(Ok(())).is_ok() {
+                        serve(engine, &jobs, &settings);
+                    }
+                }
+                Err(error) => {
+                    // The caller may have stopped waiting.
+                    let _ = ready.send(Err(error));
+                }
             }
         };
-        thread("inference", run).map_err(|e| format!("cannot start a thread: {e}"))?;
+        thread("inference", run).map_err(LoadError::NoThread)?;
         match tokio::time::timeout(LOAD_TIMEOUT, is_ready).await {
-            Ok(Ok(Ok(()))) => Ok(Arc::new(Self { version, queue, breaker: Mutex::default(), stats: Mutex::default() })),
-            Ok(Ok(Err(reason))) => Err(reason),
-            Ok(Err(_)) => Err("the worker thread exited while loading the model".to_owned()),
-            Err(_) => {
-                Err(format!("the model did not finish loading and warming up within {} s", LOAD_TIMEOUT.as_secs()))
-            }
+            Ok(Ok(loaded)) => loaded?,
+            Ok(Err(_)) => return Err(LoadError::ThreadExited),
+            Err(_) => return Err(LoadError::Timeout(LOAD_TIMEOUT)),
         }
+        Ok(Arc::new(Self { version, queue, breaker: Mutex::default(), stats: Mutex::default() }))
     }
 
     /// Queues event payloads for scoring. Rows that are not scored by `deadline` count as late.
@@ -191,7 +197,7 @@ impl Drop for ThreadCountGuard {
 }
 
 /// Runs the model on rows of zeros to reject one that cannot run at all. The scores are ignored.
-fn warm_up(mut engine: Box<dyn Engine>, columns: usize) -> Result<Box<dyn Engine>, String> {
+fn warm_up(mut engine: Box<dyn Engine>, columns: usize) -> Result<Box<dyn Engine>, LoadError> {
     for count in [1, 2] {
         engine::run(engine.as_mut(), &vec![0.0; columns * count], count)?;
     }
@@ -231,7 +237,8 @@ impl RowSlot<'_> {
 }
 
 fn score(engine: &mut dyn Engine, jobs: &[ScoreJob], settings: &WorkerSettings) {
-    let (mut rows, mut slots) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut slots = Vec::new();
     for job in jobs {
         for (index, data) in job.rows.iter().enumerate() {
             if Instant::now() >= job.deadline {
@@ -240,7 +247,7 @@ fn score(engine: &mut dyn Engine, jobs: &[ScoreJob], settings: &WorkerSettings) 
             let slot = RowSlot { job, index };
             match settings.fields.append_row(data, &mut rows) {
                 Ok(()) => slots.push(slot),
-                Err(why) => slot.set(Err(ScoreError::Features(why))),
+                Err(error) => slot.set(Err(ScoreError::Features(error))),
             }
             if slots.len() == settings.batch_max {
                 run(engine, &rows, &slots, settings);
@@ -263,7 +270,7 @@ fn run(engine: &mut dyn Engine, rows: &[f32], slots: &[RowSlot<'_>], settings: &
             }
         }
         Err(reason) if slots.len() == 1 => {
-            tracing::debug!(reason, "the model failed on an event");
+            tracing::debug!(reason = reason.to_string(), "the model failed on an event");
             slots.iter().for_each(|slot| slot.set(Err(ScoreError::Model)));
         }
         // One bad row may have failed the whole batch, so retry the rows individually.

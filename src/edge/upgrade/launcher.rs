@@ -1,6 +1,7 @@
 //! The first thing that the installed program does on a gateway: it starts the release that should run instead of it.
 
-use std::os::unix::process::CommandExt as _;
+use std::io;
+use std::os::unix::process::{CommandExt as _, parent_id};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -15,61 +16,121 @@ use tidegate_common::sys::run::{
 use tidegate_common::sys::sd_notify;
 use tidegate_config::edge::{Downlink, EdgeConfig};
 use tidegate_config::joined::Joined;
-use tidegate_config::{Env, LocalConfig};
-use tidegate_fleet::artifact::TrustStore;
+use tidegate_config::{ConfigErrors, Env, LocalConfig};
+use tidegate_fleet::artifact::{KeyError, TrustStore};
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::manifest::SignedManifest;
+use tidegate_fleet::manifest::{ManifestError, SignedManifest};
 use tidegate_fleet::release::{self, Release, Version};
 
 /// The variable with the path of a candidate, for the copy of the installed program that becomes the child.
 const CANDIDATE_VARIABLE: &str = "CANDIDATE_OF_TIDEGATE";
 
+/// The exit code of a shell for a file that cannot be executed.
+const EXIT_NOT_EXECUTABLE: i32 = 126;
+
+/// The reason why the candidate is not started.
+#[derive(Debug, thiserror::Error)]
+enum CandidateError {
+    #[error("the gateway was started more than {STARTS_MAX} times during the trial")]
+    TooManyStarts,
+    #[error("the installed program cannot read the configuration: {0}")]
+    Config(ConfigErrors),
+    #[error("downlink.upgrades is off")]
+    UpgradesOff,
+    #[error(transparent)]
+    Keys(#[from] KeyError),
+    #[error(transparent)]
+    Unsigned(#[from] ManifestError),
+    #[error("{0}")]
+    Unreadable(String),
+    #[error("{0}")]
+    Older(String),
+    #[error("the program on disk is not the signed one")]
+    OtherProgram,
+}
+
+/// The reason why a committed release is not started.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    #[error("the key that signed it is no longer trusted")]
+    Untrusted,
+    #[error("its file is damaged")]
+    Damaged,
+    #[error(transparent)]
+    Exec(io::Error),
+}
+
 /// Runs the committed release or the one on trial, and ends the process with it. Returns if this program must run the
 /// gateway itself. Call it before any thread starts.
 pub fn launch(config_file: Option<&Path>) {
     if let Some(candidate) = std::env::var_os(CANDIDATE_VARIABLE) {
-        // Whatever the candidate does, it must not outlive its supervisor. The setting survives `exec`.
-        let _ = set_parent_process_death_signal(Some(Signal::KILL));
-        // The signal is not sent for a parent that has died already.
-        if std::env::var(SUPERVISED_VARIABLE) != Ok(std::os::unix::process::parent_id().to_string()) {
-            std::process::exit(1);
-        }
-        let error = again(Path::new(&candidate)).env_remove(CANDIDATE_VARIABLE).exec();
-        eprintln!("cannot execute the program: {error}");
-        std::process::exit(126);
+        become_candidate(Path::new(&candidate));
     }
-    let data_dir =
-        std::env::var_os(LAUNCHER_VARIABLE).is_none().then(|| LocalConfig::data_dir(config_file, &Env::of_process()));
-    let Some(programs) = data_dir.flatten().map(|dir| Programs::of(&dir)).filter(Programs::is_own) else { return };
-    let mut state = change(&programs, |state| state.follow_installation(Version::own()));
-    if let Some(candidate) = state.on_trial().cloned() {
-        sd_notify::alive();
-        let stage = match try_candidate(&programs, &state, &candidate, config_file) {
-            Ending::Exit(code) => std::process::exit(code),
-            Ending::Restart => {
-                eprintln!("tidegate: {}", restart());
-                std::process::exit(1)
-            }
-            Ending::Unconfirmed(detail) => Stage::Checking { detail },
-            Ending::Failed(detail) => Stage::Failed { detail },
-        };
-        state = change(&programs, |state| state.set_stage(stage.clone()));
-    }
-    if state.committed.is_none() {
+    // A launcher has already chosen this program.
+    if std::env::var_os(LAUNCHER_VARIABLE).is_some() {
         return;
     }
-    change(&programs, |state| state.failed_starts = state.failed_starts.wrapping_add(1));
+    let Some(data_dir) = LocalConfig::data_dir(config_file, &Env::of_process()) else { return };
+    let programs = Programs::of(&data_dir);
+    if !programs.is_owned_by_this_user() {
+        return;
+    }
+    let mut state = update(&programs, |state| state.follow_installation(Version::own()));
+    if let Some(candidate) = state.on_trial() {
+        let stage = run_trial(&programs, &state, candidate, config_file);
+        state = update(&programs, |state| state.set_stage(stage.clone()));
+    }
+    if state.committed.is_some() {
+        run_committed(&programs, &state, config_file);
+    }
+}
+
+/// Replaces this child of the supervisor with the candidate in `file`.
+fn become_candidate(file: &Path) -> ! {
+    // Whatever the candidate does, it must not outlive its supervisor. The setting survives `exec`.
+    let _ = set_parent_process_death_signal(Some(Signal::KILL));
+    // The signal is not sent for a parent that has died already.
+    if std::env::var(SUPERVISED_VARIABLE) != Ok(parent_id().to_string()) {
+        std::process::exit(1);
+    }
+    let error = again(file).env_remove(CANDIDATE_VARIABLE).exec();
+    eprintln!("cannot execute the program: {error}");
+    std::process::exit(EXIT_NOT_EXECUTABLE)
+}
+
+/// Runs the candidate, and ends the process with it. Returns its next stage if it does not pass its trial.
+fn run_trial(programs: &Programs, state: &UpgradeState, candidate: &Candidate, config_file: Option<&Path>) -> Stage {
+    sd_notify::alive();
+    match supervise(programs, state, candidate, config_file) {
+        Ok(Ending::Exit(code)) => std::process::exit(code),
+        Ok(Ending::Restart) => {
+            // `restart` returns only with an error.
+            eprintln!("tidegate: {}", restart());
+            std::process::exit(1)
+        }
+        Ok(Ending::Unconfirmed(detail)) => Stage::Checking { detail },
+        Ok(Ending::Failed(detail)) => Stage::Failed { detail },
+        Err(error) => Stage::Failed { detail: error.to_string() },
+    }
+}
+
+/// Replaces this process with the best release that can be started. Returns if the installed program must run.
+fn run_committed(programs: &Programs, state: &UpgradeState, config_file: Option<&Path>) {
+    // The start counts as failed until the gateway has run for a while.
+    update(programs, |state| state.failed_starts = state.failed_starts.wrapping_add(1));
     let Some(trust) = release_trust(config_file, programs.data_dir()) else {
-        return eprintln!("tidegate: downlink.upgrades is off; starting the installed program");
+        eprintln!("tidegate: downlink.upgrades is off; starting the installed program");
+        return;
     };
     for program in state.choices() {
+        // A release without a file is the installed program.
         let Some(hash) = program.blake3 else { return };
         let error = if !program.is_trusted(&trust) {
-            "the key that signed it is no longer trusted".to_owned()
+            StartError::Untrusted
         } else if !programs.is_intact(hash) {
-            "its file is damaged".to_owned()
+            StartError::Damaged
         } else {
-            command(&programs.path(hash), program).exec().to_string()
+            StartError::Exec(command(&programs.path(hash), program).exec())
         };
         eprintln!("tidegate: cannot start version {}: {error}; starting an earlier one", program.version);
     }
@@ -90,7 +151,7 @@ fn release_trust(config_file: Option<&Path>, data_dir: &Path) -> Option<TrustSto
 }
 
 /// Changes the state. On a disk that takes no write, the change holds for this start only.
-fn change(programs: &Programs, change: impl Fn(&mut UpgradeState)) -> UpgradeState {
+fn update(programs: &Programs, change: impl Fn(&mut UpgradeState)) -> UpgradeState {
     programs.update(&change).unwrap_or_else(|_| {
         let mut state = programs.state();
         change(&mut state);
@@ -98,27 +159,21 @@ fn change(programs: &Programs, change: impl Fn(&mut UpgradeState)) -> UpgradeSta
     })
 }
 
-fn try_candidate(
+/// Verifies the candidate, and watches it as a child process.
+fn supervise(
     programs: &Programs,
     state: &UpgradeState,
     candidate: &Candidate,
     config_file: Option<&Path>,
-) -> Ending {
+) -> Result<Ending, CandidateError> {
     if candidate.starts >= STARTS_MAX {
-        return Ending::Failed(format!("the gateway was started more than {STARTS_MAX} times during the trial"));
+        return Err(CandidateError::TooManyStarts);
     }
-    let local = match LocalConfig::load(config_file, Env::of_process()) {
-        Ok(local) => local,
-        Err(errors) => return Ending::Failed(format!("the installed program cannot read the configuration: {errors}")),
-    };
-    match verify(programs, state, candidate, local.config()) {
-        Ok(file) => {
-            let mut child = command(&installed_program(), candidate.program);
-            child.env(CANDIDATE_VARIABLE, file);
-            supervisor::watch(child, programs, candidate.program, local.config())
-        }
-        Err(detail) => Ending::Failed(detail),
-    }
+    let local = LocalConfig::load(config_file, Env::of_process()).map_err(CandidateError::Config)?;
+    let file = verify(programs, state, candidate, local.config())?;
+    let mut child = command(&installed_program(), candidate.program);
+    child.env(CANDIDATE_VARIABLE, file);
+    Ok(supervisor::watch(child, programs, candidate.program, local.config()))
 }
 
 /// Checks that a release key has signed the candidate, and that it may follow what is committed. Returns its file.
@@ -127,31 +182,36 @@ fn verify(
     state: &UpgradeState,
     candidate: &Candidate,
     config: &EdgeConfig,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf, CandidateError> {
     if !config.downlink.upgrades {
-        return Err("downlink.upgrades is off".to_owned());
+        return Err(CandidateError::UpgradesOff);
     }
-    let trust = TrustStore::new(&config.downlink).map_err(|e| e.to_string())?;
-    let signed = SignedManifest::verify(candidate.manifest.as_bytes(), &trust).map_err(|e| e.to_string())?;
-    let (manifest, Program { number, version, blake3, .. }) = (signed.manifest(), candidate.program);
-    let release = Release::parse(candidate.release.as_bytes()).map_err(|e| e.to_string())?;
-    let is_signed = (manifest.name.as_str(), manifest.version, manifest.blake3, release.version)
-        == (release::NAME, number, Hash::of(candidate.release.as_bytes()), version);
-    let committed = state.committed.filter(|own| own.is_trusted(&trust));
-    release
-        .check_follows(committed.map_or_else(Version::own, |own| own.version), number, state.number_max)
-        .map_err(|e| e.to_string())?;
-    match blake3 {
-        None if is_signed && version == Version::own() => Ok(installed_program()),
-        Some(hash)
-            if is_signed && release.programs.iter().any(|own| own.blake3 == hash) && programs.is_intact(hash) =>
-        {
-            Ok(programs.path(hash))
-        }
-        _ => Err("the program on disk is not the signed one".to_owned()),
+    let trust = TrustStore::new(&config.downlink)?;
+    let signed = SignedManifest::verify(candidate.manifest.as_bytes(), &trust)?;
+    let release = Release::parse(candidate.release.as_bytes()).map_err(CandidateError::Unreadable)?;
+    let program = candidate.program;
+    let current_version = match state.committed {
+        Some(committed) if committed.is_trusted(&trust) => committed.version,
+        _ => Version::own(),
+    };
+    release.check_follows(current_version, program.number, state.number_max).map_err(CandidateError::Older)?;
+    let manifest = signed.manifest();
+    let is_signed_release = manifest.name.as_str() == release::NAME
+        && manifest.version == program.number
+        && manifest.blake3 == Hash::of(candidate.release.as_bytes())
+        && release.version == program.version;
+    if !is_signed_release {
+        return Err(CandidateError::OtherProgram);
+    }
+    let is_in_release = |hash: Hash| release.programs.iter().any(|listed| listed.blake3 == hash);
+    match program.blake3 {
+        None if program.version == Version::own() => Ok(installed_program()),
+        Some(hash) if is_in_release(hash) && programs.is_intact(hash) => Ok(programs.path(hash)),
+        _ => Err(CandidateError::OtherProgram),
     }
 }
 
+/// Returns the command that runs `file` with this process's arguments, as the release `program`.
 fn command(file: &Path, program: Program) -> Command {
     let mut command = again(file);
     command.env(LAUNCHER_VARIABLE, installed_program()).env(RELEASE_VARIABLE, program.version.to_string());

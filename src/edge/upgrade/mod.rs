@@ -15,6 +15,7 @@
 //! - A release starts only while its release key or its manifest is trusted, and `downlink.upgrades` is on.
 //! - Only the installed program commits a trial.
 
+mod child_output;
 pub mod launcher;
 pub mod programs;
 pub mod state;
@@ -25,5 +26,6 @@ use tidegate_fleet::release::Version;
 
 /// Returns the version of the release that this process was started as.
 pub fn running_version() -> Version {
-    std::env::var(RELEASE_VARIABLE).ok().and_then(|text| Version::parse(&text).ok()).unwrap_or_else(Version::own)
+    let Ok(text) = std::env::var(RELEASE_VARIABLE) else { return Version::own() };
+    Version::parse(&text).unwrap_or_else(|_| Version::own())
 }

@@ -1,11 +1,13 @@
-//! Which program runs, and how far an upgrade has come. Unknown fields from later releases are ignored. [pure]
+//! Records which program runs, and how far an upgrade has come. Unknown fields from later releases are ignored. [pure]
 //!
 //! ```text
 //! Ready ─► Trial ─┬─► committed
-//!            ▲    ├─► Failed ◄───────┐ the old program delivers
-//!            │    └─► Checking ──────┤ nothing was confirmed
-//!            └─────── Waiting ◄──────┘ it does not either: the link was down
+//!            ▲    ├─► Failed ◄───────┐
+//!            │    └─► Checking ──────┤
+//!            └─────── Waiting ◄──────┘
 //! ```
+
+use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 
@@ -61,34 +63,42 @@ impl Program {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
     pub program: Program,
-    /// The envelope of the release's manifest, and the JSON that it signs.
+    /// The envelope of the release's manifest.
     pub manifest: String,
+    /// The JSON that the manifest signs.
     pub release: String,
     pub stage: Stage,
     /// Starts in this trial.
     pub starts: u32,
+    /// The trials that have begun.
     pub trials: u32,
     /// Whether devices were sending events before the trial.
     pub has_devices: bool,
 }
 
+impl Candidate {
+    /// Returns a candidate that is ready for its first trial.
+    pub fn new(program: Program, manifest: String, release: String) -> Self {
+        Self { program, manifest, release, stage: Stage::Ready, starts: 0, trials: 0, has_devices: false }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
+    /// The program is on disk, and has had no trial yet.
     Ready,
+    /// The launcher starts the candidate instead of the committed program.
     Trial {
         /// Whether the candidate has seen the broker confirm an event, and has not locked the devices out.
         is_proven: bool,
     },
-    Checking {
-        detail: String,
-    },
-    Waiting {
-        detail: String,
-    },
-    Failed {
-        detail: String,
-    },
+    /// The candidate got no event confirmed. The old program finds out whether it does, and the candidate then fails.
+    Checking { detail: String },
+    /// The old program cannot deliver either, so the link was down. The next trial begins when it is back.
+    Waiting { detail: String },
+    /// The old program reports `detail` to the cloud.
+    Failed { detail: String },
 }
 
 impl UpgradeState {
@@ -109,8 +119,13 @@ impl UpgradeState {
     /// After [`STARTS_MAX`] failed starts, the previous and the installed program get one each, and then it begins
     /// again. A fault that hits all of them, such as a port in use, therefore undoes no upgrade.
     pub fn choices(&self) -> impl Iterator<Item = Program> + use<> {
-        let skipped = (self.failed_starts % (STARTS_MAX + 2)).saturating_sub(STARTS_MAX - 1);
-        [self.committed, self.previous].into_iter().skip(skipped as usize).flatten()
+        let start_in_round = self.failed_starts % (STARTS_MAX + 2);
+        let choices = match start_in_round.cmp(&STARTS_MAX) {
+            Ordering::Less => [self.committed, self.previous],
+            Ordering::Equal => [self.previous, None],
+            Ordering::Greater => [None, None],
+        };
+        choices.into_iter().flatten()
     }
 
     pub fn set_stage(&mut self, stage: Stage) {
@@ -119,10 +134,27 @@ impl UpgradeState {
         }
     }
 
+    /// Fails the candidate. One that has already failed keeps its reason.
+    pub fn fail(&mut self, detail: &str) {
+        if let Some(candidate) = &mut self.candidate
+            && !matches!(candidate.stage, Stage::Failed { .. })
+        {
+            candidate.stage = Stage::Failed { detail: detail.to_owned() };
+        }
+    }
+
     pub fn begin_trial(&mut self, has_devices: bool) {
         if let Some(candidate) = &mut self.candidate {
-            (candidate.stage, candidate.starts) = (Stage::Trial { is_proven: false }, 0);
-            (candidate.trials, candidate.has_devices) = (candidate.trials + 1, candidate.has_devices || has_devices);
+            candidate.stage = Stage::Trial { is_proven: false };
+            candidate.starts = 0;
+            candidate.trials += 1;
+            candidate.has_devices |= has_devices;
+        }
+    }
+
+    pub fn count_candidate_start(&mut self) {
+        if let Some(candidate) = &mut self.candidate {
+            candidate.starts += 1;
         }
     }
 
@@ -131,7 +163,9 @@ impl UpgradeState {
         if self.committed.is_none_or(|before| before.blake3 != program.blake3) {
             self.previous = self.committed;
         }
-        (self.committed, self.candidate, self.failed_starts) = (Some(program), None, 0);
+        self.committed = Some(program);
+        self.candidate = None;
+        self.failed_starts = 0;
         if program.number <= COUNTED_VERSION_MAX {
             self.number_max = self.number_max.max(program.number);
         }
@@ -140,7 +174,7 @@ impl UpgradeState {
     /// Returns the hashes of the files that are still needed.
     pub fn files(&self) -> impl Iterator<Item = Hash> + use<> {
         let candidate = self.candidate.as_ref().map(|candidate| candidate.program);
-        [self.committed, self.previous, candidate].into_iter().filter_map(|program| program?.blake3)
+        [self.committed, self.previous, candidate].into_iter().flatten().filter_map(|program| program.blake3)
     }
 }
 

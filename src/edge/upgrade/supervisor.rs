@@ -1,10 +1,11 @@
-//! Watches a release on trial as a child process, and commits it. Towards the child, this is the service manager: it
-//! speaks sd_notify(3), and passes signals and notifications on. It stays the parent after the commit, so that the
-//! commit costs no second restart.
+//! Watches a release on trial as a child process, and commits it.
+//!
+//! The supervisor acts as the child's service manager: it speaks sd_notify(3), and passes signals and notifications on.
+//! It stays the parent after the commit, so that the commit costs no second restart.
 
-use std::io::{self, IoSliceMut, Write as _};
+use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net;
 use std::process::{Command, ExitStatus, Stdio};
@@ -14,27 +15,33 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg,
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpStream, UnixDatagram};
-use tokio::process::{Child, ChildStderr};
+use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, interval, timeout};
 
+use super::child_output::ChildOutput;
 use super::programs::Programs;
-use super::state::{Program, Stage};
+use super::state::{Program, Stage, UpgradeState};
 use tidegate_common::sys::run::{EXIT_RESTART, SUPERVISED_VARIABLE, listen_for_reloads};
-use tidegate_common::sys::{random, sd_notify, text};
+use tidegate_common::sys::{random, sd_notify};
 use tidegate_config::edge::EdgeConfig;
 
 const TICK: Duration = Duration::from_millis(500);
-/// The limits for a start, and for a running program's silence, follow `downlink.upgrade_trial` within these bounds.
-const START_TIME: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(300));
-const SILENCE: (Duration, Duration) = (Duration::from_secs(12), Duration::from_secs(60));
+/// The time limit for a start is `downlink.upgrade_trial`, within these bounds.
+const START_TIME_MIN: Duration = Duration::from_secs(20);
+const START_TIME_MAX: Duration = Duration::from_secs(300);
+/// The time after which a silent child counts as hung is `downlink.upgrade_trial`, within these bounds.
+const SILENCE_MIN: Duration = Duration::from_secs(12);
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The time that a candidate has at least to get an event confirmed.
 const PROOF_TIME_MIN: Duration = Duration::from_secs(15);
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// Time that the child gets to stop before it is killed.
 const STOP_MAX: Duration = Duration::from_secs(20);
-/// Number of the child's last bytes on standard error that a failure quotes.
-const TAIL_BYTES: usize = 520;
+/// Interval for checking whether the child has stopped.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time limit for reading the child's last output.
+const DRAIN_MAX: Duration = Duration::from_millis(10);
 /// A longer notification is cut off.
 const NOTIFICATION_BYTES_MAX: usize = 1024;
 
@@ -43,86 +50,120 @@ pub enum Ending {
     Exit(i32),
     /// The child has asked to be started again.
     Restart,
-    /// The child ran, but delivered nothing.
+    /// The child ran, but delivered nothing. The text is for the report to the cloud.
     Unconfirmed(String),
+    /// The child has failed its trial. The text is for the report to the cloud.
     Failed(String),
+}
+
+/// What the candidate did wrong. The message follows the words "version X".
+#[derive(Debug, thiserror::Error)]
+enum Fault {
+    #[error("did not start within {0:?}")]
+    SlowStart(Duration),
+    #[error("hung for {0:?}")]
+    Hung(Duration),
+    #[error("got no event confirmed within {0:?}")]
+    NoDelivery(Duration),
+    #[error("does not serve devices at {address}: {source}")]
+    NotServing { address: SocketAddr, source: io::Error },
+    #[error("ended with {0}")]
+    Ended(ExitStatus),
 }
 
 struct Supervisor<'s> {
     child: Child,
-    stderr: Option<ChildStderr>,
-    tail: Vec<u8>,
+    output: ChildOutput,
     programs: &'s Programs,
     program: Program,
     config: &'s EdgeConfig,
-    started: Instant,
+    started_at: Instant,
     ready_at: Option<Instant>,
+    /// The child's last sign of life.
     heard_at: Instant,
+    silence_max: Duration,
     is_committed: bool,
     is_stopping: bool,
 }
 
 /// Runs `command` until it ends or fails its trial.
 pub fn watch(command: Command, programs: &Programs, program: Program, config: &EdgeConfig) -> Ending {
-    // The child dies with the thread that has started it.
+    // The runtime has only this thread, because the child dies with the thread that has started it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ending = runtime.and_then(|runtime| runtime.block_on(run(command, programs, program, config)));
     ending.unwrap_or_else(|error| Ending::Failed(format!("cannot start the program: {error}")))
 }
 
 async fn run(mut command: Command, programs: &Programs, program: Program, config: &EdgeConfig) -> io::Result<Ending> {
-    let name = format!("tidegate-{}", random::hex16());
-    let socket = net::UnixDatagram::bind_addr(&net::SocketAddr::from_abstract_name(&name)?)?;
-    socket.set_nonblocking(true)?;
-    sockopt::set_socket_passcred(&socket, true)?;
-    let socket = UnixDatagram::from_std(socket)?;
-    let silence = config.downlink.upgrade_trial.clamp(SILENCE.0, SILENCE.1);
-    let silence = sd_notify::watchdog().map_or(silence, |own| own.min(silence));
-    command.env("NOTIFY_SOCKET", format!("@{name}")).env("WATCHDOG_USEC", silence.as_micros().to_string());
-    command.env_remove("WATCHDOG_PID").env(SUPERVISED_VARIABLE, std::process::id().to_string()).stderr(Stdio::piped());
+    let socket_name = format!("tidegate-{}", random::hex16());
+    let socket = bind_notify_socket(&socket_name)?;
+    let silence_max = silence_max(config);
+    command
+        .env("NOTIFY_SOCKET", format!("@{socket_name}"))
+        .env("WATCHDOG_USEC", silence_max.as_micros().to_string())
+        .env_remove("WATCHDOG_PID")
+        .env(SUPERVISED_VARIABLE, std::process::id().to_string())
+        .stderr(Stdio::piped());
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut child = tokio::process::Command::from(command).kill_on_drop(true).spawn()?;
-    // Only now, so that the child also starts with SIGHUP deferred.
+    // This comes after the spawn, so that the child also starts with SIGHUP deferred.
     let mut hang_up = listen_for_reloads().map_err(io::Error::other)?;
     // Counting while the child starts keeps the time without listeners short.
-    programs.update(|state| state.candidate.iter_mut().for_each(|candidate| candidate.starts += 1))?;
-    let (started, stderr) = (Instant::now(), child.stderr.take());
-    let mut this = Supervisor {
+    programs.update(UpgradeState::count_candidate_start)?;
+    let started_at = Instant::now();
+    let mut supervisor = Supervisor {
+        output: ChildOutput::new(child.stderr.take()),
         child,
-        stderr,
-        tail: Vec::new(),
         programs,
         program,
         config,
-        started,
+        started_at,
         ready_at: None,
-        heard_at: started,
+        heard_at: started_at,
+        silence_max,
         is_committed: false,
         is_stopping: false,
     };
-    let (mut ticks, mut output) = (interval(TICK), [0; 8192]);
+    let mut ticks = interval(TICK);
     loop {
         tokio::select! {
-            status = this.child.wait() => return Ok(this.ended(status?).await),
+            status = supervisor.child.wait() => return Ok(supervisor.handle_exit(status?).await),
             Ok((sender, message)) = socket.async_io(Interest::READABLE, || receive(&socket)) => {
                 // An abstract socket has no permissions, so every local user can reach it.
-                if sender.is_some() && sender == this.child_pid() {
-                    this.notified(&message);
+                if sender.is_some() && sender == supervisor.child_pid() {
+                    supervisor.handle_notification(&message);
                 }
             }
-            count = read(&mut this.stderr, &mut output) => this.pass_on(&output[..count]),
-            _ = terminate.recv() => this.stop(),
-            _ = interrupt.recv() => this.stop(),
-            _ = hang_up.recv() => this.signal(Signal::HUP),
-            _ = ticks.tick(), if !this.is_committed && !this.is_stopping => {
+            () = supervisor.output.forward() => {}
+            _ = terminate.recv() => supervisor.stop(),
+            _ = interrupt.recv() => supervisor.stop(),
+            _ = hang_up.recv() => supervisor.signal(Signal::HUP),
+            _ = ticks.tick(), if !supervisor.is_committed && !supervisor.is_stopping => {
                 sd_notify::alive();
-                if let Some(ending) = this.judge(silence).await {
+                if let Some(ending) = supervisor.judge().await {
                     return Ok(ending);
                 }
             }
         }
     }
+}
+
+/// Returns the time after which a silent child counts as hung. The service manager's own watchdog may shorten it.
+fn silence_max(config: &EdgeConfig) -> Duration {
+    let silence = config.downlink.upgrade_trial.clamp(SILENCE_MIN, SILENCE_MAX);
+    match sd_notify::watchdog() {
+        Some(watchdog) => watchdog.min(silence),
+        None => silence,
+    }
+}
+
+/// Binds an abstract socket on which each message comes with its sender's credentials.
+fn bind_notify_socket(name: &str) -> io::Result<UnixDatagram> {
+    let socket = net::UnixDatagram::bind_addr(&net::SocketAddr::from_abstract_name(name)?)?;
+    socket.set_nonblocking(true)?;
+    sockopt::set_socket_passcred(&socket, true)?;
+    UnixDatagram::from_std(socket)
 }
 
 /// Returns the next notification, and the process that the kernel names as its sender.
@@ -138,115 +179,101 @@ fn receive(socket: &UnixDatagram) -> io::Result<(Option<Pid>, String)> {
     Ok((sender, String::from_utf8_lossy(&bytes[..received.bytes]).into_owned()))
 }
 
-/// Reads from the child's standard error. Never completes after its end.
-async fn read(stderr: &mut Option<ChildStderr>, buffer: &mut [u8]) -> usize {
-    if let Some(pipe) = stderr
-        && let Ok(count @ 1..) = pipe.read(buffer).await
-    {
-        return count;
-    }
-    *stderr = None;
-    std::future::pending().await
-}
-
 impl Supervisor<'_> {
     /// Commits the candidate or ends its trial, if it is time for either.
-    async fn judge(&mut self, silence: Duration) -> Option<Ending> {
-        let trial = self.config.downlink.upgrade_trial;
+    async fn judge(&mut self) -> Option<Ending> {
+        let trial_time = self.config.downlink.upgrade_trial;
         let Some(ready_at) = self.ready_at else {
-            let limit = trial.clamp(START_TIME.0, START_TIME.1);
-            return match self.started.elapsed() > limit {
-                true => {
-                    Some(Ending::Failed(self.end(Duration::ZERO, &format!("did not start within {limit:?}")).await))
-                }
-                false => None,
-            };
+            let start_time_max = trial_time.clamp(START_TIME_MIN, START_TIME_MAX);
+            if self.started_at.elapsed() > start_time_max {
+                return Some(self.fail(Fault::SlowStart(start_time_max)).await);
+            }
+            return None;
         };
-        if self.heard_at.elapsed() > silence {
-            return Some(Ending::Failed(self.end(Duration::ZERO, &format!("hung for {silence:?}")).await));
+        if self.heard_at.elapsed() > self.silence_max {
+            return Some(self.fail(Fault::Hung(self.silence_max)).await);
         }
-        if ready_at.elapsed() < trial {
+        if ready_at.elapsed() < trial_time {
             return None;
         }
-        let proven = Stage::Trial { is_proven: true };
-        match self.programs.state().candidate.map(|candidate| candidate.stage) {
-            Some(stage) if stage == proven => {}
-            _ if ready_at.elapsed() < PROOF_TIME_MIN => return None,
+        let stage = self.programs.state().candidate.map(|candidate| candidate.stage);
+        if stage == Some(Stage::Trial { is_proven: true }) {
+            if let Err(fault) = check_listeners(self.config).await {
+                return Some(self.fail(fault).await);
+            }
+            self.commit();
+            return None;
+        }
+        if ready_at.elapsed() < PROOF_TIME_MIN {
+            return None;
+        }
+        let ending = match stage {
             Some(Stage::Trial { .. }) => {
-                let what = format!("got no event confirmed within {:?}", trial.max(PROOF_TIME_MIN));
-                return Some(Ending::Unconfirmed(self.end(STOP_MAX, &what).await));
+                Ending::Unconfirmed(self.describe(Fault::NoDelivery(trial_time.max(PROOF_TIME_MIN))).await)
             }
             // The candidate has given up, but has not stopped.
-            _ => {
-                self.end(STOP_MAX, "").await;
-                return Some(Ending::Restart);
-            }
-        }
-        if let Err(what) = check_listeners(self.config).await {
-            return Some(Ending::Failed(self.end(Duration::ZERO, &what).await));
-        }
-        let committed = self.programs.update(|state| {
+            _ => Ending::Restart,
+        };
+        self.end_child(STOP_MAX).await;
+        Some(ending)
+    }
+
+    fn commit(&mut self) {
+        let written = self.programs.update(|state| {
             if state.on_trial().is_some() {
                 state.commit(self.program);
             }
         });
         // On a full disk, the next tick tries again.
-        self.is_committed = committed.is_ok_and(|state| state.committed == Some(self.program));
-        None
+        self.is_committed = written.is_ok_and(|state| state.committed == Some(self.program));
     }
 
-    async fn ended(&mut self, status: ExitStatus) -> Ending {
-        self.drain().await;
-        match status.code() {
-            Some(EXIT_RESTART) if !self.is_stopping => Ending::Restart,
-            Some(EXIT_RESTART) => Ending::Exit(0),
-            code if self.is_stopping || self.is_committed => Ending::Exit(code.unwrap_or(1)),
-            _ => Ending::Failed(self.describe(&format!("ended with {status}"))),
+    /// Kills the child for its `fault`.
+    async fn fail(&mut self, fault: Fault) -> Ending {
+        let description = self.describe(fault).await;
+        self.end_child(Duration::ZERO).await;
+        Ending::Failed(description)
+    }
+
+    async fn handle_exit(&mut self, status: ExitStatus) -> Ending {
+        let wants_restart = status.code() == Some(EXIT_RESTART);
+        if !wants_restart && !self.is_stopping && !self.is_committed {
+            return Ending::Failed(self.describe(Fault::Ended(status)).await);
+        }
+        self.output.forward_within(DRAIN_MAX).await;
+        if !wants_restart {
+            Ending::Exit(status.code().unwrap_or(1))
+        } else if self.is_stopping {
+            Ending::Exit(0)
+        } else {
+            Ending::Restart
         }
     }
 
-    /// Stops the child, kills it after `grace`, and returns the description of `what` it did.
-    async fn end(&mut self, grace: Duration, what: &str) -> String {
-        self.drain().await;
-        let description = self.describe(what);
+    /// Asks the child to stop, and kills it after `grace`.
+    async fn end_child(&mut self, grace: Duration) {
         self.signal(Signal::TERM);
-        let (until, mut output) = (Instant::now() + grace, [0; 8192]);
-        while Instant::now() < until && self.child.try_wait().is_ok_and(|status| status.is_none()) {
+        let deadline = Instant::now() + grace;
+        while Instant::now() < deadline && matches!(self.child.try_wait(), Ok(None)) {
             sd_notify::alive();
-            if let Ok(count) = timeout(Duration::from_millis(20), read(&mut self.stderr, &mut output)).await {
-                self.pass_on(&output[..count]);
-            }
+            self.output.forward_within(STOP_POLL_INTERVAL).await;
         }
         let _ = timeout(STOP_MAX, self.child.kill()).await;
-        description
     }
 
-    /// Passes on what is in the pipe.
-    async fn drain(&mut self) {
-        let mut output = vec![0; 64 << 10];
-        if let Ok(count) = timeout(Duration::from_millis(10), read(&mut self.stderr, &mut output)).await {
-            self.pass_on(&output[..count]);
+    /// Describes `fault` for the report to the cloud, with the child's last lines.
+    async fn describe(&mut self, fault: Fault) -> String {
+        self.output.forward_within(DRAIN_MAX).await;
+        let version = self.program.version;
+        let lines = self.output.last_lines();
+        if lines.is_empty() {
+            format!("version {version} {fault} and logged nothing")
+        } else {
+            format!("version {version} {fault}; its last lines: {lines}")
         }
     }
 
-    fn describe(&self, what: &str) -> String {
-        let tail = String::from_utf8_lossy(&self.tail);
-        // The first line has lost its start.
-        let whole =
-            tail.trim_end().split_once('\n').filter(|_| self.tail.len() == TAIL_BYTES).map_or(&*tail, |(_, rest)| rest);
-        let lines = text::mask_tokens(whole.trim()).replace('\n', " | ");
-        let end = if lines.is_empty() { " and logged nothing" } else { "; its last lines: " };
-        format!("version {} {what}{end}{lines}", self.program.version)
-    }
-
-    fn pass_on(&mut self, output: &[u8]) {
-        // A failed write to the log cannot be reported anywhere.
-        let _ = io::stderr().write_all(output);
-        self.tail.extend_from_slice(output);
-        self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
-    }
-
-    fn notified(&mut self, message: &str) {
+    fn handle_notification(&mut self, message: &str) {
         match message.lines().next().and_then(|line| line.split_once('=')) {
             Some(("READY", _)) => {
                 self.heard_at = Instant::now();
@@ -266,8 +293,9 @@ impl Supervisor<'_> {
     fn stop(&mut self) {
         sd_notify::stopping();
         // A second signal ends a child that ignores the first.
-        let again = std::mem::replace(&mut self.is_stopping, true);
-        self.signal(if again { Signal::KILL } else { Signal::TERM });
+        let signal = if self.is_stopping { Signal::KILL } else { Signal::TERM };
+        self.is_stopping = true;
+        self.signal(signal);
     }
 
     fn child_pid(&self) -> Option<Pid> {
@@ -275,31 +303,48 @@ impl Supervisor<'_> {
     }
 
     fn signal(&self, signal: Signal) {
-        // The child may just have ended.
-        let _ = self.child_pid().map(|pid| kill_process(pid, signal));
+        if let Some(pid) = self.child_pid() {
+            // The child may just have ended.
+            let _ = kill_process(pid, signal);
+        }
     }
 }
 
 /// Connects to the plain HTTP and MQTT ports as a device would. HTTP must also answer.
-async fn check_listeners(config: &EdgeConfig) -> Result<(), String> {
-    let ports = [(Some(config.http.listen), true), (config.mqtt.listen, false)];
-    for (mut address, is_http) in ports.into_iter().filter_map(|(address, is_http)| Some((address?, is_http))) {
-        if address.port() == 0 {
-            continue;
-        }
-        if address.ip().is_unspecified() {
-            address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
-        }
-        let connect = async {
-            let mut stream = TcpStream::connect(address).await?;
-            if is_http {
-                stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await?;
-                stream.read_exact(&mut [0; 12]).await?;
-            }
-            Ok::<(), io::Error>(())
-        };
-        let connected = timeout(CONNECT_MAX, connect).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        connected.map_err(|e| format!("does not serve devices at {address}: {e}"))?;
+async fn check_listeners(config: &EdgeConfig) -> Result<(), Fault> {
+    if let Some(address) = address_for_clients(config.http.listen) {
+        check_listener(address, request_health(address)).await?;
     }
+    if let Some(address) = config.mqtt.listen.and_then(address_for_clients) {
+        check_listener(address, TcpStream::connect(address)).await?;
+    }
+    Ok(())
+}
+
+async fn check_listener<T>(address: SocketAddr, attempt: impl Future<Output = io::Result<T>>) -> Result<(), Fault> {
+    let source = match timeout(CONNECT_MAX, attempt).await {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(error)) => error,
+        Err(_) => io::ErrorKind::TimedOut.into(),
+    };
+    Err(Fault::NotServing { address, source })
+}
+
+/// Returns where a client on this machine reaches a listener, or `None` if the system has chosen its port.
+fn address_for_clients(mut listen: SocketAddr) -> Option<SocketAddr> {
+    if listen.port() == 0 {
+        return None;
+    }
+    if listen.ip().is_unspecified() {
+        listen.set_ip(if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    Some(listen)
+}
+
+/// Sends a request, and waits for the start of any response.
+async fn request_health(address: SocketAddr) -> io::Result<()> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await?;
+    stream.read_exact(&mut [0; "HTTP/1.1 200".len()]).await?;
     Ok(())
 }

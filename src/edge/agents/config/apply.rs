@@ -1,224 +1,312 @@
-//! Applies a configuration to the running gateway, either for the trial state machine or after a reload of the local
-//! file.
+//! The config agent's changes to the running gateway: for a trial, after a reload, and after joining.
 
+use super::control_link::settings_of;
+use super::fallback_link::{self, FallbackError, FallbackSearch};
 use super::gateway::Reconfigurable;
-use super::joined::{JoinedChange, has_same_identity};
-use super::{ConfigAgent, RunningConfig, policy, probe, trial_of, verified_addresses};
-use tidegate_config::{Changes, EdgeConfig, LocalConfig, Warning};
-use tidegate_downlink::agent::store;
+use super::probe::HealthCheck;
+use super::storage::{LoadError, LoadedConfig};
+use super::trial_driver::describe;
+use super::{ConfigAgent, RunningConfig};
+use tidegate_config::{Changes, EdgeConfig, LocalConfig};
 use tidegate_downlink::link::Settings;
-use tidegate_downlink::trial::{AssignmentNumber, ConfigSource, Input};
+use tidegate_downlink::trial::{ConfigSource, Input};
 use tidegate_fleet::artifact::TrustStore;
-use tidegate_uplink::LinkUser;
+use tidegate_uplink::{AddressAllowlist, LinkUser};
+
+/// The reason why a configuration is not in effect. `E` is the error of the running gateway.
+#[derive(Debug, thiserror::Error)]
+enum ApplyError<E> {
+    #[error(transparent)]
+    Load(LoadError),
+    #[error("{0}")]
+    Gateway(E),
+}
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Loads a configuration and applies it to the running gateway. Returns the outcome for the state machine that
-    /// decides whether to keep or revert it.
+    /// Makes `source` the running configuration, and returns the result for the trial.
     pub(super) async fn apply(&mut self, generation: u64, source: ConfigSource) -> Input {
-        let trial = trial_of(&self.machine, source);
-        self.running = RunningConfig::new(source, generation, trial);
-        let what = probe::describe(&source);
+        let trial = self.trial.number_on_trial(source);
+        self.running = RunningConfig { source, generation, trial, proof: self.running.proof.restarted() };
+        let name = describe(source);
         match trial {
-            Some(number) => {
-                tracing::info!(%number, "starting the trial period for the configuration in {what}; it will be rolled back if it does not \
-                 work")
-            }
-            None => tracing::info!("applying the settings of {what}"),
+            Some(number) => tracing::info!(
+                %number,
+                "starting the trial period for the configuration in {name}; it will be rolled back if it does not work"
+            ),
+            None => tracing::info!("applying the settings of {name}"),
         }
-        let mut may_lock_out = false;
-        let applied = match self.load(self.local.clone(), source).await {
-            Ok((config, warnings)) => {
-                may_lock_out = trial.is_some() && !self.changes_only_logging(&config).await;
-                warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-                let same = self.settings == self.settings_of(&config);
-                // Keep the addresses that the fallback search verified with these same settings.
-                if let Some(search) = self.fallback_search.take().filter(|_| same) {
-                    self.verified_addresses = search.verified_addresses;
-                }
-                self.apply_config(config, source, trial.is_some(), same).await
-            }
-            Err(reason) => Err(reason),
-        };
-        match applied {
-            Ok(_) => {
-                match trial {
-                    Some(_) if may_lock_out => self.set_access_baseline(false),
-                    Some(_) => {}
-                    None => {
-                        self.start_proof().await;
-                        self.save_verified_addresses().await;
-                    }
-                }
-                self.connect(generation);
-                Input::Applied { generation }
-            }
-            Err(detail) => {
-                tracing::error!(reason = detail, "cannot apply the settings of {what}");
-                Input::NotApplied { generation, detail }
-            }
+        if let Err(error) = self.load_and_apply().await {
+            let detail = error.to_string();
+            tracing::error!(reason = detail, "cannot apply the settings of {name}");
+            return Input::NotApplied { generation, detail };
         }
+        self.connect(generation);
+        Input::Applied { generation }
     }
 
-    /// Applies `config` to the running gateway, provisionally if it is being tested (`on_trial`).
-    ///
-    /// `same` means that the Pulsar settings are unchanged. Otherwise the list of verified broker addresses is reset.
-    async fn apply_config(
-        &mut self,
-        config: EdgeConfig,
-        source: ConfigSource,
-        on_trial: bool,
-        same: bool,
-    ) -> Result<Changes, String> {
-        if !same {
-            self.verified_addresses = if on_trial { Vec::new() } else { self.stored_addresses(source) };
+    /// Applies the running configuration's document, and takes the baselines for its proof.
+    async fn load_and_apply(&mut self) -> Result<(), ApplyError<G::Error>> {
+        let loaded = self.storage.load(self.local.current(), self.running.source).await;
+        let LoadedConfig { config, warnings } = loaded.map_err(ApplyError::Load)?;
+        let is_on_trial = self.running.is_on_trial();
+        let may_lock_out = is_on_trial && !self.changes_only_logging(&config).await;
+        for warning in warnings {
+            tracing::warn!("{warning}");
         }
-        if on_trial {
+        let fallback = self.fallback.take();
+        if self.control.settings() != settings_of(&self.edge, &config).as_ref() {
+            self.reset_verified_addresses();
+        } else if let Some(search) = fallback {
+            // The search has verified its addresses with these same settings.
+            self.addresses.replace(search.verified_addresses);
+        }
+        self.apply_config(config).await.map_err(ApplyError::Gateway)?;
+        if !is_on_trial {
+            self.mark_receipts().await;
+            self.save_verified_addresses().await;
+        } else if may_lock_out && self.activity.was_busy(&self.edge.device_access()) {
+            self.running.proof.mark_device_access(&self.edge);
+        }
+        Ok(())
+    }
+
+    /// Applies `config` to the gateway, and does so provisionally during a trial.
+    async fn apply_config(&mut self, config: EdgeConfig) -> Result<Changes, G::Error> {
+        if self.running.is_on_trial() {
             return self.edge.apply_provisionally(config).await;
         }
-        let allowed = verified_addresses::allowlist(self.local.config(), &config, &self.verified_addresses);
+        let allowed = self.addresses.allowlist(self.local.config(), &config);
         self.edge.apply(config, allowed).await
     }
 
-    /// Returns the settings of the control link. A gateway on its own has none.
-    pub(super) fn settings_of(&self, config: &EdgeConfig) -> Option<Settings> {
-        if !config.joined.as_ref().is_some_and(|joined| joined.is_managed()) {
-            return None;
-        }
-        // The addresses were already parsed successfully when the configuration was checked.
-        let mut settings = Settings::of(config, self.edge.cluster_of(config)).unwrap_or_default()?;
-        settings.connector.traffic = self.edge.counter(LinkUser::Control);
-        Some(settings)
-    }
-
-    /// After a failover, moves the connection for control messages to the Pulsar cluster that now receives the events.
-    pub(super) async fn follow_cluster(&mut self) {
-        let settings = self.settings_of(self.edge.desired_config());
-        if self.fallback_search.is_some() || settings == self.settings {
-            return;
-        }
-        let generation = self.connection.generation;
-        self.set_link(settings, generation);
-        self.reporter.link_down();
-        let detail = "the control link is following the uplink to another cluster".to_owned();
-        self.handle(Input::Disconnected { generation, detail }).await;
-    }
-
-    /// Applies the remaining settings of a new configuration once it has passed its test.
-    ///
-    /// They were held back because reverting them could lose events.
+    /// Applies the settings that were held back during a trial, once it is committed. Returns a failure to do so.
     pub(super) async fn apply_if_committed(&mut self) -> Option<Input> {
         let generation = self.running.generation;
-        if self.running.trial.is_none() || !self.machine.is_committed(generation) {
+        if !self.running.is_on_trial() || !self.trial.is_committed(generation) {
             return None;
         }
         self.running.trial = None;
         let committed = self.edge.commit().await;
         self.update_model_link();
         self.save_verified_addresses().await;
-        let detail = committed.err()?;
+        let Err(error) = committed else { return None };
+        let detail = error.to_string();
         tracing::error!(reason = detail, "cannot finish applying the new configuration after its trial period");
         Some(Input::NotApplied { generation, detail })
     }
 
-    /// Reads a pushed configuration from disk and overlays it on `local`.
-    pub(super) async fn load(
-        &self,
-        local: LocalConfig,
-        source: ConfigSource,
-    ) -> Result<(EdgeConfig, Vec<Warning>), String> {
-        let Some(store) = self.store.clone() else { return Ok((local.config().clone(), Vec::new())) };
-        let load = move || store::load(&local, store.slots(), &source).map_err(|e| e.to_string());
-        tokio::task::spawn_blocking(load).await.unwrap_or_else(|e| Err(format!("cannot read the document: {e}")))
+    /// Returns the committed configuration, or `None` if it cannot be loaded.
+    async fn load_committed(&self) -> Option<EdgeConfig> {
+        let loaded = self.storage.load(self.local.current(), self.trial.record().committed.source).await;
+        Some(loaded.ok()?.config)
     }
 
-    /// Connects to the cloud for control messages, using the Pulsar settings of the current configuration.
-    pub(super) fn connect(&mut self, generation: u64) {
-        self.set_link(self.settings_of(self.edge.desired_config()), generation);
+    /// Returns whether `config` equals the committed configuration outside `[log]`.
+    async fn changes_only_logging(&self, config: &EdgeConfig) -> bool {
+        let Some(mut committed) = self.load_committed().await else { return false };
+        committed.log = config.log.clone();
+        committed == *config
     }
 
-    pub(super) fn set_link(&mut self, settings: Option<Settings>, generation: u64) {
-        let connection = &mut self.connection;
-        (connection.generation, connection.up, connection.notified) = (generation, false, false);
-        if self.settings != settings {
-            (connection.since, connection.seen) = (generation, AssignmentNumber::default());
-            self.settings.clone_from(&settings);
+    /// Notes the lanes' receipts so far. Only later ones prove that the running configuration delivers events.
+    pub(super) async fn mark_receipts(&mut self) {
+        let committed = if self.running.is_on_trial() { self.load_committed().await } else { None };
+        self.running.proof.mark_receipts(&self.edge, committed.as_ref());
+    }
+
+    /// Starts the health check with the number `check`.
+    pub(super) async fn check_health(&mut self, check: u64) {
+        let committed = self.load_committed().await;
+        let local = self.local.config();
+        let features = self.edge.check_features(committed.as_ref().unwrap_or(local), &self.models.downloading());
+        let check = HealthCheck { number: check, features, time_left: self.trial.time_left() };
+        self.running.proof.start_health_check(&self.edge, check, &local.downlink);
+    }
+
+    /// Returns the broker addresses that events may be sent to with the running configuration.
+    pub(super) fn allowlist(&self) -> AddressAllowlist {
+        self.addresses.allowlist(self.local.config(), self.edge.desired_config())
+    }
+
+    /// Forgets the addresses that were verified with other link settings. Those saved for the running document count.
+    fn reset_verified_addresses(&mut self) {
+        if self.running.is_on_trial() {
+            self.addresses.replace(Vec::new());
+        } else {
+            self.addresses.replace(self.storage.verified_addresses(self.running.source));
         }
-        self.link.set(settings, generation);
+    }
+
+    /// Saves the verified addresses if a committed document depends on them.
+    pub(super) async fn save_verified_addresses(&self) {
+        let addresses = self.addresses.to_vec();
+        if self.running.is_on_trial() || addresses.is_empty() || self.allowlist() == AddressAllowlist::All {
+            return;
+        }
+        self.storage.save_verified_addresses(self.running.source, addresses).await;
+    }
+
+    /// Returns the control link's settings in the running configuration.
+    fn desired_link_settings(&self) -> Option<Settings> {
+        settings_of(&self.edge, self.edge.desired_config())
+    }
+
+    /// Connects the control link with the settings of the running configuration.
+    pub(super) fn connect(&mut self, generation: u64) {
+        self.set_link(self.desired_link_settings(), generation);
+    }
+
+    fn set_link(&mut self, settings: Option<Settings>, generation: u64) {
+        self.control.set(settings, generation);
         self.update_model_link();
     }
 
-    /// Reloads the local configuration file, then overlays the configuration pushed from the cloud, if one is active.
+    /// Lets models be downloaded with the control link's settings, unless those are on trial or a fallback.
+    pub(super) fn update_model_link(&self) {
+        if !self.running.is_on_trial() && self.fallback.is_none() {
+            self.models.set_link(self.control.settings(), self.edge.counter(LinkUser::Background));
+        }
+    }
+
+    /// Moves the control link to the cluster that receives the events after a failover.
+    pub(super) async fn follow_cluster(&mut self) {
+        let settings = self.desired_link_settings();
+        if self.fallback.is_some() || settings.as_ref() == self.control.settings() {
+            return;
+        }
+        let generation = self.control.generation();
+        self.set_link(settings, generation);
+        self.reporter.link_down();
+        let detail = "the control link is following the uplink to another cluster".to_owned();
+        self.handle(Input::Disconnected { generation, detail }).await;
+    }
+
+    /// Connects the control link with the settings of `source`, which is an earlier configuration or the running one.
+    pub(super) async fn try_fallback_link(
+        &mut self,
+        generation: u64,
+        source: ConfigSource,
+    ) -> Result<(), FallbackError> {
+        let name = describe(source);
+        let current = self.desired_link_settings();
+        if source == self.running.source {
+            tracing::info!(
+                "cannot reach the cloud with the fallback settings either; switching back to the Pulsar settings of \
+                 {name}"
+            );
+            self.fallback = None;
+            self.running.generation = generation;
+            self.set_link(current, generation);
+            return Ok(());
+        }
+        let earlier = self.storage.load(self.local.current(), source).await?.config;
+        let settings = fallback_link::check(self.control.link(), current.as_ref(), settings_of(&self.edge, &earlier))?;
+        if self.fallback.is_none() && fallback_link::reconnects(self.control.link()).await {
+            return Err(FallbackError::Reconnected);
+        }
+        tracing::warn!(
+            "the cloud has been unreachable for a long time; trying the Pulsar settings of {name} as a fallback"
+        );
+        self.fallback = Some(FallbackSearch::default());
+        self.set_link(Some(settings), generation);
+        Ok(())
+    }
+
+    /// Reads the local configuration from its file, and applies it below the running document.
     pub(super) async fn reload_local_config(&mut self) {
         // The operator may have replaced a token or a certificate, which changes no key.
         tidegate_common::net::announce_change();
-        let own = match (self.reload)() {
-            Ok(own) => own,
-            Err(errors) => {
-                tracing::error!(errors = %errors, "reload failed: the configuration file is invalid; keeping the previous configuration");
-                return;
-            }
-        };
-        // The new file is valid for its own listen addresses, but the current ones stay in use until a restart.
-        if own.config().identity.mode.is_none() && self.edge.desired_config().is_exposed() {
-            tracing::error!(
-                "reload failed: without identity.mode, the current listen addresses would admit every client; set \
-                 identity.mode or restart. The previous configuration stays in effect"
-            );
-            return;
+        if let Some(new) = self.local.read_for_reload(self.edge.desired_config()) {
+            self.apply_local(new).await;
         }
-        own.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-        self.apply_local(own).await;
     }
 
-    /// Replaces the local configuration with `own`. If it has another joined name or key, requests a restart instead.
-    pub(super) async fn apply_local(&mut self, own: LocalConfig) {
-        if !has_same_identity(self.local.config(), own.config()) {
-            self.joined_change = Some(JoinedChange::Identity);
+    /// Takes the signing keys on disk at once, also during a trial, which a thief could prolong. The other settings
+    /// from joining wait for [`Self::apply_joined_change`].
+    pub(super) async fn handle_joined_change(&mut self) {
+        self.local.note_joined_change();
+        // `apply_joined_change` logs a failure.
+        if let Ok(fresh) = self.local.refreshed().await {
+            self.trust_keys_of(fresh.config());
+        }
+    }
+
+    /// Applies changed settings from joining, except during a trial, which a restart or a new broker could fail.
+    pub(super) async fn apply_joined_change(&mut self) {
+        if self.running.is_on_trial() {
             return;
         }
-        let (config, warnings) = match self.load(own.clone(), self.running.source).await {
+        if let Some(new) = self.local.take_joined_settings().await {
+            self.apply_local(new).await;
+        }
+        self.local.restart_for_new_identity();
+    }
+
+    /// Replaces the local configuration with `new`. Another joined name or key waits for a restart instead.
+    async fn apply_local(&mut self, new: LocalConfig) {
+        if !self.local.has_identity_of(&new) {
+            self.local.note_new_identity();
+            return;
+        }
+        let LoadedConfig { config, warnings } = match self.storage.load(&new, self.running.source).await {
             Ok(loaded) => loaded,
-            Err(reason) => {
+            Err(error) => {
                 tracing::error!(
-                    reason,
+                    reason = error.to_string(),
                     "reload failed: the configuration pushed from the cloud is not valid with the new local \
                      configuration; keeping the previous configuration"
                 );
                 return;
             }
         };
-        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        let before = std::mem::replace(&mut self.local, own);
-        let (source, on_trial) = (self.running.source, self.running.trial.is_some());
-        let same = self.settings_of(self.edge.desired_config()) == self.settings_of(&config);
-        match self.apply_config(config, source, on_trial, same).await {
-            Ok(changes) => {
-                self.apply_local_changes(&changes);
-                let now = changes.applied_live().join(", ");
-                tracing::info!(changed = now, "configuration reloaded");
-                if !changes.needs_restart.is_empty() {
-                    let keys = changes.needs_restart.join("; ");
-                    tracing::warn!(
-                        keys,
-                        "some changed keys take effect only after a restart (for example, systemctl restart \
-                         tidegate-edge)"
-                    );
-                }
-            }
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        let previous = self.local.replace(new);
+        if self.desired_link_settings() != settings_of(&self.edge, &config) {
+            self.reset_verified_addresses();
+        }
+        match self.apply_config(config).await {
+            Ok(changes) => self.finish_reload(&changes),
             Err(error) => {
-                self.local = before;
-                tracing::error!(%error, "reload failed: cannot apply the new configuration; keeping the previous configuration");
+                self.local.replace(previous);
+                tracing::error!(
+                    %error,
+                    "reload failed: cannot apply the new configuration; keeping the previous configuration"
+                );
             }
         }
     }
 
-    fn apply_local_changes(&mut self, changes: &Changes) {
-        self.set_trust(TrustStore::new(&self.local.config().downlink));
+    /// Applies the changes of the local configuration that concern the agent itself.
+    fn finish_reload(&mut self, changes: &Changes) {
+        let local = self.local.config().clone();
+        self.trust_keys_of(&local);
         if changes.downlink {
-            self.machine.set_policy(policy(self.local.config()));
+            self.trial.set_policy(&local);
         }
-        if changes.uplink && self.fallback_search.is_none() {
+        if changes.uplink && self.fallback.is_none() {
             self.connect(self.running.generation);
+        }
+        tracing::info!(changed = changes.applied_live().join(", "), "configuration reloaded");
+        if !changes.needs_restart.is_empty() {
+            tracing::warn!(
+                keys = changes.needs_restart.join("; "),
+                "some changed keys take effect only after a restart (for example, systemctl restart tidegate-edge)"
+            );
+        }
+    }
+
+    /// Replaces the trusted signing keys with those of `local`.
+    fn trust_keys_of(&mut self, local: &EdgeConfig) {
+        match TrustStore::new(&local.downlink) {
+            Ok(trust) if trust == *self.reader.trust() => {}
+            Ok(trust) => {
+                self.reader.set_trust(trust.clone());
+                self.reporter.request_presence();
+                self.local.restart_if_release_is_revoked(trust, &self.tasks);
+            }
+            Err(error) => tracing::error!(%error, "cannot load the signing keys; keeping the previous ones"),
         }
     }
 }

@@ -1,174 +1,221 @@
-//! Handles events from the control link: connection changes, inbox messages and device commands.
+//! The config agent's reactions to the control link: to its connection, to the messages in the inbox, and to requests.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-use tokio::time::Instant;
-
-use super::ConfigAgent;
+use super::document_check::{self, DocumentError};
 use super::gateway::Reconfigurable;
+use super::inbox_reader::{RETRY_DELAY, ReceivedMessage};
+use super::reporter::ReportKind;
+use super::requests::RequestContext;
+use super::storage::WriteError;
+use super::{ConfigAgent, device_lists};
 use crate::blocking::run_blocking;
-use tidegate_config::edge::Uplink;
-use tidegate_config::{Changes, LocalConfig};
 use tidegate_downlink::agent::expiry_now;
 use tidegate_downlink::agent::inbox::{InboxOutcome, InboxRequest};
-use tidegate_downlink::agent::store::{self, ConfigStore};
+use tidegate_downlink::agent::store::PendingModels;
 use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{AssignmentNumber, Input, OfferedConfig};
-use tidegate_fleet::artifact::{DesiredState, Sha256Digest};
+use tidegate_fleet::artifact::{Action, DesiredState, GatewayRequest, ModelAssignment, Sha256Digest};
+use tidegate_fleet::report::MODELS_NOT_STORED;
 use tidegate_pulsar::wire::Address;
+use tidegate_uplink::AddressAllowlist;
 
-/// Reason code reported to the cloud when a control message cannot be written to disk. The write is retried.
+/// The reason code for a message that cannot be written to disk. The write is retried.
 const NOT_STORED: &str = "not-stored";
-
-const NOT_OPEN: &str = "the store for pushed configuration is not open";
-
-/// Retry delay for a control message that could not be written to disk. A full disk regains space as events are
-/// delivered to Pulsar.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
-
-#[derive(Clone)]
-pub(super) struct PendingInboxMessage {
-    /// Version of the connection settings when the message was read. Used to ignore messages from an old connection.
-    pub generation: u64,
-    pub address: Address,
-    /// The raw message, not yet verified.
-    pub bytes: Bytes,
-}
 
 impl<G: Reconfigurable> ConfigAgent<G> {
     pub(super) async fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::Connected { generation } if generation == self.connection.generation => {
-                self.connection.up = true;
+            LinkEvent::Connected { generation } if generation == self.control.generation() => {
+                self.control.note_connected();
                 self.reporter.link_up();
-                self.notify_if_connected().await;
+                self.confirm_connection().await;
             }
-            LinkEvent::Disconnected { generation, why } if generation == self.connection.generation => {
-                (self.connection.up, self.connection.notified, self.connection.seen) =
-                    (false, false, AssignmentNumber::default());
+            LinkEvent::Disconnected { generation, why: detail } if generation == self.control.generation() => {
+                self.control.note_disconnected();
                 self.reporter.link_down();
-                self.handle(Input::Disconnected { generation, detail: why }).await;
-            }
-            // Ignore events from link settings that are no longer in use.
-            LinkEvent::Connected { .. } | LinkEvent::Disconnected { .. } => {}
-            LinkEvent::Inbox { generation, at: address, bytes } => {
-                self.handle_inbox_message(PendingInboxMessage { generation, address, bytes }).await
-            }
-            LinkEvent::Empty { generation, at } => self.verify_address(generation, at, None).await,
-            LinkEvent::Command { bytes, ack } => {
-                // Without keys no command can be verified, so it stays in Pulsar until keys are configured.
-                if self.inbox.is_open()
-                    && let Err(e) = self.commands.try_send((bytes, ack))
-                {
-                    tracing::warn!(reason = %e, "cannot queue a device command; it stays in Pulsar and will be redelivered");
-                }
-            }
-            LinkEvent::Unreadable { reason, detail, .. } => self.reject(detail.clone().as_bytes(), reason, detail),
-        }
-    }
-
-    /// Reports a working Pulsar connection to the configuration state machine.
-    ///
-    /// During a test, or if a pushed configuration sets the Pulsar addresses, the cluster must also hold this gateway's
-    /// assignment. Otherwise the gateway could never receive another one.
-    pub(super) async fn notify_if_connected(&mut self) {
-        let generation = self.connection.generation;
-        if !self.connection.up || self.connection.notified {
-            return;
-        }
-        match self.required_assignment() {
-            Some(number) if self.connection.seen < number => {
-                let detail =
-                    format!("connected, but this gateway's inbox on that cluster does not contain assignment {number}");
                 self.handle(Input::Disconnected { generation, detail }).await;
             }
-            _ => {
-                self.connection.notified = true;
-                let input = match self.running.trial.is_some() && self.fallback_search.is_none() {
-                    true => self.switch_uplink(generation).await,
-                    false => Input::Connected { generation },
-                };
-                self.handle(input).await;
+            // These come from settings that are no longer in use.
+            LinkEvent::Connected { .. } | LinkEvent::Disconnected { .. } => {}
+            LinkEvent::Inbox { generation, at: address, bytes } => {
+                self.handle_inbox_message(ReceivedMessage { generation, address, bytes }).await;
             }
-        }
-    }
-
-    /// Switches event delivery to the new Pulsar settings. They must already be known to reach the right cluster.
-    async fn switch_uplink(&mut self, generation: u64) -> Input {
-        match self.edge.switch_uplink(self.allowlist()).await {
-            Ok(()) => {
-                if self.running.marks.is_none() {
-                    self.start_proof().await;
+            LinkEvent::Empty { generation, at: address } => self.verify_address(generation, address, None).await,
+            LinkEvent::Command { bytes, ack } => {
+                // Without keys no command can be verified, so it stays in Pulsar until keys are configured.
+                if self.reader.is_open() {
+                    self.commands.push(bytes, ack);
                 }
-                Input::Connected { generation }
             }
-            Err(detail) => Input::NotApplied { generation, detail },
+            LinkEvent::Unreadable { reason, detail, .. } => self.reject(detail.as_bytes(), reason, &detail),
         }
     }
 
-    /// Verifies and handles a control message from the cloud. If its contents cannot be written to disk, the message is
-    /// retried later.
-    pub(super) async fn handle_inbox_message(&mut self, message: PendingInboxMessage) {
-        self.pending_message = None;
-        if self.reopen.is_some() {
-            // Keep the message until the store has been opened.
-            self.pending_message = Some((Instant::now() + RETRY_DELAY, message));
+    /// Tells the trial that the link works, once it is connected and has read the required assignment.
+    async fn confirm_connection(&mut self) {
+        if !self.control.needs_confirmation() {
             return;
         }
-        if !self.inbox.is_open() || self.store.is_none() {
+        let generation = self.control.generation();
+        if let Some(number) = self.required_assignment()
+            && !self.control.has_seen(number)
+        {
+            let detail =
+                format!("connected, but this gateway's inbox on that cluster does not contain assignment {number}");
+            self.handle(Input::Disconnected { generation, detail }).await;
             return;
         }
-        let settled = self.machine.record().settled;
-        let InboxOutcome { request, rejections } =
-            self.inbox.read(&message.bytes, settled, Some(expiry_now(&self.clock)));
-        self.rejected_message = matches!(request, InboxRequest::Nothing).then(|| message.clone());
-        rejections.into_iter().for_each(|refusal| self.report_rejection(refusal.code(), refusal.to_string()));
+        self.control.confirm();
+        let input = if self.running.is_on_trial() && self.fallback.is_none() {
+            self.switch_uplink(generation).await
+        } else {
+            Input::Connected { generation }
+        };
+        self.handle(input).await;
+    }
+
+    /// Returns the assignment that identifies the right cluster, or `None` if every cluster will do.
+    ///
+    /// A cluster without it could never bring the gateway another assignment.
+    fn required_assignment(&self) -> Option<AssignmentNumber> {
+        let record = self.trial.record();
+        if self.fallback.is_some() {
+            return Some(record.settled);
+        }
+        if self.running.is_on_trial() {
+            return self.running.trial;
+        }
+        match self.allowlist() {
+            AddressAllowlist::Only(_) => Some(record.committed.number),
+            AddressAllowlist::All => None,
+        }
+    }
+
+    /// Switches the uplink to the settings on trial. They must be known to reach the right cluster.
+    async fn switch_uplink(&mut self, generation: u64) -> Input {
+        let allowed = self.allowlist();
+        if let Err(error) = self.edge.switch_uplink(allowed).await {
+            return Input::NotApplied { generation, detail: error.to_string() };
+        }
+        if !self.running.proof.has_receipt_marks() {
+            self.mark_receipts().await;
+        }
+        Input::Connected { generation }
+    }
+
+    /// Allows events to go to `address` if the required assignment was read there. Otherwise tries the next address.
+    ///
+    /// `found` is the number of the authentic assignment at that address, if there is one.
+    async fn verify_address(&mut self, generation: u64, address: Address, found: Option<AssignmentNumber>) {
+        if !self.control.has_settings_of(generation) {
+            return;
+        }
+        if self.models.follow_inbox(&address, self.control.settings()) {
+            self.update_model_link();
+        }
+        let required = self.required_assignment();
+        let Some(number) = found.filter(|number| *number >= required.unwrap_or_default()) else {
+            let was_verified = self.fallback.is_none() && self.addresses.contains(&address);
+            if required.is_some() && !was_verified {
+                tracing::debug!(
+                    %address,
+                    "the required assignment is not in the inbox at this address; trying the next address"
+                );
+                self.control.link().try_next_address();
+            }
+            return;
+        };
+        self.control.note_assignment(number);
+        if let Some(search) = &mut self.fallback {
+            search.verified_addresses.push(address);
+            self.confirm_connection().await;
+            return;
+        }
+        let is_new = self.addresses.insert(address);
+        self.confirm_connection().await;
+        let has_switched_uplink = !self.running.is_on_trial() || self.control.is_confirmed();
+        if is_new && has_switched_uplink {
+            let allowed = self.allowlist();
+            if let Err(error) = self.edge.set_allowlist(allowed).await {
+                tracing::error!(
+                    reason = error.to_string(),
+                    "cannot update the list of Pulsar addresses that events may be sent to"
+                );
+            }
+            self.save_verified_addresses().await;
+        }
+    }
+
+    pub(super) async fn handle_postponed_message(&mut self) {
+        if let Some(message) = self.reader.take_postponed() {
+            self.handle_inbox_message(message).await;
+        }
+    }
+
+    /// Verifies a message from the inbox, and acts on it. Postpones it if its content cannot be stored.
+    async fn handle_inbox_message(&mut self, message: ReceivedMessage) {
+        // The new message supersedes a postponed one.
+        self.reader.take_postponed();
+        if self.storage.reopen_at().is_some() {
+            self.reader.postpone(message);
+            return;
+        }
+        if !self.reader.is_open() || !self.storage.is_open() {
+            return;
+        }
+        let settled = self.trial.record().settled;
+        let InboxOutcome { request, rejections } = self.reader.read(&message, settled, expiry_now(&self.clock));
+        for rejection in rejections {
+            self.report_rejection(rejection.code(), &rejection.to_string());
+        }
         // Record the address first, so that a new trial starts with the link known to be up.
         self.verify_address(message.generation, message.address.clone(), request.number()).await;
-        let stored = match request {
+        match request {
             InboxRequest::Try(offer) => {
                 let number = offer.assignment.assignment_number();
-                self.accept_assignment(*offer).await.map_err(|reason| format!("assignment {number}: {reason}"))
+                if let Err(error) = self.accept_assignment(*offer).await {
+                    let detail = format!("assignment {number}: {error}; retrying every {RETRY_DELAY:?}");
+                    self.reject(&message.bytes, NOT_STORED, &detail);
+                    self.reader.postpone(message);
+                }
             }
             InboxRequest::ReportAgain(number) => {
                 self.handle(Input::Offered(OfferedConfig { number, digest: None })).await;
-                Ok(())
             }
-            InboxRequest::Nothing => Ok(()),
-        };
-        if let Err(reason) = stored {
-            self.retry_later(message, reason);
+            InboxRequest::Nothing => {}
         }
     }
 
-    /// Schedules a retry of a control message that could not be written to disk, and reports the temporary failure to
-    /// the cloud once.
-    fn retry_later(&mut self, message: PendingInboxMessage, reason: String) {
-        self.reject(&message.bytes, NOT_STORED, format!("{reason}; retrying every {RETRY_DELAY:?}"));
-        self.pending_message = Some((Instant::now() + RETRY_DELAY, message));
-    }
-
-    /// Saves a verified configuration from the cloud and queues it for testing. Fails if it cannot be saved.
-    async fn accept_assignment(&mut self, offer: DesiredState) -> Result<(), String> {
-        let (digest, merged) = (offer.digest().map(Sha256Digest::bytes), offer.merge().map_err(|e| e.to_string()));
+    /// Saves a verified assignment, and offers its document to the trial.
+    async fn accept_assignment(&mut self, offer: DesiredState) -> Result<(), WriteError> {
+        let digest = offer.digest().map(Sha256Digest::bytes);
+        let merged = offer.merge();
         let DesiredState { assignment, documents, accepted } = offer;
         let number = assignment.assignment_number();
-        // Store the models before marking the assignment as accepted, so that it is offered again after a crash in
-        // between.
+        // Store the models first. After a crash between the two writes, the assignment is then offered again.
         self.assign_models(number, assignment.models).await?;
-        self.write_to_store("the assignment", move |store| store.save_accepted(&accepted)).await?;
-        self.inbox.set_accepted(accepted);
-        tracing::info!(%number, reason = assignment.reason, by = assignment.by, "received a new configuration assignment from the cloud");
+        self.storage.write("the assignment", move |store| store.save_accepted(&accepted)).await?;
+        self.reader.set_accepted(accepted);
+        tracing::info!(
+            %number,
+            reason = assignment.reason,
+            by = assignment.by,
+            "received a new configuration assignment from the cloud"
+        );
         if let Some(digest) = digest {
-            self.remember_version(digest, documents.iter().map(|document| document.version).max());
-            let (local, now) = (self.local.clone(), self.edge.desired_config().uplink.clone());
-            let check =
-                move || merged.and_then(|text| validate_document::<G>(&local, text.as_bytes(), &now).map(|()| text));
+            if let Some(version) = documents.iter().map(|document| document.version).max() {
+                self.trial.remember_version(digest, version);
+            }
+            let local = self.local.current().clone();
+            let running_uplink = self.edge.desired_config().uplink.clone();
+            let check = move || -> Result<String, DocumentError<G::Error>> {
+                let text = merged.map_err(DocumentError::Layers)?;
+                document_check::check::<G>(&local, &text, &running_uplink)?;
+                Ok(text)
+            };
             match run_blocking(check).await {
-                Ok(text) => self.offered = Some((digest, text.into())),
-                Err(detail) => {
-                    self.handle(Input::Rejected { number, detail }).await;
+                Ok(text) => self.trial.set_offered_document(digest, text.into()),
+                Err(error) => {
+                    self.handle(Input::Rejected { number, detail: error.to_string() }).await;
                     return Ok(());
                 }
             }
@@ -177,67 +224,72 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Ok(())
     }
 
-    /// Runs `write` on a blocking thread and logs a failure. `what` names the data in the log message.
-    pub(super) async fn write_to_store(
-        &self,
-        what: &str,
-        write: impl FnOnce(&ConfigStore) -> std::io::Result<()> + Send + 'static,
-    ) -> Result<(), String> {
-        let Some(store) = self.store.clone() else {
-            return Err(NOT_OPEN.to_owned());
+    /// Passes assigned models to the model agent, or else saves them for a retry.
+    ///
+    /// A retry does not hold up the assignment's document, which may be the change that frees disk space.
+    async fn assign_models(
+        &mut self,
+        number: AssignmentNumber,
+        models: Vec<ModelAssignment>,
+    ) -> Result<(), WriteError> {
+        let Err(error) = self.models.assign(number, &models).await else { return Ok(()) };
+        let pending = PendingModels { at: number, models };
+        self.storage.write("the list of assigned models", move |store| store.save_pending_models(&pending)).await?;
+        let detail = format!("assignment {number}: {error}; retrying its models every minute");
+        self.report_rejection(MODELS_NOT_STORED, &detail);
+        Ok(())
+    }
+
+    /// Retries the models that [`Self::assign_models`] has saved.
+    pub(super) async fn assign_pending_models(&mut self) {
+        let Some(store) = self.storage.store() else { return };
+        let Some(pending) = store.pending_models() else { return };
+        match self.models.retry_assign(&pending).await {
+            Ok(()) => {
+                if let Err(reason) = store.remove_pending_models() {
+                    tracing::debug!(%reason, "cannot remove the list of pending models; they will be assigned again");
+                }
+            }
+            // These are repeated every minute while the failure lasts.
+            Err(rejections) => {
+                for rejection in rejections {
+                    self.reporter.send(self.report_header().with(rejection), ReportKind::Transient);
+                }
+            }
+        }
+    }
+
+    pub(super) async fn handle_request(&mut self, request: GatewayRequest) {
+        let Action::DeviceLists { owners, list } = &request.action else {
+            let context = RequestContext {
+                edge: &self.edge,
+                local: &self.local,
+                store: self.storage.store(),
+                source: self.running.source,
+                header: self.report_header(),
+            };
+            self.requests.handle(request, context).await;
+            return;
         };
-        let written = run_blocking(move || write(&store)).await;
-        written.inspect_err(|reason| {
-            tracing::error!(reason, "cannot store {what}, so it is not in effect yet; retrying in {RETRY_DELAY:?}");
-        })
+        if let Some(authenticator) = self.edge.authenticator() {
+            let gateway = &self.local.config().gateway.id;
+            let applied = device_lists::apply(authenticator, self.reader.trust(), gateway, owners, list.as_deref());
+            if let Err(error) = applied.await {
+                self.reject(list.as_deref().unwrap_or_default().as_bytes(), "device-list", &error.to_string());
+                return;
+            }
+        }
+        self.reporter.request_presence();
     }
-}
 
-/// Validates a pushed configuration before it is tested. It must be valid on top of the local one, need no restart, and
-/// refer only to files that exist and that the local configuration allows.
-fn validate_document<G: Reconfigurable>(local: &LocalConfig, text: &[u8], now: &Uplink) -> Result<(), String> {
-    let overlaid = store::overlay(local, text).map_err(|e| e.to_string())?;
-    let changes = Changes::between(local.config(), &overlaid.config);
-    if !changes.needs_restart.is_empty() {
-        let keys = changes.needs_restart.join("; ");
-        return Err(format!("the document cannot go on trial, because these keys need a restart: {keys}"));
+    /// Reports that the message in `bytes` is rejected, unless it was already reported for this reason.
+    pub(super) fn reject(&mut self, bytes: &[u8], reason: &'static str, detail: &str) {
+        if self.reader.should_report(bytes, reason) {
+            self.report_rejection(reason, detail);
+        }
     }
-    check_cluster_name(now, &overlaid.config.uplink)?;
-    G::check(&overlaid.config)
-}
 
-/// Rejects a pushed configuration that renames the Pulsar cluster but keeps its addresses, because that would defeat
-/// deduplication.
-///
-/// Pulsar deduplicates by producer name, which includes the cluster name. After a rename followed by `kill -9`,
-/// in-flight events would arrive twice (seen in tests/fleet/hostile_configs). When moving between two clusters such
-/// duplicates are unavoidable, and the cloud mode removes them.
-fn check_cluster_name(now: &Uplink, new: &Uplink) -> Result<(), String> {
-    if now.cluster == new.cluster || now.pulsar != new.pulsar {
-        return Ok(());
-    }
-    Err(format!(
-        "uplink.cluster is {:?} instead of {:?} at the same addresses, so in-flight events would arrive twice; \
-         remove the key, or set uplink.pulsar to the other cluster's addresses",
-        new.cluster, now.cluster
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tidegate_config::EdgeConfig;
-
-    #[test]
-    fn renaming_uplink_cluster_is_rejected_if_its_address_stays_the_same() {
-        let uplink = |pulsar: &str, cluster: &str| {
-            let pulsar = vec![pulsar.to_owned()];
-            Uplink { pulsar, cluster: cluster.to_owned(), ..EdgeConfig::default().uplink }
-        };
-        let now = uplink("pulsar://a:6650", "a");
-        assert_eq!(check_cluster_name(&now, &uplink("pulsar://b:6650", "b")), Ok(()));
-        assert_eq!(check_cluster_name(&now, &uplink("pulsar://b:6650", "a")), Ok(()));
-        let refused = check_cluster_name(&now, &uplink("pulsar://a:6650", "b")).unwrap_err();
-        assert!(refused.contains("arrive twice"), "{refused}");
+    fn report_rejection(&mut self, reason: &'static str, detail: &str) {
+        self.reporter.send_rejection(&self.report_header(), reason, detail);
     }
 }

@@ -12,9 +12,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::ConfigAgent;
-use super::gateway::Reconfigurable;
-use tidegate_config::EdgeConfig;
 use tidegate_identity::QUOTA;
 
 /// Interval for polling the count of accepted events.
@@ -28,7 +25,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Minimum duration of a health check before rate-limited requests can make it fail.
 ///
-/// The smallest quota is one event per second, and after a restart less than a second of the test may remain.
+/// The smallest quota is one event per second, and after a restart less than a second of the trial may remain.
 const QUOTA_OBSERVATION_MIN: Duration = Duration::from_secs(2);
 
 /// Number of device activity samples taken per `downlink.trial_timeout`.
@@ -42,6 +39,12 @@ pub struct AccessCounts {
     pub rejected: BTreeMap<&'static str, u64>,
 }
 
+/// The rejections that show a lockout, counted by reason.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("devices sent events before the change, but now all are rejected: {}", list_rejections(.0))]
+pub struct LockoutError(BTreeMap<&'static str, u64>);
+
+/// A source of the gateway's current [`AccessCounts`]. Cheap to clone.
 #[derive(Clone)]
 pub struct DeviceAccess(Arc<dyn Fn() -> AccessCounts + Send + Sync>);
 
@@ -50,21 +53,21 @@ impl DeviceAccess {
         Self(Arc::new(count))
     }
 
-    fn count(&self) -> AccessCounts {
+    pub(super) fn count(&self) -> AccessCounts {
         (self.0)()
     }
 
     /// Checks that a new configuration does not lock devices out.
     ///
     /// Succeeds as soon as an event is accepted, or after `within` if no device was rejected since `before`.
-    pub(super) async fn check(self, before: AccessCounts, within: Duration) -> Result<(), String> {
+    pub(super) async fn check(self, before: AccessCounts, within: Duration) -> Result<(), LockoutError> {
         let until = Instant::now() + within;
         let settle = SETTLE_TIME.min(within / 4);
         sleep(settle).await;
-        let settled = self.count().accepted.max(before.accepted);
+        let accepted_before = self.count().accepted.max(before.accepted);
         loop {
             let now = self.count();
-            if now.accepted > settled {
+            if now.accepted > accepted_before {
                 return Ok(());
             }
             if Instant::now() >= until {
@@ -75,75 +78,54 @@ impl DeviceAccess {
     }
 }
 
-fn check_rejections(before: &AccessCounts, now: &AccessCounts, watched: Duration) -> Result<(), String> {
-    let since = |(reason, n): (&&'static str, &u64)| {
-        let more = n.saturating_sub(before.rejected.get(*reason).copied().unwrap_or(0));
-        (more > 0).then(|| format!("{more} x {reason}"))
-    };
-    let is_conclusive = |(reason, _): &(&&'static str, &u64)| **reason != QUOTA || watched >= QUOTA_OBSERVATION_MIN;
-    let refused: Vec<String> = now.rejected.iter().filter(is_conclusive).filter_map(since).collect();
-    if refused.is_empty() {
-        return Ok(());
+/// Fails if devices were rejected between `before` and `now`, which are `watched` apart.
+fn check_rejections(before: &AccessCounts, now: &AccessCounts, watched: Duration) -> Result<(), LockoutError> {
+    let mut new_rejections = BTreeMap::new();
+    for (&reason, &total) in &now.rejected {
+        if reason == QUOTA && watched < QUOTA_OBSERVATION_MIN {
+            continue;
+        }
+        let earlier = before.rejected.get(reason).copied().unwrap_or(0);
+        if total > earlier {
+            new_rejections.insert(reason, total - earlier);
+        }
     }
-    Err(format!("devices sent events before the change, but now all are rejected: {}", refused.join(", ")))
+    if new_rejections.is_empty() { Ok(()) } else { Err(LockoutError(new_rejections)) }
 }
 
-/// Recent readings of the total number of accepted events, oldest first. They show whether devices were active before a
-/// configuration change.
+fn list_rejections(rejections: &BTreeMap<&'static str, u64>) -> String {
+    let items: Vec<String> = rejections.iter().map(|(reason, count)| format!("{count} x {reason}")).collect();
+    items.join(", ")
+}
+
+/// Samples of the number of accepted events, oldest first. They cover about one `downlink.trial_timeout`.
 #[derive(Debug, Default)]
-pub(super) struct ActivitySamples(VecDeque<(Instant, u64)>);
+pub(super) struct ActivitySamples(VecDeque<Sample>);
 
-impl<G: Reconfigurable> ConfigAgent<G> {
-    pub(super) fn next_sample(&self) -> Instant {
-        let every = self.local.config().downlink.trial_timeout / SAMPLES;
-        self.recent_activity.0.back().map_or_else(Instant::now, |(at, _)| *at + every)
-    }
+#[derive(Debug)]
+struct Sample {
+    at: Instant,
+    accepted: u64,
+}
 
-    /// Records the current accepted-event count and drops the oldest sample.
-    pub(super) fn sample(&mut self) {
-        let now = (Instant::now(), self.edge.device_access().count().accepted);
-        while self.recent_activity.0.len() > SAMPLES as usize {
-            self.recent_activity.0.pop_front();
+impl ActivitySamples {
+    pub fn next_sample(&self, trial_timeout: Duration) -> Instant {
+        match self.0.back() {
+            Some(last) => last.at + trial_timeout / SAMPLES,
+            None => Instant::now(),
         }
-        self.recent_activity.0.push_back(now);
     }
 
-    /// Returns whether devices have sent any events recently, within about the last `downlink.trial_timeout`.
-    pub(super) fn was_busy(&self) -> bool {
-        let now = self.edge.device_access().count().accepted;
-        self.recent_activity.0.front().is_some_and(|(_, then)| now > *then)
-    }
-
-    /// Returns whether `config` equals the committed configuration outside `[log]`.
-    pub(super) async fn changes_only_logging(&self, config: &EdgeConfig) -> bool {
-        let committed = self.load(self.local.clone(), self.machine.record().committed.source).await;
-        committed.is_ok_and(|(committed, _)| EdgeConfig { log: config.log.clone(), ..committed } == *config)
-    }
-
-    /// Saves the current request counts as a baseline for detecting locked-out devices.
-    ///
-    /// Skipped if devices were idle, unless `at_start` is set.
-    pub(super) fn set_access_baseline(&mut self, at_start: bool) {
-        let busy = at_start || self.was_busy();
-        self.running.access_baseline = busy.then(|| self.edge.device_access().count());
-    }
-
-    /// Checks that devices can still send events under the new configuration. Uses three quarters of the remaining
-    /// trial time, so that a failure is reported before the timeout.
-    pub(super) fn check_device_access(&self) -> impl Future<Output = Result<(), String>> + Send + 'static {
-        let left = self.machine.left_ms(self.now()).map(|ms| Duration::from_millis(ms) * 3 / 4);
-        let pending = self
-            .running
-            .access_baseline
-            .clone()
-            .zip(left)
-            .map(|(baseline, left)| self.edge.device_access().check(baseline, left));
-        async move {
-            match pending {
-                Some(pending) => pending.await,
-                None => Ok(()),
-            }
+    pub fn sample(&mut self, access: &DeviceAccess) {
+        while self.0.len() > SAMPLES as usize {
+            self.0.pop_front();
         }
+        self.0.push_back(Sample { at: Instant::now(), accepted: access.count().accepted });
+    }
+
+    /// Returns whether an event was accepted since the oldest sample.
+    pub fn was_busy(&self, access: &DeviceAccess) -> bool {
+        self.0.front().is_some_and(|oldest| access.count().accepted > oldest.accepted)
     }
 }
 
@@ -157,23 +139,26 @@ mod tests {
     async fn config_trial_check_fails_when_new_configuration_rejects_all_device_traffic() {
         let accepted = Arc::new(AtomicU64::new(7));
         let refused = Arc::new(AtomicU64::new(3));
-        let come = Arc::new(AtomicU64::new(0));
-        let (a, r, c) = (accepted.clone(), refused.clone(), come.clone());
-        let doors = DeviceAccess::new(move || AccessCounts {
-            accepted: a.fetch_add(c.load(Ordering::Relaxed), Ordering::Relaxed),
-            rejected: [("quota", 1), ("no-credential", r.load(Ordering::Relaxed))].into(),
+        let arriving = Arc::new(AtomicU64::new(0));
+        let counters = [accepted.clone(), refused.clone(), arriving.clone()];
+        let access = DeviceAccess::new(move || {
+            let [accepted, refused, arriving] = &counters;
+            AccessCounts {
+                accepted: accepted.fetch_add(arriving.load(Ordering::Relaxed), Ordering::Relaxed),
+                rejected: [("quota", 1), ("no-credential", refused.load(Ordering::Relaxed))].into(),
+            }
         });
-        let before = doors.count();
-        let open = || doors.clone().check(before.clone(), Duration::from_secs(60));
-        assert_eq!(open().await, Ok(()), "quiet");
+        let before = access.count();
+        let check = || access.clone().check(before.clone(), Duration::from_secs(60));
+        assert_eq!(check().await, Ok(()), "quiet");
         refused.store(31, Ordering::Relaxed);
-        let shut = open().await.unwrap_err();
-        assert!(shut.ends_with("all are rejected: 28 x no-credential"), "{shut}");
+        let lockout = check().await.unwrap_err().to_string();
+        assert!(lockout.ends_with("all are rejected: 28 x no-credential"), "{lockout}");
         // An event received before the switch and stored after it does not count as accepted by the new configuration.
         accepted.store(8, Ordering::Relaxed);
-        assert!(open().await.is_err());
-        come.store(1, Ordering::Relaxed);
-        assert_eq!(open().await, Ok(()));
+        assert!(check().await.is_err());
+        arriving.store(1, Ordering::Relaxed);
+        assert_eq!(check().await, Ok(()));
     }
 
     #[test]

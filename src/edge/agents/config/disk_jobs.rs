@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use super::storage::WriteError;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::ConfigStore;
 use tidegate_downlink::trial::{AssignmentNumber, DocumentDigest, Input, Slot, TrialRecord};
@@ -19,10 +20,10 @@ pub enum DiskJob {
 }
 
 impl DiskJob {
-    pub fn failed(&self, why: &str) -> Input {
+    pub fn failed(&self, detail: &str) -> Input {
         match self {
             Self::Persist { write, .. } => Input::NotPersisted { write: *write },
-            Self::WriteSlot { number, .. } => Input::SlotNotWritten { number: *number, detail: why.to_owned() },
+            Self::WriteSlot { number, .. } => Input::SlotNotWritten { number: *number, detail: detail.to_owned() },
         }
     }
 
@@ -33,7 +34,14 @@ impl DiskJob {
         }
     }
 
-    fn run(&self, store: &ConfigStore) -> io::Result<()> {
+    /// Writes to `store`, and returns the result for the state machine. Blocks.
+    fn run(&self, store: &ConfigStore) -> Input {
+        let Err(reason) = self.write(store) else { return self.done() };
+        tracing::error!(%reason, dir = %store.dir().display(), "cannot write the pushed configuration to disk");
+        self.failed(&reason.to_string())
+    }
+
+    fn write(&self, store: &ConfigStore) -> io::Result<()> {
         match self {
             Self::Persist { record, .. } => store.persist(record),
             Self::WriteSlot { slot, number, digest, document } => {
@@ -52,24 +60,12 @@ pub fn start(tasks: &Tasks, store: Option<Arc<ConfigStore>>, results: mpsc::Send
     let (jobs, mut queue) = mpsc::channel::<DiskJob>(JOBS_MAX);
     tasks.spawn("pushed configuration writer", async move {
         while let Some(job) = queue.recv().await {
-            let Some(store) = store.clone() else {
-                let _ = results.send(job.failed("the store for pushed configuration is not open")).await;
-                continue;
+            let result = match store.clone() {
+                Some(store) => tokio::task::spawn_blocking(move || job.run(&store)).await?,
+                None => job.failed(&WriteError::NotOpen.to_string()),
             };
-            let written = tokio::task::spawn_blocking(move || {
-                let written = job.run(&store);
-                if let Err(reason) = &written {
-                    tracing::error!(%reason, dir = %store.dir().display(), "cannot write the pushed configuration to disk");
-                }
-                written.map_or_else(|reason| job.failed(&reason.to_string()), |()| job.done())
-            });
-            match written.await {
-                Ok(answer) => {
-                    // The receiver is gone only if the process is stopping.
-                    let _ = results.send(answer).await;
-                }
-                Err(panic) => return Err(panic),
-            }
+            // The receiver is gone only if the process is stopping.
+            let _ = results.send(result).await;
         }
         Ok::<(), tokio::task::JoinError>(())
     });

@@ -1,84 +1,68 @@
-//! Tries the Pulsar settings of another configuration when the control link has been down for a long time. Only the
-//! control link is affected.
+//! Decides whether the control link tries the settings of an earlier configuration, after it has been down for a long
+//! time. The uplink is not affected.
 
 use std::time::Duration;
 
-use super::ConfigAgent;
-use super::gateway::Reconfigurable;
-use super::probe;
+use super::storage::LoadError;
 use tidegate_common::net;
 use tidegate_common::observe::status::LinkState;
-use tidegate_downlink::link::Link;
-use tidegate_downlink::trial::{ConfigSource, Input};
+use tidegate_downlink::link::{Link, Settings};
 use tidegate_pulsar::wire::Address;
 
-/// Time for a last attempt with the current settings, and the interval at which its result is checked.
+/// Time for a last attempt with the current settings.
 const LAST_ATTEMPT_MAX: Duration = Duration::from_secs(4);
-const LAST_ATTEMPT_POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// State kept while the gateway tries older Pulsar settings to regain contact with the cloud.
+/// The state of a control link that uses the settings of an earlier configuration.
+#[derive(Default)]
 pub(super) struct FallbackSearch {
-    /// Broker addresses from the older settings that are known to lead to the right Pulsar cluster.
+    /// The addresses of those settings at which the gateway's assignment was found.
     pub verified_addresses: Vec<Address>,
 }
 
-impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Tries to reconnect to the cloud with the Pulsar settings of the configuration `source`.
-    ///
-    /// `source` is an earlier configuration or the running one. Returns a state machine input if its settings cannot be
-    /// tried.
-    pub(super) async fn try_fallback_link(&mut self, generation: u64, source: ConfigSource) -> Option<Input> {
-        let what = probe::describe(&source);
-        let current = self.settings_of(self.edge.desired_config());
-        if source == self.running.source {
-            tracing::info!(
-                "cannot reach the cloud with the fallback settings either; switching back to the Pulsar settings of \
-                 {what}"
-            );
-            self.fallback_search = None;
-            self.running.generation = generation;
-            self.set_link(current, generation);
-            return None;
-        }
-        let loaded = self.load(self.local.clone(), source).await;
-        let settings = loaded.map(|(config, _)| self.settings_of(&config));
-        let not_applied = |detail: String| Some(Input::NotApplied { generation, detail });
-        match settings {
-            Err(reason) => not_applied(reason),
-            // The settings are not the cause. If the pause ended now, the fallback would replace a working document.
-            Ok(_) if self.link.status().state == LinkState::Paused => {
-                not_applied("a data limit pauses the control link".to_owned())
-            }
-            Ok(None) => not_applied("the fallback configuration has no Pulsar address".to_owned()),
-            Ok(Some(settings)) if current.as_ref().is_some_and(|current| current.connects_like(&settings)) => {
-                not_applied("the fallback configuration has the same link settings".to_owned())
-            }
-            Ok(settings) => {
-                if self.fallback_search.is_none() && reconnects(&self.link).await {
-                    return not_applied("the current settings work again".to_owned());
-                }
-                tracing::warn!(
-                    "the cloud has been unreachable for a long time; trying the Pulsar settings of {what} as a \
-                     fallback"
-                );
-                self.fallback_search = Some(FallbackSearch { verified_addresses: Vec::new() });
-                self.set_link(settings, generation);
-                None
-            }
-        }
-    }
+/// The reason why the settings of an earlier configuration are not tried.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FallbackError {
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    #[error("a data limit pauses the control link")]
+    Paused,
+    #[error("the fallback configuration has no Pulsar address")]
+    NoAddress,
+    #[error("the fallback configuration has the same link settings")]
+    SameSettings,
+    #[error("the current settings work again")]
+    Reconnected,
 }
 
-/// Makes the link try now, and returns whether that works. The outage may have ended minutes ago, during the backoff,
-/// and a fallback would then replace a good document.
-async fn reconnects(link: &Link) -> bool {
+/// Returns the `fallback` settings if they could help where the `current` ones fail.
+pub(super) fn check(
+    link: &Link,
+    current: Option<&Settings>,
+    fallback: Option<Settings>,
+) -> Result<Settings, FallbackError> {
+    // The settings are not the cause. If the pause ended now, the fallback would replace a working document.
+    if link.status().state == LinkState::Paused {
+        return Err(FallbackError::Paused);
+    }
+    let fallback = fallback.ok_or(FallbackError::NoAddress)?;
+    if current.is_some_and(|current| current.connects_like(&fallback)) {
+        return Err(FallbackError::SameSettings);
+    }
+    Ok(fallback)
+}
+
+/// Makes the link try now, and returns whether that works.
+///
+/// The outage may have ended minutes ago, during the backoff. A fallback would then replace a good document.
+pub(super) async fn reconnects(link: &Link) -> bool {
     let failed_before = link.status().last_error_ms;
     net::announce_change();
-    let decided = async {
+    let attempt = async {
         while link.status().state != LinkState::Up && link.status().last_error_ms == failed_before {
-            tokio::time::sleep(LAST_ATTEMPT_POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let _ = tokio::time::timeout(LAST_ATTEMPT_MAX, decided).await;
+    let _ = tokio::time::timeout(LAST_ATTEMPT_MAX, attempt).await;
     link.status().state == LinkState::Up
 }

@@ -1,14 +1,17 @@
 //! The config agent's interface to the running gateway. `RunningEdge` is the production implementation.
 
+use std::error::Error;
+
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::device_access::DeviceAccess;
+use crate::inference::NotScoringError;
+use crate::ingest::modbus::OperatorReadError;
 use tidegate_common::event::Event;
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::logs::archive::Archive;
 use tidegate_common::observe::status::Links;
-use tidegate_common::sys::command;
 use tidegate_config::edge::Downlink;
 use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EdgeConfig};
@@ -20,25 +23,43 @@ use tidegate_uplink::{AddressAllowlist, LinkUser};
 
 pub const PROBE_TYPE: &str = "tidegate.probe";
 
-/// Says whether the bridges and models that a document switches on work. `Ok(false)` means that no event has shown it
-/// yet.
-pub type FeatureCheck = Box<dyn Fn() -> Result<bool, String> + Send>;
+/// A check of the Modbus devices, bridges and models that a document switches on. `Ok(false)` means that no event has
+/// shown yet whether they work.
+pub type FeatureCheck = Box<dyn Fn() -> Result<bool, FeatureError> + Send>;
+
+/// A read of Modbus registers in flight.
+pub type ModbusRead = BoxFuture<'static, Result<Vec<u16>, OperatorReadError>>;
+
+/// A feature that a document switches on, and that does not work.
+#[derive(Debug, thiserror::Error)]
+pub enum FeatureError {
+    #[error("modbus {name}: {}", problem.as_deref().unwrap_or("no reply yet"))]
+    Modbus { name: String, problem: Option<String> },
+    #[error("bridge {name}: {}", problem.as_deref().unwrap_or("not connected yet"))]
+    Bridge { name: String, problem: Option<String> },
+    #[error("model {name}: {error}")]
+    Model { name: String, error: NotScoringError },
+}
 
 /// A running gateway that can be reconfigured without a restart.
 pub trait Reconfigurable: Send + Sync + 'static {
-    /// Snapshot of the Pulsar receipt counts, used to detect that a new configuration has delivered events.
+    /// The receipt counts of the lanes at one moment. Later receipts show that a configuration delivers events.
     type ReceiptMarks: Send + Sync;
+
+    /// The reason why a configuration cannot be applied.
+    type Error: Error + Send + Sync + 'static;
+
+    /// The failure of the operator's health command.
+    type HealthError: Error + Send + 'static;
 
     /// Checks that a valid `config` can also be applied on this machine. May block while reading the files that it
     /// refers to.
-    fn check(config: &EdgeConfig) -> Result<(), String>;
+    fn check(config: &EdgeConfig) -> Result<(), Self::Error>;
 
-    /// Returns the configuration being tested, or else the running one. Includes settings that have not been applied
-    /// yet.
+    /// Returns the configuration on trial with the settings that are held back, or else the running one.
     fn desired_config(&self) -> &EdgeConfig;
 
-    /// Returns the random ID generated when the on-disk event queue was created. It changes if the data directory is
-    /// wiped.
+    /// Returns the random ID of the outbox. It changes if the data directory is wiped.
     fn incarnation(&self) -> &str;
 
     fn backlog(&self) -> Vec<LaneBacklog>;
@@ -75,25 +96,25 @@ pub trait Reconfigurable: Send + Sync + 'static {
         &mut self,
         new: EdgeConfig,
         allowed: AddressAllowlist,
-    ) -> impl Future<Output = Result<Changes, String>> + Send;
+    ) -> impl Future<Output = Result<Changes, Self::Error>> + Send;
 
     /// Applies `new` provisionally, so that it can be tested. Changes that could lose events on a revert wait for
     /// [`Self::switch_uplink`] or [`Self::commit`].
-    fn apply_provisionally(&mut self, new: EdgeConfig) -> impl Future<Output = Result<Changes, String>> + Send;
+    fn apply_provisionally(&mut self, new: EdgeConfig) -> impl Future<Output = Result<Changes, Self::Error>> + Send;
 
-    /// Switches event delivery to the Pulsar settings being tested, using only the verified broker addresses in
+    /// Switches event delivery to the Pulsar settings on trial, using only the verified broker addresses in
     /// `allowed`.
-    fn switch_uplink(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), String>> + Send;
+    fn switch_uplink(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Restricts event delivery to the broker addresses in `allowed`, without changing the configuration.
-    fn set_allowlist(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), String>> + Send;
+    fn set_allowlist(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Makes the tested configuration final by applying the settings that [`Self::apply_provisionally`] held back.
-    fn commit(&mut self) -> impl Future<Output = Result<(), String>> + Send;
+    fn commit(&mut self) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Returns the current Pulsar receipt counts, as a baseline for detecting new deliveries.
     ///
-    /// While a configuration is being tested, `committed` is the last good one.
+    /// During a trial, `committed` is the last good one.
     fn receipt_marks(&self, committed: Option<&EdgeConfig>) -> Self::ReceiptMarks;
 
     /// Checks that events reach Pulsar by waiting for new receipts.
@@ -110,19 +131,14 @@ pub trait Reconfigurable: Send + Sync + 'static {
         Box::new(|| Ok(true))
     }
 
-    /// Returns what holds the device lists from the cloud.
+    /// Returns the authenticator, which holds the device lists from the cloud.
     fn authenticator(&self) -> Option<Authenticator> {
         None
     }
 
-    /// Reads addresses of a configured Modbus device, between its polls.
-    fn read_modbus(
-        &self,
-        _device: &str,
-        _unit: Option<u8>,
-        _span: Span,
-    ) -> BoxFuture<'static, Result<Vec<u16>, String>> {
-        Box::pin(async { Err("it polls no device".to_owned()) })
+    /// Reads addresses of a configured Modbus device, between its polls. Returns `None` if this gateway cannot poll.
+    fn read_modbus(&self, _device: &str, _unit: Option<u8>, _span: Span) -> Option<ModbusRead> {
+        None
     }
 
     fn log(&self) -> Archive {
@@ -130,10 +146,7 @@ pub trait Reconfigurable: Send + Sync + 'static {
     }
 
     /// Runs the operator's health command (`downlink.health_command`).
-    fn health(&self, local: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {
-        let (command, time) = (local.health_command.clone(), local.health_timeout());
-        async move { command::run(&command, &[], time, "half of downlink.trial_timeout").await.map_err(|e| e.to_string()) }
-    }
+    fn health(&self, local: &Downlink) -> impl Future<Output = Result<(), Self::HealthError>> + Send + 'static;
 }
 
 /// A request to prove that events reach Pulsar, with the channel for the result.
@@ -149,8 +162,7 @@ impl ProbeRequest {
         let _ = self.results.send(Input::ProbeAcknowledged { probe: self.number }).await;
     }
 
-    /// Records why Pulsar has not confirmed an event yet. The reason is reported if the test of the new configuration
-    /// times out.
+    /// Records why Pulsar has not confirmed an event yet. The reason is reported if the trial times out.
     pub async fn report_delay(&self, detail: String) {
         let _ = self.results.send(Input::ProbeRefused { probe: self.number, detail }).await;
     }

@@ -15,16 +15,15 @@ pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A backlog of fewer events is no news while the lane is connected, because that many may just be in flight.
 const BACKLOG_EVENTS_MIN: u64 = 64;
 
-/// While a rollout may be watching, the time since its cause is divided by this to get the time between heartbeats.
-/// The gateway's silence then delays a decision by at most a tenth.
+/// After a rejection or a change of a model, the time between heartbeats is the time since then divided by this. The
+/// gateway's silence then delays a rollout's decision by at most a tenth.
 const WATCHED_DIVISOR: u32 = 10;
 
-/// What the cloud learns from a heartbeat, reduced to what is worth another one.
+/// The parts of a heartbeat whose change is worth another one.
 #[derive(Clone, Debug)]
 pub struct Summary {
     condition: Condition,
-    /// The confirmed and the last sequence number of each lane.
-    positions: Vec<(u64, u64)>,
+    positions: Vec<LanePosition>,
     progress_interval: Duration,
 }
 
@@ -34,25 +33,41 @@ struct Condition {
     /// The cloud must learn of a longer interval before the shorter one ends.
     heartbeat_interval: Duration,
     is_signed: bool,
-    /// For each lane: whether events wait for its link, and how often its backlog has doubled.
-    backlogs: Vec<(bool, Option<u32>)>,
+    backlogs: Vec<BacklogLevel>,
     lost_events: u64,
     downloads: Vec<FetchProgress>,
     problems: Vec<String>,
     device_lists: BTreeMap<ListOwner, ListVersion>,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct LanePosition {
+    confirmed: u64,
+    last: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct BacklogLevel {
+    waits_for_link: bool,
+    /// How often the backlog has doubled beyond [`BACKLOG_EVENTS_MIN`], or `None` below that.
+    doublings: Option<u32>,
+}
+
 impl Summary {
     pub fn new(
         uplink: &Uplink,
         links: &BTreeMap<String, LinkStatus>,
-        (backlogs, progress): (&[LaneBacklog], &[LaneProgress]),
+        backlogs: &[LaneBacklog],
+        progress: &[LaneProgress],
         models: &[ModelStatus],
         is_signed: bool,
     ) -> Self {
         let backlog = |lane: &LaneBacklog| {
             let is_up = links.get(&lane.name).is_some_and(|link| link.state == LinkState::Up);
-            (lane.events > 0 && !is_up, (lane.events / BACKLOG_EVENTS_MIN).checked_ilog2())
+            BacklogLevel {
+                waits_for_link: lane.events > 0 && !is_up,
+                doublings: (lane.events / BACKLOG_EVENTS_MIN).checked_ilog2(),
+            }
         };
         let condition = Condition {
             heartbeat_interval: uplink.heartbeat_interval,
@@ -63,7 +78,10 @@ impl Summary {
             device_lists: BTreeMap::new(),
             downloads: models.iter().filter_map(|model| model.fetching).collect(),
         };
-        let position = |lane: &LaneProgress| (lane.confirmed, lane.runs.last().map_or(0, |run| run.last));
+        let position = |lane: &LaneProgress| LanePosition {
+            confirmed: lane.confirmed,
+            last: lane.runs.last().map_or(0, |run| run.last),
+        };
         Self {
             condition,
             positions: progress.iter().map(position).collect(),
@@ -98,19 +116,25 @@ impl Heartbeats {
         self.watched_since = Some(now);
     }
 
-    /// Returns whether to send a heartbeat, because the next check could be too late. If so, it counts as sent.
+    /// Returns whether to send a heartbeat now. If so, it counts as sent.
     pub fn check(&mut self, summary: Summary, now: Instant) -> bool {
-        let is_due = self.last.as_ref().is_none_or(|(at, last)| {
-            let is_over = |interval| now + CHECK_INTERVAL > *at + interval;
-            summary.condition != last.condition
-                || is_over(summary.condition.heartbeat_interval)
-                || summary.positions != last.positions && is_over(summary.progress_interval)
-                || self.watched_since.is_some_and(|since| is_over((now - since) / WATCHED_DIVISOR))
-        });
+        let is_due = self.is_due(&summary, now);
         if is_due {
             self.last = Some((now, summary));
         }
         is_due
+    }
+
+    fn is_due(&self, summary: &Summary, now: Instant) -> bool {
+        let Some((sent_at, sent)) = &self.last else { return true };
+        let ends_before_next_check = |interval: Duration| *sent_at + interval < now + CHECK_INTERVAL;
+        if summary.condition != sent.condition || ends_before_next_check(summary.condition.heartbeat_interval) {
+            return true;
+        }
+        if summary.positions != sent.positions && ends_before_next_check(summary.progress_interval) {
+            return true;
+        }
+        self.watched_since.is_some_and(|since| ends_before_next_check((now - since) / WATCHED_DIVISOR))
     }
 }
 
@@ -136,7 +160,8 @@ mod tests {
 
     /// Checks once a minute, after `change`. Returns the minutes with a heartbeat.
     fn heartbeats(uplink: Uplink, minutes: u64, change: impl Fn(u64, &mut Gateway)) -> Vec<u64> {
-        let (heartbeats, now) = (Heartbeats::default(), Instant::now());
+        let heartbeats = Heartbeats::default();
+        let now = Instant::now();
         let mut gateway = Gateway { uplink, link: LinkState::Up, confirmed: 0, backlog: 0, lost: 0, heartbeats, now };
         let check = |minute: &u64| {
             gateway.now += CHECK_INTERVAL;
@@ -145,7 +170,7 @@ mod tests {
             let backlog = LaneBacklog { name: "a".into(), events: gateway.backlog, bytes: 0 };
             let losses = vec![LostEvents { first: 1, last: 9, events: gateway.lost, reason: "full".into() }];
             let progress = LaneProgress { lane: "a".into(), confirmed: gateway.confirmed, runs: Vec::new(), losses };
-            let summary = Summary::new(&gateway.uplink, &links, (&[backlog], &[progress]), &[], true);
+            let summary = Summary::new(&gateway.uplink, &links, &[backlog], &[progress], &[], true);
             gateway.heartbeats.check(summary, gateway.now)
         };
         (0..=minutes).filter(check).collect()
@@ -153,7 +178,10 @@ mod tests {
 
     #[test]
     fn steady_gateway_reports_only_at_its_intervals() {
-        let busy = |minute: u64, gateway: &mut Gateway| (gateway.confirmed, gateway.backlog) = (minute, minute % 3);
+        let busy = |minute: u64, gateway: &mut Gateway| {
+            gateway.confirmed = minute;
+            gateway.backlog = minute % 3;
+        };
         assert_eq!(heartbeats(Uplink::default(), 12, |_, _| {}), [0, 5, 10]);
         assert_eq!(heartbeats(Uplink::default(), 3, busy), [0, 1, 2, 3]);
         assert_eq!(heartbeats(metered(), 70, busy), [0, 30, 60]);

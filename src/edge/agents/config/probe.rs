@@ -23,79 +23,144 @@
 
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-use super::gateway::{FeatureCheck, PROBE_TYPE, ProbeRequest, Reconfigurable};
-use super::{ConfigAgent, RunningConfig};
+use super::device_access::{AccessCounts, LockoutError};
+use super::gateway::{FeatureCheck, FeatureError, PROBE_TYPE, ProbeRequest, Reconfigurable};
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::sys::random;
-use tidegate_downlink::trial::{ConfigSource, Input};
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::EdgeConfig;
+use tidegate_config::edge::Downlink;
+use tidegate_downlink::trial::Input;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Saves the current Pulsar receipt counts as the baseline for checking that events are delivered.
-    pub(super) async fn start_proof(&mut self) {
-        let committed = match self.running.trial {
-            Some(_) => self.load(self.local.clone(), self.machine.record().committed.source).await.ok(),
-            None => None,
-        };
-        self.running.marks = Some(self.edge.receipt_marks(committed.as_ref().map(|(config, _)| config)));
+/// The baselines and the running checks of one configuration. Dropping it cancels the checks.
+pub(super) struct Proof<G: Reconfigurable> {
+    /// The receipts so far when the configuration took effect. Only later ones count.
+    receipt_marks: Option<G::ReceiptMarks>,
+    /// The accepted events and rejected requests so far at the start of the trial. `None` skips the check for a
+    /// lockout.
+    access_baseline: Option<AccessCounts>,
+    cancel_all: CancellationToken,
+    cancel_probe: CancellationToken,
+    tasks: Tasks,
+    results: mpsc::Sender<Input>,
+}
+
+/// A health check that the trial's state machine has asked for.
+pub(super) struct HealthCheck {
+    pub number: u64,
+    pub features: FeatureCheck,
+    /// The time until the trial ends.
+    pub time_left: Option<Duration>,
+}
+
+/// The failure of a health check. `E` is the error of the operator's health command.
+#[derive(Debug, thiserror::Error)]
+enum UnhealthyError<E> {
+    #[error(transparent)]
+    Lockout(LockoutError),
+    #[error(transparent)]
+    Feature(FeatureError),
+    #[error("{0}")]
+    Command(E),
+}
+
+impl<G: Reconfigurable> Proof<G> {
+    /// The checks run in `tasks`, and send their results to `results`.
+    pub fn new(tasks: Tasks, results: mpsc::Sender<Input>) -> Self {
+        let cancel_all = CancellationToken::new();
+        let cancel_probe = cancel_all.child_token();
+        Self { receipt_marks: None, access_baseline: None, cancel_all, cancel_probe, tasks, results }
     }
 
-    /// Starts a background check that events reach Pulsar, and cancels the previous check.
-    pub(super) fn probe(&mut self, number: u64) {
-        let RunningConfig { marks, cancel, cancel_probe, generation, .. } = &mut self.running;
-        cancel_probe.cancel();
-        *cancel_probe = cancel.child_token();
-        let Some(marks) = marks else { return };
-        let event = event(&self.local.config().gateway.id, *generation, self.clock.unix_ms());
-        let stop = cancel_probe.clone();
-        let run = self.edge.probe(marks, ProbeRequest { number, event, results: self.inputs.clone() });
+    /// Returns an empty proof for the next configuration.
+    pub fn restarted(&self) -> Self {
+        Self::new(self.tasks.clone(), self.results.clone())
+    }
+
+    pub fn has_receipt_marks(&self) -> bool {
+        self.receipt_marks.is_some()
+    }
+
+    /// Takes the baseline for [`Self::start_probe`]. During a trial, `committed` is the last good configuration.
+    pub fn mark_receipts(&mut self, edge: &G, committed: Option<&EdgeConfig>) {
+        self.receipt_marks = Some(edge.receipt_marks(committed));
+    }
+
+    /// Takes the baseline against which a health check looks for locked-out devices.
+    pub fn mark_device_access(&mut self, edge: &G) {
+        self.access_baseline = Some(edge.device_access().count());
+    }
+
+    /// Checks in the background that events reach Pulsar, and cancels the previous such check.
+    pub fn start_probe(&mut self, edge: &G, number: u64, event: Event) {
+        self.cancel_probe.cancel();
+        self.cancel_probe = self.cancel_all.child_token();
+        let Some(marks) = &self.receipt_marks else { return };
+        let probe = edge.probe(marks, ProbeRequest { number, event, results: self.results.clone() });
+        let cancel = self.cancel_probe.clone();
         self.tasks.spawn_contained("probe", async move {
-            stop.run_until_cancelled(run).await;
+            cancel.run_until_cancelled(probe).await;
         });
     }
 
-    /// Checks in the background that devices are not locked out and new features work, then runs the operator's
-    /// health command.
-    pub(super) async fn check_health(&mut self, check: u64) {
-        let committed = self.load(self.local.clone(), self.machine.record().committed.source).await;
-        let coming: Vec<_> =
-            self.models.status().0.into_iter().filter(|m| m.fetching.is_some()).map(|m| m.name).collect();
-        let features =
-            self.edge.check_features(committed.as_ref().map_or(self.local.config(), |(config, _)| config), &coming);
-        let left = Duration::from_millis(self.machine.left_ms(self.now()).unwrap_or(0));
-        let features = watch_features(features, left * 3 / 4, self.running.access_baseline.is_some());
-        let (access, command) = (self.check_device_access(), self.edge.health(&self.local.config().downlink));
-        let run = async move {
-            tokio::try_join!(access, features)?;
-            command.await
+    /// Checks in the background that devices are not locked out and that new features work. Then runs the health
+    /// command of `local`.
+    pub fn start_health_check(&self, edge: &G, check: HealthCheck, local: &Downlink) {
+        let HealthCheck { number, features, time_left } = check;
+        // A failure must be reported before the trial times out.
+        let within = time_left.map(|left| left * 3 / 4);
+        let features = watch_features(features, within.unwrap_or_default(), self.access_baseline.is_some());
+        let baseline = self.access_baseline.clone();
+        let device_access = edge.device_access();
+        let access = async move {
+            let (Some(baseline), Some(within)) = (baseline, within) else { return Ok(()) };
+            device_access.check(baseline, within).await
         };
-        let (cancel, results) = (self.running.cancel.clone(), self.inputs.clone());
+        let command = edge.health(local);
+        let all_checks = async move {
+            tokio::try_join!(access.map_err(UnhealthyError::Lockout), features.map_err(UnhealthyError::Feature))?;
+            command.await.map_err(UnhealthyError::Command)
+        };
+        let cancel = self.cancel_all.clone();
+        let results = self.results.clone();
         self.tasks.spawn_contained("health check", async move {
-            let Some(result) = cancel.run_until_cancelled(run).await else { return };
-            let answer = match result {
-                Ok(()) => Input::Healthy { check },
-                Err(detail) => Input::Unhealthy { check, detail },
+            let input = match cancel.run_until_cancelled(all_checks).await {
+                None => return,
+                Some(Ok(())) => Input::Healthy { check: number },
+                Some(Err(error)) => Input::Unhealthy { check: number, detail: error.to_string() },
             };
-            let _ = results.send(answer).await;
+            let _ = results.send(input).await;
         });
     }
 }
 
-/// Waits for at most `within` until `check` passes. Events are only waited for if devices are `busy`.
-async fn watch_features(check: FeatureCheck, within: Duration, busy: bool) -> Result<(), String> {
-    let until = Instant::now() + within;
+impl<G: Reconfigurable> Drop for Proof<G> {
+    fn drop(&mut self) {
+        self.cancel_all.cancel();
+    }
+}
+
+/// Waits for at most `within` until `check` passes. With `expects_events`, it also waits for an event to show that.
+async fn watch_features(check: FeatureCheck, within: Duration, expects_events: bool) -> Result<(), FeatureError> {
+    let deadline = Instant::now() + within;
     loop {
+        let is_last_attempt = Instant::now() >= deadline;
         match check() {
-            Ok(is_seen) if is_seen || !busy => return Ok(()),
-            last if Instant::now() >= until => return last.map(drop),
+            Ok(has_seen_event) if has_seen_event || !expects_events || is_last_attempt => return Ok(()),
+            Err(error) if is_last_attempt => return Err(error),
             _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
+/// Returns the event that is sent if no real one is waiting.
 pub(super) fn event(gateway: &str, generation: u64, now_ms: i64) -> Event {
     Event {
         id: random::uuid_v7(),
@@ -109,19 +174,5 @@ pub(super) fn event(gateway: &str, generation: u64, now_ms: i64) -> Event {
         dataschema: None,
         extensions: Vec::new(),
         data: format!("{{\"generation\":{generation}}}").into_bytes().into(),
-    }
-}
-
-/// Cancels the probes and health checks of a configuration that has been replaced.
-impl<G: Reconfigurable> Drop for RunningConfig<G> {
-    fn drop(&mut self) {
-        self.cancel.cancel();
-    }
-}
-
-pub(super) fn describe(source: &ConfigSource) -> String {
-    match source.digest() {
-        None => "the local configuration".to_owned(),
-        Some(digest) => format!("document {}", super::sha256(&digest)),
     }
 }

@@ -5,19 +5,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::ConfigAgent;
 use super::gateway::Reconfigurable;
 use super::heartbeat::{CHECK_INTERVAL, Heartbeats, Summary};
 use crate::upgrade;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_downlink::agent::{status, trusted_now};
+use tidegate_downlink::agent::metrics::ConfigMetrics;
+use tidegate_downlink::agent::status::RejectionStatus;
 use tidegate_downlink::link::{Link, ReportError};
-use tidegate_downlink::trial::Input;
+use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::health::Health;
-use tidegate_fleet::report::{GatewayReport, LaneProgress, ReportBody};
+use tidegate_fleet::report::{GatewayReport, LaneProgress, ModelStatus, ReportBody, RunningConfig};
 
 /// Capacity of the queue of reports to the cloud. Overflow is harmless for configuration results and heartbeats, which
 /// are repeated anyway.
@@ -33,6 +33,12 @@ const WHOLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(3600);
 /// Time after a connect in which changes are looked for more often, because lanes and bridges are connecting too.
 const SETTLING_TIME: Duration = Duration::from_secs(20);
 
+/// Time limit for telling the cloud that the gateway is shutting down.
+const LEAVE_MAX: Duration = Duration::from_secs(1);
+
+/// A callback that returns the gateway's problems and figures.
+pub type HealthFn = Box<dyn Fn() -> Health + Send + Sync>;
+
 /// The kind of a report, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportKind {
@@ -47,82 +53,168 @@ pub enum ReportKind {
     Transient,
 }
 
+/// The fields that every report has. [`GatewayReport`] describes them.
+pub struct ReportHeader {
+    pub gateway: String,
+    pub incarnation: String,
+    pub process: String,
+    pub at_ms: Option<u64>,
+    pub committed: RunningConfig,
+    pub trial: Option<RunningConfig>,
+    pub accepted: AssignmentNumber,
+}
+
+impl ReportHeader {
+    pub fn with(&self, body: ReportBody) -> GatewayReport {
+        GatewayReport {
+            gateway: self.gateway.clone(),
+            incarnation: self.incarnation.clone(),
+            process: self.process.clone(),
+            at_ms: self.at_ms,
+            software: upgrade::running_version().to_string(),
+            committed: self.committed.clone(),
+            trial: self.trial.clone(),
+            accepted: Some(self.accepted),
+            progress: Vec::new(),
+            what: body,
+        }
+    }
+}
+
+/// The part of a heartbeat that only the config agent knows.
+pub struct HeartbeatFacts {
+    pub uptime: Duration,
+    pub models: Vec<ModelStatus>,
+    /// The version of the trust bundle.
+    pub bundle: Option<String>,
+}
+
 pub struct SentReport {
-    report: GatewayReport,
-    kind: ReportKind,
-    result: Result<(), ReportError>,
+    pub report: GatewayReport,
+    pub kind: ReportKind,
+    pub result: Result<(), ReportError>,
 }
 
 /// Sends reports in order on a background task.
 pub struct Reporter {
+    link: Link,
     /// See [`GatewayReport::process`].
     process: String,
     queue: mpsc::Sender<(GatewayReport, ReportKind)>,
     unsent_rejections: VecDeque<GatewayReport>,
+    last_rejection: Option<RejectionStatus>,
     /// Time of the next check whether a heartbeat is due. `None` while disconnected.
     presence_due: Option<Instant>,
     connected_at: Instant,
-    pub heartbeats: Heartbeats,
-    /// When the whole progress of the lanes was last sent, and what the cloud knows of it now.
-    progress: Option<(Instant, Vec<LaneProgress>)>,
+    heartbeats: Heartbeats,
+    known_progress: Option<KnownProgress>,
+    health: HealthFn,
+    metrics: ConfigMetrics,
+}
+
+/// The progress of the lanes as the cloud knows it.
+struct KnownProgress {
+    lanes: Vec<LaneProgress>,
+    /// When it was last sent as a whole.
+    whole_at: Instant,
 }
 
 impl Reporter {
     /// Spawns the task that sends reports through `link`, and returns a receiver for the results.
-    pub fn start(tasks: &Tasks, link: Link) -> (Self, mpsc::Receiver<SentReport>) {
-        let (queue, mut reports) = mpsc::channel::<(GatewayReport, ReportKind)>(QUEUE_MAX);
-        let (sent, reported) = mpsc::channel(1);
+    pub fn start(
+        tasks: &Tasks,
+        link: Link,
+        health: HealthFn,
+        metrics: ConfigMetrics,
+    ) -> (Self, mpsc::Receiver<SentReport>) {
+        let (queue, mut reports) = mpsc::channel(QUEUE_MAX);
+        let (result_sender, results) = mpsc::channel(1);
+        let reporter = Self {
+            link: link.clone(),
+            process: random::hex16(),
+            queue,
+            unsent_rejections: VecDeque::new(),
+            last_rejection: None,
+            presence_due: None,
+            connected_at: Instant::now(),
+            heartbeats: Heartbeats::default(),
+            known_progress: None,
+            health,
+            metrics,
+        };
         let stopping = tasks.stopping().clone();
         tasks.spawn_contained("reports", async move {
             while let Some((report, kind)) = reports.recv().await {
                 let Some(result) = stopping.run_until_cancelled(send(&link, &report, kind)).await else { return };
-                if sent.send(SentReport { report, kind, result }).await.is_err() {
+                if result_sender.send(SentReport { report, kind, result }).await.is_err() {
                     return;
                 }
             }
         });
-        (
-            Self {
-                process: random::hex16(),
-                queue,
-                unsent_rejections: VecDeque::new(),
-                presence_due: None,
-                connected_at: Instant::now(),
-                heartbeats: Heartbeats::default(),
-                progress: None,
-            },
-            reported,
-        )
+        (reporter, results)
+    }
+
+    pub fn process(&self) -> &str {
+        &self.process
     }
 
     /// Queues a report for sending. Returns `false` if the queue is full.
     pub fn send(&mut self, report: GatewayReport, kind: ReportKind) -> bool {
         if kind == ReportKind::Rejection {
-            self.heartbeats.watch(Instant::now().into_std());
+            self.expect_rollout();
         }
-        let sent = self.queue.try_send((report, kind));
-        let queued = sent.is_ok();
-        if let Err(e) = sent {
-            let (report, kind) = e.into_inner();
-            self.handle_unsent(report, kind);
-        }
-        queued
+        let Err(error) = self.queue.try_send((report, kind)) else { return true };
+        let (report, kind) = error.into_inner();
+        self.handle_unsent(report, kind);
+        false
     }
 
-    fn handle_unsent(&mut self, report: GatewayReport, kind: ReportKind) {
+    /// Makes up for a report that the cloud did not get, as far as its sender does not.
+    pub fn handle_unsent(&mut self, report: GatewayReport, kind: ReportKind) {
         if !report.progress.is_empty() {
-            self.progress = None;
+            self.known_progress = None;
         }
         if matches!(report.what, ReportBody::Present { .. }) {
             self.heartbeats.request();
         }
-        if kind != ReportKind::Rejection {
-            return;
+        if kind == ReportKind::Rejection {
+            if self.unsent_rejections.len() >= REJECTIONS_MAX {
+                self.unsent_rejections.pop_front();
+            }
+            self.unsent_rejections.push_back(report);
         }
-        if self.unsent_rejections.len() >= REJECTIONS_MAX {
-            self.unsent_rejections.pop_front();
+    }
+
+    /// Logs, counts and reports that a message from the cloud was rejected.
+    pub fn send_rejection(&mut self, header: &ReportHeader, reason: &'static str, detail: &str) {
+        tracing::warn!(reason, detail, "rejected a control message from the cloud");
+        self.metrics.count_rejection(reason);
+        self.last_rejection = Some(RejectionStatus { reason: reason.to_owned(), detail: detail.to_owned() });
+        let body = ReportBody::Refused { reason: reason.to_owned(), detail: detail.to_owned() };
+        self.send(header.with(body), ReportKind::Rejection);
+    }
+
+    pub fn last_rejection(&self) -> Option<RejectionStatus> {
+        self.last_rejection.clone()
+    }
+
+    pub fn resend_rejections(&mut self) {
+        for report in std::mem::take(&mut self.unsent_rejections) {
+            self.send(report, ReportKind::Rejection);
         }
-        self.unsent_rejections.push_back(report);
+    }
+
+    /// Sends the rejections that have waited for the link, and schedules a heartbeat for now.
+    pub fn link_up(&mut self) {
+        self.connected_at = Instant::now();
+        self.presence_due = Some(self.connected_at);
+        self.heartbeats.request();
+        self.known_progress = None;
+        self.resend_rejections();
+    }
+
+    pub fn link_down(&mut self) {
+        self.presence_due = None;
     }
 
     /// Returns when to check next whether a heartbeat is due, or `None` while disconnected.
@@ -130,7 +222,7 @@ impl Reporter {
         self.presence_due
     }
 
-    /// Schedules an immediate heartbeat to the cloud, if connected.
+    /// Schedules a heartbeat for now, or for when the link is up.
     pub fn request_presence(&mut self) {
         self.heartbeats.request();
         if self.presence_due.is_some() {
@@ -138,23 +230,72 @@ impl Reporter {
         }
     }
 
-    /// Handles a new connection to the cloud: sends the queued rejection reports and schedules an immediate heartbeat.
-    pub fn link_up(&mut self) {
-        self.connected_at = Instant::now();
-        self.presence_due = Some(self.connected_at);
-        self.heartbeats.request();
-        self.progress = None;
-        self.resend_rejections();
+    /// Schedules the next check whether a heartbeat is due. `interval` replaces [`CHECK_INTERVAL`].
+    pub fn schedule_presence(&mut self, interval: Option<Duration>) {
+        let mut interval = interval.unwrap_or(CHECK_INTERVAL);
+        if self.connected_at.elapsed() < SETTLING_TIME {
+            interval = interval.min(SETTLING_TIME / 4);
+        }
+        // Without jitter, gateways that started together would keep reporting at the same time.
+        let jitter = (random::bits() % 1024) as f64 / 1024.0;
+        self.presence_due = Some(Instant::now() + interval.mul_f64(0.75 + 0.25 * jitter));
     }
 
-    fn resend_rejections(&mut self) {
-        for report in std::mem::take(&mut self.unsent_rejections) {
-            self.send(report, ReportKind::Rejection);
+    /// Sends heartbeats more often for a while, because a rollout may be waiting for them.
+    pub fn expect_rollout(&mut self) {
+        self.heartbeats.watch(Instant::now().into_std());
+    }
+
+    /// Sends a heartbeat if one is due. A duplicate identity is reported in any case.
+    pub fn send_heartbeat_if_due(&mut self, header: &ReportHeader, edge: &impl Reconfigurable, facts: HeartbeatFacts) {
+        let HeartbeatFacts { uptime, models, bundle } = facts;
+        let uplink = &edge.desired_config().uplink;
+        let links = edge.links().snapshot();
+        let lanes = edge.backlog();
+        let summary = Summary::new(uplink, &links, &lanes, &edge.progress(), &models, self.link.has_signing_key());
+        let health = Health { bundle, ..(self.health)() }.bounded();
+        if self.heartbeats.check(summary.with_health(&health), Instant::now().into_std()) {
+            let mut report = header.with(ReportBody::Present {
+                uptime_s: uptime.as_secs(),
+                next_s: uplink.heartbeat_interval.as_secs(),
+                lanes,
+                models,
+                health: Some(Box::new(health)),
+            });
+            report.progress = self.take_new_progress(edge.progress());
+            self.send(report, ReportKind::Transient);
+        }
+        if links.values().any(|link| link.duplicate_identity.is_some()) {
+            self.send(header.with(ReportBody::DuplicateIdentity), ReportKind::Transient);
         }
     }
 
-    pub fn link_down(&mut self) {
-        self.presence_due = None;
+    /// Tries briefly to tell the cloud that the gateway is shutting down. The background task has stopped by then.
+    pub async fn send_leaving(&mut self, header: &ReportHeader, progress: Vec<LaneProgress>) {
+        let mut report = header.with(ReportBody::Leaving);
+        report.progress = self.take_new_progress(progress);
+        let _ = timeout(LEAVE_MAX, self.link.report(&report)).await;
+    }
+
+    /// Returns the part of `lanes` that the cloud does not know yet, so that an idle lane costs no bytes.
+    fn take_new_progress(&mut self, lanes: Vec<LaneProgress>) -> Vec<LaneProgress> {
+        let known = match self.known_progress.take() {
+            Some(known) if known.whole_at.elapsed() < WHOLE_PROGRESS_INTERVAL => known,
+            _ => KnownProgress { lanes: Vec::new(), whole_at: Instant::now() },
+        };
+        let mut news = Vec::new();
+        for lane in &lanes {
+            match known.lanes.iter().find(|known| known.lane == lane.lane) {
+                Some(known) if known == lane => {}
+                Some(known) => news.push(lane.clone().since(known)),
+                None => news.push(lane.clone()),
+            }
+        }
+        // The cloud ignores unsigned reports.
+        if self.link.has_signing_key() {
+            self.known_progress = Some(KnownProgress { lanes, whole_at: known.whole_at });
+        }
+        news
     }
 }
 
@@ -169,85 +310,6 @@ async fn send(link: &Link, report: &GatewayReport, kind: ReportKind) -> Result<(
     link.report(report).await
 }
 
-impl<G: Reconfigurable> ConfigAgent<G> {
-    pub(super) fn report(&self, what: ReportBody) -> GatewayReport {
-        let (committed, trial) = status::running(self.machine.record());
-        let gateway = &self.local.config().gateway;
-        GatewayReport {
-            gateway: gateway.id.clone(),
-            incarnation: self.edge.incarnation().to_owned(),
-            process: self.reporter.process.clone(),
-            at_ms: trusted_now(&self.clock).and_then(|now| u64::try_from(now.unix_ms()).ok()),
-            software: upgrade::running_version().to_string(),
-            committed,
-            trial,
-            accepted: Some(self.inbox.accepted()),
-            progress: Vec::new(),
-            what,
-        }
-    }
-
-    /// Sends a heartbeat if one is due, and any overdue reports. Then schedules the next check.
-    pub(super) async fn report_presence(&mut self) {
-        self.assign_pending_models().await;
-        let (uplink, links) = (&self.edge.desired_config().uplink, self.edge.links().snapshot());
-        let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), uplink.heartbeat_interval.as_secs());
-        let (lanes, progress, models) = (self.edge.backlog(), self.edge.progress(), self.models.status().0);
-        let summary = Summary::new(uplink, &links, (&lanes, &progress), &models, self.link.has_signing_key());
-        let bundle = self.inbox.trust().bundle_version().map(str::to_owned);
-        let health = Health { bundle, ..(self.health)() }.bounded();
-        if self.reporter.heartbeats.check(summary.with_health(&health), Instant::now().into_std()) {
-            let health = Some(Box::new(health));
-            let report =
-                self.with_progress(self.report(ReportBody::Present { uptime_s, next_s, lanes, models, health }));
-            self.reporter.send(report, ReportKind::Transient);
-        }
-        if links.values().any(|link| link.duplicate_identity.is_some()) {
-            self.reporter.send(self.report(ReportBody::DuplicateIdentity), ReportKind::Transient);
-        }
-        self.report_models();
-        self.reporter.resend_rejections();
-        // Add jitter, so that gateways that started together do not keep reporting at the same time.
-        let share = (random::bits() % 1024) as f64 / 1024.0;
-        let every = self.models.report_interval().unwrap_or(CHECK_INTERVAL);
-        let every =
-            if self.reporter.connected_at.elapsed() < SETTLING_TIME { every.min(SETTLING_TIME / 4) } else { every };
-        self.reporter.presence_due = Some(Instant::now() + every.mul_f64(0.75 + 0.25 * share));
-    }
-
-    /// Adds the progress that the cloud does not know yet, so that an idle lane costs no bytes.
-    pub(super) fn with_progress(&mut self, report: GatewayReport) -> GatewayReport {
-        let (now, sent) = (self.edge.progress(), self.reporter.progress.take());
-        let (at, known) =
-            sent.filter(|(at, _)| at.elapsed() < WHOLE_PROGRESS_INTERVAL).unwrap_or((Instant::now(), Vec::new()));
-        let news = |lane: &LaneProgress| match known.iter().find(|known| known.lane == lane.lane) {
-            Some(known) => (known != lane).then(|| lane.clone().since(known)),
-            None => Some(lane.clone()),
-        };
-        let progress = now.iter().filter_map(news).collect();
-        // The cloud ignores unsigned reports.
-        self.reporter.progress = self.link.has_signing_key().then_some((at, now));
-        GatewayReport { progress, ..report }
-    }
-
-    /// Handles the result of sending a report: marks it as acknowledged or arranges a retry.
-    pub(super) async fn handle_send_result(&mut self, sent: SentReport) {
-        let SentReport { report, kind, result } = sent;
-        match (kind, result) {
-            (ReportKind::Decision(seq), Ok(())) => self.handle(Input::ReportAcknowledged { seq }).await,
-            (ReportKind::Model(seq), Ok(())) => self.models.acknowledged(seq),
-            (_, Ok(())) => {}
-            (kind, Err(reason)) => {
-                tracing::debug!(%reason, ?kind, "cannot send a report to the cloud");
-                if matches!(kind, ReportKind::Model(_)) {
-                    self.models.resend_all();
-                }
-                self.reporter.handle_unsent(report, kind);
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -255,13 +317,12 @@ mod tests {
     use tidegate_common::sys::clock::Clock;
     use tidegate_downlink::link::ControlLinkMetrics;
     use tidegate_fleet::artifact::SecretKey;
-    use tidegate_fleet::report::RunningConfig;
     use tidegate_pulsar::wire::Multiplexer;
 
     #[tokio::test]
     async fn gateway_does_not_send_assignment_outcome_until_it_can_sign_it() {
         let tasks = Tasks::new();
-        let (link, _heard) = Link::start(
+        let (link, _events) = Link::start(
             &tasks,
             Multiplexer::new(&tasks),
             Clock::system(),
@@ -280,11 +341,10 @@ mod tests {
             what: ReportBody::Leaving,
         };
         // A report that passes the key check reaches the link, which has no Pulsar in this test.
-        let (waits, goes): (Result<(), _>, Result<(), _>) = (Err(ReportError::Unsigned), Err(ReportError::Off));
-        assert_eq!(send(&link, &report, ReportKind::Decision(1)).await, waits);
-        assert_eq!(send(&link, &report, ReportKind::Transient).await, goes);
+        assert_eq!(send(&link, &report, ReportKind::Decision(1)).await, Err(ReportError::Unsigned));
+        assert_eq!(send(&link, &report, ReportKind::Transient).await, Err(ReportError::Off));
         link.sign_with(SecretKey::from_seed(&[1; 32]).unwrap());
-        assert_eq!(send(&link, &report, ReportKind::Decision(1)).await, goes);
+        assert_eq!(send(&link, &report, ReportKind::Decision(1)).await, Err(ReportError::Off));
         assert!(tasks.stop(Duration::from_secs(20)).await);
     }
 }

@@ -1,349 +1,342 @@
 //! Carries out the requests that operators send from the center, and sends their answers in reports.
 
+use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::ConfigAgent;
-use super::gateway::Reconfigurable;
-use crate::blocking::run_blocking;
+use super::answer::Answer;
+use super::gateway::{ModbusRead, Reconfigurable};
+use super::local_file::LocalFile;
+use super::log_selection::{LogStart, newest};
+use super::reporter::ReportHeader;
+use crate::agents::startup::AgentContext;
+use crate::blocking::{BlockingError, run_blocking};
 use crate::command_json;
-use tidegate_commands::{CommandState, Commands};
+use crate::ingest::modbus::OperatorReadError;
+use tidegate_commands::{CommandError, CommandState, Commands};
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::logs::archive::Archive;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::EdgeConfig;
-use tidegate_config::{diff, layers};
+use tidegate_config::{ConfigErrors, diff, layers};
+use tidegate_downlink::agent::ConfigStore;
 use tidegate_downlink::link::Link;
 use tidegate_downlink::trial::ConfigSource;
-use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
-use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart, PART_BYTES_MAX};
-use tidegate_fleet::artifact::{Action, DeviceList, Envelope, GatewayRequest};
-use tidegate_fleet::report::{GatewayReport, ReportBody};
-use tidegate_identity::device_lists::{ListId, NewList};
+use tidegate_downlink::trial::slots::SlotError;
+use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, PART_BYTES_MAX};
+use tidegate_fleet::artifact::{Action, GatewayRequest};
 
 /// Maximum number of requests in progress. Further ones are answered with an error, or dropped beyond twice as many.
 const REQUESTS_MAX: usize = 32;
-/// Time for which a part of an answer is sent again while the link is down.
-const SEND_MAX: Duration = Duration::from_secs(600);
-const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Time for which a restart waits for its answer to be sent.
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Interval at which a followed log is read again.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The diagnosis that the command line implements. All methods block.
 pub trait Diagnostics: Send + Sync {
     /// Returns the JSON of `tidegate doctor`, without secrets.
-    fn doctor(&self, running: &EdgeConfig) -> Result<Vec<u8>, String>;
+    fn doctor(&self, running: &EdgeConfig) -> Vec<u8>;
     /// Returns the archive of `tidegate doctor support-bundle`, within [`ANSWER_BYTES_MAX`].
-    fn support_bundle(&self, running: &EdgeConfig) -> Result<Vec<u8>, String>;
+    fn support_bundle(&self, running: &EdgeConfig) -> io::Result<Vec<u8>>;
     /// Removes the secrets of `running`, and whatever looks like one, from `text`.
     fn redact(&self, running: &EdgeConfig, text: &str) -> String;
 }
 
+/// The requests in progress, and the means to carry them out. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Requests {
+    link: Link,
+    tasks: Tasks,
+    clock: Clock,
     commands: Commands,
     diagnostics: Option<Arc<dyn Diagnostics>>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Lets one request at a time read logs or run checks.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    diagnosis_lock: Arc<Mutex<()>>,
 }
 
-/// The answer to one request.
-struct Answer {
-    link: Link,
-    id: String,
-    report: GatewayReport,
-    index: u32,
+/// The state of the gateway when a request arrives.
+pub(super) struct RequestContext<'a, G> {
+    pub edge: &'a G,
+    pub local: &'a LocalFile,
+    pub store: Option<Arc<ConfigStore>>,
+    /// The running configuration.
+    pub source: ConfigSource,
+    pub header: ReportHeader,
 }
+
+/// The parts of the gateway that a request in the background looks at.
+struct Subject {
+    log: Archive,
+    config: EdgeConfig,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("{REQUESTS_MAX} requests are in progress on the gateway; try again later")]
+    Busy,
+    #[error("this program has no diagnosis")]
+    NoDiagnostics,
+    #[error(transparent)]
+    Diagnosis(#[from] BlockingError<Infallible>),
+    #[error("cannot pack the bundle: {0}")]
+    Bundle(io::Error),
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error("device {device:?} has no command {id:?}, or it ended too long ago")]
+    UnknownCommand { device: String, id: String },
+    #[error("it polls no device")]
+    NoModbus,
+    #[error(transparent)]
+    Modbus(#[from] OperatorReadError),
+    #[error("it would not start again, because its local configuration is invalid: {0}")]
+    InvalidConfig(ConfigErrors),
+    #[error("it cannot write to its data directory")]
+    NoStore,
+    #[error(transparent)]
+    RestartNotNoted(#[from] BlockingError<io::Error>),
+    #[error(transparent)]
+    Document(#[from] BlockingError<SlotError>),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+/// The content of an answer, or its error.
+type Reply = Result<Vec<u8>, RequestError>;
 
 impl Requests {
-    pub(super) fn new(commands: Commands, diagnostics: Option<Arc<dyn Diagnostics>>) -> Self {
-        Self { commands, diagnostics, places: Arc::new(Semaphore::new(2 * REQUESTS_MAX)), turn: Arc::default() }
+    pub fn new<G>(context: &AgentContext<G>, diagnostics: Option<Arc<dyn Diagnostics>>) -> Self {
+        Self {
+            link: context.link.clone(),
+            tasks: context.tasks.clone(),
+            clock: context.clock.clone(),
+            commands: context.commands.clone(),
+            diagnostics,
+            permits: Arc::new(Semaphore::new(2 * REQUESTS_MAX)),
+            diagnosis_lock: Arc::default(),
+        }
+    }
+
+    /// Carries out any request but one with device lists. Slow work and the answer continue in the background.
+    pub async fn handle<G: Reconfigurable>(&self, request: GatewayRequest, context: RequestContext<'_, G>) {
+        let GatewayRequest { id, action, by, .. } = request;
+        let RequestContext { edge, local, store, source, header } = context;
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else { return };
+        let is_follow_up = matches!(action, Action::Logs { after: Some(_), .. } | Action::CommandState { .. });
+        if !is_follow_up {
+            tracing::info!(by, request = action.describe(), "an operator sent a request from the center");
+        }
+        let mut answer = Answer::new(self.link.clone(), header, id.clone());
+        if self.permits.available_permits() < REQUESTS_MAX {
+            self.spawn(permit, answer.fail(RequestError::Busy));
+            return;
+        }
+        match action {
+            Action::Configuration => {
+                let reply = effective_configuration(edge.desired_config(), local, store, source).await;
+                self.spawn(permit, finish(answer, reply));
+            }
+            Action::Restart => match may_restart(local, store, id).await {
+                Ok(true) => {
+                    let membership = local.membership().clone();
+                    self.tasks.spawn_contained("restart", async move {
+                        let _ = timeout(RESTART_WAIT_MAX, answer.finish(&[])).await;
+                        membership.request_restart();
+                    });
+                }
+                Ok(false) => self.spawn(permit, answer.finish(&[])),
+                Err(error) => self.spawn(permit, answer.fail(error)),
+            },
+            Action::ModbusRead { device, unit, span } => {
+                let read = edge.read_modbus(&device, unit, span);
+                self.spawn(permit, async move { finish(answer, registers(read).await).await });
+            }
+            action => {
+                let requests = self.clone();
+                let subject = Subject { log: edge.log(), config: edge.desired_config().clone() };
+                self.spawn(permit, async move {
+                    if let Some(reply) = requests.inspect(action, subject, &mut answer).await {
+                        finish(answer, reply).await;
+                    }
+                });
+            }
+        }
+    }
+
+    /// Runs `work` in the background until the gateway stops. It counts as a request in progress.
+    fn spawn(&self, permit: OwnedSemaphorePermit, work: impl Future<Output = ()> + Send + 'static) {
+        let stopping = self.tasks.stopping().clone();
+        self.tasks.spawn_contained("request", async move {
+            let _permit = permit;
+            stopping.run_until_cancelled(work).await;
+        });
+    }
+
+    /// Carries out a request about logs, diagnosis or device commands. Returns `None` for any other.
+    async fn inspect(&self, action: Action, subject: Subject, answer: &mut Answer) -> Option<Reply> {
+        let reply = match action {
+            Action::Logs { since_s, after, follow_s } => {
+                let start = match after {
+                    Some(time) => LogStart::After(time),
+                    None => LogStart::Since(self.seconds_ago(since_s)),
+                };
+                self.logs(Arc::new(subject), start, Duration::from_secs(follow_s.into()), answer).await
+            }
+            Action::Doctor => self.diagnose(move |diagnostics| diagnostics.doctor(&subject.config)).await,
+            Action::SupportBundle => self.support_bundle(subject).await,
+            Action::Commands { device } => self.waiting_commands(&device).await,
+            Action::CommandState { device, id, wait_s } => {
+                self.command_state(device, id, Duration::from_secs(wait_s.into())).await
+            }
+            Action::CancelCommand { device, id } => self.cancel_command(device, id).await,
+            _ => return None,
+        };
+        Some(reply)
+    }
+
+    fn seconds_ago(&self, seconds: u64) -> Timestamp {
+        let unix_ms = self.clock.unix_ms().saturating_sub_unsigned(seconds.saturating_mul(1000));
+        Timestamp::from_unix_ms(unix_ms.max(0))
     }
 
     async fn diagnose<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&dyn Diagnostics) -> Result<T, String> + Send + 'static,
-    ) -> Result<T, String> {
-        let diagnostics = self.diagnostics.clone().ok_or("this program has no diagnosis")?;
-        let _turn = self.turn.lock().await;
-        run_blocking(move || work(&*diagnostics)).await
+        work: impl FnOnce(&dyn Diagnostics) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let diagnostics = self.diagnostics.clone().ok_or(RequestError::NoDiagnostics)?;
+        let _lock = self.diagnosis_lock.lock().await;
+        Ok(run_blocking(move || Ok::<T, Infallible>(work(&*diagnostics))).await?)
     }
 
-    /// Sends the log's lines from `start` until `follow` has passed. Returns the last ones.
-    async fn logs(
-        &self,
-        (log, config): (Archive, Arc<EdgeConfig>),
-        mut start: LogStart,
-        follow: Duration,
-        answer: &mut Answer,
-    ) -> Result<Vec<u8>, String> {
-        let (until, mut room) = (Instant::now() + follow, ANSWER_BYTES_MAX);
+    async fn support_bundle(&self, subject: Subject) -> Reply {
+        let pack = move |diagnostics: &dyn Diagnostics| {
+            subject.log.flush();
+            diagnostics.support_bundle(&subject.config)
+        };
+        self.diagnose(pack).await?.map_err(RequestError::Bundle)
+    }
+
+    /// Sends the log's lines from `start` until `follow` has passed. Returns the last ones, which end the answer.
+    async fn logs(&self, subject: Arc<Subject>, mut start: LogStart, follow: Duration, answer: &mut Answer) -> Reply {
+        let deadline = Instant::now() + follow;
+        let mut bytes_left = ANSWER_BYTES_MAX;
         loop {
-            let (log, config, from) = (log.clone(), config.clone(), start.clone());
-            let read = move |diagnostics: &dyn Diagnostics| {
-                Ok(newest(&diagnostics.redact(&config, from.select(&log.read())), room).to_owned())
-            };
-            let lines = self.diagnose(read).await?;
-            room -= lines.len();
-            if Instant::now() >= until || room < PART_BYTES_MAX {
+            let lines = self.read_log(subject.clone(), start.clone(), bytes_left).await?;
+            bytes_left -= lines.len();
+            if Instant::now() >= deadline || bytes_left < PART_BYTES_MAX {
                 return Ok(lines.into_bytes());
             }
             if let Some(last) = lines.lines().last() {
-                start = LogStart::After(time_of(last).to_owned());
-                answer.send(lines.as_bytes(), false).await;
+                start = LogStart::after(last);
+                answer.send(lines.as_bytes()).await;
             }
             sleep(FOLLOW_INTERVAL).await;
         }
     }
 
-    async fn waiting_commands(&self, device: &str) -> Result<Vec<u8>, String> {
-        let waiting = self.commands.waiting(device, 0, ANSWER_BYTES_MAX / 2).await.map_err(|e| e.to_string())?;
-        let lines = waiting.iter().map(|command| command_json::waiting(&|at| self.commands.to_timestamp(at), command));
-        Ok(lines.flat_map(|line| line.into_iter().chain(*b"\n")).collect())
+    /// Returns the newest lines from `start` on that fit `bytes_max`, without secrets.
+    async fn read_log(&self, subject: Arc<Subject>, start: LogStart, bytes_max: usize) -> Result<String, RequestError> {
+        let read = move |diagnostics: &dyn Diagnostics| {
+            let lines = diagnostics.redact(&subject.config, start.select(&subject.log.read()));
+            newest(&lines, bytes_max).to_owned()
+        };
+        self.diagnose(read).await
+    }
+
+    /// Returns the commands that wait for `device`, as lines of JSON.
+    async fn waiting_commands(&self, device: &str) -> Reply {
+        let mut lines = Vec::new();
+        for command in self.commands.waiting(device, 0, ANSWER_BYTES_MAX / 2).await?.iter() {
+            lines.extend(command_json::waiting(&|at| self.commands.to_timestamp(at), command));
+            lines.push(b'\n');
+        }
+        Ok(lines)
+    }
+
+    async fn cancel_command(&self, device: String, id: String) -> Reply {
+        self.commands.cancel(&device, &id).await?;
+        self.command_state(device, id, Duration::ZERO).await
     }
 
     /// Returns the state of a command once it has ended or `wait` has passed.
-    async fn command_state(&self, device: &str, id: &str, wait: Duration) -> Result<Vec<u8>, String> {
-        let (until, mut watcher) = (Instant::now() + wait, self.commands.subscribe(device));
+    async fn command_state(&self, device: String, id: String, wait: Duration) -> Reply {
+        let deadline = Instant::now() + wait;
+        let mut watcher = self.commands.subscribe(&device);
         loop {
-            match self.commands.state(device, id).await.map_err(|e| e.to_string())? {
-                Some(CommandState::Waiting(_)) if Instant::now() < until => {
-                    let _ = tokio::time::timeout_at(until, watcher.changed()).await;
+            match self.commands.state(&device, &id).await? {
+                Some(CommandState::Waiting(_)) if Instant::now() < deadline => {
+                    let _ = timeout_at(deadline, watcher.changed()).await;
                 }
                 Some(state) => return Ok(command_json::state(&|at| self.commands.to_timestamp(at), &state)),
-                None => {
-                    let unknown = || format!("device {device:?} has no command {id:?}, or it ended too long ago");
-                    let (subject, outcome) = self.commands.unqueued(device, id).ok_or_else(unknown)?;
-                    let (name, state) = (subject.name, outcome.status.text());
-                    let detail: Option<serde_json::Value> = serde_json::from_slice(&outcome.detail).ok();
-                    let ended =
-                        serde_json::json!({"id": id, "device": device, "name": name, "state": state, "detail": detail});
-                    return Ok(ended.to_string().into_bytes());
-                }
+                None => return self.unqueued_command(device, id),
             }
         }
     }
-}
 
-impl<G: Reconfigurable> ConfigAgent<G> {
-    pub(super) async fn handle_request(&mut self, GatewayRequest { id, action, by, .. }: GatewayRequest) {
-        if let Action::DeviceLists { owners, list } = &action {
-            return match self.set_device_lists(owners, list.as_deref()).await {
-                Ok(()) => self.reporter.request_presence(),
-                Err(detail) => self.reject(list.as_deref().unwrap_or_default().as_bytes(), "device-list", detail),
-            };
-        }
-        let Ok(place) = self.requests.places.clone().try_acquire_owned() else { return };
-        if !matches!(action, Action::Logs { after: Some(_), .. } | Action::CommandState { .. }) {
-            tracing::info!(by, request = action.describe(), "an operator sent a request from the center");
-        }
-        let mut answer = Answer { link: self.link.clone(), id, report: self.report(ReportBody::Leaving), index: 0 };
-        let known = match action {
-            _ if self.requests.places.available_permits() < REQUESTS_MAX => {
-                Some(Err(format!("{REQUESTS_MAX} requests are in progress on the gateway; try again later")))
-            }
-            Action::Configuration => Some(self.effective_configuration().await),
-            Action::Restart => match self.may_restart(answer.id.clone()).await {
-                Ok(true) => {
-                    let membership = self.membership.clone();
-                    return self.tasks.spawn_contained("restart", async move {
-                        let _ = timeout(RESTART_WAIT_MAX, answer.send(&[], true)).await;
-                        membership.request_restart();
-                    });
-                }
-                other => Some(other.map(|_| Vec::new())),
-            },
-            _ => None,
+    /// Returns the state of a command that has ended without entering the queue.
+    fn unqueued_command(&self, device: String, id: String) -> Reply {
+        let Some((subject, outcome)) = self.commands.unqueued(&device, &id) else {
+            return Err(RequestError::UnknownCommand { device, id });
         };
-        self.answer_in_background(action, known, answer, place);
-    }
-
-    /// Carries `action` out, unless its result is `known`, and sends the answer.
-    fn answer_in_background(
-        &self,
-        action: Action,
-        known: Option<Result<Vec<u8>, String>>,
-        mut answer: Answer,
-        place: OwnedSemaphorePermit,
-    ) {
-        let modbus = match &action {
-            Action::ModbusRead { device, unit, span } => Some(self.edge.read_modbus(device, *unit, *span)),
-            _ => None,
-        };
-        let (requests, log, config) =
-            (self.requests.clone(), self.edge.log(), Arc::new(self.edge.desired_config().clone()));
-        let (stopping, now_ms) = (self.tasks.stopping().clone(), self.clock.unix_ms());
-        let work = async move {
-            let result = match (known, action) {
-                (Some(known), _) => known,
-                (_, Action::Logs { since_s, after, follow_s }) => {
-                    let since_ms = now_ms.saturating_sub_unsigned(since_s.saturating_mul(1000)).max(0);
-                    let start = after.map_or(LogStart::Since(Timestamp::from_unix_ms(since_ms)), LogStart::After);
-                    requests.logs((log, config), start, Duration::from_secs(follow_s.into()), &mut answer).await
-                }
-                (_, Action::Doctor) => requests.diagnose(move |tools| tools.doctor(&config)).await,
-                (_, Action::SupportBundle) => {
-                    let bundle = move |tools: &dyn Diagnostics| {
-                        log.flush();
-                        tools.support_bundle(&config)
-                    };
-                    requests.diagnose(bundle).await
-                }
-                (_, Action::Commands { device }) => requests.waiting_commands(&device).await,
-                (_, Action::CommandState { device, id, wait_s }) => {
-                    requests.command_state(&device, &id, Duration::from_secs(wait_s.into())).await
-                }
-                (_, Action::CancelCommand { device, id }) => match requests.commands.cancel(&device, &id).await {
-                    Ok(_) => requests.command_state(&device, &id, Duration::ZERO).await,
-                    Err(error) => Err(error.to_string()),
-                },
-                _ => {
-                    let Some(read) = modbus else { return };
-                    read.await.map(|registers| serde_json::Value::from(registers).to_string().into_bytes())
-                }
-            };
-            answer.finish(result).await;
-            drop(place);
-        };
-        self.tasks.spawn_contained("request", async move {
-            stopping.run_until_cancelled(work).await;
+        let detail: Option<serde_json::Value> = serde_json::from_slice(&outcome.detail).ok();
+        let state = serde_json::json!({
+            "id": id,
+            "device": device,
+            "name": subject.name,
+            "state": outcome.status.text(),
+            "detail": detail,
         });
-    }
-
-    async fn set_device_lists(&self, owners: &[ListOwner], list: Option<&str>) -> Result<(), String> {
-        let Some(authenticator) = self.edge.authenticator() else { return Ok(()) };
-        let own = ListOwner::Gateway(self.local.config().gateway.id.clone());
-        // The cloud decides the groups, but not whether the gateway's own list applies.
-        let groups = owners.iter().filter(|owner| matches!(owner, ListOwner::Group(_)));
-        let owners: Vec<String> = groups.chain([&own]).map(ToString::to_string).collect();
-        let verify = |text: &str| {
-            let envelope = Envelope::decode(text.as_bytes()).map_err(|e| e.to_string())?;
-            let list = DeviceList::verify(envelope, self.inbox.trust()).map_err(|e| e.to_string())?;
-            let ListVersion { epoch, version, digest } = list.list_version();
-            let id = ListId { epoch, version, digest };
-            Ok::<_, String>(NewList { owner: list.owner.to_string(), id, devices: list.devices })
-        };
-        let new = list.map(verify).transpose()?;
-        run_blocking(move || authenticator.set_device_lists(&owners, new)).await
-    }
-
-    /// Returns whether to restart for the request `id`, which is not the case if that has happened already.
-    async fn may_restart(&self, id: String) -> Result<bool, String> {
-        if let Err(errors) = (self.reload)() {
-            return Err(format!("it would not start again, because its local configuration is invalid: {errors}"));
-        }
-        let store = self.store.clone().ok_or("it cannot write to its data directory")?;
-        run_blocking(move || store.note_restart(&id)).await
-    }
-
-    /// Returns a JSON array with the key, the value and the source of each setting.
-    async fn effective_configuration(&self) -> Result<Vec<u8>, String> {
-        let document = match (self.store.clone(), self.running.source) {
-            (Some(store), ConfigSource::Slot { slot, digest }) => {
-                let text = run_blocking(move || store.slots().read(slot, &digest)).await?;
-                layers::parse_merged(&String::from_utf8_lossy(&text))
-            }
-            _ => None,
-        };
-        let row = |(key, value): (String, String)| {
-            let (local, pushed) = (self.local.source_of(&key), document.as_ref().and_then(|own| own.source_of(&key)));
-            [key, value, pushed.filter(|_| local != "variable").unwrap_or_else(|| local.to_owned())]
-        };
-        let rows: Vec<_> = diff::values(self.edge.desired_config()).into_iter().map(row).collect();
-        serde_json::to_vec(&rows).map_err(|e| e.to_string())
+        Ok(serde_json::to_vec(&state)?)
     }
 }
 
-impl Answer {
-    async fn finish(&mut self, result: Result<Vec<u8>, String>) {
-        let error = match result {
-            Ok(content) if content.len() <= ANSWER_BYTES_MAX => return self.send(&content, true).await,
-            Ok(content) => format!("the answer has {} bytes, the limit is {ANSWER_BYTES_MAX}", content.len()),
-            Err(error) => tidegate_common::sys::text::shorten(&error, 2048).into_owned(),
+async fn finish(answer: Answer, reply: Reply) {
+    match reply {
+        Ok(content) => answer.finish(&content).await,
+        Err(error) => answer.fail(error).await,
+    }
+}
+
+/// Returns the result of `read` as a JSON array.
+async fn registers(read: Option<ModbusRead>) -> Reply {
+    let registers = read.ok_or(RequestError::NoModbus)?.await?;
+    Ok(serde_json::to_vec(&registers)?)
+}
+
+/// Returns whether to restart for the request `id`. A request that has already caused a restart causes no other.
+async fn may_restart(local: &LocalFile, store: Option<Arc<ConfigStore>>, id: String) -> Result<bool, RequestError> {
+    local.read().map_err(RequestError::InvalidConfig)?;
+    let store = store.ok_or(RequestError::NoStore)?;
+    Ok(run_blocking(move || store.note_restart(&id)).await?)
+}
+
+/// Returns a JSON array with the key, the value and the origin of each setting in `running`.
+async fn effective_configuration(
+    running: &EdgeConfig,
+    local: &LocalFile,
+    store: Option<Arc<ConfigStore>>,
+    source: ConfigSource,
+) -> Reply {
+    let mut document = None;
+    if let (Some(store), ConfigSource::Slot { slot, digest }) = (store, source) {
+        let text = run_blocking(move || store.slots().read(slot, &digest)).await?;
+        document = layers::parse_merged(&String::from_utf8_lossy(&text));
+    }
+    let mut rows = Vec::new();
+    for (key, value) in diff::values(running) {
+        let local_origin = local.current().source_of(&key);
+        let origin = match document.as_ref().and_then(|document| document.source_of(&key)) {
+            // A document overrides the local file, but no environment variable.
+            Some(layer) if local_origin != "variable" => layer,
+            _ => local_origin.to_owned(),
         };
-        self.send_part(AnswerPart { error: Some(error), ..AnswerPart::new(self.index, true, &[]) }).await;
+        rows.push([key, value, origin]);
     }
-
-    async fn send(&mut self, content: &[u8], is_last: bool) {
-        let count = content.len().div_ceil(PART_BYTES_MAX).max(1);
-        for (n, piece) in content.chunks(PART_BYTES_MAX).chain([&[][..]]).take(count).enumerate() {
-            self.send_part(AnswerPart::new(self.index, is_last && n + 1 == count, piece)).await;
-        }
-    }
-
-    async fn send_part(&mut self, part: AnswerPart) {
-        (self.report.what, self.index) = (ReportBody::Answer { id: self.id.clone(), part }, self.index + 1);
-        let until = Instant::now() + SEND_MAX;
-        while self.link.report(&self.report).await.is_err() && Instant::now() < until {
-            sleep(RETRY_DELAY).await;
-        }
-    }
-}
-
-/// The first line of the log that an operator wants.
-#[derive(Clone)]
-enum LogStart {
-    Since(Timestamp),
-    /// The line after the last one with this timestamp.
-    After(String),
-}
-
-impl LogStart {
-    /// Returns the end of `log` from that line on, including later lines with an earlier time: the clock may have been
-    /// set back.
-    fn select<'l>(&self, log: &'l str) -> &'l str {
-        let lines =
-            || log.split_inclusive('\n').scan(0, |at, line| Some((std::mem::replace(at, *at + line.len()), line)));
-        let since = |since: Timestamp| {
-            let is_recent = |line| Timestamp::parse(time_of(line)).is_ok_and(|time| time >= since);
-            lines().find(|(_, line)| is_recent(line)).map_or(log.len(), |(at, _)| at)
-        };
-        let start = match self {
-            Self::Since(time) => since(*time),
-            Self::After(time) => match lines().filter(|(_, line)| time_of(line) == time).last() {
-                Some((at, line)) => at + line.len(),
-                None => Timestamp::parse(time).map_or(0, since),
-            },
-        };
-        &log[start..]
-    }
-}
-
-fn time_of(line: &str) -> &str {
-    line.split(' ').next().unwrap_or_default()
-}
-
-/// Returns as many of the last lines as fit `bytes_max`.
-fn newest(lines: &str, bytes_max: usize) -> &str {
-    let Some(excess) = lines.len().checked_sub(bytes_max + 1) else { return lines };
-    let end = memchr::memchr(b'\n', &lines.as_bytes()[excess..]);
-    end.map_or("", |end| &lines[excess + end + 1..])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LOG: &str =
-        "2026-01-01T10:00:00.000001Z old\n2026-01-01T12:00:00.000001Z new\n1970-01-01T00:00:09.000001Z boot\n";
-
-    #[test]
-    fn a_selection_keeps_the_lines_of_a_boot_without_a_clock() {
-        let since = LogStart::Since(Timestamp::parse("2026-01-01T11:00:00Z").unwrap());
-        assert_eq!(since.select(LOG), &LOG[32..]);
-        assert_eq!(LogStart::After("2026-01-01T12:00:00.000001Z".into()).select(LOG), &LOG[64..]);
-        assert_eq!(LogStart::After("1970-01-01T00:00:09.000001Z".into()).select(LOG), "");
-    }
-
-    #[test]
-    fn a_long_log_loses_its_oldest_whole_lines() {
-        assert_eq!(
-            [9, 8, 6, 5, 2].map(|max| newest("ab\ncd\nef\n", max)),
-            ["ab\ncd\nef\n", "cd\nef\n", "cd\nef\n", "ef\n", ""]
-        );
-    }
+    Ok(serde_json::to_vec(&rows)?)
 }

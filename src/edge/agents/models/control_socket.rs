@@ -10,13 +10,13 @@ use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{ModelRequest, ask};
+use super::handle::{ModelRequest, RollbackError, roll_back};
 use tidegate_common::sys::files;
 use tidegate_fleet::manifest::{ModelName, NAME_BYTES_MAX};
 use tidegate_models::store::DIR;
@@ -36,6 +36,29 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Socket permissions: only the user that the gateway runs as may connect.
 const MODE: u32 = 0o600;
+
+/// Maximum length of a response line, in bytes.
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Response {
+    /// The version that is active now.
+    Version(u64),
+    Error(String),
+}
+
+/// The failure of [`request_rollback`].
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error("cannot reach the running gateway at {}: {source}", .socket.display())]
+    Unreachable { socket: PathBuf, source: io::Error },
+    #[error("the gateway closed the connection before responding")]
+    NoResponse,
+    /// The gateway's answer, which is the text of a [`RollbackError`].
+    #[error("{0}")]
+    Refused(String),
+}
 
 /// Binds the Unix socket for model rollback requests, replacing a stale one. The caller must hold the lock on the model
 /// store in `data_dir`.
@@ -64,33 +87,37 @@ async fn serve(stream: UnixStream, requests: &mpsc::Sender<ModelRequest>) -> io:
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
     timeout(REQUEST_TIMEOUT, tokio::io::BufReader::new(read.take(LINE_BYTES_MAX)).read_line(&mut line)).await??;
-    let answer = match line.trim_end().strip_prefix("rollback ").and_then(ModelName::parse) {
-        None => Err("invalid request; send `rollback NAME`".to_owned()),
-        Some(name) => ask(requests, |answer| ModelRequest::Rollback(name, answer)).await,
+    let result = match line.trim_end().strip_prefix("rollback ").and_then(ModelName::parse) {
+        Some(name) => roll_back(requests, name).await,
+        None => Err(RollbackError::InvalidRequest),
     };
-    let answer = answer.map_or_else(|error| json!({ "error": error }), |version| json!({ "version": version }));
-    write.write_all(format!("{answer}\n").as_bytes()).await
+    let response = match result {
+        Ok(version) => Response::Version(version),
+        Err(error) => Response::Error(error.to_string()),
+    };
+    write.write_all(format!("{}\n", serde_json::to_string(&response)?).as_bytes()).await
 }
 
 /// Asks the gateway running on `data_dir` to roll back a model, and returns the version that is now active. Blocks.
-pub fn request_rollback(data_dir: &Path, name: &ModelName) -> Result<u64, String> {
-    let path = path(data_dir);
-    let exchange = || {
-        let mut stream = net::UnixStream::connect(&path)?;
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
-        stream.write_all(format!("rollback {name}\n").as_bytes())?;
-        let mut line = String::new();
-        BufReader::new(stream.take(64 << 10)).read_line(&mut line)?;
-        Ok::<_, io::Error>(line)
-    };
-    let line = exchange().map_err(|e| format!("cannot reach the running gateway at {}: {e}", path.display()))?;
-    let answer: Value =
-        serde_json::from_str(&line).map_err(|_| "the gateway closed the connection before responding".to_owned())?;
-    match (answer["version"].as_u64(), answer["error"].as_str()) {
-        (Some(version), _) => Ok(version),
-        (None, error) => Err(error.unwrap_or("the gateway's response contains no version").to_owned()),
+pub fn request_rollback(data_dir: &Path, name: &ModelName) -> Result<u64, RequestError> {
+    let socket = path(data_dir);
+    let line = exchange(&socket, name).map_err(|source| RequestError::Unreachable { socket, source })?;
+    match serde_json::from_str(&line) {
+        Ok(Response::Version(version)) => Ok(version),
+        Ok(Response::Error(message)) => Err(RequestError::Refused(message)),
+        Err(_) => Err(RequestError::NoResponse),
     }
+}
+
+/// Sends the request, and returns the response line.
+fn exchange(socket: &Path, name: &ModelName) -> io::Result<String> {
+    let mut stream = net::UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
+    stream.write_all(format!("rollback {name}\n").as_bytes())?;
+    let mut line = String::new();
+    BufReader::new(stream.take(RESPONSE_BYTES_MAX)).read_line(&mut line)?;
+    Ok(line)
 }
 
 fn path(data_dir: &Path) -> PathBuf {

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hyper::StatusCode;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::blocking::run_blocking;
+use crate::blocking::{BlockingError, run_blocking};
 use tidegate_commands::{Publisher, Retained};
 use tidegate_common::sys::command;
 use tidegate_config::edge::Model;
@@ -25,6 +26,26 @@ pub struct VersionChange {
     pub version: Option<(u64, PathBuf)>,
     /// The version that a rollback would activate.
     pub previous: Option<u64>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum HookError {
+    #[error("{0}")]
+    Command(String),
+    #[error(transparent)]
+    Post(#[from] BlockingError<PostError>),
+    #[error("cannot publish to {topic}: {error}")]
+    Publish { topic: String, error: String },
+    #[error("cannot publish to {topic}: the message was not stored within {TIMEOUT_KEY}")]
+    PublishTimeout { topic: String },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PostError {
+    #[error("hook {url} responded with status {status}")]
+    Status { url: String, status: StatusCode },
+    #[error("cannot call hook {url}: {source}")]
+    Unreachable { url: String, source: Box<ureq::Error> },
 }
 
 impl VersionChange {
@@ -56,38 +77,40 @@ pub fn retained(topic: &str, change: &VersionChange) -> Retained {
 }
 
 /// Runs the model's hook command, posts to its URL and publishes to its topic, in that order.
-pub async fn notify(model: &Model, change: &VersionChange, publisher: &dyn Publisher) -> Result<(), String> {
+pub async fn notify(model: &Model, change: &VersionChange, publisher: &dyn Publisher) -> Result<(), HookError> {
     let until = Instant::now() + model.health_timeout;
     command::run(&model.hook, &change.variables(), model.health_timeout, TIMEOUT_KEY)
         .await
-        .map_err(|e| e.to_string())?;
+        .map_err(HookError::Command)?;
     if let Some(url) = model.http.clone() {
-        let (body, left) = (change.json().to_string(), until.saturating_duration_since(Instant::now()));
-        run_blocking(move || post(&url, &body, left)).await?;
+        let body = change.json().to_string();
+        let left = until.saturating_duration_since(Instant::now());
+        run_blocking(move || post(url, &body, left)).await?;
     }
-    let Some(topic) = &model.topic else { return Ok(()) };
-    let published = timeout_at(until, publisher.publish(retained(topic, change))).await;
-    let published =
-        published.unwrap_or_else(|_| Err(format!("the message was not stored within {TIMEOUT_KEY}").into()));
-    published.map_err(|why| format!("cannot publish to {topic}: {why}"))
+    let Some(topic) = model.topic.clone() else { return Ok(()) };
+    match timeout_at(until, publisher.publish(retained(&topic, change))).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(error)) => Err(HookError::Publish { topic, error }),
+        Err(_) => Err(HookError::PublishTimeout { topic }),
+    }
 }
 
 /// Repeats the health command until it succeeds or `model.health_timeout` has passed since `started`.
-pub async fn check(model: &Model, change: &VersionChange, started: Instant) -> Result<(), String> {
+pub async fn check(model: &Model, change: &VersionChange, started: Instant) -> Result<(), HookError> {
     let until = started + model.health_timeout;
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let Err(why) = command::run(&model.health, &change.variables(), left, TIMEOUT_KEY).await else {
+        let Err(error) = command::run(&model.health, &change.variables(), left, TIMEOUT_KEY).await else {
             return Ok(());
         };
         if until.saturating_duration_since(Instant::now()) <= CHECK_INTERVAL {
-            return Err(why.to_string());
+            return Err(HookError::Command(error));
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-fn post(url: &str, body: &str, time: Duration) -> Result<(), String> {
+fn post(url: String, body: &str, time: Duration) -> Result<(), PostError> {
     let agent = ureq::Agent::config_builder()
         .http_status_as_error(false)
         // Contact only the local URL that the operator configured: no redirects, no proxy.
@@ -97,11 +120,11 @@ fn post(url: &str, body: &str, time: Duration) -> Result<(), String> {
         .user_agent(concat!("tidegate/", env!("CARGO_PKG_VERSION")))
         .build()
         .new_agent();
-    let answer = agent.post(url).header("content-type", "application/json").send(body);
+    let answer = agent.post(&url).header("content-type", "application/json").send(body);
     match answer {
         Ok(answer) if answer.status().is_success() => Ok(()),
-        Ok(answer) => Err(format!("hook {url} responded with status {}", answer.status())),
-        Err(e) => Err(format!("cannot call hook {url}: {e}")),
+        Ok(answer) => Err(PostError::Status { url, status: answer.status() }),
+        Err(error) => Err(PostError::Unreachable { url, source: Box::new(error) }),
     }
 }
 
@@ -148,7 +171,7 @@ mod tests {
     async fn model_hook_fails_when_its_topic_cannot_be_published() {
         let model = Model { topic: Some("models/anomaly".to_owned()), ..Model::default() };
         let failed = notify(&model, &switched(), &Nobody).await;
-        assert_eq!(failed, Err("cannot publish to models/anomaly: the journal is full".to_owned()));
+        assert_eq!(failed.unwrap_err().to_string(), "cannot publish to models/anomaly: the journal is full");
     }
 
     /// Starts a server that responds to one request with `status`. Its thread returns the request.
@@ -171,11 +194,12 @@ mod tests {
 
     #[tokio::test]
     async fn model_hook_posts_active_version_and_checks_response_status() {
-        for (status, well) in [("204 No Content", true), ("503 Service Unavailable", false), ("302 Found", false)] {
+        for (status, is_success) in [("204 No Content", true), ("503 Service Unavailable", false), ("302 Found", false)]
+        {
             let (url, served) = server(status);
             let model = Model { http: Some(url), ..Model::default() };
-            let told = notify(&model, &switched(), &Nobody).await;
-            assert_eq!(told.is_ok(), well, "{status}: {told:?}");
+            let result = notify(&model, &switched(), &Nobody).await;
+            assert_eq!(result.is_ok(), is_success, "{status}: {result:?}");
             let got = served.join().unwrap();
             assert!(got.starts_with("POST /model HTTP/1.1\r\n"), "{got}");
             assert!(got.ends_with(r#"{"name":"anomaly","path":"/m/7/model","previous":6,"version":7}"#), "{got}");
@@ -191,10 +215,10 @@ mod tests {
         );
         let health = ["/bin/sh", "-c", &script].map(str::to_owned).to_vec();
         let model = Model { health, health_timeout: Duration::from_secs(60), ..Model::default() };
-        assert_eq!(check(&model, &switched(), Instant::now()).await, Ok(()));
+        check(&model, &switched(), Instant::now()).await.unwrap();
         let health = ["/bin/sh", "-c", "echo no >&2; exit 3"].map(str::to_owned).to_vec();
         let model = Model { health, health_timeout: Duration::from_millis(100), ..Model::default() };
-        let failed = check(&model, &switched(), Instant::now()).await.unwrap_err();
+        let failed = check(&model, &switched(), Instant::now()).await.unwrap_err().to_string();
         assert!(failed.contains("exit status: 3: no") || failed.contains("did not exit within"), "{failed}");
     }
 }

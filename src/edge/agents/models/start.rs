@@ -18,7 +18,7 @@ use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::self_test::SelfTest;
 use tidegate_models::desired::{DesiredModels, RECORD_BYTES_MAX};
-use tidegate_models::store::{self, Files, ModelStore, StoreError};
+use tidegate_models::store::{self, Files, ModelStore, StoreError, VerifyError};
 
 /// Lets the inference engine check that a model file has passed its integrity check before running it.
 pub(super) struct StoreVerifier(pub(super) store::VerifiedVersions);
@@ -28,9 +28,9 @@ impl inference::ModelVerifier for StoreVerifier {
         ModelName::parse(model).is_some_and(|name| self.0.has(&(name, version)))
     }
 
-    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<Option<SelfTest>, String> {
-        let name = ModelName::parse(model).ok_or("invalid model name")?;
-        self.0.check(&(name, version), bytes).map_err(|e| e.to_string())
+    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<Option<SelfTest>, VerifyError> {
+        let name = ModelName::parse(model).ok_or(VerifyError::NotVerified)?;
+        self.0.check(&(name, version), bytes)
     }
 }
 
@@ -43,15 +43,20 @@ pub fn start_with_retry(
 ) -> oneshot::Receiver<Option<Models>> {
     let (started, receiver) = oneshot::channel();
     match start() {
-        Ok(models) => drop(started.send(models)),
+        Ok(models) => {
+            let _ = started.send(models);
+        }
         Err(error) => {
-            tracing::error!(%error, "cannot open the model store; the current models stay active, and no new models are deployed until a \
-                 retry succeeds");
+            tracing::error!(
+                %error,
+                "cannot open the model store; the current models stay active, and no new models are deployed until a \
+                 retry succeeds"
+            );
             let stopping = tasks.stopping().clone();
             tasks.spawn_contained("model store retry", async move {
                 if let Some(models) = stopping.run_until_cancelled(retry_start(Arc::new(start))).await {
                     tracing::info!("opened the model store after retrying");
-                    drop(started.send(models));
+                    let _ = started.send(models);
                 }
             });
         }
@@ -69,7 +74,7 @@ async fn retry_start(
         let start = start.clone();
         match run_blocking(move || start()).await {
             Ok(models) => return models,
-            Err(reason) => tracing::debug!(reason, "the model store is still unusable"),
+            Err(reason) => tracing::debug!(reason = reason.to_string(), "the model store is still unusable"),
         }
     }
 }
@@ -83,14 +88,16 @@ pub fn verify_only(
     inference: &Inference,
 ) -> Result<(), StoreError> {
     let (mut store, found) = ModelStore::open(&config.gateway.data_dir, config.models.max_bytes)?;
-    found.iter().for_each(|found| tracing::error!("{found}"));
+    for finding in found {
+        tracing::error!("{finding}");
+    }
     inference.set_verifier(Arc::new(StoreVerifier(store.verified_versions())));
     let verified = tokio::task::spawn_blocking(move || {
         for name in store.names()? {
             let dir = store.model_dir(&name)?;
             for version in dir.active().current.into_iter().chain(dir.shadow) {
-                if let Err(e) = store.verify(&name, version, &trust) {
-                    tracing::error!("{e}");
+                if let Err(error) = store.verify(&name, version, &trust) {
+                    tracing::error!("{error}");
                 }
             }
         }

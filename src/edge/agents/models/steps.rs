@@ -1,6 +1,7 @@
 //! The steps of a model assignment: fetch, activate and revert. Each step can safely be repeated after a crash.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,8 +9,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::hooks::{self, VersionChange};
+use super::release_download::ReleaseDownload;
 use super::upgrade::Upgrades;
-use crate::inference::{Inference, self_test};
+use crate::inference::Inference;
 use tidegate_commands::Publisher;
 use tidegate_config::edge::Model;
 use tidegate_downlink::link::Settings;
@@ -56,40 +58,88 @@ pub enum StepOutcome {
     Failed(FetchError),
 }
 
+impl StepOutcome {
+    pub fn failing(reason: &'static str, error: impl Display) -> Self {
+        Self::Failing { reason, detail: error.to_string() }
+    }
+}
+
+/// The means of a download.
+#[derive(Clone)]
+pub struct Download {
+    pub link: Option<Settings>,
+    /// The versions that it must not evict.
+    pub keep: BTreeSet<Version>,
+}
+
 impl StepContext {
+    /// Returns the keys that are trusted now.
+    pub fn trust(&self) -> Arc<TrustStore> {
+        Arc::clone(&self.trust.borrow())
+    }
+
     /// Performs the next operation for an assigned model version: download, activation or revert. If the future is
     /// dropped halfway, the operation is repeated later.
-    pub async fn perform(
-        self,
-        desired: DesiredVersion,
-        link: Option<Settings>,
-        keep: BTreeSet<Version>,
-        shadowed: bool,
-    ) -> StepOutcome {
-        let ended = match (&desired.step, desired.assigned.mode) {
-            _ if desired.assigned.name.as_str() == release::NAME => self.upgrade(&desired, link, keep).await,
-            (Step::Trial, _) => self.activate(&desired, shadowed).await,
-            (Step::Reverting { .. }, _) => self.revert(&desired).await,
-            (Step::Fetch, Mode::Off) => self.switch_off(&desired, shadowed).await,
-            (Step::Fetch, mode) => self.fetch(&desired, link, keep, mode).await,
-            // These steps need no work, and the scheduler never selects them.
-            (Step::Done | Step::Over, _) => Ok(StepOutcome::Done),
+    ///
+    /// `keeps_shadow` says whether a shadow version of the model is still assigned.
+    pub async fn perform(self, desired: DesiredVersion, download: Download, keeps_shadow: bool) -> StepOutcome {
+        let result = if desired.assigned.name.as_str() == release::NAME {
+            self.perform_for_release(&desired, download).await
+        } else {
+            self.perform_for_model(&desired, download, keeps_shadow).await
         };
-        ended.unwrap_or_else(StepOutcome::Failed)
+        result.unwrap_or_else(StepOutcome::Failed)
+    }
+
+    async fn perform_for_model(
+        &self,
+        desired: &DesiredVersion,
+        download: Download,
+        keeps_shadow: bool,
+    ) -> Result<StepOutcome, FetchError> {
+        match desired.step {
+            Step::Fetch if desired.assigned.mode == Mode::Off => self.switch_off(desired, keeps_shadow).await,
+            Step::Fetch => self.fetch(&desired.assigned, download).await,
+            Step::Trial => self.activate(desired, keeps_shadow).await,
+            Step::Reverting { .. } => self.revert(desired).await,
+            // These steps need no work, and the scheduler never selects them.
+            Step::Done | Step::Over => Ok(StepOutcome::Done),
+        }
+    }
+
+    async fn perform_for_release(
+        &self,
+        desired: &DesiredVersion,
+        download: Download,
+    ) -> Result<StepOutcome, FetchError> {
+        match desired.step {
+            Step::Fetch if desired.assigned.mode == Mode::Active => {
+                ReleaseDownload::new(self, download).prepare(&desired.assigned).await?;
+                Ok(StepOutcome::Fetched)
+            }
+            Step::Trial => self.upgrades.run_trial(desired.assigned.version).await,
+            Step::Reverting { .. } => {
+                self.upgrades.discard_candidate().await?;
+                Ok(StepOutcome::Reverted)
+            }
+            // An aborted rollout turns the release off. Only the release key can undo what is committed.
+            Step::Fetch | Step::Done | Step::Over => Ok(StepOutcome::Done),
+        }
     }
 
     pub(super) async fn fetch_version(
         &self,
         assigned: &ModelAssignment,
-        link: Option<Settings>,
-        keep: BTreeSet<Version>,
+        download: Download,
     ) -> Result<VerifiedVersion, FetchError> {
-        let no_link = || FetchError::Transient { detail: "no uplink is configured (uplink.pulsar)".to_owned() };
+        let Download { link: Some(link), keep } = download else {
+            return Err(FetchError::Transient { detail: "no uplink is configured (uplink.pulsar)".to_owned() });
+        };
         let job = FetchJob {
             store: self.store.clone(),
-            link: link.ok_or_else(no_link)?,
+            link,
             assigned: assigned.clone(),
-            trust: Arc::clone(&self.trust.borrow()),
+            trust: self.trust(),
             keep,
             format: self.inference.uses(assigned.name.as_str()).then_some(Format::Onnx),
             budget: self.fetch_budget.clone(),
@@ -99,37 +149,31 @@ impl StepContext {
         fetch(&job).await
     }
 
-    async fn fetch(
-        &self,
-        desired: &DesiredVersion,
-        link: Option<Settings>,
-        keep: BTreeSet<Version>,
-        mode: Mode,
-    ) -> Result<StepOutcome, FetchError> {
-        let verified = self.fetch_version(&desired.assigned, link, keep).await?;
-        if mode != Mode::Shadow {
+    async fn fetch(&self, assigned: &ModelAssignment, download: Download) -> Result<StepOutcome, FetchError> {
+        let verified = self.fetch_version(assigned, download).await?;
+        if assigned.mode != Mode::Shadow {
             return Ok(StepOutcome::Fetched);
         }
         self.store.with(move |store| store.set_shadow(&verified.name().clone(), Some(&verified))).await?;
         // Run the shadow version now, so that a crash happens before the step is recorded as done.
-        let (name, version) = (desired.assigned.name.as_str(), desired.assigned.version);
-        match self.inference.check_shadow(name, version, OBSERVATION_TIME).await {
-            Err(detail) if self_test::is_failure(&detail) => Ok(StepOutcome::Failing { reason: SELF_TEST, detail }),
+        match self.inference.check_shadow(assigned.name.as_str(), assigned.version, OBSERVATION_TIME).await {
+            Err(error) if error.is_failed_self_test() => Ok(StepOutcome::failing(SELF_TEST, error)),
             // The rollout's gates judge all other faults of a shadow version.
             _ => Ok(StepOutcome::Done),
         }
     }
 
-    async fn activate(&self, desired: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
-        let (name, version) = (desired.assigned.name.clone(), desired.assigned.version);
-        let trust = Arc::clone(&self.trust.borrow());
+    async fn activate(&self, desired: &DesiredVersion, keeps_shadow: bool) -> Result<StepOutcome, FetchError> {
+        let name = desired.assigned.name.clone();
+        let version = desired.assigned.version;
+        let trust = self.trust();
         let activated = self.store.with(move |store| {
             let verified = match store.verified(&name, version) {
                 Some(verified) => verified,
                 None => store.verify(&name, version, &trust)?,
             };
             store.activate(&verified)?;
-            if !shadowed {
+            if !keeps_shadow {
                 store.set_shadow(&name, None)?;
             }
             Ok(version_change(store, &name, Some(version)))
@@ -138,50 +182,49 @@ impl StepContext {
             Ok(change) => change,
             // The version was verified earlier, but is now missing or damaged on disk.
             Err(FetchError::Rejected { reason, detail }) => return Ok(StepOutcome::Failing { reason, detail }),
-            Err(error) => {
-                return Ok(StepOutcome::Failing { reason: "not-activated", detail: error.detail().to_owned() });
-            }
+            Err(error) => return Ok(StepOutcome::failing("not-activated", error.detail())),
         };
         // Check the version before the hooks announce it.
-        if let Err(detail) = self.inference.check(&change.name, version, OBSERVATION_TIME).await {
-            let reason = if self_test::is_failure(&detail) { SELF_TEST } else { "unhealthy" };
-            return Ok(StepOutcome::Failing { reason, detail });
+        if let Err(error) = self.inference.check(&change.name, version, OBSERVATION_TIME).await {
+            let reason = if error.is_failed_self_test() { SELF_TEST } else { "unhealthy" };
+            return Ok(StepOutcome::failing(reason, error));
         }
         let Some(model) = self.hooks_of(&change) else { return Ok(StepOutcome::Done) };
         let started = Instant::now();
-        if let Err(detail) = hooks::notify(model, &change, self.publisher.as_ref()).await {
-            return Ok(StepOutcome::Failing { reason: "hook-failed", detail });
+        if let Err(error) = hooks::notify(model, &change, self.publisher.as_ref()).await {
+            return Ok(StepOutcome::failing("hook-failed", error));
         }
         match hooks::check(model, &change, started).await {
             Ok(()) => Ok(StepOutcome::Done),
-            Err(detail) => Ok(StepOutcome::Failing { reason: "unhealthy", detail }),
+            Err(error) => Ok(StepOutcome::failing("unhealthy", error)),
         }
     }
 
     /// Reverts to the previous version, or deactivates the model if there is none.
     async fn revert(&self, desired: &DesiredVersion) -> Result<StepOutcome, FetchError> {
-        let (name, version) = (desired.assigned.name.clone(), desired.assigned.version);
+        let name = desired.assigned.name.clone();
+        let version = desired.assigned.version;
         if desired.assigned.mode == Mode::Shadow {
             self.store.with(move |store| store.set_shadow(&name, None)).await?;
             return Ok(StepOutcome::Reverted);
         }
-        let trust = Arc::clone(&self.trust.borrow());
+        let trust = self.trust();
         let change = self.store.with(move |store| {
             if store.model_dir(&name)?.active().current == Some(version) {
                 roll_back_or_deactivate(store, &name, &trust)?;
             }
-            let now = store.model_dir(&name)?.active().current;
-            Ok(version_change(store, &name, now))
+            let active = store.model_dir(&name)?.active().current;
+            Ok(version_change(store, &name, active))
         });
         self.notify_unless_stuck(desired, &change.await?).await;
         Ok(StepOutcome::Reverted)
     }
 
-    async fn switch_off(&self, desired: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
+    async fn switch_off(&self, desired: &DesiredVersion, keeps_shadow: bool) -> Result<StepOutcome, FetchError> {
         let name = desired.assigned.name.clone();
         let change = self.store.with(move |store| {
             store.deactivate(&name)?;
-            if !shadowed {
+            if !keeps_shadow {
                 store.set_shadow(&name, None)?;
             }
             Ok(version_change(store, &name, None))
@@ -209,12 +252,12 @@ impl StepContext {
     /// Notifies local programs of a model version change that can no longer be reverted. A failure is only logged.
     pub async fn notify(&self, change: &VersionChange) {
         let Some(model) = self.hooks_of(change) else { return };
-        if let Err(detail) = hooks::notify(model, change, self.publisher.as_ref()).await {
+        if let Err(error) = hooks::notify(model, change, self.publisher.as_ref()).await {
             let version = change.version.as_ref().map(|(version, _)| *version);
             tracing::error!(
                 model = change.name,
                 version,
-                detail,
+                detail = error.to_string(),
                 "a model hook failed, so local programs might not have been notified of the new model version"
             );
         }
@@ -230,14 +273,14 @@ impl StepContext {
             let name = model.name;
             for (version, role) in [(model.version, Role::Active), (model.shadow, Role::Shadow)] {
                 let Some(version) = version else { continue };
-                if self.verify_one(&name, version, role).await {
+                if self.deactivate_if_damaged(&name, version, role).await {
                     damaged.push((name.clone(), version));
                 }
             }
             // Verify the previous version too, so that a rollback need not wait for it. If it is damaged, the rollback
             // detects that.
             if let Some(previous) = model.previous {
-                let (name, trust) = (name.clone(), Arc::clone(&self.trust.borrow()));
+                let trust = self.trust();
                 let _ = self.store.with(move |store| store.verify(&name, previous, &trust)).await;
             }
         }
@@ -245,24 +288,23 @@ impl StepContext {
     }
 
     /// Verifies one version. Returns `true` if it was damaged and has been deactivated.
-    async fn verify_one(&self, name: &ModelName, version: u64, role: Role) -> bool {
-        let (of, trust) = (name.clone(), Arc::clone(&self.trust.borrow()));
-        let verified = self.store.with(move |store| {
-            Ok(match store.verify(&of, version, &trust) {
-                Err(e @ StoreError::Damaged { .. }) => {
-                    tracing::error!("{e}");
-                    match role {
-                        Role::Active => roll_back_or_deactivate(store, &of, &trust)?,
-                        Role::Shadow => store.set_shadow(&of, None)?,
-                    }
-                    true
+    async fn deactivate_if_damaged(&self, name: &ModelName, version: u64, role: Role) -> bool {
+        let model = name.clone();
+        let trust = self.trust();
+        let verified = self.store.with(move |store| match store.verify(&model, version, &trust) {
+            Ok(_) => Ok(false),
+            Err(error @ StoreError::Damaged { .. }) => {
+                tracing::error!("{error}");
+                match role {
+                    Role::Active => roll_back_or_deactivate(store, &model, &trust)?,
+                    Role::Shadow => store.set_shadow(&model, None)?,
                 }
-                Err(e) => {
-                    tracing::warn!("{e}; the model version stays in use");
-                    false
-                }
-                Ok(_) => false,
-            })
+                Ok(true)
+            }
+            Err(error) => {
+                tracing::warn!("{error}; the model version stays in use");
+                Ok(false)
+            }
         });
         verified.await.unwrap_or_else(|reason| {
             tracing::error!(%name, version, ?reason, "cannot deactivate a damaged model version");
@@ -284,9 +326,9 @@ fn roll_back_or_deactivate(
     trust: &TrustStore,
 ) -> Result<(), StoreError> {
     match store.rollback(name, trust) {
-        Err(StoreError::Io { path, source }) => Err(StoreError::Io { path, source }),
-        Err(e) => {
-            tracing::warn!("{e}; model {name} now has no active version");
+        Err(error @ StoreError::Io { .. }) => Err(error),
+        Err(error) => {
+            tracing::warn!("{error}; model {name} now has no active version");
             store.deactivate(name)
         }
         Ok(_) => Ok(()),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -10,22 +11,25 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::steps::{StepContext, StepOutcome};
+use super::handle::{NO_LIMIT, RECORD};
 use super::*;
 use crate::inference::engine::{Engine, ModelShape};
+use crate::inference::{EngineError, Inference};
 use tidegate_commands::{Publisher, Retained};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
-use tidegate_common::sys::BoxError;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Inference as Scoring;
 use tidegate_downlink::trial::STARTS_MAX;
-use tidegate_fleet::artifact::{SecretKey, Sha256Digest};
+use tidegate_fleet::artifact::{SecretKey, Sha256Digest, TrustStore};
 use tidegate_fleet::chunks::{self, ChunkSizes};
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX};
-use tidegate_models::store::Files;
+use tidegate_models::fetch::run::{SharedFetchBudget, SharedStore};
+use tidegate_models::store::DIR;
 
 /// Delay of the slow model version, well above `LATENCY_MAX`.
 const SLOW: Duration = Duration::from_millis(300);
@@ -36,7 +40,7 @@ const LATENCY_MAX: Duration = Duration::from_millis(100);
 struct Says(Vec<u8>);
 
 impl Engine for Says {
-    fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
+    fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, EngineError> {
         let tried_out = rows.iter().all(|number| *number == 0.0);
         match self.0.as_slice() {
             b"nan" => Ok(vec![f32::NAN; count]),
@@ -50,12 +54,16 @@ impl Engine for Says {
     }
 }
 
-fn open(bytes: &[u8], _: &ModelShape) -> Result<Box<dyn Engine>, String> {
-    if bytes == b"broken" { Err("it is no model".to_owned()) } else { Ok(Box::new(Says(bytes.to_vec()))) }
+fn open(bytes: &[u8], _: &ModelShape) -> Result<Box<dyn Engine>, EngineError> {
+    if bytes == b"broken" {
+        Err(EngineError::Runtime("it is no model".to_owned()))
+    } else {
+        Ok(Box::new(Says(bytes.to_vec())))
+    }
 }
 
 /// A publisher that discards every message.
-pub(in crate::agents) struct Nobody;
+struct Nobody;
 
 impl Publisher for Nobody {
     fn publish(&self, _: Retained) -> BoxFuture<'_, Result<(), BoxError>> {
@@ -94,6 +102,10 @@ pub(in crate::agents) fn config(dir: &Path) -> EdgeConfig {
     config
 }
 
+pub(in crate::agents) fn users(config: &EdgeConfig, inference: Inference) -> ModelUsers {
+    ModelUsers { inference, publisher: Arc::new(Nobody), upgrades: upgrade::Upgrades::off(config) }
+}
+
 /// Stores a model version on disk, as a download does.
 fn put(store: &mut ModelStore<Files>, trust: &TrustStore, version: u64, file: &[u8]) {
     let (size, blake3) = (file.len() as u64, Hash::of(file));
@@ -120,9 +132,15 @@ fn put(store: &mut ModelStore<Files>, trust: &TrustStore, version: u64, file: &[
     store.finish(assembling).unwrap();
 }
 
-/// Switches from version 1 to version 2 (`file`) while events arrive. Returns the result and the version that is active
-/// afterward.
-async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
+#[derive(Debug, PartialEq)]
+struct Fault {
+    reason: &'static str,
+    detail: String,
+}
+
+/// Switches from version 1 to version 2 (`file`) while events arrive. Returns the fault that was found, and the
+/// version that is active afterward.
+async fn tried(file: &[u8]) -> (Option<Fault>, Option<u64>) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     if file == b"slow" {
@@ -136,7 +154,7 @@ async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
     let inference = Inference::with(open, &config, &Metrics::default());
     inference.set_verifier(Arc::new(start::StoreVerifier(store.verified_versions())));
     inference.configure(&config).await;
-    let hands = StepContext {
+    let context = StepContext {
         upgrades: upgrade::Upgrades::off(&EdgeConfig::default()),
         store: SharedStore::new(store),
         hooks: Vec::new(),
@@ -156,25 +174,26 @@ async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
     };
     let steps = async {
         let assigned = ModelAssignment { name: name(), version: 2, digest: Sha256Digest::of(b""), mode: Mode::Active };
+        let download = Download { link: None, keep: Default::default() };
         let at = |step| DesiredVersion { assigned: assigned.clone(), number: 1.into(), step, starts: 0 };
-        let ended = hands.clone().perform(at(Step::Trial), None, Default::default(), false).await;
-        let StepOutcome::Failing { reason, detail } = ended else { return Ok(()) };
+        let ended = context.clone().perform(at(Step::Trial), download.clone(), false).await;
+        let StepOutcome::Failing { reason, detail } = ended else { return None };
         let step = Step::Reverting { reason: reason.to_owned(), detail: detail.clone() };
-        let back = hands.clone().perform(at(step), None, Default::default(), false).await;
+        let back = context.clone().perform(at(step), download.clone(), false).await;
         assert!(matches!(back, StepOutcome::Reverted));
-        Err((reason.to_owned(), detail))
+        Some(Fault { reason, detail })
     };
     let result = tokio::select! {
         result = steps => result,
         () = events => unreachable!("events come for ever"),
     };
-    let current = hands.store.with(|store| Ok(store.model_dir(&name())?.active().current)).await.unwrap();
+    let current = context.store.with(|store| Ok(store.model_dir(&name())?.active().current)).await.unwrap();
     (result, current)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn model_version_that_is_slow_or_cannot_score_is_reverted_as_unhealthy() {
-    assert_eq!(tried(b"well too").await, (Ok(()), Some(2)));
+    assert_eq!(tried(b"well too").await, (None, Some(2)));
     for (file, words) in [
         (&b"nan"[..], "no finite score for"),
         (b"slow", "no score within 100 ms (inference.latency_max) for"),
@@ -182,7 +201,7 @@ async fn model_version_that_is_slow_or_cannot_score_is_reverted_as_unhealthy() {
         (b"broken", "it is no model"),
     ] {
         let (result, current) = tried(file).await;
-        let (reason, detail) = result.unwrap_err();
+        let Fault { reason, detail } = result.unwrap();
         let said = String::from_utf8_lossy(file);
         assert!(reason == "unhealthy" && detail.contains(words), "{said}: {reason}: {detail}");
         assert_eq!(current, Some(1), "{said}");
@@ -196,7 +215,7 @@ static ENDED: AtomicU32 = AtomicU32::new(0);
 static LOADED_AGAIN: AtomicBool = AtomicBool::new(false);
 
 /// Simulates a crash during loading by never returning.
-fn open_and_end(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
+fn open_and_end(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, EngineError> {
     if bytes == b"ends it" {
         ENDED.fetch_add(1, Ordering::SeqCst);
         loop {
@@ -206,7 +225,7 @@ fn open_and_end(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, Str
     open(bytes, shape)
 }
 
-fn open_and_tell(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
+fn open_and_tell(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, EngineError> {
     LOADED_AGAIN.fetch_or(bytes == b"ends it", Ordering::SeqCst);
     open(bytes, shape)
 }
@@ -218,17 +237,11 @@ async fn process(config: &EdgeConfig, trust: &Arc<TrustStore>, is_last: bool) {
     inference.configure(config).await;
     inference.start(&tasks);
     let trusted = watch::channel(trust.clone()).1;
-    let models = Models::start(
-        &tasks,
-        config,
-        trusted,
-        (inference, Arc::new(Nobody), upgrade::Upgrades::off(config)),
-        &Metrics::default(),
-    )
-    .unwrap();
+    let models = Models::start(&tasks, config, trusted, users(config, inference), &Metrics::default()).unwrap();
     let comes_to_an_end = async {
         if is_last {
-            let taken_back = |shown: &ModelSnapshot| shown.reports.iter().any(|told| told.reason == "too-many-starts");
+            let taken_back =
+                |shown: &ModelSnapshot| shown.reports.iter().any(|report| report.reason == "too-many-starts");
             models.subscribe().wait_for(taken_back).await.unwrap();
             return;
         }

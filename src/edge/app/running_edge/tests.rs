@@ -26,7 +26,7 @@ const MIB: u64 = 1 << 20;
 fn running(config: &EdgeConfig) -> RunningEdge {
     let (clock, metrics, tasks) = (Clock::system(), Metrics::default(), Tasks::new());
     let Components { outbox, router, broker, forwarder, bridges, modbus, inference, .. } =
-        Components::open(config, &clock, &metrics, (&tasks, &Authenticator::open())).unwrap();
+        Components::open(config, &clock, &metrics, &tasks, &Authenticator::open()).unwrap();
     RunningEdge {
         outbox,
         router,
@@ -101,7 +101,7 @@ async fn removed_bridge_is_not_reported_as_down() {
     let with = EdgeConfig { bridges: vec![bridge], ..without.clone() };
     let (metrics, tasks) = (Metrics::default(), Tasks::new());
     let Components { mut bridges, .. } =
-        Components::open(&with, &Clock::system(), &metrics, (&tasks, &Authenticator::open())).unwrap();
+        Components::open(&with, &Clock::system(), &metrics, &tasks, &Authenticator::open()).unwrap();
     let is_down = || metrics.text().unwrap().contains("tidegate_bridge_connected{bridge=\"hall\"} 0");
     bridges.configure(&tasks, &with).await;
     assert!(is_down());

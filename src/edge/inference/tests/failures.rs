@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::*;
+use crate::inference::UnhealthyError;
 use crate::inference::engine::FILE_BYTES_MAX;
 
 async fn with(file: &[u8], config: Config) -> Site {
@@ -107,13 +108,14 @@ async fn inference_runs_only_verified_model_bytes() {
     site.set().await;
     assert_eq!(said(&site.score_one(1.0, 2.0).await), [Some("anomaly@1"), Some("3"), None, None]);
     assert_eq!(site.metric("load_failures_total{model=\"anomaly\",role=\"active\"}"), 0, "it may be proven yet");
-    let unproven = site.inference.check("anomaly", UNPROVEN, Duration::ZERO).await.unwrap_err();
+    let unproven = site.inference.check("anomaly", UNPROVEN, Duration::ZERO).await.unwrap_err().to_string();
     assert!(unproven.contains("not verified"), "{unproven}");
     // The file was replaced after verification.
     site.switch("current", 2, FORGED);
     site.set().await;
     assert_eq!(said(&site.score_one(1.0, 2.0).await)[0], Some("anomaly@1"));
-    assert_eq!(site.inference.check("anomaly", 2, Duration::ZERO).await, Err("it is forged".to_owned()));
+    let forged = site.inference.check("anomaly", 2, Duration::ZERO).await.unwrap_err();
+    assert_eq!(forged.to_string(), VerifyError::Changed.to_string());
     // No version counts as verified until a verifier is set.
     let silent = Inference::with(words, &site.config, &Metrics::default());
     silent.configure(&site.config).await;
@@ -148,13 +150,9 @@ async fn oversized_event_passes_through_inference_unscored() {
 }
 
 /// Returns the health check result for `file` under live events, which are the gateway's only evidence.
-async fn checked(file: &[u8]) -> Result<(), String> {
+async fn checked(file: &[u8]) -> Result<(), UnhealthyError> {
     let site = with(b"times 1", anomaly()).await;
-    assert_eq!(
-        site.inference.check("anomaly", 1, Duration::ZERO).await,
-        Ok(()),
-        "without events nothing speaks against it"
-    );
+    site.inference.check("anomaly", 1, Duration::ZERO).await.expect("without events nothing speaks against it");
     site.switch("current", 2, file);
     let events = async {
         loop {
@@ -171,15 +169,15 @@ async fn checked(file: &[u8]) -> Result<(), String> {
 
 #[tokio::test]
 async fn model_health_check_reports_why_a_version_is_unhealthy() {
-    assert_eq!(checked(b"times 2").await, Ok(()));
-    assert_eq!(checked(b"broken").await, Err("it is broken".to_owned()));
-    let nan = checked(b"nan").await.unwrap_err();
+    checked(b"times 2").await.unwrap();
+    assert_eq!(checked(b"broken").await.unwrap_err().to_string(), "it is broken");
+    let nan = checked(b"nan").await.unwrap_err().to_string();
     assert!(nan.contains("no finite score"), "{nan}");
     let site = with(b"sleep 60000", Config { latency_max: Duration::from_millis(50), ..anomaly() }).await;
     site.score_one(1.0, 2.0).await;
-    let slow = site.inference.check("anomaly", 1, Duration::from_millis(50)).await.unwrap_err();
+    let slow = site.inference.check("anomaly", 1, Duration::from_millis(50)).await.unwrap_err().to_string();
     assert!(slow.contains("within 50 ms"), "{slow}");
     let site = with(b"times 1", anomaly()).await;
-    assert_eq!(site.inference.check("other", 5, Duration::ZERO).await, Ok(()), "nobody uses it here");
+    site.inference.check("other", 5, Duration::ZERO).await.expect("nobody uses it here");
     assert!(site.inference.check("anomaly", 5, Duration::ZERO).await.is_err());
 }

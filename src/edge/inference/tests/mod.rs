@@ -15,13 +15,14 @@ use std::time::Duration;
 
 use super::annotate::{MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE};
 use super::engine::{Engine, EngineFactory, ModelShape};
-use super::{Inference, ModelVerifier, ScoredEvents};
+use super::{EngineError, Inference, ModelVerifier, ScoredEvents};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Inference as Config;
 use tidegate_fleet::self_test::SelfTest;
+use tidegate_models::store::VerifyError;
 
 /// Test fixture with a gateway's models. Each model file is a short script.
 pub(crate) struct Site {
@@ -39,8 +40,8 @@ impl ModelVerifier for AllButLies {
         version < UNPROVEN
     }
 
-    fn check(&self, _: &str, _: u64, bytes: &[u8]) -> Result<Option<SelfTest>, String> {
-        if bytes == FORGED { Err("it is forged".to_owned()) } else { Ok(None) }
+    fn check(&self, _: &str, _: u64, bytes: &[u8]) -> Result<Option<SelfTest>, VerifyError> {
+        if bytes == FORGED { Err(VerifyError::Changed) } else { Ok(None) }
     }
 }
 
@@ -56,17 +57,17 @@ pub(super) struct Words {
     text: String,
 }
 
-fn words(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
-    let text = String::from_utf8(bytes.to_vec()).map_err(|e| e.to_string())?;
+fn words(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, EngineError> {
+    let text = String::from_utf8(bytes.to_vec()).map_err(|_| EngineError::NotOnnx)?;
     match text.as_str() {
-        "broken" => Err("it is broken".to_owned()),
+        "broken" => Err(EngineError::Runtime("it is broken".to_owned())),
         "panics" => panic!("while it loads"),
         _ => Ok(Box::new(Words { columns: shape.columns, text })),
     }
 }
 
 impl Engine for Words {
-    fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
+    fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, EngineError> {
         assert_eq!(rows.len(), count * self.columns);
         let sums = || rows.chunks(self.columns).map(|row| row.iter().sum::<f32>());
         let (verb, number) = self.text.split_once(' ').unwrap_or((&self.text, "0"));
@@ -83,7 +84,7 @@ impl Engine for Words {
                 std::thread::sleep(Duration::from_secs_f32(number / 1000.0));
                 Ok(sums().collect())
             }
-            "limit" if sums().any(|sum| sum > number) => Err("too much".to_owned()),
+            "limit" if sums().any(|sum| sum > number) => Err(EngineError::Runtime("too much".to_owned())),
             _ => Ok(sums().collect()),
         }
     }

@@ -14,14 +14,14 @@ fn shape(columns: usize) -> ModelShape {
     ModelShape { columns, output: None, column: None }
 }
 
-fn open(name: &str, shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
+fn open(name: &str, shape: &ModelShape) -> Result<Box<dyn Engine>, EngineError> {
     BUILT_IN(&file(name), shape)
 }
 
 fn refused(name: &str, shape: &ModelShape) -> String {
     match open(name, shape).and_then(|mut engine| engine.run(&vec![0.0; shape.columns], 1)) {
         Ok(scores) => panic!("{name} gives {scores:?}"),
-        Err(reason) => reason,
+        Err(error) => error.to_string(),
     }
 }
 
@@ -72,7 +72,7 @@ fn model_that_no_gateway_can_load_is_refused_with_its_reason() {
         ("random.onnx", "Bernoulli"),
         ("make.py", "not an ONNX"),
     ] {
-        let error = engine::check_loadable(&file(name)).unwrap_err();
+        let error = engine::check_loadable(&file(name)).unwrap_err().to_string();
         assert!(error.contains(reason), "{name}: {error}");
     }
 }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::inference::engine::GapRule;
-use crate::inference::self_test::{self, is_failure};
+use crate::inference::self_test::{self, SelfTestError};
 use tidegate_config::inference::Missing;
 
 /// A self-test for a model that adds its two inputs. Training replaced gaps with 10.
@@ -12,7 +12,7 @@ fn sums() -> Value {
     json!({"inputs": [[null, 1], [1, 2], [3, 4]], "outputs": {"y": [11, 3, 7]}, "missing": 10, "fields": ["a", "b"]})
 }
 
-fn run(test: Value, model: &str, config: &Config) -> Result<(), String> {
+fn run(test: Value, model: &str, config: &Config) -> Result<(), SelfTestError> {
     let shape = ModelShape { columns: 2, output: None, column: None };
     let (test, mut serving) = (serde_json::from_value(test).unwrap(), words(model.as_bytes(), &shape).unwrap());
     self_test::run_as_configured(&test, config, serving.as_mut(), model.as_bytes(), words)
@@ -29,8 +29,8 @@ fn failed_model_self_test_names_row_output_and_both_values() {
         ("limit 5", "cannot compute the output \"y\": too much"),
         ("panic", "the model panicked"),
     ] {
-        let error = run(sums(), model, &anomaly()).unwrap_err();
-        assert!(is_failure(&error) && error.contains(told), "{model}: {error}");
+        let error = run(sums(), model, &anomaly()).unwrap_err().to_string();
+        assert!(error.starts_with("the self-test failed") && error.contains(told), "{model}: {error}");
     }
 }
 
@@ -45,8 +45,8 @@ fn model_self_test_fails_when_features_differ_from_training() {
         (fields(&["/b", "/a"]), "\"/b\" is column 0 of inference.fields, but was column 1 in training"),
         (fields(&["/a"]), "its rows have 2 values, but inference.fields lists 1"),
     ] {
-        let error = run(sums(), "times 1", &config).unwrap_err();
-        assert!(is_failure(&error) && error.contains(told), "{error}");
+        let error = run(sums(), "times 1", &config).unwrap_err().to_string();
+        assert!(error.starts_with("the self-test failed") && error.contains(told), "{error}");
     }
 }
 

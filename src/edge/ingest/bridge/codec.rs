@@ -55,13 +55,22 @@ pub enum Incoming {
     /// A PUBLISH larger than [`PACKET_BYTES_MAX`], without its payload, and the packet size in bytes.
     Oversized(Box<IncomingPublish>, usize),
     /// A SUBACK with the granted QoS or the failure reason for each filter, in request order.
-    Subscribed(Vec<Result<u8, String>>),
+    Subscribed(Vec<Result<u8, SubscribeError>>),
     /// A PUBREL with its packet ID, to be answered with PUBCOMP.
     Released(u16),
     /// A DISCONNECT from the broker (MQTT 5.0), with its reason.
     Closed(String),
     PingResponse,
     Unsubscribed,
+}
+
+/// The reason why the broker has rejected a subscription.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SubscribeError {
+    #[error("no reason given (MQTT 3.1.1 has no reason codes)")]
+    Unexplained,
+    #[error("{0:?}")]
+    Code(v5::SubscribeReasonCode),
 }
 
 /// A PUBLISH received from the remote broker.
@@ -276,9 +285,7 @@ fn from_v4(packet: V4Packet) -> Result<Incoming, CodecError> {
                 .iter()
                 .map(|code| match code {
                     v4::SubscribeReasonCode::Success(qos) => Ok(*qos as u8),
-                    v4::SubscribeReasonCode::Failure => {
-                        Err("no reason given (MQTT 3.1.1 has no reason codes)".to_owned())
-                    }
+                    v4::SubscribeReasonCode::Failure => Err(SubscribeError::Unexplained),
                 })
                 .collect(),
         ),
@@ -299,7 +306,7 @@ fn from_v5(packet: v5::Packet) -> Result<Incoming, CodecError> {
                 .iter()
                 .map(|code| match code {
                     v5::SubscribeReasonCode::Success(qos) => Ok(*qos as u8),
-                    refused => Err(format!("{refused:?}")),
+                    refused => Err(SubscribeError::Code(*refused)),
                 })
                 .collect(),
         ),

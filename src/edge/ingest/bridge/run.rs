@@ -259,7 +259,7 @@ impl SubscriptionSync<'_> {
         Ok(())
     }
 
-    async fn handle_suback(&mut self, granted: &[Result<u8, String>]) {
+    async fn handle_suback(&mut self, granted: &[Result<u8, super::codec::SubscribeError>]) {
         let BridgeContext { bridge, report, .. } = self.setup;
         let mut problems = Vec::new();
         for (topic, granted) in std::mem::take(&mut self.plan.subscribe).into_iter().zip(granted) {
@@ -270,7 +270,7 @@ impl SubscriptionSync<'_> {
                     }
                     self.plan.kept.push(topic);
                 }
-                Err(why) => problems.push(format!("the broker rejected the subscription to {topic:?}: {why}")),
+                Err(error) => problems.push(format!("the broker rejected the subscription to {topic:?}: {error}")),
             }
         }
         report.warning((!problems.is_empty()).then(|| {

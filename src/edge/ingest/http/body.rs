@@ -148,6 +148,8 @@ pub fn memory_full(exhausted: Exhausted) -> Rejection {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
     use crate::ingest::memory_budget::MemoryBudget;
     use futures_util::{StreamExt as _, stream};
@@ -159,9 +161,7 @@ mod tests {
         Bounds { max_bytes, timeout: Duration::from_secs(5) }
     }
 
-    fn pieces(
-        parts: Vec<Result<&'static [u8], &'static str>>,
-    ) -> impl Body<Data = Bytes, Error = &'static str> + Unpin {
+    fn pieces(parts: Vec<io::Result<&'static [u8]>>) -> impl Body<Data = Bytes, Error = io::Error> + Unpin {
         StreamBody::new(stream::iter(parts.into_iter().map(|p| p.map(|b| Frame::data(Bytes::from_static(b))))))
     }
 
@@ -182,7 +182,9 @@ mod tests {
         assert_eq!(kind(over), RejectionKind::BodyTooLarge);
         let announced = read_body(&mut Full::new(Bytes::from_static(b"abcd")), bounds(3), &mut budget.reserve()).await;
         assert_eq!(kind(announced), RejectionKind::BodyTooLarge);
-        let cut = read_body(&mut pieces(vec![Ok(b"ab"), Err("cut")]), bounds(9), &mut budget.reserve()).await;
+        let cut =
+            read_body(&mut pieces(vec![Ok(b"ab"), Err(io::Error::other("cut"))]), bounds(9), &mut budget.reserve())
+                .await;
         assert_eq!(kind(cut), RejectionKind::MalformedBody);
         let big: &'static [u8] = vec![0; 60_000].leak();
         let whole = || pieces(vec![Ok(big), Ok(big)]);
@@ -203,7 +205,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slowly_arriving_http_body_reserves_little_memory() {
         let budget = MemoryBudget::new(1 << 20, Gauge::default());
-        let drops = [&b"a"[..], b"b", b"c"].map(|drop| Ok::<_, &str>(Frame::data(Bytes::from_static(drop))));
+        let drops = [&b"a"[..], b"b", b"c"].map(|drop| io::Result::Ok(Frame::data(Bytes::from_static(drop))));
         let mut body = StreamBody::new(stream::iter(drops).chain(stream::pending()));
         let mut lease = budget.reserve();
         let taking = read_body(&mut body, bounds(1 << 20), &mut lease);
@@ -214,7 +216,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stalled_request_body_times_out() {
         let budget = MemoryBudget::new(100, Gauge::default());
-        let mut stuck = StreamBody::new(stream::pending::<Result<Frame<Bytes>, &'static str>>());
+        let mut stuck = StreamBody::new(stream::pending::<io::Result<Frame<Bytes>>>());
         let result = read_body(&mut stuck, bounds(9), &mut budget.reserve()).await;
         assert_eq!(result.unwrap_err().kind, RejectionKind::BodyTimeout);
     }

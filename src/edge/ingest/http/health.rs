@@ -313,8 +313,8 @@ fn device_problems(gateway: &HttpContext, samples: &Samples) -> Vec<Problem> {
         let title = format!("Values of {} are missing", count(1 + failing.count() as u64, "Modbus device"));
         found.push(Problem::warning("modbus-incomplete", title, first));
     }
-    for (model, why) in vitals.inference.iter().flat_map(Inference::problems) {
-        found.push(Problem::warning("model-not-scoring", format!("Model {model} is not scoring"), why));
+    for (model, error) in vitals.inference.iter().flat_map(Inference::problems) {
+        found.push(Problem::warning("model-not-scoring", format!("Model {model} is not scoring"), error.to_string()));
     }
     let (identity, tls) = (gateway.authenticator.status(), gateway.tls.as_ref().and_then(|tls| tls.status().error));
     let files = [identity.devices_file_error, identity.jwt_key_file_error, tls].into_iter().flatten();

@@ -1,10 +1,16 @@
 //! Says why a read has failed, and which key helps.
 
 use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tidegate_config::modbus::Span;
 use tidegate_config::units::format_duration;
+
+/// The exceptions for a read of an address, or of a count, that the device does not have.
+const ILLEGAL_ADDRESS: u8 = 2;
+const ILLEGAL_COUNT: u8 = 3;
 
 /// The exceptions that a converter sends in place of a unit's reply.
 const NO_PATH: u8 = 10;
@@ -15,8 +21,8 @@ pub type ReadResult = Result<Vec<u16>, ReadError>;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("{0}")]
-    Unreachable(String),
+    #[error(transparent)]
+    Unreachable(#[from] OpenError),
     #[error("no complete reply within {}; check the unit, or raise the timeout", format_duration(*.0))]
     Timeout(Duration),
     #[error(
@@ -27,7 +33,8 @@ pub enum ReadError {
     #[error("replies come later than {}; raise the timeout", format_duration(*.0))]
     Late(Duration),
     #[error(
-        "no reply to a read of {0} registers, although shorter ones are answered; lower max_registers, or raise the timeout"
+        "no reply to a read of {0} registers, although shorter ones are answered; lower max_registers, or raise the \
+         timeout"
     )]
     TooLong(u16),
     #[error(
@@ -35,8 +42,8 @@ pub enum ReadError {
     )]
     OtherUnit(u8),
     #[error(
-        "the reply has a transaction ID that is not the request's; stop other clients of this converter, or let it pass \
-         RTU frames through and use a url with rtu+tcp://"
+        "the reply has a transaction ID that is not the request's; stop other clients of this converter, or let it \
+         pass RTU frames through and use a url with rtu+tcp://"
     )]
     OtherTransaction,
     #[error(
@@ -44,8 +51,8 @@ pub enum ReadError {
     )]
     OtherRequest,
     #[error(
-        "the unit's replies outnumber its requests, so a value could be another register's; check for a second master, \
-         or a converter that repeats replies"
+        "the unit's replies outnumber its requests, so a value could be another register's; check for a second \
+         master, or a converter that repeats replies"
     )]
     Surplus,
     #[error("only an echo of the request came back; check url and unit, and that the line is not looped back")]
@@ -56,7 +63,7 @@ pub enum ReadError {
     Damaged,
     #[error("an earlier request is still without a reply")]
     Unanswered,
-    /// An RTU unit is not asked while it owes a reply. This is the failure that it began with.
+    /// An RTU unit is not asked while it owes a reply. The value is the failure of the unanswered request.
     #[error("not asked again yet: {0}")]
     Paused(Box<ReadError>),
     #[error("the connection was closed")]
@@ -74,6 +81,11 @@ impl ReadError {
         matches!(self, Self::Exception(code) if ![NO_PATH, NO_REPLY].contains(code))
     }
 
+    /// Returns whether the unit has refused the addresses of a read, so that a part of them may still be readable.
+    pub fn is_refused_span(&self) -> bool {
+        matches!(self, Self::Exception(ILLEGAL_ADDRESS | ILLEGAL_COUNT))
+    }
+
     /// Returns whether nothing at all came from the unit.
     pub fn is_silence(&self) -> bool {
         matches!(self, Self::Timeout(_) | Self::FirstTimeout(_) | Self::Exception(NO_REPLY))
@@ -86,6 +98,42 @@ impl From<io::Error> for ReadError {
     }
 }
 
+/// The reason why there is no connection or serial port to send a request on.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OpenError {
+    #[error("cannot connect to {address}: {cause}")]
+    Connect { address: String, cause: SystemError },
+    #[error("cannot open {}: {cause}{}", .path.display(), serial_remedy(.cause))]
+    Serial { path: PathBuf, cause: SystemError },
+    #[error(
+        "cannot open {}: it is in use, by another program or under another name; to ask through a running gateway, \
+         use --gateway",
+        .path.display()
+    )]
+    InUse { path: PathBuf },
+    #[error("cannot open {}: it is not a serial port", .path.display())]
+    NotSerial { path: PathBuf },
+}
+
+/// An [`io::Error`] that can be cloned, and compared by its kind.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct SystemError(Arc<io::Error>);
+
+impl SystemError {
+    pub fn new(error: impl Into<io::Error>) -> Self {
+        Self(Arc::new(error.into()))
+    }
+}
+
+impl PartialEq for SystemError {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.kind() == other.0.kind()
+    }
+}
+
+impl Eq for SystemError {}
+
 /// The failure of a read that an operator has asked for.
 #[derive(Debug, thiserror::Error)]
 pub enum OperatorReadError {
@@ -95,16 +143,25 @@ pub enum OperatorReadError {
     Failed { span: Span, unit: u8, error: ReadError },
 }
 
-/// Returns whether the request got its reply, be it an exception.
+/// Returns whether the request got its reply, which may be an exception.
 pub fn is_reply(result: &ReadResult) -> bool {
     matches!(result, Ok(_) | Err(ReadError::Exception(_)))
+}
+
+fn serial_remedy(cause: &SystemError) -> &'static str {
+    match cause.0.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
+            "; see \"Serial ports\" in docs/reference/modbus.md"
+        }
+        _ => "",
+    }
 }
 
 fn exception_meaning(code: u8) -> &'static str {
     match code {
         1 => "the device cannot read this table",
-        2 => "no such address; the first one is 0",
-        3 => "the device refuses this count; lower max_registers",
+        ILLEGAL_ADDRESS => "no such address; the first one is 0",
+        ILLEGAL_COUNT => "the device refuses this count; lower max_registers",
         4 => "the device has failed",
         5 | 6 => "the device is busy",
         NO_PATH => "the converter has no path to this unit",

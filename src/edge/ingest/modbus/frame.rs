@@ -12,11 +12,12 @@ const CRC_BYTES: usize = 2;
 /// The bit that turns a function code into that of its exception.
 const EXCEPTION: u8 = 0x80;
 
-/// The highest address of a unit on a serial line. An RS-485 driver that turns off often leaves a byte above it, or 0.
+/// The highest address of a unit on a serial line. The stray byte of an RS-485 driver is usually higher, or 0.
 const UNIT_MAX: u8 = 247;
 
 /// Transaction ID, protocol ID and length (Modbus Messaging on TCP/IP 1.0b, §3.1.3).
 const TCP_HEADER_BYTES: usize = 6;
+const TCP_PROTOCOL_ID: u16 = 0;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
@@ -38,7 +39,7 @@ impl Request {
 
     pub fn tcp_frame(self, transaction: u16) -> Vec<u8> {
         let body = self.body();
-        let header = [transaction, 0, body.len() as u16].map(u16::to_be_bytes);
+        let header = [transaction, TCP_PROTOCOL_ID, body.len() as u16].map(u16::to_be_bytes);
         [header.as_flattened(), &body].concat()
     }
 
@@ -64,7 +65,8 @@ impl Request {
             return Err(ReadError::Damaged);
         }
         if self.span.table.has_bits() {
-            return Ok((0..count).map(|index| u16::from((data[index / 8] >> (index % 8)) & 1)).collect());
+            let bit_at = |index: usize| u16::from((data[index / 8] >> (index % 8)) & 1);
+            return Ok((0..count).map(bit_at).collect());
         }
         Ok(data.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect())
     }
@@ -72,17 +74,31 @@ impl Request {
     /// Returns the RTU `input` behind the echo of this request, which many RS-485 adapters send, or all of it.
     pub fn skip_echo(self, input: &[u8]) -> &[u8] {
         let sent = self.rtu_frame();
-        input.windows(sent.len()).position(|bytes| bytes == sent).map_or(input, |start| &input[start + sent.len()..])
+        match input.windows(sent.len()).position(|bytes| bytes == sent) {
+            Some(start) => &input[start + sent.len()..],
+            None => input,
+        }
     }
 
     /// Returns the result once the RTU `input` has a whole frame. Noise may come before this request's reply.
     pub fn find_rtu_reply(self, input: &[u8]) -> Option<ReadResult> {
         let sent = self.rtu_frame();
         let input = self.skip_echo(input);
-        // The start of an echo can have a valid checksum.
-        let starts = (0..input.len()).filter(|start| !sent.starts_with(&input[*start..]));
-        let mut starts = starts.filter(|start| *start == 0 || input[*start] == self.unit);
-        starts.find_map(|start| rtu_body(&input[start..])).map(|body| self.parse_reply(body))
+        for start in 0..input.len() {
+            let rest = &input[start..];
+            // The start of an echo can have a valid checksum.
+            if sent.starts_with(rest) {
+                continue;
+            }
+            // Behind noise, only a frame of this unit counts.
+            if start > 0 && rest[0] != self.unit {
+                continue;
+            }
+            if let Some(body) = rtu_body(rest) {
+                return Some(self.parse_reply(body));
+            }
+        }
+        None
     }
 
     fn function(self) -> u8 {
@@ -98,11 +114,13 @@ impl Request {
 impl TcpFrame {
     /// Removes the first frame from `input`, once all of it has arrived.
     pub fn take(input: &mut Vec<u8>) -> Result<Option<Self>, ReadError> {
-        let (transaction, length) = match input.first_chunk::<TCP_HEADER_BYTES>() {
-            Some(&[high, low, 0, 0, 0, length @ 2..=255]) => (u16::from_be_bytes([high, low]), usize::from(length)),
-            Some(_) => return Err(ReadError::NotTcp),
-            None => return Ok(None),
-        };
+        let Some(header) = input.first_chunk::<TCP_HEADER_BYTES>() else { return Ok(None) };
+        let transaction = u16::from_be_bytes([header[0], header[1]]);
+        let protocol = u16::from_be_bytes([header[2], header[3]]);
+        let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
+        if protocol != TCP_PROTOCOL_ID || !(2..=255).contains(&length) {
+            return Err(ReadError::NotTcp);
+        }
         if input.len() < TCP_HEADER_BYTES + length {
             return Ok(None);
         }
@@ -136,7 +154,7 @@ pub fn rtu_senders(mut input: &[u8]) -> Vec<u8> {
     senders
 }
 
-/// Returns the unit of the first thing in `bytes` that starts like a frame. Its later bytes name no other unit.
+/// Returns the first byte that could be a unit, and that comes last or before the function code of a read.
 fn damaged_sender(bytes: &[u8]) -> Option<u8> {
     (0..bytes.len()).find_map(|at| match bytes[at..] {
         [unit @ 1..=UNIT_MAX, 1..=4 | 0x81..=0x84, ..] | [unit @ 1..=UNIT_MAX] => Some(unit),
@@ -147,7 +165,9 @@ fn damaged_sender(bytes: &[u8]) -> Option<u8> {
 /// Returns the body of the reply to a read that `input` starts with, if it is whole and its checksum is right.
 fn rtu_body(input: &[u8]) -> Option<&[u8]> {
     let length = match input {
+        // The unit, the function code, the number of data bytes, and those bytes.
         [_, 1..=4, data_bytes, ..] => 3 + usize::from(*data_bytes),
+        // The unit, the function code as an exception, and the exception code.
         [_, 0x81..=0x84, ..] => 3,
         _ => return None,
     };

@@ -39,6 +39,12 @@ struct Unit {
     has_ignored_probe: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Probe,
+    Read,
+}
+
 impl Default for Line {
     fn default() -> Self {
         Self::new(Sockets, new_ids())
@@ -54,7 +60,7 @@ impl<N: Network> Line<N> {
         Self { tcp: TcpLine::new(network, ids), rtu: RtuLine::default(), units: BTreeMap::new() }
     }
 
-    /// Starts a series of reads, whose values count only if the hold's verdict allows it.
+    /// Starts a series of reads. Their values count only if [`Hold::verdict`] finds no surplus reply.
     pub(super) async fn begin_poll(&mut self, device: &Modbus) -> Hold {
         self.finish_hold(device).await;
         self.rtu.surplus.begin_poll(device.unit)
@@ -86,17 +92,25 @@ impl<N: Network> Line<N> {
             Endpoint::RtuOverTcp(_) | Endpoint::Serial(_) => self.rtu.is_in_step(device.unit),
         };
         let can_probe = unit.may_be_too_long(span) && !unit.has_ignored_probe;
-        if !is_in_step || can_probe && unit.failure.is_some() {
-            let first = if can_probe { Span { count: PROBE_REGISTERS, ..span } } else { span };
-            match self.request(device, first, can_probe).await {
-                Err(error) if !error.is_refusal() => return Err(error),
-                _ => self.rtu.require_silence(device),
+        // After a failure, a probe shows whether the read was too long for the unit.
+        let suspects_length = can_probe && unit.failure.is_some();
+        if !is_in_step || suspects_length {
+            let discarded = if can_probe {
+                self.request(device, Span { count: PROBE_REGISTERS, ..span }, Purpose::Probe).await
+            } else {
+                self.request(device, span, Purpose::Read).await
+            };
+            if let Err(error) = discarded
+                && !error.is_refusal()
+            {
+                return Err(error);
             }
+            self.rtu.require_silence(device);
         }
-        self.request(device, span, false).await
+        self.request(device, span, Purpose::Read).await
     }
 
-    async fn request(&mut self, device: &Modbus, span: Span, is_probe: bool) -> ReadResult {
+    async fn request(&mut self, device: &Modbus, span: Span, purpose: Purpose) -> ReadResult {
         let request = Request { unit: device.unit, span };
         let result = match &device.url {
             Endpoint::Tcp(address) => self.tcp.exchange(address, device, request).await,
@@ -105,9 +119,10 @@ impl<N: Network> Line<N> {
         let unit = self.units.entry(device.unit).or_default();
         match result {
             Err(ReadError::Unanswered) => {
-                Err(ReadError::Paused(Box::new(unit.failure.clone().unwrap_or(ReadError::Unanswered))))
+                let cause = unit.failure.clone().unwrap_or(ReadError::Unanswered);
+                Err(ReadError::Paused(Box::new(cause)))
             }
-            Err(error) if !error.is_refusal() => Err(unit.record_failure(span, is_probe, error)),
+            Err(error) if !error.is_refusal() => Err(unit.record_failure(span, purpose, error)),
             answer => {
                 unit.record_answer(span);
                 answer
@@ -121,6 +136,7 @@ impl Unit {
         self.has_answered && self.failure.is_none()
     }
 
+    /// Returns whether `span` has more registers than any read that the unit has answered, and more than a probe.
     fn may_be_too_long(&self, span: Span) -> bool {
         !span.table.has_bits() && span.count > self.longest.max(PROBE_REGISTERS)
     }
@@ -134,12 +150,12 @@ impl Unit {
         }
     }
 
-    /// Returns `error`, or the cause that the earlier requests point to.
-    fn record_failure(&mut self, span: Span, is_probe: bool, error: ReadError) -> ReadError {
+    /// Notes a failed request. Returns `error`, or the cause that the earlier requests point to.
+    fn record_failure(&mut self, span: Span, purpose: Purpose, error: ReadError) -> ReadError {
         let is_too_long = error.is_silence() && self.is_answering() && self.may_be_too_long(span);
         let error = if is_too_long { ReadError::TooLong(span.count) } else { error };
         self.failure = Some(error.clone());
-        self.has_ignored_probe = is_probe;
+        self.has_ignored_probe = purpose == Purpose::Probe;
         error
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //! poller, one task per device ─► line ─► tcp or rtu ─► frame [pure]
-//!    └─► registers [pure] ─► event ─► scoring ─► outbox
+//!    └─► registers [pure] ─► events ─► scoring ─► outbox
 //! ```
 //! Devices with the same address take turns on one [`Line`], and a silent one is asked less often.
 //!
 //! Architecture invariant: only the four read functions are ever sent, and an event holds only what its own poll read.
 
 mod error;
+mod events;
 mod frame;
 mod line;
 mod poller;
@@ -94,7 +95,9 @@ struct PollContext {
     router: Router,
     scoring: Scoring,
     clock: Clock,
+    /// The moment from which all poll intervals count.
     epoch: Instant,
+    /// The number of polls that were stored.
     events: Arc<AtomicU64>,
 }
 
@@ -148,25 +151,24 @@ impl ModbusDevices {
             device.tasks.stop(STOP_TIMEOUT).await;
         }
         let is_polling = |device: &&Arc<Device>| !device.tasks.stopping().is_cancelled();
-        let mut now: Vec<Arc<Device>> = before.iter().filter(is_polling).cloned().collect();
+        let mut devices: Vec<Arc<Device>> = before.iter().filter(is_polling).cloned().collect();
         for config in configs {
-            if now.iter().any(|device| device.config == *config) {
+            if devices.iter().any(|device| device.config == *config) {
                 continue;
             }
-            let neighbor = now.iter().chain(&before).find(|other| other.config.shares_line_with(config));
-            let line = neighbor.map_or_else(|| Arc::new(self.new_line(config).into()), |other| other.line.clone());
-            let tasks = tasks.child();
-            let device = Arc::new(Device { config: config.clone(), line, status: Mutex::default(), tasks });
+            let neighbor = devices.iter().chain(&before).find(|other| other.config.shares_line_with(config));
+            let line = match neighbor {
+                Some(neighbor) => neighbor.line.clone(),
+                None => Arc::new(tokio::sync::Mutex::new(self.new_line(config))),
+            };
+            let device =
+                Arc::new(Device { config: config.clone(), line, status: Mutex::default(), tasks: tasks.child() });
             if !config.values.is_empty() {
-                let poller = Poller::new(device.clone(), self.context.clone(), self.metrics.of(config.name.as_str()));
-                let stopping = device.tasks.stopping().clone();
-                device.tasks.spawn_contained("modbus", async move {
-                    stopping.run_until_cancelled(poller.run()).await;
-                });
+                self.start_poller(&device);
             }
-            now.push(device);
+            devices.push(device);
         }
-        *self.running() = now;
+        *self.running() = devices;
     }
 
     /// Refuses commands for the configured devices. Their waiting commands end for good, so a trial must not call this.
@@ -187,23 +189,34 @@ impl ModbusDevices {
         polled.map(|device| (device.config.name.clone(), device.status().clone())).collect()
     }
 
-    /// Reads `span` between two polls of the configured device with this name or URL. `unit` replaces its own.
+    /// Reads `span` between two polls of the configured device with this name or URL. `unit` overrides its unit.
     ///
     /// No other address can be reached, so that the cloud's own key cannot explore the site's network.
     pub async fn read(&self, name_or_url: &str, unit: Option<u8>, span: Span) -> Result<Vec<u16>, OperatorReadError> {
-        let (running, url) = (self.running().clone(), name_or_url.parse().ok());
-        let device = running.iter().find(|own| own.config.name == name_or_url || url.as_ref() == Some(&own.config.url));
+        let url = name_or_url.parse().ok();
+        let is_meant = |config: &Modbus| config.name == name_or_url || url.as_ref() == Some(&config.url);
+        let device = self.running().iter().find(|device| is_meant(&device.config)).cloned();
         let device = device.ok_or_else(|| OperatorReadError::UnknownDevice(name_or_url.to_owned()))?;
         let config = Modbus { unit: unit.unwrap_or(device.config.unit), ..device.config.clone() };
-        read(&mut *device.line.lock().await, &config, span).await
+        let mut line = device.line.lock().await;
+        read(&mut line, &config, span).await
+    }
+
+    fn start_poller(&self, device: &Arc<Device>) {
+        let poller = Poller::new(device.clone(), self.context.clone(), self.metrics.of(device.config.name.as_str()));
+        let stopping = device.tasks.stopping().clone();
+        device.tasks.spawn_contained("modbus", async move {
+            stopping.run_until_cancelled(poller.run()).await;
+        });
     }
 
     fn new_line(&self, config: &Modbus) -> Line {
-        let mut all = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() > ADDRESSES_MAX {
-            all.retain(|_, ids| Arc::strong_count(ids) > 1);
+        let mut ids_by_url = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        if ids_by_url.len() > ADDRESSES_MAX {
+            ids_by_url.retain(|_, ids| Arc::strong_count(ids) > 1);
         }
-        Line::new(Sockets, all.entry(config.url.to_string()).or_insert_with(line::new_ids).clone())
+        let ids = ids_by_url.entry(config.url.to_string()).or_insert_with(line::new_ids);
+        Line::new(Sockets, ids.clone())
     }
 
     fn running(&self) -> MutexGuard<'_, Vec<Arc<Device>>> {

@@ -36,31 +36,41 @@ pub enum Flaw {
     Exponent(i16),
 }
 
-/// Returns the fewest reads for `values`. No value is split or parted from its scale factor, because either could change
-/// between two reads.
+/// Returns the fewest reads for the `values` with these indexes.
+///
+/// No value is split or parted from its scale factor, because either could change between two reads.
 pub fn plan(device: &Modbus, values: impl Iterator<Item = usize>) -> Vec<Block> {
     let mut spans: Vec<_> = values.map(|index| (device.values[index].span(), index)).collect();
     spans.sort_unstable_by_key(|(span, index)| (span.table, span.address, *index));
     let mut blocks: Vec<Block> = Vec::new();
     for (span, index) in spans {
-        let joined_count = |last: Span| span.end().max(last.end()) - u32::from(last.address);
-        let fits = |last: Span| {
-            last.table == span.table
-                && u32::from(span.address) <= last.end() + u32::from(device.max_gap)
-                && joined_count(last) <= span.count_max(device.max_registers).into()
-        };
-        match blocks.last_mut().filter(|last| fits(last.span)) {
-            Some(last) => {
-                last.span.count = joined_count(last.span) as u16;
-                last.values.push(index);
-            }
-            None => blocks.push(Block { span, values: vec![index] }),
+        if let Some(last) = blocks.last_mut()
+            && let Some(joined) = join_spans(device, last.span, span)
+        {
+            last.span = joined;
+            last.values.push(index);
+        } else {
+            blocks.push(Block { span, values: vec![index] });
         }
     }
     blocks
 }
 
-/// Converts `value`. The `registers` start at the address `first`, and cover its span. A coil is a register with 0 or 1.
+/// Returns the span that covers both, if `device` allows it in one read. `next` must not start before `first`.
+fn join_spans(device: &Modbus, first: Span, next: Span) -> Option<Span> {
+    if first.table != next.table || u32::from(next.address) > first.end() + u32::from(device.max_gap) {
+        return None;
+    }
+    let count = next.end().max(first.end()) - u32::from(first.address);
+    if count > u32::from(next.count_max(device.max_registers)) {
+        return None;
+    }
+    Some(Span { count: count as u16, ..first })
+}
+
+/// Converts `value`. The `registers` start at the address `first`, and cover its span.
+///
+/// A coil is a register with 0 or 1.
 pub fn decode(value: &Value, first: u16, registers: &[u16]) -> Decoded {
     let order = value.order.unwrap_or_default();
     let swaps_bytes = matches!(order, ByteOrder::Badc | ByteOrder::Dcba);
@@ -76,7 +86,11 @@ pub fn decode(value: &Value, first: u16, registers: &[u16]) -> Decoded {
     let is_reversed = matches!(order, ByteOrder::Cdab | ByteOrder::Dcba);
     let whole = if is_reversed { words.rfold(0, join) } else { words.fold(0, join) };
     if value.data_type() == DataType::Bool {
-        return Decoded { json: value.bit.map_or(whole != 0, |bit| (whole >> bit) & 1 == 1).into(), flaw: None };
+        let is_set = match value.bit {
+            Some(bit) => (whole >> bit) & 1 == 1,
+            None => whole != 0,
+        };
+        return Decoded { json: is_set.into(), flaw: None };
     }
     let raw = match value.byte {
         Some(Byte::High) => whole >> 8,
@@ -99,16 +113,27 @@ fn text(words: impl Iterator<Item = u16>) -> Decoded {
     Decoded { json: String::from_utf8_lossy(&bytes).trim_end_matches(' ').into(), flaw }
 }
 
+/// Returns whether `raw` is a code for "no value".
 fn is_no_value(value: &Value, raw: u64) -> bool {
-    let all_ones = u64::MAX >> (64 - value.bits());
-    match (&value.no_value, value.data_type()) {
-        (Some(codes), _) => codes.iter().any(|code| is_number(value, raw, *code) || is_bits(value, raw, *code)),
-        (None, _) if value.scale_register.is_none() => false,
-        // SunSpec's codes.
-        (None, DataType::I8 | DataType::I16 | DataType::I32 | DataType::I64) => raw == 1 << (value.bits() - 1),
-        // With sign and magnitude, this is the lowest number.
-        (None, _) => raw == all_ones,
+    if let Some(codes) = &value.no_value {
+        return codes.iter().any(|code| is_number(value, raw, *code) || is_bits(value, raw, *code));
     }
+    if value.scale_register.is_none() {
+        return false;
+    }
+    // A value with a scale factor has SunSpec's codes: the lowest number of a signed type, and otherwise all ones.
+    match value.data_type() {
+        DataType::I8 | DataType::I16 | DataType::I32 | DataType::I64 => raw == sign_bit(value),
+        _ => raw == all_ones(value),
+    }
+}
+
+fn all_ones(value: &Value) -> u64 {
+    u64::MAX >> (64 - value.bits())
+}
+
+fn sign_bit(value: &Value) -> u64 {
+    1 << (value.bits() - 1)
 }
 
 /// Returns whether `raw` decodes to `code`, before any scaling.
@@ -120,13 +145,14 @@ fn is_number(value: &Value, raw: u64, code: i64) -> bool {
     }
 }
 
-/// Returns whether `code` spells the bits of `raw`, a negative one in two's complement.
+/// Returns whether `code` has the same bits as `raw`. A negative code is taken in two's complement.
 fn is_bits(value: &Value, raw: u64, code: i64) -> bool {
-    let all_ones = u64::MAX >> (64 - value.bits());
-    let has_sign_bit = matches!(value.data_type(), DataType::Sm16 | DataType::Sm32 | DataType::Sm64);
-    // The two's complement of -9999 is a valid reading of such a type, -22769.
-    let is_only_a_number = has_sign_bit && code < -1 && code.unsigned_abs() <= all_ones >> 1;
-    !is_only_a_number && code as u64 & all_ones == raw
+    let is_sign_and_magnitude = matches!(value.data_type(), DataType::Sm16 | DataType::Sm32 | DataType::Sm64);
+    // For such a type, -9999 means only that number. Its two's complement is a valid reading, -22769.
+    if is_sign_and_magnitude && code < -1 && code.unsigned_abs() < sign_bit(value) {
+        return false;
+    }
+    (code as u64 & all_ones(value)) == raw
 }
 
 fn number(value: &Value, raw: u64, exponent: i16) -> Result<Json, Flaw> {
@@ -134,9 +160,11 @@ fn number(value: &Value, raw: u64, exponent: i16) -> Result<Json, Flaw> {
         Some(float) => Json::from(float),
         None => times_power_of_ten(integer(value, raw)?, exponent)?,
     };
-    if let Some(unscaled) = number.as_f64().filter(|_| value.scale.or(value.offset).is_some()) {
-        number = scaled(unscaled * value.scale.unwrap_or(1.0), value.offset.unwrap_or(0.0)).into();
+    let is_scaled = value.scale.is_some() || value.offset.is_some();
+    if is_scaled && let Some(unscaled) = number.as_f64() {
+        number = rounded_sum(unscaled * value.scale.unwrap_or(1.0), value.offset.unwrap_or(0.0)).into();
     }
+    // JSON has turned NaN and infinity into null.
     if number.is_null() { Err(Flaw::NotFinite) } else { Ok(number) }
 }
 
@@ -151,8 +179,8 @@ fn float(value: &Value, raw: u64) -> Option<f64> {
 }
 
 fn integer(value: &Value, raw: u64) -> Result<i128, Flaw> {
+    let sign = i128::from(raw & sign_bit(value));
     let raw = i128::from(raw);
-    let sign = raw & (1 << (value.bits() - 1));
     match value.data_type() {
         DataType::I8 | DataType::I16 | DataType::I32 | DataType::I64 => Ok(raw - 2 * sign),
         DataType::Sm16 | DataType::Sm32 | DataType::Sm64 if sign != 0 => Ok(sign - raw),
@@ -161,13 +189,19 @@ fn integer(value: &Value, raw: u64) -> Result<i128, Flaw> {
     }
 }
 
-/// Returns a whole number as an integer, so that 2500 is the same with every exponent.
+/// Multiplies by ten to the `exponent`. A whole result is a JSON integer, so that 2500 is the same with every exponent.
 fn times_power_of_ten(integer: i128, exponent: i16) -> Result<Json, Flaw> {
     if exponent.unsigned_abs() > EXPONENT_MAX {
         return Err(Flaw::Exponent(exponent));
     }
     let power = 10_i128.pow(exponent.unsigned_abs().into());
-    let whole = if exponent >= 0 { Some(integer * power) } else { (integer % power == 0).then(|| integer / power) };
+    let whole = if exponent >= 0 {
+        Some(integer * power)
+    } else if integer % power == 0 {
+        Some(integer / power)
+    } else {
+        None
+    };
     match whole.and_then(Number::from_i128) {
         Some(whole) => Ok(whole.into()),
         // Parsing rounds once, and so gives the nearest float.
@@ -175,21 +209,30 @@ fn times_power_of_ten(integer: i128, exponent: i16) -> Result<Json, Flaw> {
     }
 }
 
-/// Adds the offset, and rounds to the 15 digits that both summands have. 217 × 0.1 is then 21.7.
-fn scaled(product: f64, offset: f64) -> f64 {
-    let decimals = 14.0 - product.abs().max(offset.abs()).log10().floor();
-    let sum = product + offset;
-    // Powers of ten are exact up to the 22nd.
-    let factor = (0.0..=22.0).contains(&decimals).then(|| 10_f64.powi(decimals as i32));
-    factor.map_or(sum, |factor| (sum * factor).round() / factor + 0.0)
+/// Adds two numbers, and rounds to 15 significant digits of the larger one. 217 × 0.1 is then 21.7.
+fn rounded_sum(first: f64, second: f64) -> f64 {
+    let sum = first + second;
+    let magnitude = first.abs().max(second.abs()).log10().floor();
+    let decimals = 14.0 - magnitude;
+    // Powers of ten are exact only up to the 22nd.
+    if !(0.0..=22.0).contains(&decimals) {
+        return sum;
+    }
+    let factor = 10_f64.powi(decimals as i32);
+    // Adding zero turns -0 into 0.
+    (sum * factor).round() / factor + 0.0
 }
 
 /// Returns whether a value differs enough from the stored one. `None` is a value that was not read.
 pub fn has_changed(value: &Value, stored: Option<&Json>, now: Option<&Json>) -> bool {
-    match (value.deadband, stored.and_then(Json::as_f64), now.and_then(Json::as_f64)) {
-        (Some(deadband), Some(stored), Some(now)) if deadband > 0.0 => scaled(now, -stored).abs() > deadband,
-        _ => stored != now,
+    if let Some(deadband) = value.deadband
+        && deadband > 0.0
+        && let Some(stored) = stored.and_then(Json::as_f64)
+        && let Some(now) = now.and_then(Json::as_f64)
+    {
+        return rounded_sum(now, -stored).abs() > deadband;
     }
+    stored != now
 }
 
 #[cfg(test)]
@@ -265,8 +308,11 @@ mod tests {
             max_registers in 102..=125_u16,
             max_gap in 0..5_u16,
         ) {
-            let keys = |(address, at): &(u16, u16)| json!({"address": address + 50, "type": "u32", "scale_register": address + at});
-            let device = Modbus { values: pairs.iter().map(keys).map(value).collect(), max_registers, max_gap, ..Modbus::default() };
+            let keys = |(address, at): &(u16, u16)| {
+                json!({"address": address + 50, "type": "u32", "scale_register": address + at})
+            };
+            let values = pairs.iter().map(keys).map(value).collect();
+            let device = Modbus { values, max_registers, max_gap, ..Modbus::default() };
             for block in plan(&device, 0..pairs.len()) {
                 assert!(block.span.count <= max_registers);
                 let read = u32::from(block.span.address)..block.span.end();
@@ -295,7 +341,8 @@ mod tests {
 
     #[test]
     fn deadband_hides_small_changes_but_not_a_missing_value() {
-        let (value, stored) = (value(json!({"deadband": 0.2})), json!(21.7));
+        let value = value(json!({"deadband": 0.2}));
+        let stored = json!(21.7);
         let changes = [Some(json!(21.9)), Some(json!(21.4)), Some(Json::Null), None];
         assert_eq!(changes.map(|now| has_changed(&value, Some(&stored), now.as_ref())), [false, true, true, true]);
     }

@@ -7,18 +7,18 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{ErrorKind, Read as _};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
-use rustix::termios::{self, ControlModes, InputModes, OptionalActions};
+use rustix::termios::{self, ControlModes, InputModes, OptionalActions, Termios};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::error::{ReadError, ReadResult, is_reply};
+use super::error::{OpenError, ReadError, ReadResult, SystemError, is_reply};
 use super::frame::{Request, rtu_senders};
 use super::surplus::SurplusWatch;
 use super::tcp::{Network as _, Sockets};
@@ -54,18 +54,19 @@ pub struct RtuLine {
 /// A serial port or a socket.
 struct Port {
     file: File,
-    settings: SerialSettings,
+    /// The speed, the parity and the stop bits that it was opened with.
+    settings: (u32, Parity, u8),
     opened_at: Instant,
 }
 
-/// What a unit may still send.
+/// The replies that a unit may still send.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UnitState {
     /// Its last reply answered the last request.
     InStep,
     /// It owes a reply, which is overdue at this time.
     Owing(Instant),
-    /// It might owe one, also to an earlier process.
+    /// It may owe a reply, for example to an earlier process.
     Doubtful,
 }
 
@@ -94,9 +95,7 @@ impl RtuLine {
         }
         let port = self.silent_port(device).await?;
         self.silence = Duration::ZERO;
-        let is_owing =
-            matches!(self.units.get(&request.unit), Some(UnitState::Owing(overdue)) if Instant::now() < *overdue);
-        if is_owing {
+        if self.owes_reply(request.unit) {
             self.port = Some(port);
             return Err(ReadError::Unanswered);
         }
@@ -122,11 +121,20 @@ impl RtuLine {
             // It may be the true reply to the request before.
             self.surplus.record_surplus(device, request.unit);
         }
-        let is_serial = matches!(device.url, Endpoint::Serial(_));
-        if is_reply(&result) || is_serial && result != Err(ReadError::Closed) {
+        // A socket is closed after a failure, which may discard a late reply. That would not help with a serial port.
+        let is_open_serial_port = matches!(device.url, Endpoint::Serial(_)) && result != Err(ReadError::Closed);
+        if is_reply(&result) || is_open_serial_port {
             self.port = Some(port);
         }
         result
+    }
+
+    /// Returns whether `unit` owes a reply that is not overdue yet.
+    fn owes_reply(&self, unit: u8) -> bool {
+        match self.units.get(&unit) {
+            Some(UnitState::Owing(overdue)) => Instant::now() < *overdue,
+            _ => false,
+        }
     }
 
     /// Returns the port, opened if necessary, once it may carry a request.
@@ -135,13 +143,15 @@ impl RtuLine {
             match self.wait_for_silence(&port, device).await {
                 // Many converters close a connection that is idle between two polls.
                 Err(ReadError::Closed) => {}
-                result => return result.map(|()| port),
+                Err(error) => return Err(error),
+                Ok(()) => return Ok(port),
             }
         }
         let file = match &device.url {
             Endpoint::Serial(path) => open_serial(path, device)?,
             Endpoint::Tcp(address) | Endpoint::RtuOverTcp(address) => {
-                OwnedFd::from(Sockets.connect(address, device.timeout).await?.into_std()?).into()
+                let socket = Sockets.connect(address, device.timeout).await?.into_std()?;
+                File::from(OwnedFd::from(socket))
             }
         };
         let port = Port { file, settings: device.serial, opened_at: Instant::now() };
@@ -154,7 +164,8 @@ impl RtuLine {
         let frame_gap = (Duration::from_secs(FRAME_GAP_BITS.into()) / device.serial.baud).max(FRAME_GAP_MIN);
         let pause = self.silence.max(device.delay).max(frame_gap);
         for _ in 0..NOISY_PAUSES_MAX {
-            sleep(pause.max(device.connect_delay.saturating_sub(port.opened_at.elapsed()))).await;
+            let connect_delay_left = device.connect_delay.saturating_sub(port.opened_at.elapsed());
+            sleep(pause.max(connect_delay_left)).await;
             if self.discard_input(port, device)? == 0 {
                 return Ok(());
             }
@@ -162,12 +173,12 @@ impl RtuLine {
         Err(ReadError::Noisy)
     }
 
-    /// Returns the number of bytes that were waiting.
+    /// Counts and discards the waiting input, and returns its length.
     fn discard_input(&mut self, port: &Port, device: &Modbus) -> Result<usize, ReadError> {
         let now = Instant::now();
         let mut bytes = [0; 4096];
         let count = match (&port.file).read(&mut bytes) {
-            Err(e) if e.kind() == ErrorKind::WouldBlock => 0,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => 0,
             Ok(0) | Err(_) => return Err(ReadError::Closed),
             Ok(count) => count,
         };
@@ -176,7 +187,7 @@ impl RtuLine {
         Ok(count)
     }
 
-    /// Sets each frame against the reply that its unit owes. A unit that was never asked has no value to spoil.
+    /// Counts each frame as the reply that its unit owes, or else as a surplus. Ignores units that were never asked.
     fn count_frames(&mut self, input: &[u8], device: &Modbus) {
         for unit in rtu_senders(input) {
             let Some(state) = self.units.get_mut(&unit) else { continue };
@@ -207,32 +218,30 @@ async fn send_and_receive(port: &File, request: Request, input: &mut Vec<u8>) ->
     Err(ReadError::Noisy)
 }
 
-fn open_serial(path: &Path, device: &Modbus) -> Result<File, ReadError> {
-    let open = || {
-        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let port = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-        port.try_lock().map_err(|_| {
-            io::Error::other(
-                "it is in use, by another program or under another name; to ask through a running gateway, use \
-                 --gateway",
-            )
-        })?;
-        let mut settings = termios::tcgetattr(&port).map_err(|_| io::Error::other("it is not a serial port"))?;
-        settings.make_raw();
-        settings.set_speed(device.serial.baud)?;
-        settings.input_modes.remove(InputModes::IXOFF);
-        let modes = &mut settings.control_modes;
-        modes.insert(ControlModes::CLOCAL | ControlModes::CREAD);
-        modes.remove(ControlModes::CRTSCTS);
-        modes.set(ControlModes::PARENB, device.serial.parity != Parity::None);
-        modes.set(ControlModes::PARODD, device.serial.parity == Parity::Odd);
-        modes.set(ControlModes::CSTOPB, device.serial.stop_bits == 2);
-        termios::tcsetattr(&port, OptionalActions::Now, &settings)?;
-        Ok(port)
+fn open_serial(path: &Path, device: &Modbus) -> Result<File, OpenError> {
+    let failed = |errno| OpenError::Serial { path: path.to_owned(), cause: SystemError::new(errno) };
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let port = File::from(rustix::fs::open(path, flags, Mode::empty()).map_err(failed)?);
+    if port.try_lock().is_err() {
+        return Err(OpenError::InUse { path: path.to_owned() });
+    }
+    let Ok(settings) = termios::tcgetattr(&port) else {
+        return Err(OpenError::NotSerial { path: path.to_owned() });
     };
-    open().map_err(|e: io::Error| {
-        let is_hidden = matches!(e.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
-        let remedy = if is_hidden { "; see \"Serial ports\" in docs/reference/modbus.md" } else { "" };
-        ReadError::Unreachable(format!("cannot open {}: {e}{remedy}", path.display()))
-    })
+    configure_serial(&port, settings, device).map_err(failed)?;
+    Ok(port)
+}
+
+/// Changes the port's `settings` to raw bytes without flow control, with the speed and the framing of `device`.
+fn configure_serial(port: &File, mut settings: Termios, device: &Modbus) -> rustix::io::Result<()> {
+    settings.make_raw();
+    settings.set_speed(device.baud)?;
+    settings.input_modes.remove(InputModes::IXOFF);
+    let modes = &mut settings.control_modes;
+    modes.insert(ControlModes::CLOCAL | ControlModes::CREAD);
+    modes.remove(ControlModes::CRTSCTS);
+    modes.set(ControlModes::PARENB, device.parity != Parity::None);
+    modes.set(ControlModes::PARODD, device.parity == Parity::Odd);
+    modes.set(ControlModes::CSTOPB, device.stop_bits == 2);
+    termios::tcsetattr(port, OptionalActions::Now, &settings)
 }

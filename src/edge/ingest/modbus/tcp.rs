@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::error::{ReadError, ReadResult, is_reply};
+use super::error::{OpenError, ReadError, ReadResult, SystemError, is_reply};
 use super::frame::{Request, TcpFrame};
 use super::transactions::TransactionIds;
 use tidegate_config::modbus::Modbus;
@@ -22,7 +22,7 @@ const FAILURES_MAX: u32 = 2;
 /// The IDs of all connections to one address.
 pub type SharedIds = Arc<Mutex<TransactionIds>>;
 
-/// The maker of connections. Tests simulate one.
+/// The network on which connections are opened. Tests simulate one.
 pub trait Network: Send + Sync {
     type Stream: AsyncRead + AsyncWrite + Unpin + Send;
 
@@ -35,8 +35,11 @@ impl Network for Sockets {
     type Stream = TcpStream;
 
     async fn connect(&self, address: &str, within: Duration) -> Result<TcpStream, ReadError> {
-        let connected = timeout(within, TcpStream::connect(address)).await.unwrap_or(Err(ErrorKind::TimedOut.into()));
-        let stream = connected.map_err(|e| ReadError::Unreachable(format!("cannot connect to {address}: {e}")))?;
+        let failed = |cause| OpenError::Connect { address: address.to_owned(), cause };
+        let stream = match timeout(within, TcpStream::connect(address)).await {
+            Ok(connected) => connected.map_err(|error| failed(SystemError::new(error)))?,
+            Err(_) => return Err(failed(SystemError::new(ErrorKind::TimedOut)).into()),
+        };
         stream.set_nodelay(true)?;
         Ok(stream)
     }
@@ -78,37 +81,39 @@ impl<N: Network> TcpLine<N> {
         }
     }
 
-    /// Keeps `connection` for the next request, unless it is broken or has stopped within a frame.
+    /// Exchanges `request` on `connection`, and keeps that unless it is broken or has stopped within a frame.
     async fn exchange_on(
         &mut self,
         mut connection: Connection<N::Stream>,
         device: &Modbus,
         request: Request,
     ) -> ReadResult {
-        let pause = device.delay.max(device.connect_delay.saturating_sub(connection.opened_at.elapsed()));
+        let connect_delay_left = device.connect_delay.saturating_sub(connection.opened_at.elapsed());
+        let pause = device.delay.max(connect_delay_left);
         if !pause.is_zero() {
             sleep(pause).await;
         }
         let id = lock(&self.ids).issue();
-        let mut cause = ReadError::Timeout(device.timeout);
+        // The skipped frames may explain a timeout.
+        let mut timeout_cause = ReadError::Timeout(device.timeout);
         let reply = async {
             connection.stream.write_all(&request.tcp_frame(id)).await?;
             loop {
                 let frame = connection.next_frame().await?;
                 let frame_id = TransactionIds::as_sent(frame.transaction);
                 if frame_id == id && frame.body == request.body() {
-                    cause = ReadError::Echo;
+                    timeout_cause = ReadError::Echo;
                 } else if frame_id == id {
                     return request.parse_reply(&frame.body);
                 } else if frame.unit() == request.unit && !frame.is_exception() {
                     let is_late = lock(&self.ids).is_unanswered(frame_id);
-                    cause = if is_late { ReadError::Late(device.timeout) } else { ReadError::OtherTransaction };
+                    timeout_cause = if is_late { ReadError::Late(device.timeout) } else { ReadError::OtherTransaction };
                 }
             }
         };
         let result = match timeout(device.timeout, reply).await {
             Ok(result) => result,
-            Err(_) if connection.input.is_empty() => Err(cause),
+            Err(_) if connection.input.is_empty() => Err(timeout_cause),
             Err(_) => Err(ReadError::Damaged),
         };
         if is_reply(&result) {

@@ -5,13 +5,14 @@
 
 use std::collections::VecDeque;
 
-/// Number of unanswered IDs that are left out of the following rounds. The oldest one is then given up.
+/// Number of unanswered IDs that are left out of the following rounds. Beyond it, the oldest one is used again.
 const UNANSWERED_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub struct TransactionIds {
     last: u16,
-    /// An odd number, so that a round visits every ID. Two processes that meet in one ID part again at the next.
+    /// An odd number, so that a round visits every ID. It is random, so two processes that happen to use the same ID
+    /// differ again in the next one.
     step: u16,
     /// Oldest first.
     unanswered: VecDeque<u16>,
@@ -20,14 +21,16 @@ pub struct TransactionIds {
 impl TransactionIds {
     /// `random` keeps these IDs apart from those of other processes, such as the one before a restart.
     pub fn new(random: u64) -> Self {
-        Self { last: random as u16, step: (random >> 16) as u16 | 1, unanswered: VecDeque::new() }
+        let step = (random >> 16) as u16 | 1;
+        Self { last: random as u16, step, unanswered: VecDeque::new() }
     }
 
     /// Returns the ID for a request, which counts as unanswered from now on.
     pub fn issue(&mut self) -> u16 {
         loop {
             self.last = self.last.wrapping_add(self.step);
-            if self.last < self.last.swap_bytes() && !self.unanswered.contains(&self.last) {
+            let has_smaller_byte_first = self.last < self.last.swap_bytes();
+            if has_smaller_byte_first && !self.is_unanswered(self.last) {
                 break;
             }
         }

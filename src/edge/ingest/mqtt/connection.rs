@@ -45,7 +45,7 @@ use reading::{CostlyMessages, ThrottledInput};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_identity::{ConnectionGuard, Identity};
-use tidegate_mqtt::packet::{Decoder, PacketId, ReasonCode};
+use tidegate_mqtt::packet::{Decoder, Disconnect, Packet, PacketError, PacketId, ReasonCode, Version};
 use tidegate_storage::journal::{JournalError, Position};
 
 /// Serves one MQTT client until either side closes the connection.
@@ -345,7 +345,116 @@ impl Connection {
             }
         }
     }
+
+    /// Starts closing the connection. An MQTT 5.0 client is sent a DISCONNECT if `reason` is an error. If the
+    /// connection is already closing, the earlier reason is kept.
+    fn end(&mut self, reason: ReasonCode, why: &str) {
+        // MQTT 3.1.1 has no DISCONNECT from the server.
+        let sends_disconnect = reason.is_error() && self.decoder.version() == Some(Version::V5);
+        let disconnect = sends_disconnect.then(|| {
+            let reason_string = (self.sends_reason_strings && !why.is_empty()).then(|| why.to_owned());
+            Packet::Disconnect(Box::new(Disconnect { reason, session_expiry_s: None, reason_string }))
+        });
+        if reason.is_error() && self.closing.is_none() {
+            tracing::debug!(reason = reason.0, why, "closing the MQTT connection");
+        }
+        self.start_closing(disconnect);
+    }
+
+    /// Starts closing the connection because of a protocol violation by the client.
+    fn end_for_violation(&mut self, fault: &PacketError) {
+        tracing::debug!(%fault, "closing the MQTT connection after a protocol violation");
+        closing::report_violation(fault, Limit::MqttPacket, &self.identity);
+        replies::audit_closed(&self.shared.authenticator, &self.identity, self.origin.client(), &fault.to_string());
+        self.start_closing(fault.reply_packet().map(|(packet, _)| packet));
+    }
+
+    /// Starts closing a connection whose socket has failed or reached the end of its input.
+    fn end_for_lost_socket(&mut self) {
+        self.write_closed = true;
+        self.start_closing(None);
+    }
+
+    /// Starts draining the data that the socket has already received, for at most
+    /// [`FINAL_READ_MAX`](final_read::FINAL_READ_MAX).
+    ///
+    /// If `end` is set, the connection then closes with that reason. Otherwise a new connection of the same client is
+    /// waiting to take over.
+    fn start_final_read(&mut self, end: Option<ReasonCode>) {
+        let now = Instant::now();
+        let end = end.or_else(|| self.final_read.as_ref().and_then(|last| last.end));
+        let received = self.stream.received() + READ_AHEAD_BYTES;
+        self.final_read = Some(Box::new(FinalRead::new(received, now.into_std(), end)));
+        if let Some(paused) = &mut self.paused {
+            // Check the paused packets again now, because they have less time to wait for quota.
+            paused.until = now;
+        }
+    }
+
+    /// Returns `true` once the input received before a close or session takeover has been drained. `is_quiet` means
+    /// that the last read returned no data.
+    fn has_caught_up(&self, is_quiet: bool) -> bool {
+        let Some(last) = &self.final_read else { return false };
+        let is_read = self.closing.is_some() || self.paused.is_none() && !self.undecoded;
+        let is_empty = self.closing.is_some() || is_quiet && self.stream.received() == 0;
+        last.is_finished(Instant::now().into_std(), is_read && self.appends.all_submitted(), is_empty)
+    }
+
+    /// Finishes draining the socket, so that a pending close or session takeover can proceed.
+    fn caught_up(&mut self) {
+        if let Some(reason) = self.final_read.take().and_then(|last| last.end) {
+            self.end(reason, "");
+        } else if self.paused.as_ref().is_some_and(|paused| paused.has_disconnect()) {
+            // The final read timed out, but the client's DISCONNECT still counts.
+            self.end(ReasonCode::SUCCESS, "");
+        }
+        self.handle.signal().caught_up();
+    }
+
+    fn start_closing(&mut self, final_packet: Option<Packet>) {
+        if self.closing.is_none() {
+            self.guard = None;
+            // The last replies must not wait for `outbox.commit_wait`, which may be longer than the time to close.
+            if let Some(position) = self.required_position.filter(|_| self.output.waits_for().is_some()) {
+                self.handle.journal().request_sync(position);
+            }
+            if let Some(paused) = self.paused.take() {
+                self.discard_unprocessed(&paused);
+            }
+            self.closing = Some(Box::new(ClosingState::new(final_packet)));
+        }
+    }
+
+    fn delay_close(&mut self) {
+        if let Some(end) = &mut self.closing {
+            end.delay();
+        }
+    }
+
+    /// Returns `true` if the connection has finished closing. Queues the final DISCONNECT once in-flight work is done.
+    fn is_closed(&mut self) -> bool {
+        let Some(end) = &mut self.closing else { return false };
+        let late = end.is_overdue();
+        let finished = self.appends.is_empty()
+            && self.results.is_empty()
+            && (self.write_closed || self.output.waits_for().is_none());
+        let is_delayed = !self.write_closed && end.is_delayed();
+        if (!finished || is_delayed) && !late {
+            return false;
+        }
+        if let Some(disconnect) = end.take_final_packet()
+            && !self.write_closed
+            && self.output.is_connack_released()
+        {
+            // Encoding fails only for an overlong reason string, and all reason strings are our own.
+            let _ = self.output.push_immediate(disconnect);
+        }
+        late || self.write_closed || self.output.is_written()
+    }
 }
+
+/// Maximum number of bytes that the TLS layer may have read from the socket without passing them on.
+const READ_AHEAD_BYTES: usize = 64 << 10;
 
 /// Placeholder sleep duration for the connection's timer when no timeout is pending.
 const TIMER_IDLE: Duration = Duration::from_secs(86_400);

@@ -19,19 +19,25 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
+use super::event_forwarder::EventForwarder;
 use super::session_store::SessionStore;
 use super::signal::Signal;
 use crate::ingest::memory_budget::{MemoryBudget, MemoryReservation};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::EdgeConfig;
+use tidegate_decode::payload::sparkplug;
 use tidegate_identity::Authenticator;
 use tidegate_mqtt::broker::record::{AppMessage, BrokerRecord, Millis};
 use tidegate_mqtt::broker::{
     Broker, BrokerEffects, Client, ConnectionId, Counts, DeniedOperation, LastWill, Notice, PLAUSIBLE_DOWNTIME_MAX_MS,
     RefusedPublish, Source,
 };
+use tidegate_mqtt::limits::limits;
 use tidegate_mqtt::packet::{Packet, PacketId, ReasonCode};
-use tidegate_storage::journal::{AppendError, Journal, JournalError, Position};
+use tidegate_storage::journal::{AppendError, Journal, JournalError, JournalMetricsFamily, OpenError, Position};
+use tidegate_storage::outbox::RecoveredIds;
 
 pub use collector::Collector;
 pub use connection_handle::{BrokerGuard, ConnectionHandle};
@@ -102,6 +108,43 @@ pub struct ConnectionEffects {
 }
 
 impl SharedBroker {
+    /// Opens or creates the journal under `config.gateway.data_dir` and restores the broker from it, with blocking I/O.
+    ///
+    /// `authenticator` decides whether the owners of restored wills and retained messages may still publish them.
+    pub fn open(
+        config: &EdgeConfig,
+        clock: &Clock,
+        metrics: &JournalMetricsFamily,
+        authenticator: &Authenticator,
+    ) -> Result<Self, OpenError> {
+        let (broker, session_store) = start::restore(config, clock, metrics, authenticator)?;
+        Ok(Self::new(broker, session_store, authenticator.clone()))
+    }
+
+    /// Checks which unacknowledged QoS 2 messages from the previous run are already in the outbox. Must be called
+    /// before clients can connect.
+    pub fn resolve(&self, forwarder: &EventForwarder, outbox: &RecoveredIds) {
+        let is_stored = |client: &str, name| {
+            let named = forwarder.event_source_and_id(client, name);
+            named.is_some_and(|(source, id)| outbox.has(&source, &id))
+        };
+        self.with_broker(|broker, _| broker.resolve_intents(is_stored));
+    }
+
+    /// Applies the limits of `config` that can change while clients are connected. Existing state that exceeds a
+    /// lowered limit is kept.
+    pub fn set(&self, config: &EdgeConfig) {
+        let limits = limits(config);
+        self.lock().broker.set_limits(limits);
+    }
+
+    /// Publishes the state of the Sparkplug primary host `id`, if there is one.
+    pub fn set_sparkplug_host(&self, id: Option<&str>, is_online: bool, clock: &Clock) {
+        for message in id.into_iter().flat_map(|id| sparkplug::host_state(id, is_online, clock.unix_ms())) {
+            self.publish_nowait(Source::Gateway, message);
+        }
+    }
+
     /// Wraps a broker that was restored from `session_store`. All later state changes are persisted to the same store.
     fn new(broker: Broker, session_store: SessionStore, authenticator: Authenticator) -> Self {
         let (will_sender, receiver) = mpsc::channel(QUEUED_WILLS_MAX);

@@ -6,9 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use super::Connection;
 use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
-use crate::ingest::mqtt::metrics::MessageOutcome;
 use tidegate_commands::{CommandError, Commands, EventStoreError, result};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::{PacketId, QoS};
@@ -23,10 +21,10 @@ const RESULTS_MAX: usize = 32;
 pub struct InFlightResults(Vec<Pin<Box<dyn Future<Output = CommandResultStored> + Send>>>);
 
 pub struct CommandResultStored {
-    topic: Arc<str>,
-    qos: QoS,
-    id: Option<PacketId>,
-    result: Result<(), ForwardError>,
+    pub topic: Arc<str>,
+    pub qos: QoS,
+    pub id: Option<PacketId>,
+    pub result: Result<(), ForwardError>,
 }
 
 impl InFlightResults {
@@ -36,6 +34,19 @@ impl InFlightResults {
 
     pub fn has_capacity(&self) -> bool {
         self.0.len() < RESULTS_MAX
+    }
+
+    /// Starts storing `message` if it is a command result. Returns `false` for any other message.
+    pub fn try_start(&mut self, commands: &Commands, message: &AppMessage, qos: QoS, id: Option<PacketId>) -> bool {
+        let Some((device, command)) = commands.result_topic(&message.topic) else { return false };
+        let commands = commands.clone();
+        let topic = message.topic.clone();
+        let payload = message.payload.clone();
+        self.0.push(Box::pin(async move {
+            let result = store_result(&commands, &device, &command, &payload).await;
+            CommandResultStored { topic, qos, id, result }
+        }));
+        true
     }
 
     /// Polls for the next command result that has been stored.
@@ -49,32 +60,6 @@ impl InFlightResults {
             }
         }
         Poll::Pending
-    }
-}
-
-impl Connection {
-    /// Starts storing `message` if it is a command result. Returns `false` for any other message.
-    pub(super) fn try_start_command_result(&mut self, message: &AppMessage, qos: QoS, id: Option<PacketId>) -> bool {
-        let Some((device, command)) = self.shared.commands.result_topic(&message.topic) else { return false };
-        let (commands, topic, payload) = (self.shared.commands.clone(), message.topic.clone(), message.payload.clone());
-        self.results.0.push(Box::pin(async move {
-            let result = store_result(&commands, &device, &command, &payload).await;
-            CommandResultStored { topic, qos, id, result }
-        }));
-        true
-    }
-
-    pub(super) fn handle_command_result(&mut self, stored: CommandResultStored) {
-        let CommandResultStored { topic, qos, id, result } = stored;
-        match &result {
-            Ok(()) => self.shared.counters.count_outcome(qos, MessageOutcome::Forwarded, 1),
-            Err(refused) => self.count_rejected(&topic, qos, id, refused),
-        }
-        let Some(id) = id else { return };
-        if let Err(refused) = &result {
-            self.reason_strings.push((id, refused.text.clone()));
-        }
-        self.stored(&[(id, result.map_err(|refused| refused.to_store_failure()))]);
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +28,7 @@ use tidegate_common::security::cross_site::{CrossSiteError, RequestSource};
 use tidegate_common::security::login_throttle;
 use tidegate_identity::{ConnectionGuard, Denied, Identity, PresentedCredentials, log_cross_site};
 use tidegate_mqtt::broker::ClientIdentity;
-use tidegate_mqtt::packet::{Connack, Connect, Decoder, Packet, ReasonCode, Version, encode};
+use tidegate_mqtt::packet::{Connack, Connect, Decoder, Packet, PacketError, ReasonCode, Version, encode};
 
 /// Maximum size of a CONNECT packet in bytes.
 ///
@@ -61,8 +60,23 @@ enum OpenError {
     Io(#[from] io::Error),
     #[error("the client sent no CONNECT within mqtt.connect_timeout")]
     Timeout,
+    #[error("the gateway is shutting down")]
+    ShuttingDown,
+    #[error("the first packet is not CONNECT")]
+    NotConnect,
     #[error("{0}")]
-    Refused(String),
+    Violation(PacketError),
+    #[error("too many large packets are being received concurrently")]
+    NoMemory,
+    #[error("{0}")]
+    Denied(Denied),
+    #[error("the journal cannot store the session: {0}")]
+    JournalFailing(Arc<str>),
+    #[error("the journal cannot store the session")]
+    NotStored,
+    /// The broker has closed the connection, with these words.
+    #[error("{0}")]
+    Closed(&'static str),
 }
 
 /// Performs the handshake with a new client. Returns `None` if no session was established.
@@ -74,8 +88,10 @@ pub async fn open(
 ) -> Option<Box<Connection>> {
     let until = Instant::now() + shared.mqtt.connect_timeout;
     let opened = tokio::select! {
-        opened = timeout_at(until, handshake(shared.clone(), kind, stream, peer)) => opened.unwrap_or(Err(OpenError::Timeout)),
-        () = shared.tasks.stopping().cancelled() => Err(OpenError::Refused("the gateway is shutting down".to_owned())),
+        opened = timeout_at(until, handshake(shared.clone(), kind, stream, peer)) => {
+            opened.unwrap_or(Err(OpenError::Timeout))
+        }
+        () = shared.tasks.stopping().cancelled() => Err(OpenError::ShuttingDown),
     };
     match opened {
         Ok(connection) => Some(connection),
@@ -98,30 +114,34 @@ async fn handshake(
     peer: SocketAddr,
 ) -> Result<Box<Connection>, OpenError> {
     let mut pending = open_transport(&shared, kind, stream, peer).await?;
-    let mut connect = match first_packet(&shared, &mut pending, peer.ip().to_canonical()).await? {
-        Ok(connect) => without_token_as_client_id(&shared, connect),
-        Err((answer, reason)) => return Err(refuse(&mut pending.stream, answer, reason).await),
-    };
+    let connect = first_packet(&shared, &mut pending, peer.ip().to_canonical()).await?;
+    let mut connect = without_token_as_client_id(&shared, connect);
     let version = connect.version;
     let (identity, guard) = match authenticate(&shared, &pending, &mut connect, peer).await {
         Ok(known) => known,
-        Err((reason, why)) => return Err(refuse(&mut pending.stream, Some((refused(reason), version)), why).await),
+        Err(denied) => {
+            send_refusal(&mut pending.stream, refused(reason_of(&denied)), version).await;
+            return Err(OpenError::Denied(denied));
+        }
     };
     let client = connect.client_id.clone();
     let sends_reason_strings = connect.request_problem_information;
-    let (requested_keep_alive_s, packet_max) = (connect.keep_alive_s, connect.maximum_packet_size.unwrap_or(u32::MAX));
-    if let Some(why) = check_journal(&shared, &connect, identity.name()).await {
-        let answer = refused(ReasonCode::SERVER_UNAVAILABLE);
-        return Err(refuse(&mut pending.stream, Some((answer, version)), why).await);
+    let requested_keep_alive_s = connect.keep_alive_s;
+    let packet_max = connect.maximum_packet_size.unwrap_or(u32::MAX);
+    if let Err(error) = check_journal(&shared, &connect, identity.name()).await {
+        send_refusal(&mut pending.stream, refused(ReasonCode::SERVER_UNAVAILABLE), version).await;
+        return Err(error);
     }
-    let (user_hash, handle) = (anonymous_user_hash(&connect, &identity), shared.broker.register_connection());
+    let user_hash = anonymous_user_hash(&connect, &identity);
+    let handle = shared.broker.register_connection();
     let who = ClientIdentity { owner: identity.name().into(), rules: Arc::new(identity.clone()) };
     // Stay well below the connect timeout, or the client would be cut off, reconnect and wait again.
     let max_wait = PREVIOUS_MAX.min(shared.mqtt.connect_timeout / 2);
     let effects = handle.connect(connect, who, Instant::now() + max_wait).await;
     let Some(connack) = accepted(&effects) else {
-        let (answer, why) = rejected(&shared, &identity, &client, effects);
-        return Err(refuse(&mut pending.stream, Some((answer, version)), why).await);
+        let (answer, error) = rejected(&shared, &identity, &client, effects);
+        send_refusal(&mut pending.stream, answer, version).await;
+        return Err(error);
     };
     let client = connack.assigned_client_id.clone().unwrap_or(client);
     let keep_alive_s = connack.server_keep_alive_s.unwrap_or(requested_keep_alive_s);
@@ -197,15 +217,15 @@ fn rejected(
     identity: &Identity,
     client: &str,
     effects: ConnectionEffects,
-) -> (Packet, String) {
+) -> (Packet, OpenError) {
     replies::audit_denied(&shared.authenticator, identity, &effects.denied);
     if let Some((_, why)) = effects.close.filter(|_| effects.denied.is_empty()) {
         replies::audit_closed(&shared.authenticator, identity, client, why);
     }
-    let why = effects.close.map_or("the journal cannot store the session", |(_, why)| why).to_owned();
+    let error = effects.close.map_or(OpenError::NotStored, |(_, reason)| OpenError::Closed(reason));
     // If the journal rejected the session, do not send the broker's CONNACK, which would imply that it is stored.
     let answer = effects.replies.into_iter().next().filter(|_| effects.journal_error.is_none());
-    (answer.unwrap_or_else(|| refused(ReasonCode::SERVER_UNAVAILABLE)), why)
+    (answer.unwrap_or_else(|| refused(ReasonCode::SERVER_UNAVAILABLE)), error)
 }
 
 fn refused(reason: ReasonCode) -> Packet {
@@ -219,7 +239,8 @@ async fn open_transport(
     peer: SocketAddr,
 ) -> Result<PendingConnection, OpenError> {
     let no_tls = || io::Error::other("no certificate is configured");
-    let (mut certificate, mut foreign_page) = (None, None);
+    let mut certificate = None;
+    let mut foreign_page = None;
     let check_page = |headers: &HeaderMap, is_encrypted| {
         let source = RequestSource { method: &Method::GET, headers, peer: peer.ip(), is_encrypted };
         source.check_websocket(&shared.http.current().allowed_hosts).err()
@@ -250,14 +271,12 @@ async fn open_transport(
     Ok(PendingConnection { stream, certificate, foreign_page, decoder, input: BytesMut::new(), reservation })
 }
 
-type ConnectReply = Option<(Packet, Version)>;
-
-/// Reads the CONNECT packet. The inner error holds the reply for a client that violated the protocol.
+/// Reads the CONNECT packet. A client that violates the protocol is told so.
 async fn first_packet(
     shared: &MqttServerState,
     pending: &mut PendingConnection,
     peer: IpAddr,
-) -> Result<Result<Connect, (ConnectReply, String)>, OpenError> {
+) -> Result<Connect, OpenError> {
     let mut counted = reading::INPUT_FREE_BYTES;
     loop {
         match pending.decoder.next(&mut pending.input) {
@@ -266,17 +285,20 @@ async fn first_packet(
                 return match packet {
                     Packet::Connect(connect) => {
                         pending.decoder.set_max_packet(shared.max_packet());
-                        Ok(Ok(*connect))
+                        Ok(*connect)
                     }
                     // Unreachable in practice, because the decoder accepts only CONNECT as the first packet.
-                    _ => Ok(Err((None, "the first packet is not CONNECT".to_owned()))),
+                    _ => Err(OpenError::NotConnect),
                 };
             }
             Ok(None) => {}
             Err(fault) => {
                 let size = if shared.max_packet() < CONNECT_BYTES_MAX { Limit::MqttPacket } else { Limit::MqttFields };
                 closing::report_violation(&fault, size, peer);
-                return Ok(Err((fault.reply_packet(), fault.to_string())));
+                if let Some((reply, version)) = fault.reply_packet() {
+                    send_refusal(&mut pending.stream, reply, version).await;
+                }
+                return Err(OpenError::Violation(fault));
             }
         }
         let PendingConnection { stream, input, .. } = &mut *pending;
@@ -285,10 +307,12 @@ async fn first_packet(
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         shared.counters.bytes_in(n);
-        if let Some(more) = input.len().checked_sub(counted).filter(|more| *more > 0) {
-            let busy = |_| OpenError::Refused("too many large packets are being received concurrently".to_owned());
-            pending.reservation.grow(more).inspect_err(|_| refusals::report(Limit::MqttMemory, peer)).map_err(busy)?;
-            counted += more;
+        if input.len() > counted {
+            if pending.reservation.grow(input.len() - counted).is_err() {
+                refusals::report(Limit::MqttMemory, peer);
+                return Err(OpenError::NoMemory);
+            }
+            counted = input.len();
         }
     }
 }
@@ -299,8 +323,7 @@ async fn authenticate(
     pending: &PendingConnection,
     connect: &mut Connect,
     peer: SocketAddr,
-) -> Result<(Identity, ConnectionGuard), (ReasonCode, String)> {
-    let denied = |denied: Denied| (reason_of(&denied), denied.to_string());
+) -> Result<(Identity, ConnectionGuard), Denied> {
     let presented = PresentedCredentials {
         peer: peer.ip(),
         // Ignore the certificate for cross-site requests, because a browser presents it on behalf of any page.
@@ -314,31 +337,30 @@ async fn authenticate(
     if let (Err(Denied::NoCredential), Some(error)) = (&identity, &pending.foreign_page) {
         log_cross_site(peer.ip(), error);
     }
-    let identity = identity.map_err(denied)?;
+    let identity = identity?;
     if let Some(masked) = shared.authenticator.mask_client_id(&connect.client_id, identity.name(), &presented) {
         connect.client_id = masked;
     }
     let is_takeover = shared.broker.takes_over(&connect.client_id, identity.name());
-    let guard = shared.authenticator.open_connection(&identity, is_takeover).map_err(denied)?;
+    let guard = shared.authenticator.open_connection(&identity, is_takeover)?;
     Ok((identity, guard))
 }
 
-/// Waits until the journal can store a new persistent session. Returns an error message if the session cannot be
-/// stored.
+/// Waits until the journal can store a new persistent session. Fails if it cannot store the session.
 ///
 /// This runs before any change, so that on failure the old connection, its session and its will are untouched.
-async fn check_journal(shared: &MqttServerState, connect: &Connect, owner: &str) -> Option<String> {
-    let (new, kept) = (
-        connect.session_expiry_s.is_some_and(|s| s > 0),
-        shared.broker.has_persistent_session(&connect.client_id, owner),
-    );
+async fn check_journal(shared: &MqttServerState, connect: &Connect, owner: &str) -> Result<(), OpenError> {
+    let wants_session = connect.session_expiry_s.is_some_and(|seconds| seconds > 0);
+    let has_session = shared.broker.has_persistent_session(&connect.client_id, owner);
     let journal = shared.broker.journal();
-    if new && !kept {
+    if wants_session && !has_session {
         // Only new sessions wait. Resuming a session drains its queue, which shrinks the live state.
         journal.wait_for_capacity().await;
     }
-    let reason = journal.failure().filter(|_| new || kept)?;
-    Some(format!("the journal cannot store the session: {reason}"))
+    match journal.failure() {
+        Some(reason) if wants_session || has_session => Err(OpenError::JournalFailing(reason)),
+        _ => Ok(()),
+    }
 }
 
 /// Maps a denied login to a CONNACK reason code (MQTT 5.0 §3.2.2.2, table 3-1).
@@ -364,17 +386,17 @@ fn accepted(effects: &ConnectionEffects) -> Option<&Connack> {
     })
 }
 
-async fn refuse(stream: &mut Transport, answer: ConnectReply, why: String) -> OpenError {
-    if let Some((packet, version)) = answer {
-        let mut bytes = BytesMut::new();
-        if encode(&packet, version, &mut bytes).is_ok() {
-            let send = async {
-                stream.write_all(&bytes).await?;
-                stream.flush().await?;
-                closing::linger(stream).await
-            };
-            let _ = Pin::from(Box::new(send)).await;
-        }
+/// Sends the last packet to a client that gets no session, and gives it time to read that.
+async fn send_refusal(stream: &mut Transport, packet: Packet, version: Version) {
+    let mut bytes = BytesMut::new();
+    if encode(&packet, version, &mut bytes).is_err() {
+        return;
     }
-    OpenError::Refused(why)
+    let send = async {
+        stream.write_all(&bytes).await?;
+        stream.flush().await?;
+        closing::linger(stream).await
+    };
+    // The client may be gone already.
+    let _ = Box::pin(send).await;
 }

@@ -325,7 +325,9 @@ impl Connection {
     /// Passes packets to the broker under one lock for up to [`LOCK_HOLD_MAX`], then forwards the new messages to the
     /// outbox.
     fn process_packets(&mut self, packets: &mut VecDeque<MeteredPacket>, now: Instant) {
-        let (counters, output, refused) = (&self.shared.counters, &mut self.output, &mut self.reason_strings);
+        let counters = &self.shared.counters;
+        let output = &mut self.output;
+        let refused = &mut self.reason_strings;
         let guard = &mut self.guard;
         let (mut disconnected, mut over_quota) = (false, Vec::new());
         let (mut oversized, packet_max) = (Vec::new(), self.shared.max_packet());
@@ -345,7 +347,7 @@ impl Connection {
                 disconnected = matches!(packet, Packet::Disconnect(_));
                 match (packet, exceeded) {
                     // PINGRESP bypasses the broker, so that a stalled disk cannot delay it. Encoding it cannot fail.
-                    (Packet::Pingreq, _) => drop(output.push_immediate(Packet::Pingresp)),
+                    (Packet::Pingreq, _) => _ = output.push_immediate(Packet::Pingresp),
                     (Packet::Publish(publish), Some(wait)) => {
                         let (qos, id) = (publish.qos, publish.packet_id);
                         let published = broker.publish_refused(*publish, ReasonCode::QUOTA_EXCEEDED);
@@ -439,7 +441,7 @@ impl Connection {
         let mut done: Vec<(PacketId, Result<(), StoreFailure>)> = Vec::new();
         let mut batches: Vec<AppendBatch> = Vec::new();
         for AcceptedMessage { message, name, qos, id } in new {
-            if self.try_start_command_result(&message, qos, id) {
+            if self.results.try_start(&self.shared.commands, &message, qos, id) {
                 continue;
             }
             let put = match rules.events(&self.origin, &message, name) {

@@ -2,6 +2,7 @@
 
 use super::Connection;
 use super::appends::AppendOutcome;
+use super::command_results::CommandResultStored;
 use crate::ingest::mqtt::event_forwarder::{ForwardError as Refusal, ForwardErrorKind};
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
@@ -149,6 +150,20 @@ impl Connection {
         let result = result.map_err(|refused| refused.to_store_failure());
         let results: Vec<_> = ids.into_iter().map(|id| (id, result)).collect();
         self.stored(&results);
+    }
+
+    /// Acknowledges or rejects a command result after the attempt to store it has finished.
+    pub(super) fn handle_command_result(&mut self, stored: CommandResultStored) {
+        let CommandResultStored { topic, qos, id, result } = stored;
+        match &result {
+            Ok(()) => self.shared.counters.count_outcome(qos, MessageOutcome::Forwarded, 1),
+            Err(refused) => self.count_rejected(&topic, qos, id, refused),
+        }
+        let Some(id) = id else { return };
+        if let Err(refused) = &result {
+            self.reason_strings.push((id, refused.text.clone()));
+        }
+        self.stored(&[(id, result.map_err(|refused| refused.to_store_failure()))]);
     }
 
     /// Reports storage results to the broker, and queues the resulting acknowledgments.
