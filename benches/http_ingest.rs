@@ -4,7 +4,7 @@
 //! post a JSON body of about 330 bytes and wait for the answer. Prints rates, CPU per request and ratios.
 //!
 //! - `ceiling`: hyper, reads the body, answers.
-//! - `warp`: the same through warp's filters: what routing the hot path with warp would cost.
+//! - `warp`: the same through warp's filters: what warp alone costs.
 //! - `tidegate`: ours, with the outbox in a temporary directory (`TIDEGATE_BENCH_DIR` puts it on another disk).
 //!
 //! `cargo bench --bench http_ingest -- [seconds per run] [rounds] [connections]`

@@ -51,39 +51,30 @@ pub fn listeners_max(connections_max: usize) -> usize {
     (connections_max / 4 * 3).max(1)
 }
 
-/// The parsed URL path of a request to the device command API. The device name and command ID are still
-/// percent-encoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target<'a> {
-    All(&'a str),
-    One(&'a str, &'a str),
-    Result(&'a str, &'a str),
-    Config(&'a str),
+/// The path of a request to the command API. The device name and a command's ID are still percent-encoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    pub device: String,
+    pub resource: Resource,
 }
 
-impl<'a> Target<'a> {
-    /// Parses a URL path, ignoring one trailing slash.
-    pub fn parse(path: &'a str) -> Option<Self> {
-        let rest = path.strip_prefix("/v1/devices/")?;
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let mut levels = rest.split('/');
-        let device = levels.next().filter(|d| !d.is_empty())?;
-        let target = match (levels.next()?, levels.next(), levels.next()) {
-            ("config", None, None) => Self::Config(device),
-            ("commands", None, None) => Self::All(device),
-            ("commands", Some(id), None) if !id.is_empty() => Self::One(device, id),
-            ("commands", Some(id), Some("result")) if !id.is_empty() => Self::Result(device, id),
-            _ => return None,
-        };
-        levels.next().is_none().then_some(target)
-    }
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Resource {
+    Commands,
+    /// The command with this ID.
+    Command(String),
+    /// The result of the command with this ID.
+    Result(String),
+    Config,
+}
 
-    fn allowed(self) -> &'static str {
+impl Resource {
+    fn allowed_methods(&self) -> &'static str {
         match self {
-            Self::All(_) => "GET, POST",
-            Self::One(..) => "GET, DELETE",
-            Self::Result(..) => "POST",
-            Self::Config(_) => "GET, PUT, DELETE",
+            Self::Commands => "GET, POST",
+            Self::Command(_) => "GET, DELETE",
+            Self::Result(_) => "POST",
+            Self::Config => "GET, PUT, DELETE",
         }
     }
 }
@@ -144,14 +135,15 @@ fn denied(device: &str, action: Action) -> tidegate_identity::DeniedAction<'_> {
     }
 }
 
-/// Handles a request whose path is a [`Target`]. The returned flag is `true` if part of the body was left unread.
+/// Handles a request for `target`. The returned flag is `true` if part of the body was left unread.
 pub(super) async fn serve(
     shared: &Arc<ServerState>,
     who: &Identity,
+    target: Target,
     request: Request<Incoming>,
 ) -> (HttpResponse, bool) {
     let (head, mut body) = request.into_parts();
-    let result = handle(shared, who, &head, &mut body).await;
+    let result = handle(shared, who, &target, &head, &mut body).await;
     // `is_end_stream` is never true for a chunked body, but a successful POST or PUT has read it completely.
     let body_read = result.is_ok() && matches!(head.method, Method::POST | Method::PUT);
     let body_left = !body_read && !body.is_end_stream();
@@ -170,16 +162,13 @@ pub(super) async fn serve(
 async fn handle(
     shared: &Arc<ServerState>,
     who: &Identity,
+    target: &Target,
     head: &Parts,
     body: &mut Incoming,
 ) -> Result<HttpResponse, Rejection> {
-    let Some(target) = Target::parse(head.uri.path()) else {
-        return Err(Rejection::new(RejectionKind::NotFound, "there is no resource at this path"));
-    };
-    let (Target::All(device) | Target::One(device, _) | Target::Result(device, _) | Target::Config(device)) = target;
-    let device = &*url::decode_path(device)?;
-    let action = match (&head.method, target) {
-        (&Method::GET, _) | (&Method::POST, Target::Result(..)) => Action::Receive,
+    let device = &*url::decode_path(&target.device)?;
+    let action = match (&head.method, &target.resource) {
+        (&Method::GET, _) | (&Method::POST, Resource::Result(_)) => Action::Receive,
         _ => Action::Send,
     };
     check_device(device).map_err(|e| Rejection::new(RejectionKind::BadRequest, e.to_string()))?;
@@ -187,16 +176,16 @@ async fn handle(
     let gate = &shared.gateway.authenticator;
     authorize(who, device, action, || gate.operator_hint())
         .inspect_err(|_| gate.record_denied_action(who, &denied(device, action)))?;
-    let response = match (&head.method, target) {
-        (&Method::GET, Target::All(_)) => return device::all(shared, who, device, head).await,
-        (&Method::POST, Target::All(_)) => operator::post(shared, who, device, head, body).await?,
-        (&Method::GET, Target::One(_, id)) => device::one(shared, who, device, &parse_id(id)?, head).await?,
-        (&Method::DELETE, Target::One(_, id)) => operator::cancel(shared, device, &parse_id(id)?).await?,
-        (&Method::POST, Target::Result(_, id)) => device::result(shared, who, device, &parse_id(id)?, body).await?,
-        (&Method::GET, Target::Config(_)) => config::get(shared, who, device, head).await?,
-        (&Method::PUT, Target::Config(_)) => config::put(shared, who, device, head, body).await?,
-        (&Method::DELETE, Target::Config(_)) => config::delete(shared, device, head).await?,
-        _ => problem::method_not_allowed(target.allowed()),
+    let response = match (&head.method, &target.resource) {
+        (&Method::GET, Resource::Commands) => return device::all(shared, who, device, head).await,
+        (&Method::POST, Resource::Commands) => operator::post(shared, who, device, head, body).await?,
+        (&Method::GET, Resource::Command(id)) => device::one(shared, who, device, &parse_id(id)?, head).await?,
+        (&Method::DELETE, Resource::Command(id)) => operator::cancel(shared, device, &parse_id(id)?).await?,
+        (&Method::POST, Resource::Result(id)) => device::result(shared, who, device, &parse_id(id)?, body).await?,
+        (&Method::GET, Resource::Config) => config::get(shared, who, device, head).await?,
+        (&Method::PUT, Resource::Config) => config::put(shared, who, device, head, body).await?,
+        (&Method::DELETE, Resource::Config) => config::delete(shared, device, head).await?,
+        _ => problem::method_not_allowed(target.resource.allowed_methods()),
     };
     Ok(whole(response))
 }
@@ -349,28 +338,6 @@ fn rejection(e: &CommandError) -> Rejection {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn command_api_paths_are_parsed_strictly() {
-        assert_eq!(Target::parse("/v1/devices/a%2Fb/commands"), Some(Target::All("a%2Fb")));
-        assert_eq!(Target::parse("/v1/devices/d/commands/"), Some(Target::All("d")));
-        assert_eq!(Target::parse("/v1/devices/d/commands/1"), Some(Target::One("d", "1")));
-        assert_eq!(Target::parse("/v1/devices/d/commands/1/result"), Some(Target::Result("d", "1")));
-        assert_eq!(Target::parse("/v1/devices/d/config"), Some(Target::Config("d")));
-        for other in [
-            "/v1/devices//commands",
-            "/v1/devices/d/command",
-            "/v1/devices/d/commands//result",
-            "/v1/devices/d/commands/1/result/x",
-            "/v1/devices/d/commands/1/results",
-            "/v1/devices/d/config/x",
-            "/v1/devices/d/events",
-            "/v1/devices/d",
-            "/",
-        ] {
-            assert_eq!(Target::parse(other), None, "{other}");
-        }
-    }
 
     struct Device(&'static str);
 

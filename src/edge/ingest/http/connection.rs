@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future;
-use http_body_util::{BodyExt, Either};
+use http_body_util::Either;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
@@ -22,8 +22,9 @@ use tokio_util::either;
 use super::client::ClientAuth;
 use super::commands;
 use super::dapr;
-use super::events::{self, Target};
-use super::problem::{self, HttpResponse, ResponseBody};
+use super::events;
+use super::problem::{self, FullResponse, HttpResponse, ResponseBody};
+use super::routes::Route;
 use super::stall_guard::StallGuard;
 use super::timer::ConnectionTimer;
 use super::{ServerState, admin, influx};
@@ -52,7 +53,6 @@ type Stream = either::Either<TcpStream, Box<TlsStream<TcpStream>>>;
 pub struct Server {
     shared: Arc<ServerState>,
     http: http1::Builder,
-    pages: admin::AdminRoutes,
 }
 
 impl Server {
@@ -61,8 +61,7 @@ impl Server {
         http.max_buf_size(BUFFER_BYTES_MAX)
             // A client may close its write half after the request and still expect the response.
             .half_close(true);
-        let pages = admin::routes(&shared);
-        Self { shared, http, pages }
+        Self { shared, http }
     }
 
     /// Serves `stream` until either side closes it or the gateway stops.
@@ -110,8 +109,8 @@ impl Server {
         let unread = Arc::new(AtomicBool::new(false));
         let io = TokioIo::new(StallGuard::new(stream, unread.clone()));
         let shared = &self.shared;
-        let (pages, timer) = (self.pages.clone(), ConnectionTimer::default());
-        let client = Arc::new(Client { shared: shared.clone(), pages, caller, timer: timer.clone(), unread });
+        let timer = ConnectionTimer::default();
+        let client = Arc::new(Client { shared: shared.clone(), caller, timer: timer.clone(), unread });
         shared.counters.connections.inc();
         let open = GaugeGuard::new(&shared.counters.connections_open);
         // Use a child token, because with the shared token every request of every connection would take the same lock.
@@ -134,8 +133,14 @@ impl Server {
                     connection.as_mut().graceful_shutdown();
                     match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
                         Ok(ended) => ended,
-                        Err(_) => return tracing::debug!(%peer, "closed the connection because its request did not finish within the shutdown grace \
-                             period"),
+                        Err(_) => {
+                            tracing::debug!(
+                                %peer,
+                                "closed the connection because its request did not finish within the shutdown grace \
+                                 period"
+                            );
+                            return;
+                        }
                     }
                 }
             };
@@ -152,7 +157,6 @@ impl Server {
 /// What the requests of one connection share.
 struct Client {
     shared: Arc<ServerState>,
-    pages: admin::AdminRoutes,
     caller: ClientAuth,
     timer: ConnectionTimer,
     /// Tells the [`StallGuard`] that part of a request body is unread.
@@ -161,15 +165,14 @@ struct Client {
 
 impl Client {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
-        // Event POSTs bypass warp, but not for speed: `benches/http_ingest.rs` shows that warp's routing costs nothing
-        // beyond noise (8.9 to 9.1 us of CPU per request against 8.5 to 9.6 without it). The reason is that warp exposes
-        // the body as an opaque stream, and a rejection must know whether part of the body is still unread.
-        let (mut response, body_left) = if Target::matches(&request) {
-            let (response, body_left) = events::post(&self.shared, &self.caller, &self.timer, request).await;
-            (response.map(Either::Left), body_left)
-        } else {
+        let (mut response, body_left) = match self.shared.routes.find(request.method(), request.uri()) {
+            Route::Events(target) => {
+                let (response, body_left) =
+                    events::post(&self.shared, &self.caller, &self.timer, target, request).await;
+                (response.map(Either::Left), body_left)
+            }
             // Boxed, because hyper keeps space for this future in every connection and copies it for every request.
-            Box::pin(self.respond_to_other(request)).await
+            route => Box::pin(self.respond_to_other(route, request)).await,
         };
         if body_left {
             self.unread.store(true, Ordering::Relaxed);
@@ -180,75 +183,34 @@ impl Client {
     }
 
     /// Handles any request but an event POST. The returned flag is `true` if part of the body was left unread.
-    async fn respond_to_other(&self, request: Request<Incoming>) -> (HttpResponse, bool) {
-        let Self { shared, caller, pages, .. } = self;
+    async fn respond_to_other(&self, route: Route, request: Request<Incoming>) -> (HttpResponse, bool) {
+        let Self { shared, caller, .. } = self;
         let has_body = !request.body().is_end_stream();
-        let rejection = if commands::Target::parse(request.uri().path()).is_some() {
-            match caller.authenticate(request.method(), request.headers()).await {
-                Ok(identity) => return commands::serve(shared, &identity, request).await,
-                Err(rejection) => rejection,
-            }
-        } else if dapr::is_dapr_path(request.uri().path()) {
-            return dapr::serve(shared, caller, request).await;
-        } else if influx::is_probe_path(request.uri().path()) {
-            return (influx::serve(shared, caller, request).await.map(Either::Left), has_body);
-        } else {
-            match authorize_admin(caller, &request).await {
-                Ok(()) => {
-                    let Ok(response) = pages.call(request).await;
-                    return (response.map(|body| Either::Right(body.map_err(Into::into).boxed_unsync())), has_body);
-                }
-                Err(rejection) => rejection,
-            }
+        let response = match route {
+            Route::Commands(target) => match caller.authenticate(request.method(), request.headers()).await {
+                Ok(identity) => return commands::serve(shared, &identity, target, request).await,
+                Err(rejection) => self.reject(&rejection),
+            },
+            Route::Dapr => return dapr::serve(shared, caller, request).await,
+            Route::InfluxProbe(probe) => influx::serve(shared, caller, probe, request).await,
+            Route::Admin(page) => match page.authorize(caller, request.method(), request.headers()).await {
+                Ok(()) => page.respond(shared, request.method(), request.uri()),
+                Err(rejection) => self.reject(&rejection),
+            },
+            // `respond` has taken the POSTs.
+            Route::PostOnly | Route::Events(_) => problem::method_not_allowed("POST"),
+            Route::Other => admin::static_file(request.method(), request.uri().path(), request.headers()),
         };
-        shared.counters.count_rejection(&rejection, caller);
-        (problem::respond(&rejection).map(Either::Left), has_body)
+        (response.map(Either::Left), has_body)
     }
-}
 
-/// Paths that reveal internal state and are limited to operators and local clients, such as a supervisor or a metrics
-/// agent.
-///
-/// Liveness, readiness and the static files of the status page are public.
-const OPERATOR_PATHS: [&str; 4] = ["/metrics", "/v1/status", "/v1/status/history", "/v1/devices"];
-
-/// Authorizes a request for an admin route. The status page and the API description are public: they hold no data, and
-/// users enter their token on that page.
-async fn authorize_admin(caller: &ClientAuth, request: &Request<Incoming>) -> Result<(), Rejection> {
-    let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
-    match operator_path(path) {
-        Some(page) => caller.require_operator(method, headers, page).await,
-        None if path.starts_with("/healthz") || path.starts_with("/readyz") => {
-            caller.admit_health_check(method, headers).await
-        }
-        None => Ok(()),
+    fn reject(&self, rejection: &Rejection) -> FullResponse {
+        self.shared.counters.count_rejection(rejection, &self.caller);
+        problem::respond(rejection)
     }
-}
-
-/// Looks up `path` in [`OPERATOR_PATHS`], ignoring one trailing slash as warp does.
-fn operator_path(path: &str) -> Option<&'static str> {
-    let path = path.strip_suffix('/').unwrap_or(path);
-    OPERATOR_PATHS.into_iter().find(|page| *page == path)
 }
 
 /// Sets `Connection: close`, because an unread part of the body would be parsed as the next request.
 fn close(response: &mut Response<ResponseBody>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn gateway_console_page_is_public_but_status_api_is_operator_only() {
-        for path in
-            ["/v1/status", "/v1/status/", "/v1/status/history", "/v1/status/history/", "/v1/devices", "/metrics"]
-        {
-            assert!(operator_path(path).is_some(), "{path}");
-        }
-        for path in ["/", "/console/edge.js", "/healthz", "/readyz"] {
-            assert_eq!(operator_path(path), None);
-        }
-    }
 }

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use serde::Serialize;
 
 use super::ServerState;
@@ -55,10 +55,7 @@ pub struct DeviceList {
     forgotten: bool,
 }
 
-pub fn respond(shared: &ServerState, method: &Method, query: &str) -> FullResponse {
-    if ![Method::GET, Method::HEAD].contains(method) {
-        return problem::method_not_allowed("GET, HEAD");
-    }
+pub fn respond(shared: &ServerState, query: &str) -> FullResponse {
     match name_filter(query) {
         Ok(part) => json(StatusCode::OK, &list(shared, &part)),
         Err(rejection) => problem::respond(&rejection),

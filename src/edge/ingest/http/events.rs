@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, StatusCode, Uri};
+use hyper::{Request, StatusCode, Uri};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
@@ -44,32 +44,14 @@ const LINE_COST: usize = 128;
 /// Memory overhead of one event beyond its encoded size, charged to the memory budget.
 const EVENT_BYTES: usize = size_of::<Event>();
 
-#[derive(Debug, PartialEq, Eq)]
-pub enum Target<'a> {
+/// The endpoint that events are posted to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
     Events,
-    Device(&'a str),
+    /// The endpoint of one device, whose name is still percent-encoded.
+    Device(String),
     /// The write endpoint of InfluxDB 1 or 2.
     Influx,
-}
-
-impl<'a> Target<'a> {
-    /// Parses a URL path, ignoring one trailing slash as warp does.
-    pub fn parse(path: &'a str) -> Option<Self> {
-        let path = path.strip_suffix('/').unwrap_or(path);
-        let Some(rest) = path.strip_prefix("/v1/") else {
-            return matches!(path, "/write" | "/api/v2/write").then_some(Self::Influx);
-        };
-        if rest == "events" {
-            return Some(Self::Events);
-        }
-        let device = rest.strip_prefix("devices/")?.strip_suffix("/events")?;
-        (!device.is_empty() && !device.contains('/')).then_some(Self::Device(device))
-    }
-
-    /// Returns `true` if `request` is a POST to one of the event endpoints.
-    pub fn matches(request: &Request<Incoming>) -> bool {
-        request.method() == Method::POST && Target::parse(request.uri().path()).is_some()
-    }
 }
 
 pub(super) struct LaneReceipt {
@@ -82,14 +64,15 @@ pub async fn post(
     shared: &ServerState,
     caller: &ClientAuth,
     timer: &ConnectionTimer,
+    target: Target,
     request: Request<Incoming>,
 ) -> (FullResponse, bool) {
     let started = Instant::now();
-    let is_influx = Target::parse(request.uri().path()) == Some(Target::Influx);
+    let is_influx = target == Target::Influx;
     let uri = tracing::enabled!(tracing::Level::DEBUG).then(|| request.uri().clone());
     // Boxed, so that a request frees nearly all of its memory before it waits for the disk. The next request then finds
     // that memory in the CPU's cache.
-    let (submitted, body_left) = Box::pin(submit_request(shared, caller, request, (is_influx, started))).await;
+    let (submitted, body_left) = Box::pin(submit_request(shared, caller, target, request, started)).await;
     let stored = match submitted {
         Ok(Some(submitted)) => submitted.stored(shared, timer).await.map(Some),
         Ok(None) => Ok(None),
@@ -117,14 +100,15 @@ pub async fn post(
 async fn submit_request(
     shared: &ServerState,
     caller: &ClientAuth,
+    target: Target,
     request: Request<Incoming>,
-    (is_influx, started): (bool, Instant),
+    started: Instant,
 ) -> (Result<Option<SubmittedEvents>, Rejection>, bool) {
     let (mut head, mut body) = request.into_parts();
-    if is_influx {
+    if target == Target::Influx {
         influx::take_credentials_from_query(&mut head);
     }
-    match read_request(shared, caller, &head, &mut body, is_influx).await {
+    match read_request(shared, caller, &target, &head, &mut body).await {
         Ok(work) => (submit_body(shared, work, started).await, false),
         // `is_end_stream` is never true for a chunked body, so it only counts if reading has failed.
         Err(rejection) => (Err(rejection), !body.is_end_stream()),
@@ -135,16 +119,18 @@ async fn submit_request(
 async fn read_request(
     shared: &ServerState,
     caller: &ClientAuth,
+    target: &Target,
     head: &Parts,
     body: &mut Incoming,
-    is_influx: bool,
 ) -> Result<DecodeJob, Rejection> {
     let http = shared.gateway.http.current();
     let identity = caller.authenticate(&head.method, &head.headers).await?;
     let encoding = Encoding::from_headers(&head.headers)?;
-    let mut format =
-        if is_influx { Format::Influx(InfluxOptions::default()) } else { Format::from_headers(&head.headers)? };
-    let context = context(shared, &identity, head, &mut format, http.max_batch)?;
+    let mut format = match target {
+        Target::Influx => Format::Influx(InfluxOptions::default()),
+        Target::Events | Target::Device(_) => Format::from_headers(&head.headers)?,
+    };
+    let context = context(shared, &identity, target, head, &mut format, http.max_batch)?;
     let mut lease = shared.budget.reserve_for(identity.sender());
     let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
     let raw = read_body(body, bounds, &mut lease).await?;
@@ -315,23 +301,14 @@ fn mixed(event: &Event, first: &str, other: &str) -> Rejection {
 fn context(
     shared: &ServerState,
     identity: &Identity,
+    target: &Target,
     head: &Parts,
     format: &mut Format,
     max_events: usize,
 ) -> Result<Context, Rejection> {
-    let device = match Target::parse(head.uri.path()) {
-        Some(Target::Device(encoded)) => Some(
-            percent_decode_str(encoded)
-                .decode_utf8()
-                .map_err(|_| {
-                    Rejection::new(
-                        RejectionKind::BadRequest,
-                        "the device in the path is not UTF-8 once percent-decoded",
-                    )
-                })?
-                .into_owned(),
-        ),
-        _ => None,
+    let device = match target {
+        Target::Device(encoded) => Some(decode_device(encoded)?),
+        Target::Events | Target::Influx => None,
     };
     let mut context = Context {
         gateway: shared.gateway.gateway.clone(),
@@ -357,6 +334,15 @@ fn context(
         context.subject = Some(identity.name().to_owned());
     }
     Ok(context)
+}
+
+fn decode_device(encoded: &str) -> Result<String, Rejection> {
+    match percent_decode_str(encoded).decode_utf8() {
+        Ok(device) => Ok(device.into_owned()),
+        Err(_) => {
+            Err(Rejection::new(RejectionKind::BadRequest, "the device in the path is not UTF-8 once percent-decoded"))
+        }
+    }
 }
 
 /// Applies a query parameter. Ignores unknown ones, because senders add their own, such as ChirpStack's `event=up`.
@@ -458,19 +444,4 @@ fn accepted(receipt: &LaneReceipt) -> FullResponse {
     let mut body = problem::to_json(&Accepted { accepted, lane, first, last, repeated });
     body.push(b'\n');
     problem::json_response(StatusCode::ACCEPTED, body)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn event_api_paths_are_parsed_strictly() {
-        assert_eq!(Target::parse("/v1/events"), Some(Target::Events));
-        assert_eq!(Target::parse("/v1/devices/a%2Fb/events"), Some(Target::Device("a%2Fb")));
-        assert_eq!(Target::parse("/v1/events/"), Some(Target::Events));
-        for other in ["/v1/events//", "/v1/devices//events", "/v1/devices/a/b/events", "/v1/devices/events", "/", ""] {
-            assert_eq!(Target::parse(other), None, "{other}");
-        }
-    }
 }

@@ -20,20 +20,32 @@ const VERSION: &str = "1.8.10";
 
 const QUERY_BYTES_MAX: u64 = 4096;
 
-/// Returns `true` for the paths that [`serve`] answers.
-pub fn is_probe_path(path: &str) -> bool {
-    matches!(path.strip_suffix('/').unwrap_or(path), "/ping" | "/health" | "/ready" | "/query")
+/// A call that a client makes before it writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    Ping,
+    Health,
+    Ready,
+    Query,
 }
 
-pub async fn serve(shared: &ServerState, caller: &ClientAuth, request: Request<Incoming>) -> FullResponse {
+pub async fn serve(
+    shared: &ServerState,
+    caller: &ClientAuth,
+    probe: Probe,
+    request: Request<Incoming>,
+) -> FullResponse {
     let (mut head, mut body) = request.into_parts();
     take_credentials_from_query(&mut head);
-    let answer = match head.uri.path() {
-        path if path.starts_with("/query") => query(shared, caller, &head, &mut body).await,
-        _ => caller.admit_health_check(&head.method, &head.headers).await.map(|()| health(shared, &head)),
+    let answer = if probe == Probe::Query {
+        query(shared, caller, &head, &mut body).await
+    } else {
+        caller.admit_health_check(&head.method, &head.headers).await.map(|()| health(shared, probe, &head))
     };
-    let mut response =
-        answer.inspect_err(|e| shared.counters.count_rejection(e, caller)).unwrap_or_else(|e| respond(&e));
+    let mut response = answer.unwrap_or_else(|rejection| {
+        shared.counters.count_rejection(&rejection, caller);
+        respond(&rejection)
+    });
     response.headers_mut().insert("x-influxdb-version", HeaderValue::from_static(VERSION));
     response.headers_mut().insert("x-influxdb-build", HeaderValue::from_static("Tidegate"));
     response
@@ -56,14 +68,14 @@ fn parameter(query: &str, wanted: &str) -> Option<String> {
     url::decode_query_value(name, value).ok()
 }
 
-fn health(shared: &ServerState, head: &Parts) -> FullResponse {
-    let is_ping = head.uri.path().starts_with("/ping");
+fn health(shared: &ServerState, probe: Probe, head: &Parts) -> FullResponse {
+    let is_ping = probe == Probe::Ping;
     if is_ping && parameter(head.uri.query().unwrap_or_default(), "verbose").is_none_or(|flag| flag == "false") {
         return problem::empty_response(StatusCode::NO_CONTENT);
     }
     let (code, status, message) = match admin::not_ready(shared).filter(|_| !is_ping) {
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, "fail", reason),
-        None if head.uri.path().starts_with("/ready") => (StatusCode::OK, "ready", "ready for writes".to_owned()),
+        None if probe == Probe::Ready => (StatusCode::OK, "ready", "ready for writes".to_owned()),
         None => (StatusCode::OK, "pass", "ready for writes".to_owned()),
     };
     let body = json!({"name": "influxdb", "message": message, "status": status, "checks": [], "version": VERSION});

@@ -1,9 +1,11 @@
 //! Implements the HTTP server: the accept loop, event ingest and the admin routes for operators.
 //!
 //! ```text
-//! kernel ─► accept (permits) ─► [TLS] ─► stall_guard ─► hyper ─► client (auth) ─┬─ POST events ─► events ─► outbox ─► 202
-//!                                                                               └─ everything else ─► admin (warp)
+//! kernel ─► accept (permits) ─► [TLS] ─► stall_guard ─► hyper ─► routes (warp) ─┬─ events ─► outbox ─► 202
+//!                                                                               └─ commands, dapr, influx, admin
 //! ```
+//!
+//! Each handler authenticates its `client` before it reads a body.
 //!
 //! Only HTTP/1.1 is supported, also over TLS (ALPN). One event per request gains nothing from HTTP/2, and hyper-util's
 //! protocol detection has no timeout for a silent connection (seen in the source of 0.1.21).
@@ -26,6 +28,7 @@ mod metrics;
 #[cfg(test)]
 pub(crate) mod openapi;
 mod problem;
+mod routes;
 mod stall_guard;
 mod timer;
 
@@ -94,6 +97,7 @@ pub struct HttpContext {
 
 struct ServerState {
     gateway: HttpContext,
+    routes: routes::Routes,
     counters: metrics::HttpMetrics,
     budget: MemoryBudget,
     decode_permits: Arc<DecodePermits>,
@@ -114,6 +118,7 @@ impl ServerState {
         let history = history::History::default();
         Arc::new(Self {
             gateway,
+            routes: routes::Routes::new(),
             counters,
             budget,
             decode_permits,
