@@ -24,7 +24,8 @@ impl OwnDiagnostics {
 
 impl Diagnostics for OwnDiagnostics {
     fn doctor(&self, running: &EdgeConfig) -> Vec<u8> {
-        let (mut report, redactor) = (doctor::examine(&self.target()), support_bundle::redactor(running));
+        let mut report = doctor::examine(&self.target());
+        let redactor = support_bundle::redactor(running);
         for finding in &mut report.findings {
             finding.what = redactor.redact(&finding.what);
             finding.remedy = redactor.redact(&finding.remedy);

@@ -353,7 +353,8 @@ fn agent_context(
     link.report_denials_to(edge.uplink.links().clone());
     let inference = edge.inference.clone();
     let publisher = Arc::new(edge.broker.clone());
-    let (links, traffic) = (edge.uplink.links().clone(), edge.uplink.counter(LinkUser::Control));
+    let links = edge.uplink.links().clone();
+    let traffic = edge.uplink.counter(LinkUser::Control);
     let membership =
         Membership::start(&edge.tasks, &source.local, edge.outbox.clone(), links, traffic, own_cloud, metrics);
     AgentContext {

@@ -65,7 +65,8 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Rejec
         (None, Some(text)) => BASE64.decode(text.as_bytes()).map_err(|e| wrong(format!("data_base64: {e}")))?.into(),
         (None, None) => Bytes::new(),
     };
-    let (device, sender) = (device.to_owned(), Some(sender.to_owned()));
+    let device = device.to_owned();
+    let sender = Some(sender.to_owned());
     Ok(Request { device, id: document.id, name: document.name, content_type, payload, expires_in, sender })
 }
 

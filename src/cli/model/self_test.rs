@@ -14,7 +14,7 @@ use tidegate_fleet::self_test::SelfTest;
 const SELF_TEST_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn read_file(path: &Path) -> Result<SelfTest, CliError> {
-    let invalid = |reason: &dyn std::fmt::Display| {
+    let invalid = |why: String| {
         CliError::usage(format!(
             "{}: the self-test {why}; docs/reference/model-reference.md describes the format",
             path.display()
@@ -34,7 +34,7 @@ pub(super) fn run(manifest: &Manifest, file: &Path) -> Result<(), CliError> {
         return Ok(());
     }
     let test = manifest.self_test.as_ref();
-    let refuse = |why: String| {
+    let refuse = |reason: &dyn std::fmt::Display| {
         let remedy = "if another program on the gateway runs it, pass --format opaque";
         CliError::usage(format!("{}: a gateway cannot load this model: {reason}\n({remedy})", file.display()))
     };

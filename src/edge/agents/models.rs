@@ -106,7 +106,7 @@ impl ModelAgent {
             };
             let step_ended = async {
                 match &mut self.in_flight {
-                    Some(step) => step.work.await,
+                    Some(step) => step.work.as_mut().await,
                     None => std::future::pending().await,
                 }
             };
@@ -253,7 +253,12 @@ impl ModelAgent {
                 return self.retry_later(&version, detail, RETRY_DELAY);
             }
             StepOutcome::Failed(FetchError::Yielded { detail }) => {
-                tracing::info!(name = %target.assigned.name, version = target.assigned.version, detail, "postponed a model download so that other queued downloads can run first");
+                tracing::info!(
+                    name = %target.assigned.name,
+                    version = target.assigned.version,
+                    detail,
+                    "postponed a model download so that other queued downloads can run first"
+                );
                 return;
             }
         }
@@ -424,7 +429,14 @@ fn log_outcome(report: &PendingReport) {
     if reason.is_empty() {
         tracing::info!(%name, version, outcome, "finished applying a model version assigned by the cloud");
     } else {
-        tracing::warn!(%name, version, outcome, reason, detail, "a model version assigned by the cloud was not activated");
+        tracing::warn!(
+            %name,
+            version,
+            outcome,
+            reason,
+            detail,
+            "a model version assigned by the cloud was not activated"
+        );
     }
 }
 

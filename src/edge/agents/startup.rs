@@ -88,18 +88,25 @@ impl StartupPlan {
             Ok(store) => store,
             Err(error @ StoreError::InUse(_)) => return Err(AppError::Unavailable(error.to_string())),
             Err(error) => {
-                tracing::error!(%error, "cannot open the directory that stores configuration pushed from the cloud; {STORE_UNUSABLE}");
+                tracing::error!(
+                    %error,
+                    "cannot open the directory that stores configuration pushed from the cloud; {STORE_UNUSABLE}"
+                );
                 return Ok(Self::without_store(input, policy, origin));
             }
         };
         // Invalid `[identity]` files do not prevent the start: they only lock out the devices they list
         // (`Authenticator::start`). Falling back to the local configuration could admit every client, or send events
         // to a different Pulsar cluster.
-        let can_start = |config: &EdgeConfig| Uplink::check(&config.uplink).map_err(|e| e.to_string());
+        let can_start = |config: &EdgeConfig| Uplink::check(&config.uplink);
         match choose_startup_config(local, &store, policy, can_start) {
             Ok(startup) => Ok(Self { startup, store: Some(Arc::new(store)), ignore_pushed: false, origin }),
             Err(error) => {
-                tracing::error!(%error, dir = %store.dir().display(), "cannot determine which configuration to run; {STORE_UNUSABLE}");
+                tracing::error!(
+                    %error,
+                    dir = %store.dir().display(),
+                    "cannot determine which configuration to run; {STORE_UNUSABLE}"
+                );
                 Ok(Self::without_store(input, policy, origin))
             }
         }

@@ -19,7 +19,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How far the time must move before it is saved again. The interval is long to limit SD card wear.
 const SAVE_AFTER_MS: u64 = 600_000;
 
-/// Raises `clock` to the saved time, with blocking I/O. A missing or damaged file counts as the earliest plausible time.
+/// Raises `clock` to the saved time, with blocking I/O. A missing or damaged file counts as the earliest plausible
+/// time.
 pub(super) fn restore(data_dir: &Path, clock: &Clock) {
     let [own_ms, estimate_ms, confirmed_ms]: [i64; 3] = FORMAT.load(&data_dir.join(FILE)).unwrap_or_default();
     clock.raise_to(KnownTime {
@@ -33,12 +34,13 @@ pub(super) fn restore(data_dir: &Path, clock: &Clock) {
 pub(super) async fn keep_saved(data_dir: PathBuf, clock: Clock, stopping: CancellationToken) {
     let mut saved_ms = 0;
     loop {
-        let (is_last, KnownTime { own_ms, estimate_ms, confirmed_ms }) = (stopping.is_cancelled(), clock.known_time());
+        let is_last = stopping.is_cancelled();
+        let KnownTime { own_ms, estimate_ms, confirmed_ms } = clock.known_time();
         if is_last || estimate_ms.abs_diff(saved_ms) >= SAVE_AFTER_MS {
             let path = data_dir.join(FILE);
             let times = [own_ms, estimate_ms, confirmed_ms];
             if let Err(reason) = run_blocking(move || FORMAT.write_in_place(&path, &times)).await {
-                tracing::debug!(reason, "cannot save the current time; retrying in ten minutes");
+                tracing::debug!(reason = reason.to_string(), "cannot save the current time; retrying in ten minutes");
             }
             saved_ms = estimate_ms;
         }
@@ -56,7 +58,8 @@ mod tests {
     #[tokio::test]
     async fn gateway_started_with_unset_clock_checks_expiry_against_last_saved_time() {
         const NOW_MS: i64 = 1_800_000_000_000;
-        let (dir, stopped) = (tempfile::tempdir().unwrap(), CancellationToken::new());
+        let dir = tempfile::tempdir().unwrap();
+        let stopped = CancellationToken::new();
         let start_in_1970 = || {
             let (clock, _) = Clock::set_to(0);
             restore(dir.path(), &clock);

@@ -24,14 +24,14 @@ use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::router::{Router, RouterError};
 use tidegate_common::net::ByteCounter;
-use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::logs::archive::Archive;
+use tidegate_common::observe::logs::{Logs, LogsError};
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::command;
+use tidegate_common::sys::command::{self, CommandError};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::edge::{Downlink, Identity};
+use tidegate_config::edge::Downlink;
 use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::artifact::model::ModelName;
@@ -55,8 +55,8 @@ pub enum ReconfigureError {
     LaneAborted(JoinError),
     #[error(transparent)]
     Router(#[from] RouterError),
-    #[error("{0}")]
-    LogLevel(String),
+    #[error(transparent)]
+    LogLevel(#[from] LogsError),
 }
 
 /// The reconfigurable components of the edge, and the configuration in effect.
@@ -177,7 +177,7 @@ impl RunningEdge {
             self.router.set(&new.lanes, &self.outbox)?;
         }
         if changes.log_level {
-            self.logs.set(&new.log.level).map_err(ReconfigureError::LogLevel)?;
+            self.logs.set(&new.log.level)?;
         }
         if changes.mappings {
             self.forwarder.set(&new, &self.router);
@@ -205,7 +205,7 @@ impl RunningEdge {
 impl Reconfigurable for RunningEdge {
     type ReceiptMarks = Vec<LaneReceiptMark>;
     type Error = ReconfigureError;
-    type HealthError = std::io::Error;
+    type HealthError = CommandError;
 
     fn check(config: &EdgeConfig) -> Result<(), ReconfigureError> {
         Uplink::check(&config.uplink)?;
@@ -390,8 +390,8 @@ impl Reconfigurable for RunningEdge {
 
     fn health(&self, local: &Downlink) -> impl Future<Output = Result<(), Self::HealthError>> + Send + 'static {
         let line = local.health_command.clone();
-        let time = local.health_timeout;
-        async move { command::run(&line, &[], time, "downlink.health_timeout").await.map_err(std::io::Error::other) }
+        let time = local.health_timeout();
+        async move { command::run(&line, &[], time, "half of downlink.trial_timeout").await }
     }
 }
 

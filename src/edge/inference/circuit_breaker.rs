@@ -50,7 +50,9 @@ impl CircuitBreaker {
             return false;
         }
         if in_time {
-            (self.consecutive_late, self.cooldown, self.open_until) = (0, COOLDOWN_MIN, None);
+            self.consecutive_late = 0;
+            self.cooldown = COOLDOWN_MIN;
+            self.open_until = None;
             return false;
         }
         self.consecutive_late += 1;
@@ -59,7 +61,8 @@ impl CircuitBreaker {
         }
         // After a failed probe, the cooldown counts from the probe's request, not from its late result.
         self.open_until.get_or_insert(now + self.cooldown);
-        (self.consecutive_late, self.cooldown) = (0, (self.cooldown * 2).min(COOLDOWN_MAX));
+        self.consecutive_late = 0;
+        self.cooldown = (self.cooldown * 2).min(COOLDOWN_MAX);
         self.epoch += 1;
         true
     }
@@ -73,7 +76,8 @@ mod tests {
 
     #[test]
     fn circuit_breaker_opens_after_three_timeouts_and_closes_on_success() {
-        let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
+        let mut breaker = CircuitBreaker::default();
+        let mut now = Instant::now();
         let many: Vec<BreakerTicket> = (0..9).map(|_| breaker.try_acquire(now).unwrap()).collect();
         assert_eq!(
             many.iter().filter(|asked| breaker.record(**asked, false, now)).count(),
@@ -94,7 +98,8 @@ mod tests {
 
     #[test]
     fn circuit_breaker_tolerates_isolated_timeouts() {
-        let (mut breaker, now) = (CircuitBreaker::default(), Instant::now());
+        let mut breaker = CircuitBreaker::default();
+        let now = Instant::now();
         for _ in 0..100 {
             for in_time in [false, false, true] {
                 let asked = breaker.try_acquire(now).unwrap();
@@ -105,7 +110,8 @@ mod tests {
 
     #[test]
     fn model_circuit_breaker_retries_within_maximum_cooldown_despite_late_results() {
-        let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
+        let mut breaker = CircuitBreaker::default();
+        let mut now = Instant::now();
         let first: Vec<BreakerTicket> = (0..LATE_MAX).map(|_| breaker.try_acquire(now).unwrap()).collect();
         assert!(first.into_iter().any(|asked| breaker.record(asked, false, now)));
         for _ in 0..10 {
@@ -121,8 +127,11 @@ mod tests {
 
         /// A model is always retried within the maximum backoff, and at most once per second while it stays too slow.
         #[test]
-        fn circuit_breaker_always_retries_within_maximum_cooldown(steps in prop::collection::vec((0_u64..40_000, any::<bool>(), any::<bool>()), 1..60)) {
-            let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
+        fn circuit_breaker_always_retries_within_maximum_cooldown(
+            steps in prop::collection::vec((0_u64..40_000, any::<bool>(), any::<bool>()), 1..60),
+        ) {
+            let mut breaker = CircuitBreaker::default();
+            let mut now = Instant::now();
             let mut waiting = Vec::new();
             let mut refused_since: Option<Instant> = None;
             for (pause, tells, in_time) in steps {

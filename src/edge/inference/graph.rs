@@ -74,13 +74,15 @@ impl GraphBuilder {
     /// Makes `values` available under `names`. An empty name is an output that nothing uses.
     pub fn name_values(&mut self, values: &[String], names: &[String]) {
         for (output, value) in names.iter().zip(values).filter(|(output, _)| !output.is_empty()) {
-            let (input, output) = (vec![value.clone()], vec![output.clone()]);
+            let input = vec![value.clone()];
+            let output = vec![output.clone()];
             self.nodes.push(NodeProto { op_type: "Identity".to_owned(), input, output, ..NodeProto::default() });
         }
     }
 
     fn constant(&mut self, data: TensorProto, ty: DataType, shape: &[usize]) -> String {
-        let (name, dims) = (self.new_name(), shape.iter().map(|length| *length as i64).collect());
+        let name = self.new_name();
+        let dims = shape.iter().map(|length| *length as i64).collect();
         self.constants.push(TensorProto { name: name.clone(), data_type: ty as i32, dims, ..data });
         name
     }

@@ -1,7 +1,7 @@
 //! Moves the arithmetic that follows a single decision tree into its leaves. [pure]
 //!
-//! skl2onnx writes each tree of an isolation forest as one that returns its leaf, and 26 nodes that turn the leaf into a
-//! path length. With 100 trees, tract would need seconds to load those.
+//! skl2onnx writes each tree of an isolation forest as one that returns its leaf, and 26 nodes that turn the leaf into
+//! a path length. With 100 trees, tract would need seconds to load those.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,8 @@ struct Folder<'g> {
 /// Returns the nodes of `graph`, with a tree for each such column that another node or an output needs.
 pub fn fold(graph: &GraphProto, builder: &mut GraphBuilder) -> Vec<NodeProto> {
     let constants = graph.initializer.iter().map(|constant| (constant.name.as_str(), constant)).collect();
-    let (mut folder, mut nodes) = (Folder { constants, ..Folder::default() }, Vec::new());
+    let mut folder = Folder { constants, ..Folder::default() };
+    let mut nodes = Vec::new();
     for node in &graph.node {
         if let (Some(column), [output]) = (folder.evaluate(node), &node.output[..]) {
             folder.columns.insert(output, column);

@@ -38,7 +38,8 @@ tidegate_common::metrics! {
         pub version: Gauge = "inference_model_version", "Loaded model version, or 0 if there is none";
         pub load_failures: Counter = "inference_load_failures", "Failed attempts to load a model version";
     } shared {
-        unscored_events: Family<UnscoredLabels, Counter> = "inference_unscored_events", "Events stored without a score, by reason";
+        unscored_events: Family<UnscoredLabels, Counter> = "inference_unscored_events",
+            "Events stored without a score, by reason";
     }
 }
 

@@ -1,4 +1,4 @@
-//! Rewrites the operators of `ai.onnx.ml` that scikit-learn's exports use, and tract 0.22 lacks, to standard ones. [pure]
+//! Rewrites the `ai.onnx.ml` operators of scikit-learn's exports that tract 0.22 lacks to standard ones. [pure]
 //!
 //! The rewrites follow ONNX Runtime, and use only operators that mean the same in every opset from 9 on. A node that
 //! cannot be rewritten stays, and fails the load if the selected output needs it.
@@ -57,7 +57,8 @@ fn replacement(node: &NodeProto, graph: &GraphProto, builder: &mut GraphBuilder)
             builder.with_floats("Mul", &centered, floats(node, "scale"))
         }
         "Binarizer" => {
-            let (numbers, threshold) = (numbers(), attribute(node, "threshold").map_or(0.0, |threshold| threshold.f));
+            let numbers = numbers();
+            let threshold = attribute(node, "threshold").map_or(0.0, |threshold| threshold.f);
             let is_above = builder.with_floats("Greater", &numbers, &[threshold]);
             builder.cast(&is_above, DataType::Float)
         }
@@ -95,7 +96,8 @@ fn normalizer(node: &NodeProto, rows: &str, builder: &mut GraphBuilder) -> Optio
     let is_euclidean = text(node, "norm").filter(|norm| ["L1", "L2"].contains(norm))? == "L2";
     let parts = if is_euclidean { builder.node("Mul", &[rows, rows]) } else { builder.node("Abs", &[rows]) };
     // `ReduceSum` takes its axes differently in each opset, so the sum is a product with ones.
-    let (shape, second) = (builder.node("Shape", &[rows]), builder.ints(vec![1], &[1]));
+    let shape = builder.node("Shape", &[rows]);
+    let second = builder.ints(vec![1], &[1]);
     let width = builder.node("Gather", &[&shape, &second]);
     let column_shape = builder.node_with("Concat", &[&width, &second], &[("axis", 0)]);
     let one = builder.floats(vec![1.0], &[1, 1]);

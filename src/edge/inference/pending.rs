@@ -66,11 +66,11 @@ struct VersionOutcome {
 }
 
 impl VersionOutcome {
-    fn of(this: Option<&Self>, index: usize) -> Option<ScoreRecord> {
-        let this = this?;
-        let found = this.outcomes.binary_search_by_key(&index, |(at, _)| *at).ok()?;
-        let (version, latency_us) = (this.version, this.latency_us);
-        this.outcomes.get(found).map(|(_, outcome)| ScoreRecord { version, outcome: *outcome, latency_us })
+    /// Returns the result for the event at `index`, if this version got it.
+    fn record_of(&self, index: usize) -> Option<ScoreRecord> {
+        let found = self.outcomes.binary_search_by_key(&index, |(at, _)| *at).ok()?;
+        let (_, outcome) = self.outcomes[found];
+        Some(ScoreRecord { version: self.version, outcome, latency_us: self.latency_us })
     }
 }
 
@@ -87,7 +87,8 @@ impl VersionRequest {
                 let (outcomes, circuit_opened) = answer.outcomes().await;
                 metrics.seconds.observe(started.elapsed().as_secs_f64());
                 if circuit_opened {
-                    let (model, version) = (&scorer.config.model, self.version);
+                    let model = &scorer.config.model;
+                    let version = self.version;
                     tracing::warn!(
                         model,
                         version,
@@ -133,8 +134,9 @@ impl PendingEvents {
         for (part, active, shadow) in results {
             for index in part.indexes {
                 let Some(event) = events.get_mut(index) else { continue };
-                let scores = (VersionOutcome::of(active.as_ref(), index), VersionOutcome::of(shadow.as_ref(), index));
-                alarms.extend(apply_scores(&part.scorer, event, scores, (&gateway, event_bytes_max)));
+                let record_of = |version: &Option<VersionOutcome>| version.as_ref()?.record_of(index);
+                let scores = (record_of(&active), record_of(&shadow));
+                alarms.extend(apply_scores(&part.scorer, event, scores, &gateway, event_bytes_max));
             }
         }
         ScoredEvents { events, alarms }
@@ -176,9 +178,11 @@ fn apply_scores(
     scorer: &Arc<Scorer>,
     event: &mut Event,
     (active, shadow): ActiveAndShadow,
-    (gateway, bytes_max): (&str, u64),
+    gateway: &str,
+    bytes_max: u64,
 ) -> Option<Alarm> {
-    let (config, metrics) = (&scorer.config, &scorer.metrics);
+    let config = &scorer.config;
+    let metrics = &scorer.metrics;
     annotate::strip(event);
     let score = |version, score| Score { model: &config.model, version, score };
     let counted = |record: Option<ScoreRecord>, role: &RoleMetrics| match record.map(|ran| (ran.version, ran.outcome)) {
@@ -207,7 +211,8 @@ fn apply_scores(
         metrics.both.compared.inc();
         metrics.both.disagreements.inc_by(u64::from(is_above(active) != is_above(shadow)));
     }
-    let (score, above) = (active.filter(|score| is_above(*score))?, config.alarm_above?);
+    let score = active.filter(|score| is_above(*score))?;
+    let above = config.alarm_above?;
     metrics.both.alarms.inc();
     Some(Alarm { event: annotate::alarm(gateway, &config.alarm_type, event, score, above), scorer: scorer.clone() })
 }

@@ -25,7 +25,8 @@ impl ScoreStats {
         let above_threshold =
             [(&mut scores.active, active), (&mut scores.shadow, shadow)].map(|(run, ran)| record(run, ran, above));
         if self.pair() != before {
-            (self.0.compared, self.0.disagreed) = (0, 0);
+            self.0.compared = 0;
+            self.0.disagreed = 0;
         }
         if let [Some(active), Some(shadow)] = above_threshold {
             self.0.compared += 1;
@@ -102,11 +103,13 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: tidegate_common::sys::proptest_runs::cases(1_000), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig::with_cases(tidegate_common::sys::proptest_runs::cases(1_000)))]
 
         /// The running counts match a recount of all events since each version became active.
         #[test]
-        fn score_statistics_count_from_activation_of_each_version(events in prop::collection::vec((ran(), ran()), 0..60)) {
+        fn score_statistics_count_from_activation_of_each_version(
+            events in prop::collection::vec((ran(), ran()), 0..60),
+        ) {
             let mut runs = ScoreStats::default();
             events.iter().for_each(|(active, shadow)| runs.count(*active, *shadow, Some(1.0)));
             let since = |ran: fn(&Both) -> Option<ScoreRecord>| {
@@ -114,7 +117,8 @@ mod tests {
                 let is_other = |event: &_| ran(event).is_some_and(|ran| ran.version != version);
                 Some((version, events.iter().rposition(is_other).map_or(0, |at| at + 1)))
             };
-            let (active, shadow) = (since(|e| e.0), since(|e| e.1));
+            let active = since(|e| e.0);
+            let shadow = since(|e| e.1);
             let scores = runs.of(active.map(|a| a.0), shadow.map(|s| s.0));
             let of = |all: &[Option<ScoreRecord>], test: fn(&Outcome) -> bool| {
                 all.iter().flatten().filter(|ran| test(&ran.outcome)).count() as u64
@@ -129,12 +133,14 @@ mod tests {
                 prop_assert!(run.held_us_max <= run.held_us);
             }
             if let (Some((_, a)), Some((_, s))) = (active, shadow) {
-                let both = events[a.max(s)..].iter().filter_map(|(a, s)| Some((a.as_ref()?.outcome.ok()?, s.as_ref()?.outcome.ok()?)));
+                let score = |record: &Option<ScoreRecord>| record.as_ref()?.outcome.ok();
+                let both = events[a.max(s)..].iter().filter_map(|(a, s)| Some((score(a)?, score(s)?)));
                 let both: Vec<_> = both.collect();
                 let disagreed = both.iter().filter(|(a, s)| (*a > 1.0) != (*s > 1.0)).count() as u64;
                 prop_assert_eq!((scores.compared, scores.disagreed), (both.len() as u64, disagreed));
             }
-            prop_assert_eq!(runs.of(None, Some(99)).shadow, Some(VersionScores { version: 99, ..VersionScores::default() }));
+            let unused = VersionScores { version: 99, ..VersionScores::default() };
+            prop_assert_eq!(runs.of(None, Some(99)).shadow, Some(unused));
         }
     }
 }

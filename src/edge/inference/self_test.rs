@@ -12,7 +12,7 @@ use tidegate_fleet::self_test::{Answer, Mismatch, SelfTest};
 /// Prefix of all error messages from a model's self-test.
 const FAILED: &str = "the self-test failed";
 
-#[derive(Debug, PartialEq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum SelfTestError {
     #[error("{FAILED}: its rows have {width} values, but inference.fields lists {fields}; list the fields of training")]
     FieldCount { width: usize, fields: usize },
@@ -39,7 +39,7 @@ pub enum SelfTestError {
 }
 
 /// The likely cause of wrong answers, with its remedy.
-#[derive(Debug, PartialEq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum LikelyCause {
     #[error("each row alone is right, so export a model that scores the rows of a batch separately")]
     Batching,
@@ -110,7 +110,8 @@ pub fn warnings_for_gateway(
         && !test.outputs.contains_key(output)
     {
         warnings.push(format!(
-            "the self-test has no answers for the output {output:?}, which holds the score; add them to the next version"
+            "the self-test has no answers for the output {output:?}, which holds the score; add them to the next \
+             version"
         ));
     }
     if config.missing.is_some() && !test.is_some_and(SelfTest::has_gap) {

@@ -25,8 +25,8 @@ pub fn classifier(node: &NodeProto, rows: String, builder: &mut GraphBuilder) ->
     if classes.len() != 2 || attribute(node, "class_ids")?.ints.iter().any(|class| *class != 0) {
         return Some(vec![builder.winner(&margins, classes), scores]);
     }
-    // The leaves of this binary model hold only s, the score of the second class. A margin has the scores [-s, s], and a
-    // probability [1 - s, s].
+    // The leaves of this binary model hold only s, the score of the second class. A margin has the scores [-s, s], and
+    // a probability [1 - s, s].
     let is_untransformed = text(node, "post_transform").is_none_or(|transform| transform == "NONE");
     let is_margin = is_untransformed && floats(node, "class_weights").iter().any(|weight| *weight < 0.0);
     let signs = builder.floats(vec![-1.0, 1.0, 0.0, 0.0], &[2, 2]);
@@ -48,7 +48,8 @@ pub fn regressor(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> 
     builder.post_transform(node, sums)
 }
 
-/// Adds the trees of `node`, and returns the sums of the leaves that each row reaches, with a column per class or target.
+/// Adds the trees of `node`, and returns the sums of the leaves that each row reaches, with a column per class or
+/// target.
 ///
 /// tract computes only these sums, because it picks the wrong label for binary models.
 fn sum_leaves(node: &NodeProto, rows: String, columns: i64, builder: &mut GraphBuilder) -> Option<String> {
@@ -80,11 +81,11 @@ fn add_base_values(node: &NodeProto, sums: String, builder: &mut GraphBuilder) -
     }
 }
 
-/// Divides an ensemble into ones with few leaves. tract finds a leaf by stepping through all before it, which takes 40 ms
-/// per row in a default random forest.
+/// Divides an ensemble into ones with few leaves. tract finds a leaf by stepping through all before it, which takes 40
+/// ms per row in a default random forest.
 fn split(ensemble: &NodeProto) -> Option<Vec<NodeProto>> {
-    let (of_nodes, of_leaves) =
-        (&attribute(ensemble, "nodes_treeids")?.ints, &attribute(ensemble, "class_treeids")?.ints);
+    let of_nodes = &attribute(ensemble, "nodes_treeids")?.ints;
+    let of_leaves = &attribute(ensemble, "class_treeids")?.ints;
     let mut firsts: Vec<i64> = of_leaves.iter().copied().step_by(PART_LEAVES).collect();
     firsts.dedup();
     let ends = firsts.iter().copied().skip(1).chain([i64::MAX]);
@@ -106,7 +107,8 @@ fn split(ensemble: &NodeProto) -> Option<Vec<NodeProto>> {
                 ..AttributeProto::default()
             }
         };
-        let (op_type, input) = (ensemble.op_type.clone(), ensemble.input.clone());
+        let op_type = ensemble.op_type.clone();
+        let input = ensemble.input.clone();
         NodeProto { op_type, input, attribute: ensemble.attribute.iter().map(cut).collect(), ..NodeProto::default() }
     };
     Some(firsts.iter().zip(ends).map(part).collect())
@@ -119,10 +121,12 @@ pub fn gap_rule(graph: &GraphProto) -> GapRule {
     let ensembles: Vec<&NodeProto> =
         graph.node.iter().filter(|node| node.op_type.starts_with("TreeEnsemble")).collect();
     let routes_gaps = |node: &&NodeProto| attribute(node, NAN_IS_TRUE).is_some_and(|flags| flags.ints.contains(&1));
-    match (ensembles.is_empty(), ensembles.iter().any(routes_gaps)) {
-        (true, _) => GapRule::Unknown,
-        (false, true) => GapRule::TreesWithRule,
-        (false, false) => GapRule::TreesWithoutRule,
+    if ensembles.is_empty() {
+        GapRule::Unknown
+    } else if ensembles.iter().any(routes_gaps) {
+        GapRule::TreesWithRule
+    } else {
+        GapRule::TreesWithoutRule
     }
 }
 
@@ -130,7 +134,8 @@ pub fn gap_rule(graph: &GraphProto) -> GapRule {
 /// leaves.
 fn replace_greater_or_equal(node: &mut NodeProto) {
     let Some(modes) = node.attribute.iter_mut().find(|attribute| attribute.name == "nodes_modes") else { return };
-    let (mut replaced, count) = (Vec::new(), modes.strings.len());
+    let mut replaced = Vec::new();
+    let count = modes.strings.len();
     for (index, mode) in modes.strings.iter_mut().enumerate().filter(|(_, mode)| mode.as_slice() == b"BRANCH_GTE") {
         *mode = b"BRANCH_LT".to_vec();
         replaced.push(index);

@@ -75,7 +75,7 @@ impl MemoryReservation {
         let more = more as u64;
         let used = inner.used.fetch_add(more, Ordering::Relaxed).saturating_add(more);
         let sender_used =
-            self.sender_bytes.as_ref().map_or(0, |own| own.fetch_add(more, Ordering::Relaxed).saturating_add(more));
+            self.sender_bytes.as_ref().map_or(0, |bytes| bytes.fetch_add(more, Ordering::Relaxed).saturating_add(more));
         let has_others = sender_used > self.bytes.saturating_add(more);
         if inner.max.checked_sub(used).is_none_or(|left| has_others && !SHARE.allows(sender_used, left)) {
             self.subtract(more);
@@ -133,7 +133,8 @@ mod tests {
     fn memory_budget_enforces_limit_and_reclaims_released_bytes() {
         let shown = Gauge::default();
         let budget = MemoryBudget::new(10, shown.clone());
-        let (mut a, mut b) = (budget.reserve(), budget.reserve());
+        let mut a = budget.reserve();
+        let mut b = budget.reserve();
         assert_eq!(a.grow(6), Ok(()));
         assert_eq!(b.grow(5), Err(Exhausted::Temporary));
         assert_eq!(a.grow(5), Err(Exhausted::Permanent));

@@ -1,5 +1,6 @@
-//! Listens for HTTP requests and MQTT packets, polls Modbus devices, appends their events to the outbox, and acknowledges them once they are
-//! on disk. `tidegate_identity` checks the sender, and `tidegate_decode` builds the events.
+//! Listens for HTTP requests and MQTT packets, polls Modbus devices, appends their events to the outbox, and
+//! acknowledges them once they are on disk. `tidegate_identity` checks the sender, and `tidegate_decode` builds the
+//! events.
 //!
 //! Architecture invariant: ingest does not depend on Pulsar or the uplink, so a gateway responds the same way without a
 //! cloud.

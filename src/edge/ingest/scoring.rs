@@ -68,11 +68,11 @@ impl Scoring {
         mut batch: Batch,
         to_score: Vec<(usize, Event)>,
     ) -> impl Future<Output = Batch> + Send + use<> {
-        let this = self.clone();
+        let scoring = self.clone();
         let (indexes, events): (Vec<usize>, Vec<Event>) = to_score.into_iter().unzip();
         let pending = self.inference.submit(events);
         async move {
-            let events = this.finish(pending).await;
+            let events = scoring.finish(pending).await;
             batch.replace(indexes.into_iter().zip(&events));
             batch
         }

@@ -20,7 +20,7 @@ use tidegate_config::{ConfigErrors, Env, LocalConfig};
 use tidegate_fleet::artifact::{KeyError, TrustStore};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{ManifestError, SignedManifest};
-use tidegate_fleet::release::{self, Release, Version};
+use tidegate_fleet::release::{self, Release, ReleaseError, Version};
 
 /// The variable with the path of a candidate, for the copy of the installed program that becomes the child.
 const CANDIDATE_VARIABLE: &str = "CANDIDATE_OF_TIDEGATE";
@@ -41,10 +41,8 @@ enum CandidateError {
     Keys(#[from] KeyError),
     #[error(transparent)]
     Unsigned(#[from] ManifestError),
-    #[error("{0}")]
-    Unreadable(String),
-    #[error("{0}")]
-    Older(String),
+    #[error(transparent)]
+    Release(#[from] ReleaseError),
     #[error("the program on disk is not the signed one")]
     OtherProgram,
 }
@@ -188,13 +186,13 @@ fn verify(
     }
     let trust = TrustStore::new(&config.downlink)?;
     let signed = SignedManifest::verify(candidate.manifest.as_bytes(), &trust)?;
-    let release = Release::parse(candidate.release.as_bytes()).map_err(CandidateError::Unreadable)?;
+    let release = Release::parse(candidate.release.as_bytes())?;
     let program = candidate.program;
     let current_version = match state.committed {
         Some(committed) if committed.is_trusted(&trust) => committed.version,
         _ => Version::own(),
     };
-    release.check_follows(current_version, program.number, state.number_max).map_err(CandidateError::Older)?;
+    release.check_follows(current_version, program.number, state.number_max)?;
     let manifest = signed.manifest();
     let is_signed_release = manifest.name.as_str() == release::NAME
         && manifest.version == program.number

@@ -3,7 +3,7 @@
 //! ```text
 //! service manager ─► installed program (launcher) ─┬─ no release ─► runs the gateway itself
 //!                                                  ├─ committed ──► executes programs/HASH
-//!                                                  └─ candidate ──► verifies it, and watches it as a child (supervisor)
+//!                                                  └─ candidate ──► verifies and watches it (supervisor)
 //! ```
 //! The running gateway downloads a release like a model, and asks for its trial (`agents::models::upgrade`). The
 //! launcher and the gateway share only the file with the [`state`], and the variables in `sys::run`. Every later

@@ -31,8 +31,9 @@ impl Programs {
     }
 
     /// Returns whether the directory exists and belongs to this user. Root must not run what the service can write.
-    pub fn is_own(&self) -> bool {
-        fs::symlink_metadata(&self.0).is_ok_and(|dir| dir.is_dir() && dir.uid() == rustix::process::geteuid().as_raw())
+    pub fn is_owned_by_this_user(&self) -> bool {
+        let Ok(metadata) = fs::symlink_metadata(&self.0) else { return false };
+        metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw()
     }
 
     /// Reads the state for a caller that only chooses what to run. Without it, the installed program runs.
@@ -49,7 +50,7 @@ impl Programs {
     /// Changes the state durably, and returns it. The launcher and its child take turns.
     pub fn update(&self, change: impl FnOnce(&mut UpgradeState)) -> io::Result<UpgradeState> {
         files::create_dir_durable(&self.0)?;
-        let _turn = files::lock_dir(&self.0)?;
+        let _lock = files::lock_dir(&self.0)?;
         let read = match self.read_state() {
             // The file may be intact, so it must not be replaced.
             Err(error) if error.may_pass() => return Err(io::Error::other(error)),
@@ -89,11 +90,14 @@ impl Programs {
             return;
         }
         let kept: Vec<PathBuf> = state.files().map(|hash| self.path(hash)).collect();
-        let all = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        let unused =
-            all.filter(|file| !file.file_name().to_string_lossy().starts_with(STATE) && !kept.contains(&file.path()));
-        // A file that stays only takes space.
-        unused.for_each(|file| drop(fs::remove_file(file.path())));
+        let Ok(entries) = fs::read_dir(&self.0) else { return };
+        for entry in entries.flatten() {
+            let is_state = entry.file_name().to_string_lossy().starts_with(STATE);
+            if !is_state && !kept.contains(&entry.path()) {
+                // A file that stays only takes space.
+                let _ = fs::remove_file(entry.path());
+            }
+        }
     }
 
     /// Notes that this process has started well.
@@ -107,11 +111,15 @@ impl Programs {
 
     /// Returns whether this process is a release that the launcher would not start with `trust`.
     pub fn runs_untrusted(&self, trust: &TrustStore) -> bool {
-        let Ok(state) = self.read_state() else { return std::env::var_os(RELEASE_VARIABLE).is_some() };
+        let is_release = std::env::var_os(RELEASE_VARIABLE).is_some();
+        if !is_release {
+            return false;
+        }
+        let Ok(state) = self.read_state() else { return true };
         let on_trial = state.on_trial().map(|candidate| candidate.program);
         let mut programs = [on_trial, state.committed, state.previous].into_iter().flatten();
         let running = programs.find(|program| program.version == running_version());
-        std::env::var_os(RELEASE_VARIABLE).is_some() && running.is_some_and(|program| !program.is_trusted(trust))
+        running.is_some_and(|program| !program.is_trusted(trust))
     }
 
     /// Returns why this process is neither the committed release nor the one on trial, if that is so.
@@ -125,7 +133,10 @@ impl Programs {
                 ));
             }
         };
-        let committed = state.committed.filter(|own| own.version != running_version() && state.on_trial().is_none())?;
+        let committed = state.committed?;
+        if committed.version == running_version() || state.on_trial().is_some() {
+            return None;
+        }
         Some(format!(
             "version {0} is damaged or failed to start, its release key is revoked, or downlink.upgrades is off; run \
              \"tidegate release rollout {0}\" again, with a release of a trusted key",
@@ -135,7 +146,8 @@ impl Programs {
 }
 
 pub fn hash_of(file: &Path) -> io::Result<Hash> {
-    let (mut reader, mut hasher) = (BufReader::with_capacity(256 << 10, File::open(file)?), Hasher::default());
+    let mut reader = BufReader::with_capacity(256 << 10, File::open(file)?);
+    let mut hasher = Hasher::default();
     loop {
         let bytes = reader.fill_buf()?;
         let count = bytes.len();

@@ -4,7 +4,7 @@ use crate::blocking::{BlockingError, run_blocking};
 use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::artifact::{DeviceList, Envelope, EnvelopeError, Rejection, TrustStore};
 use tidegate_identity::Authenticator;
-use tidegate_identity::device_lists::{ListId, NewList};
+use tidegate_identity::device_lists::{self, ListId, NewList};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DeviceListError {
@@ -13,7 +13,7 @@ pub(super) enum DeviceListError {
     #[error(transparent)]
     Unverified(#[from] Rejection),
     #[error(transparent)]
-    NotApplied(#[from] BlockingError<String>),
+    NotApplied(#[from] BlockingError<device_lists::DeviceListError>),
 }
 
 /// Makes the lists of the groups in `owners` and of `gateway` apply. `envelope` is a new version of one of them.

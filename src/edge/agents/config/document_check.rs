@@ -1,6 +1,7 @@
 //! Checks a pushed document before its trial.
 
 use super::gateway::Reconfigurable;
+use tidegate_common::sys::BoxError;
 use tidegate_config::edge::Uplink;
 use tidegate_config::{Changes, LocalConfig};
 use tidegate_downlink::agent::store;
@@ -9,9 +10,9 @@ use tidegate_downlink::agent::store;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DocumentError<E> {
     #[error("{0}")]
-    Layers(String),
-    #[error("{0}")]
-    Invalid(String),
+    Layers(BoxError),
+    #[error(transparent)]
+    Invalid(store::LoadError),
     #[error("the document cannot go on trial, because these keys need a restart: {}", keys.join("; "))]
     NeedsRestart { keys: Vec<String> },
     #[error(transparent)]

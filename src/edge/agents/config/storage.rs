@@ -61,8 +61,8 @@ pub(super) struct LoadedConfig {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LoadError {
-    #[error("{0}")]
-    Document(String),
+    #[error(transparent)]
+    Document(store::LoadError),
     #[error("cannot read the document: {0}")]
     Aborted(JoinError),
 }
@@ -208,8 +208,7 @@ impl Reopen {
 
 fn open<G: Reconfigurable>(local: &LocalConfig) -> Result<(ConfigStore, StoredState), OpenError> {
     let store = ConfigStore::open(&local.config().gateway.data_dir)?;
-    let check = |config: &EdgeConfig| G::check(config).map_err(|error| error.to_string());
-    let startup = choose_startup_config(local, &store, policy(local.config()), check)?;
+    let startup = choose_startup_config(local, &store, policy(local.config()), G::check)?;
     let inbox = open_inbox(local.config(), Some(&store), startup.machine.record().settled)?;
     Ok((store, StoredState { startup, inbox }))
 }

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::blocking::{BlockingError, run_blocking};
 use tidegate_commands::{Publisher, Retained};
-use tidegate_common::sys::command;
+use tidegate_common::sys::BoxError;
+use tidegate_common::sys::command::{self, CommandError};
 use tidegate_config::edge::Model;
 
 /// Interval for retrying a failed health check. A program needs some time to load a model.
@@ -30,12 +31,12 @@ pub struct VersionChange {
 
 #[derive(Debug, thiserror::Error)]
 pub enum HookError {
-    #[error("{0}")]
-    Command(String),
+    #[error(transparent)]
+    Command(#[from] CommandError),
     #[error(transparent)]
     Post(#[from] BlockingError<PostError>),
     #[error("cannot publish to {topic}: {error}")]
-    Publish { topic: String, error: String },
+    Publish { topic: String, error: BoxError },
     #[error("cannot publish to {topic}: the message was not stored within {TIMEOUT_KEY}")]
     PublishTimeout { topic: String },
 }
@@ -79,9 +80,7 @@ pub fn retained(topic: &str, change: &VersionChange) -> Retained {
 /// Runs the model's hook command, posts to its URL and publishes to its topic, in that order.
 pub async fn notify(model: &Model, change: &VersionChange, publisher: &dyn Publisher) -> Result<(), HookError> {
     let until = Instant::now() + model.health_timeout;
-    command::run(&model.hook, &change.variables(), model.health_timeout, TIMEOUT_KEY)
-        .await
-        .map_err(HookError::Command)?;
+    command::run(&model.hook, &change.variables(), model.health_timeout, TIMEOUT_KEY).await?;
     if let Some(url) = model.http.clone() {
         let body = change.json().to_string();
         let left = until.saturating_duration_since(Instant::now());
@@ -137,7 +136,6 @@ mod tests {
     use futures_util::future::BoxFuture;
 
     use super::*;
-    use tidegate_common::sys::BoxError;
     use tidegate_common::sys::tasks::thread;
 
     fn switched() -> VersionChange {

@@ -17,6 +17,7 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{ManifestError, SignedManifest};
 use tidegate_fleet::release::{self, Release, Version};
+use tidegate_fleet::syntax_error::SyntaxError;
 use tidegate_models::fetch::run::FetchError;
 use tidegate_models::store::model_dir::MANIFEST;
 
@@ -42,12 +43,12 @@ struct DownloadedFiles {
 enum ReleaseError {
     #[error(transparent)]
     NotAllowed(Refusal),
-    #[error("{0}")]
-    Unreadable(String),
+    #[error(transparent)]
+    Unreadable(release::ReleaseError),
     #[error(transparent)]
     Unsigned(ManifestError),
-    #[error("{0}")]
-    Older(String),
+    #[error(transparent)]
+    Older(release::ReleaseError),
     #[error("version {version} has no program for {}; publish one", release::processor())]
     NoProgram { version: Version },
     #[error("version {version} has no file to download")]
@@ -71,8 +72,8 @@ enum ReleaseError {
 enum VersionQueryError {
     #[error(transparent)]
     Command(#[from] CommandError),
-    #[error("{0}")]
-    Output(String),
+    #[error(transparent)]
+    Output(SyntaxError),
 }
 
 impl<'c> ReleaseDownload<'c> {

@@ -119,11 +119,11 @@ pub(super) fn retain(store: &ModelStore<Files>, models: &[Model], publisher: &dy
         let retained = hooks::retained(topic, &steps::version_change(store, &name, current));
         if let Err(reason) = publisher.retain(retained) {
             tracing::error!(
-                            model = model.name,
-                            topic,
-            %reason,
-            "cannot publish the active model version as a retained MQTT message"
-                        );
+                model = model.name,
+                topic,
+                reason = reason.to_string(),
+                "cannot publish the active model version as a retained MQTT message"
+            );
         }
     }
 }
@@ -137,7 +137,11 @@ pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> Desi
     if desired != before
         && let Err(reason) = files::replace(record, &desired.encode())
     {
-        tracing::error!(%reason, path = %record.display(), "cannot save the restart counter used to detect crashes caused by a new model");
+        tracing::error!(
+            %reason,
+            path = %record.display(),
+            "cannot save the restart counter used to detect crashes caused by a new model"
+        );
     }
     desired
 }

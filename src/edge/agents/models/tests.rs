@@ -19,6 +19,7 @@ use tidegate_commands::{Publisher, Retained};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::BoxError;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Inference as Scoring;
 use tidegate_downlink::trial::STARTS_MAX;
@@ -108,7 +109,8 @@ pub(in crate::agents) fn users(config: &EdgeConfig, inference: Inference) -> Mod
 
 /// Stores a model version on disk, as a download does.
 fn put(store: &mut ModelStore<Files>, trust: &TrustStore, version: u64, file: &[u8]) {
-    let (size, blake3) = (file.len() as u64, Hash::of(file));
+    let size = file.len() as u64;
+    let blake3 = Hash::of(file);
     let format = Format::Onnx;
     let manifest = Manifest {
         name: name(),
@@ -232,7 +234,8 @@ fn open_and_tell(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, En
 
 /// Simulates one process run, which ends when version 2 crashes it or is reverted.
 async fn process(config: &EdgeConfig, trust: &Arc<TrustStore>, is_last: bool) {
-    let (tasks, ended) = (Tasks::new(), ENDED.load(Ordering::SeqCst));
+    let tasks = Tasks::new();
+    let ended = ENDED.load(Ordering::SeqCst);
     let inference = Inference::with(if is_last { open_and_tell } else { open_and_end }, config, &Metrics::default());
     inference.configure(config).await;
     inference.start(&tasks);

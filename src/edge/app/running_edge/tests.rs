@@ -24,7 +24,9 @@ const MIB: u64 = 1 << 20;
 
 /// Starts a gateway with `config` and no Pulsar.
 fn running(config: &EdgeConfig) -> RunningEdge {
-    let (clock, metrics, tasks) = (Clock::system(), Metrics::default(), Tasks::new());
+    let clock = Clock::system();
+    let metrics = Metrics::default();
+    let tasks = Tasks::new();
     let Components { outbox, router, broker, forwarder, bridges, modbus, inference, .. } =
         Components::open(config, &clock, &metrics, &tasks, &Authenticator::open()).unwrap();
     RunningEdge {
@@ -99,7 +101,8 @@ async fn removed_bridge_is_not_reported_as_down() {
     let (_dir, without) = testing::config(&["a"]);
     let bridge = Bridge { name: "hall".to_owned(), url: "mqtt://127.0.0.1:1".to_owned(), ..Bridge::default() };
     let with = EdgeConfig { bridges: vec![bridge], ..without.clone() };
-    let (metrics, tasks) = (Metrics::default(), Tasks::new());
+    let metrics = Metrics::default();
+    let tasks = Tasks::new();
     let Components { mut bridges, .. } =
         Components::open(&with, &Clock::system(), &metrics, &tasks, &Authenticator::open()).unwrap();
     let is_down = || metrics.text().unwrap().contains("tidegate_bridge_connected{bridge=\"hall\"} 0");

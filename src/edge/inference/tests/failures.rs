@@ -61,7 +61,8 @@ async fn slow_model_times_out_and_trips_the_circuit_breaker() {
         assert_eq!(said(&site.score_one(1.0, 2.0).await), [None; 4]);
     }
     // Fifty timeouts would take 1.5 s. The only timing assumption is that the machine is faster than that.
-    let (late, resting) = (site.unscored("active", "late"), site.unscored("active", "resting"));
+    let late = site.unscored("active", "late");
+    let resting = site.unscored("active", "resting");
     println!("{late} late, {resting} passed at once, {:?} in all", begun.elapsed());
     assert_eq!(late + resting, 50);
     assert!(late >= 3 && resting > 0);

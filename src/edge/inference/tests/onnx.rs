@@ -57,10 +57,10 @@ fn onnx_scores_match_scikit_learn() {
 #[test]
 fn default_exports_of_scikit_learn_pipelines_agree_with_onnx_runtime() {
     for name in ["logistic", "logistic-double", "logistic-words", "regressor", "isolation"] {
-        let (model, test) =
-            (file(&format!("{name}.onnx")), serde_json::from_slice(&file(&format!("{name}.json"))).unwrap());
+        let model = file(&format!("{name}.onnx"));
+        let test = serde_json::from_slice(&file(&format!("{name}.json"))).unwrap();
         assert_eq!(engine::check_loadable(&model), Ok(()), "{name}");
-        assert_eq!(crate::inference::self_test::run(&test, &model, BUILT_IN), Ok(()), "{name}");
+        crate::inference::self_test::run(&test, &model, BUILT_IN).expect(name);
     }
 }
 

@@ -14,13 +14,14 @@ fn sums() -> Value {
 
 fn run(test: Value, model: &str, config: &Config) -> Result<(), SelfTestError> {
     let shape = ModelShape { columns: 2, output: None, column: None };
-    let (test, mut serving) = (serde_json::from_value(test).unwrap(), words(model.as_bytes(), &shape).unwrap());
+    let test = serde_json::from_value(test).unwrap();
+    let mut serving = words(model.as_bytes(), &shape).unwrap();
     self_test::run_as_configured(&test, config, serving.as_mut(), model.as_bytes(), words)
 }
 
 #[test]
 fn failed_model_self_test_names_row_output_and_both_values() {
-    assert_eq!(run(sums(), "times 1", &anomaly()), Ok(()));
+    run(sums(), "times 1", &anomaly()).unwrap();
     for (model, told) in [
         ("times 2", "for 3 of 3 rows: row 1, output \"y\", column 0: expected 3, got 6; check the export"),
         ("nan", "expected 3, got NaN"),
@@ -38,7 +39,7 @@ fn failed_model_self_test_names_row_output_and_both_values() {
 fn model_self_test_fails_when_features_differ_from_training() {
     let fields = |fields: &[&str]| Config { fields: fields.iter().map(|f| (*f).to_owned()).collect(), ..anomaly() };
     let missing = |missing| Config { missing: Some(missing), ..anomaly() };
-    assert_eq!(run(sums(), "times 1", &missing(Missing::Number(10.0))), Ok(()));
+    run(sums(), "times 1", &missing(Missing::Number(10.0))).unwrap();
     for (config, told) in [
         (missing(Missing::Number(0.0)), "expected 11, got 1; only rows with a gap differ, and the model received 0 "),
         (missing(Missing::Nan), "the model received NaN"),

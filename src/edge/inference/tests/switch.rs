@@ -113,7 +113,8 @@ fn setting(name: &str, default: f64) -> f64 {
 /// results.
 pub(super) async fn under_load(site: &Site, file: &dyn Fn(u64) -> Vec<u8>, seconds: f64, rate: f64) -> Report {
     const TOGETHER: usize = 5;
-    let (seconds, rate) = (setting("INFERENCE_SECONDS", seconds), setting("INFERENCE_RATE", rate));
+    let seconds = setting("INFERENCE_SECONDS", seconds);
+    let rate = setting("INFERENCE_RATE", rate);
     site.switch("current", 1, &file(1));
     site.set().await;
     let stop = AtomicBool::new(false);
@@ -126,7 +127,9 @@ pub(super) async fn under_load(site: &Site, file: &dyn Fn(u64) -> Vec<u8>, secon
         stop.store(true, Ordering::Relaxed);
     };
     let load = async {
-        let (begun, mut sent, mut held) = (Instant::now(), 0_usize, Duration::ZERO);
+        let begun = Instant::now();
+        let mut sent = 0_usize;
+        let mut held = Duration::ZERO;
         let mut report = Report { unscored: 0, versions: BTreeMap::new() };
         while !stop.load(Ordering::Relaxed) {
             let events: Vec<Event> = (sent..sent + TOGETHER).map(|i| event(&i.to_string(), 0.25, 0.5)).collect();
@@ -146,7 +149,8 @@ pub(super) async fn under_load(site: &Site, file: &dyn Fn(u64) -> Vec<u8>, secon
             tokio::time::sleep_until(due.into()).await;
         }
         let per_second = sent as f64 / begun.elapsed().as_secs_f64();
-        let (unscored, versions) = (report.unscored, report.versions.len());
+        let unscored = report.unscored;
+        let versions = report.versions.len();
         println!("{sent} events, {per_second:.0}/s, {versions} versions; {unscored} unscored; longest pause {held:?}");
         report
     };

@@ -113,7 +113,8 @@ impl Codec {
         match self.0 {
             BridgeVersion::V311 => {
                 let mut connect = v4::Connect::new(client_id);
-                (connect.keep_alive, connect.clean_session) = (keep_alive, false);
+                connect.keep_alive = keep_alive;
+                connect.clean_session = false;
                 connect.login = credentials.map(|(user, password)| v4::Login::new(user, password));
                 write_v4(&V4Packet::Connect(connect), out)
             }
@@ -247,18 +248,18 @@ fn write_v5(packet: &v5::Packet, out: &mut BytesMut) -> Result<(), CodecError> {
     packet.write(out, None).map(|_| ()).map_err(|e| CodecError::Malformed(e.to_string()))
 }
 
-/// Builds a message without properties. `packet_id` is ignored for QoS 0.
-fn incoming(topic: Arc<str>, payload: &[u8], qos: u8, packet_id: u16, dup: bool, retain: bool) -> IncomingPublish {
+/// Builds a first delivery of a message without properties. `packet_id` is ignored for QoS 0.
+fn incoming(topic: Arc<str>, payload: &[u8], qos: u8, packet_id: u16, retain: bool) -> IncomingPublish {
     let handle = (qos > 0).then_some(AckHandle { packet_id, exactly_once: qos == 2 });
     let qos = QoS::from_bits(qos).unwrap_or(QoS::ExactlyOnce);
     let payload = Bytes::copy_from_slice(payload);
     let message = AppMessage::new(topic, qos, retain, payload);
-    IncomingPublish { handle, dup, message }
+    IncomingPublish { handle, dup: false, message }
 }
 
 fn without_payload(publish: Publish) -> IncomingPublish {
     let Publish { dup, qos, retain, topic, packet_id, .. } = publish;
-    incoming(topic, &[], qos as u8, packet_id.map_or(0, |id| id.get()), dup, retain)
+    IncomingPublish { dup, ..incoming(topic, &[], qos as u8, packet_id.map_or(0, |id| id.get()), retain) }
 }
 
 fn from_v4(packet: V4Packet) -> Result<Incoming, CodecError> {
@@ -277,7 +278,10 @@ fn from_v4(packet: V4Packet) -> Result<Incoming, CodecError> {
             }
         },
         V4Packet::Publish(v4::Publish { topic, payload, qos, pkid, dup, retain, .. }) => {
-            Incoming::Message(Box::new(incoming(topic.into(), &payload, qos as u8, pkid, dup, retain)))
+            Incoming::Message(Box::new(IncomingPublish {
+                dup,
+                ..incoming(topic.into(), &payload, qos as u8, pkid, retain)
+            }))
         }
         V4Packet::SubAck(suback) => Incoming::Subscribed(
             suback
@@ -348,7 +352,8 @@ fn delivery_v5(publish: v5::Publish) -> Result<IncomingPublish, CodecError> {
         return Err(CodecError::Malformed("the PUBLISH has an empty topic".to_owned()));
     }
     let v5::Publish { qos, pkid, dup, retain, .. } = publish;
-    let mut delivery = incoming(topic.into(), &publish.payload, qos as u8, pkid, dup, retain);
+    let mut delivery = incoming(topic.into(), &publish.payload, qos as u8, pkid, retain);
+    delivery.dup = dup;
     delivery.message.properties = publish.properties.map(|p| Box::new(properties(p)));
     Ok(delivery)
 }
@@ -441,7 +446,9 @@ mod tests {
 
         /// A dependency parses the packets, and must not panic or loop on any input.
         #[test]
-        fn bridge_codec_never_panics_on_random_bytes(first in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn bridge_codec_never_panics_on_random_bytes(
+            first in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80),
+        ) {
             for codec in BOTH {
                 let mut whole = vec![first, u8::try_from(noise.len()).unwrap()];
                 whole.extend(&noise);

@@ -189,10 +189,13 @@ impl Connection {
     /// lost connection.
     async fn read_connack(&mut self) -> Result<Incoming, BridgeError> {
         let url = self.url.clone();
-        let failed = |e: std::io::Error| match is_tls(&e) {
+        let failed = |error: std::io::Error| {
             // In TLS 1.3, a rejected client certificate is only reported after the handshake.
-            true => BridgeError::Handshake { url: url.clone(), reason: e.to_string() },
-            false => unreachable(&url, e.to_string()),
+            if is_tls(&error) {
+                BridgeError::Handshake { url: url.clone(), reason: error.to_string() }
+            } else {
+                unreachable(&url, error.to_string())
+            }
         };
         self.writer.flush().await.map_err(failed)?;
         loop {
@@ -259,7 +262,8 @@ impl Connection {
 
     fn ping(&mut self) -> Result<(), BridgeError> {
         if self.pings_outstanding == 0 {
-            (self.ping_sent, self.qos0_count) = (Instant::now(), 0);
+            self.ping_sent = Instant::now();
+            self.qos0_count = 0;
         }
         self.pings_outstanding += 1;
         self.codec.ping(&mut self.writer.output).map_err(|bad| self.codec_error(bad))
@@ -272,7 +276,8 @@ impl Connection {
         match packet {
             Incoming::PingResponse => {
                 self.fell_behind |= self.qos0_count >= BEHIND_MAX && self.ping_sent.elapsed() >= BEHIND_TIME;
-                (self.pings_outstanding, self.qos0_count) = (self.pings_outstanding.saturating_sub(1), 0);
+                self.pings_outstanding = self.pings_outstanding.saturating_sub(1);
+                self.qos0_count = 0;
             }
             Incoming::Message(delivery) if delivery.handle.is_none() => {
                 self.qos0_count = self.qos0_count.saturating_add(1);

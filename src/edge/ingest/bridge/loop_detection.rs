@@ -50,7 +50,8 @@ impl LoopDetector {
     /// suspiciously often.
     pub fn record(&mut self, digest: u64, now: Duration) -> bool {
         if now.saturating_sub(self.since) >= SPAN {
-            (self.since, self.reported) = (now, false);
+            self.since = now;
+            self.reported = false;
             self.counts.clear();
         }
         let has_capacity = self.counts.len() < COUNTED_MAX;
@@ -71,7 +72,9 @@ mod tests {
 
     #[test]
     fn mqtt_bridge_treats_message_as_looped_only_if_it_carries_own_marker() {
-        let (topic, payload, qos) = ("t".into(), "x".into(), QoS::AtLeastOnce);
+        let topic = "t".into();
+        let payload = "x".into();
+        let qos = QoS::AtLeastOnce;
         let mut message =
             AppMessage { topic, qos, retain: false, payload, properties: None, expires_at: None, publisher: None };
         assert!(!is_ours(&message, "edge"));

@@ -36,7 +36,8 @@ pub fn read(bridge: &Bridge, gateway: &str) -> Result<Target, BridgeError> {
         credentials: bridge.user_name.clone().map(|user| (user, password)),
         receive_max: bridge.in_flight,
     };
-    let (host, codec) = (host.to_owned(), Codec(bridge.version));
+    let host = host.to_owned();
+    let codec = Codec(bridge.version);
     Ok(Target { url: bridge.url.clone(), host, port, tls, codec, login })
 }
 

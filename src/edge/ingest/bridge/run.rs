@@ -114,7 +114,8 @@ pub async fn run(
 /// Opens one connection and runs it until it ends.
 async fn run_connection(context: &BridgeContext, session: &mut BridgeSession, outage: &mut Outage) -> ConnectionEnd {
     let opening = async {
-        let (bridge, gateway) = (context.bridge.clone(), context.gateway.clone());
+        let bridge = context.bridge.clone();
+        let gateway = context.gateway.clone();
         let read = tokio::task::spawn_blocking(move || options::read(&bridge, &gateway)).await;
         let ended =
             |e: tokio::task::JoinError| BridgeError::Lost { url: context.bridge.url.clone(), reason: e.to_string() };
@@ -151,7 +152,8 @@ async fn receive(
 ) -> Result<ConnectionEnd, BridgeError> {
     let earliest = Instant::now() + STABLE_AFTER;
     // After a possible drop: the time of the next reconnect check, and the number of checks so far.
-    let (mut next_check, mut checks) = (None, 0);
+    let mut next_check = None;
+    let mut checks = 0;
     loop {
         let has_capacity = session.has_capacity();
         tokio::select! {
@@ -181,7 +183,8 @@ async fn receive(
                 Incoming::Subscribed(granted) => link.handle_suback(&granted).await,
                 Incoming::Released(packet_id) => session.window.released(packet_id),
                 Incoming::Closed(reason) => return Err(connection.lost(reason)),
-                Incoming::PingResponse | Incoming::Unsubscribed | Incoming::Connected { .. } | Incoming::Rejected(..) => {}
+                Incoming::PingResponse | Incoming::Unsubscribed => {}
+                Incoming::Connected { .. } | Incoming::Rejected(..) => {}
             },
         }
         if (connection.stalled || connection.fell_behind) && next_check.is_none() {
@@ -234,7 +237,8 @@ impl SubscriptionSync<'_> {
         if !session_present {
             session.ids = session.ids.take().map(|_| PacketIdTracker::default());
         }
-        let (planned, topics) = (subscriptions.clone(), bridge.topics.clone());
+        let planned = subscriptions.clone();
+        let topics = bridge.topics.clone();
         let planned = tokio::task::spawn_blocking(move || (planned.exists(), planned.plan(session_present, &topics)));
         let everything =
             |_| (false, SubscriptionPlan { subscribe: bridge.topics.clone(), ..SubscriptionPlan::default() });
@@ -286,7 +290,8 @@ impl SubscriptionSync<'_> {
     /// Saves the granted subscriptions. If that fails, the next connection subscribes again and may receive retained
     /// messages twice.
     async fn save(&self) {
-        let (record, topics) = (self.setup.subscriptions.clone(), self.plan.kept.clone());
+        let record = self.setup.subscriptions.clone();
+        let topics = self.plan.kept.clone();
         if let Ok(Err(e)) = tokio::task::spawn_blocking(move || record.write(&topics)).await {
             tracing::warn!(
                 bridge = self.setup.bridge.name,

@@ -81,11 +81,14 @@ tidegate_common::metrics! {
         remote_dropped: Counter = "bridge_remote_dropped",
             "Messages that the remote broker dropped or deferred to the next connection";
         pub connects: Counter = "bridge_connects", "Successful connections to the remote broker";
-        pub sessions_lost: Counter = "bridge_sessions_lost", "Reconnects at which the remote broker had lost the bridge's session";
+        pub sessions_lost: Counter = "bridge_sessions_lost",
+            "Reconnects at which the remote broker had lost the bridge's session";
         connected: Gauge = "bridge_connected", "Whether the bridge is connected";
-        unacknowledged: Gauge = "bridge_unacknowledged", "Messages received and not yet acknowledged to the remote broker";
+        unacknowledged: Gauge = "bridge_unacknowledged",
+            "Messages received and not yet acknowledged to the remote broker";
     } shared {
-        errors: Family<BridgeErrorLabels, Counter> = "bridge_errors", "Failed or lost connections to the remote broker, by error class";
+        errors: Family<BridgeErrorLabels, Counter> = "bridge_errors",
+            "Failed or lost connections to the remote broker, by error class";
     }
 }
 
@@ -119,7 +122,8 @@ impl BridgeReporter {
         let now = self.clock.unix_ms();
         self.bridges.update(&self.name, |b| {
             if b.connected != connected {
-                (b.connected, b.since_ms) = (connected, now);
+                b.connected = connected;
+                b.since_ms = now;
             }
         });
     }

@@ -204,7 +204,8 @@ impl BridgeWriter {
         let mut lanes: Vec<LaneBatch> = Vec::new();
         // Count messages that are not forwarded too, because they are acknowledged in order behind the stored ones.
         in_flight.waiting += jobs.len();
-        let (rules, mut cost_since_yield) = (self.upstream.rules(), 0_usize);
+        let rules = self.upstream.rules();
+        let mut cost_since_yield = 0_usize;
         for mut job in jobs.drain(..) {
             if lanes.iter().map(|lane| lane.batch.bytes()).sum::<usize>() >= ROUND_BYTES_MAX {
                 in_flight.postponed.push(job);
@@ -228,7 +229,8 @@ impl BridgeWriter {
         }
         self.finish(&done).await;
         for lane in lanes.iter_mut().filter(|lane| !lane.to_score.is_empty()) {
-            let (to_score, empty) = (std::mem::take(&mut lane.to_score), lane.batch.emptied());
+            let to_score = std::mem::take(&mut lane.to_score);
+            let empty = lane.batch.emptied();
             // Submit the batches of all lanes for scoring before awaiting any of them.
             lane.scored =
                 Some(Box::pin(rules.scoring().score_batch(std::mem::replace(&mut lane.batch, empty), to_score)));
@@ -404,7 +406,8 @@ mod tests {
             let outbox = testing::open(&config);
             let (store, jobs, mut stored) = store(&config, &outbox);
             let other_broker = async {
-                let (mut acknowledged, mut done) = (0, BTreeSet::new());
+                let mut acknowledged = 0;
+                let mut done = BTreeSet::new();
                 for ticket in 1..=1000 {
                     // Like mosquitto: 20 messages in flight, acknowledged in order.
                     while ticket - acknowledged > 20 {

@@ -119,7 +119,8 @@ proptest! {
                             continue;
                         }
                         peer.unanswered.pop_front();
-                        if ack.exactly_once { peer.releasing.push(ack.packet_id) } else { peer.free.push(ack.packet_id) }
+                        let ids = if ack.exactly_once { &mut peer.releasing } else { &mut peer.free };
+                        ids.push(ack.packet_id);
                     }
                     window.connected(true);
                     for id in peer.releasing.drain(..) {
@@ -139,7 +140,7 @@ proptest! {
         for number in 1..=peer.next {
             let times = stores.get(&number).copied().unwrap_or(0);
             let lost = lost_acks.get(&number).copied().unwrap_or(0);
-            prop_assert!(times >= 1 && times <= 1 + lost, "message {number}: stored {times} times, {lost} PUBACKs lost");
+            prop_assert!((1..=1 + lost).contains(&times), "message {number}: stored {times}x, {lost} PUBACKs lost");
         }
     }
 }

@@ -53,8 +53,16 @@ impl Listener {
         // Each port holds a connection permit while it waits for the next client, so add one permit per extra port.
         let limit = ConnectionLimit::new(connections_max + sockets.len() - 1);
         for (socket, tls) in sockets {
-            tracing::info!(address = %socket.local_addr(), tls = tls.is_some(), connections_max, "listening for HTTP connections");
-            let (group, shared, server, limit) = (tasks.clone(), shared.clone(), server.clone(), limit.clone());
+            tracing::info!(
+                address = %socket.local_addr(),
+                tls = tls.is_some(),
+                connections_max,
+                "listening for HTTP connections"
+            );
+            let group = tasks.clone();
+            let shared = shared.clone();
+            let server = server.clone();
+            let limit = limit.clone();
             tasks.spawn("http accept", async move {
                 let errors = &shared.counters.accept_errors;
                 let connection = |stream, peer, permit| {

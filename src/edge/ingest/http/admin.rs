@@ -149,7 +149,8 @@ pub struct Ready {
 /// The gateway then still accepts events, but not persistent MQTT sessions, retained messages or commands.
 pub(super) fn failing_journals(gateway: &HttpContext) -> impl Iterator<Item = (&'static str, Arc<str>)> {
     let mqtt = gateway.local.as_ref().and_then(LocalPublisher::journal_failure);
-    let (commands, state) = (gateway.commands.journal_failure(), gateway.state.failure());
+    let commands = gateway.commands.journal_failure();
+    let state = gateway.state.failure();
     let journals = [("MQTT sessions", mqtt), ("commands", commands), ("app state", state)];
     journals.into_iter().filter_map(|(what, reason)| Some((what, reason?)))
 }

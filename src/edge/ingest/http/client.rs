@@ -100,9 +100,10 @@ impl ClientAuth {
         let identity = self.identify(source).await?;
         if source.may_be_browser() {
             // Open mode ignores a made-up credential, so the identity decides, not the header.
-            let checked = match identity.is_anonymous() {
-                true => source.check_anonymous(audience, &self.http.current().allowed_hosts),
-                false => source.check_authenticated(),
+            let checked = if identity.is_anonymous() {
+                source.check_anonymous(audience, &self.http.current().allowed_hosts)
+            } else {
+                source.check_authenticated()
             };
             checked.map_err(|error| self.deny_cross_site(&error))?;
         }
@@ -205,12 +206,10 @@ impl<'a> Credential<'a> {
             return unknown;
         }
         // The user name ends at the first colon (RFC 7617 §2).
-        let decoded = STANDARD.decode(rest).ok();
-        let split = decoded.as_deref().and_then(|all| Some(all.split_at(all.iter().position(|b| *b == b':')?)));
-        match split.and_then(|(user, rest)| Some((std::str::from_utf8(user).ok()?, rest.get(1..)?))) {
-            Some((user, secret)) => Self::Basic(user.to_owned(), secret.to_vec()),
-            None => unknown,
-        }
+        let Ok(decoded) = STANDARD.decode(rest) else { return unknown };
+        let Some(colon) = decoded.iter().position(|byte| *byte == b':') else { return unknown };
+        let Ok(user) = std::str::from_utf8(&decoded[..colon]) else { return unknown };
+        Self::Basic(user.to_owned(), decoded[colon + 1..].to_vec())
     }
 
     fn user(&self) -> Option<&str> {
@@ -275,7 +274,8 @@ mod tests {
     fn read(header: &str) -> (Option<String>, Option<Vec<u8>>, Option<String>) {
         let header = HeaderValue::from_str(header).unwrap();
         let credential = Credential::parse(Some(&header));
-        let (user, bearer) = (credential.user().map(str::to_owned), credential.bearer().map(str::to_owned));
+        let user = credential.user().map(str::to_owned);
+        let bearer = credential.bearer().map(str::to_owned);
         (user, credential.secret().map(<[u8]>::to_vec), bearer)
     }
 
@@ -300,7 +300,8 @@ mod tests {
             format!("[[device]]\nname = \"{name}\"\ntoken_sha256 = [\"{hash}\"]\nrole = \"{role}\"\n")
         };
         std::fs::write(&file, device("press-7", "device") + &device("boss", "operator")).unwrap();
-        let (mode, devices_file) = (Some(IdentityMode::Required), Some(file));
+        let mode = Some(IdentityMode::Required);
+        let devices_file = Some(file);
         let gate = Authenticator::open();
         gate.set(&edge::Identity { mode, devices_file, ..edge::Identity::default() }).unwrap();
         let asks = async |peer: [u8; 4], token: Option<&str>| {
@@ -310,7 +311,8 @@ mod tests {
             let headers: HeaderMap = shown.into_iter().collect();
             caller.require_operator(&Method::GET, &headers, "/metrics").await.map_err(|refusal| refusal.kind)
         };
-        let (another, this) = ([10, 0, 0, 9], [127, 0, 0, 1]);
+        let another = [10, 0, 0, 9];
+        let this = [127, 0, 0, 1];
         assert_eq!(asks(another, Some("boss")).await, Ok(()));
         assert_eq!(asks(another, Some("press-7")).await, Err(RejectionKind::Forbidden));
         assert_eq!(asks(another, None).await, Err(RejectionKind::Unauthorized));

@@ -84,14 +84,16 @@ fn list(shared: &ServerState, part: &str) -> DeviceList {
     gateway.authenticator.for_each_device(|name, is_operator, disabled| {
         if fits(name) {
             let view = all.entry(name.to_owned()).or_insert_with(|| named(name));
-            (view.role, view.disabled) = (Some(if is_operator { "operator" } else { "device" }), disabled);
+            view.role = Some(if is_operator { "operator" } else { "device" });
+            view.disabled = disabled;
         }
     });
     let clients = gateway.local.as_ref().map(|local| local.clients(CLIENTS_MAX)).unwrap_or_default();
     for client in clients.iter().filter(|client| fits(&client.name)) {
         let view = all.entry(client.name.to_string()).or_insert_with(|| named(&client.name));
         let mqtt = view.mqtt.get_or_insert_default();
-        (mqtt.connected, mqtt.queued) = (mqtt.connected | client.connected, mqtt.queued + client.queued);
+        mqtt.connected |= client.connected;
+        mqtt.queued += client.queued;
     }
     let mut devices: Vec<DeviceView> = all.into_values().collect();
     // The sort is stable, so devices without events stay ordered by name.

@@ -31,8 +31,8 @@ use tidegate_identity::{DeniedAction, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter, PendingAppend};
 
-/// Largest gzip body that is decompressed on a runtime thread, in bytes before and after. Both are limited, because gzip
-/// data can expand by a factor of 1000.
+/// Largest gzip body that is decompressed on a runtime thread, in bytes before and after. Both are limited, because
+/// gzip data can expand by a factor of 1000.
 ///
 /// zstd is always costly, because a frame of a few bytes may need an 8 MiB window.
 const INLINE_GZIP_BYTES_MAX: usize = 1 << 10;
@@ -88,7 +88,12 @@ pub async fn post(
             if info.status == StatusCode::PAYLOAD_TOO_LARGE.as_u16() {
                 shared.gateway.authenticator.count_denied(info.slug);
             }
-            tracing::debug!(path = uri.as_ref().map(Uri::path), status = rejection.kind.info().status, %rejection, "rejected a request");
+            tracing::debug!(
+                path = uri.as_ref().map(Uri::path),
+                status = rejection.kind.info().status,
+                %rejection,
+                "rejected a request"
+            );
             if is_influx { influx::respond(&rejection) } else { problem::respond(&rejection) }
         }
     };
@@ -144,13 +149,14 @@ async fn submit_body(
     mut work: DecodeJob,
     started: Instant,
 ) -> Result<Option<SubmittedEvents>, Rejection> {
-    let (identity, request_trace) = (work.identity.clone(), RequestTrace { started, trace: work.trace.take() });
+    let identity = work.identity.clone();
+    let request_trace = RequestTrace { started, trace: work.trace.take() };
     work.inflate_if_small();
     let (decoded, lease) = shared.decode_permits.run(identity.sender(), work.cost(), move || work.run()).await?;
     if decoded.events.is_empty() {
         return admit(shared, &identity, 0, 0).map(|()| None);
     }
-    submit_events(shared, &identity, (decoded, request_trace), lease, None).await.map(Some)
+    submit_events(shared, &identity, decoded, request_trace, lease, None).await.map(Some)
 }
 
 pub(super) struct RequestTrace {
@@ -164,7 +170,8 @@ pub(super) struct RequestTrace {
 pub(super) async fn submit_events(
     shared: &ServerState,
     identity: &Identity,
-    (decoded, request_trace): (Decoded, RequestTrace),
+    decoded: Decoded,
+    request_trace: RequestTrace,
     mut lease: MemoryReservation,
     lane: Option<&str>,
 ) -> Result<SubmittedEvents, Rejection> {
@@ -291,8 +298,8 @@ fn mixed(event: &Event, first: &str, other: &str) -> Rejection {
     Rejection::new(
         RejectionKind::MixedLanes,
         format!(
-            "type {:?} goes to lane {other:?}, the events before it to lane {first:?}; a request is stored as a whole or \
-             not at all, so send one request per lane",
+            "type {:?} goes to lane {other:?}, the events before it to lane {first:?}; a request is stored as a \
+             whole or not at all, so send one request per lane",
             event.ty
         ),
     )
@@ -388,7 +395,8 @@ impl DecodeJob {
         if self.encoding != Some(Encoding::Gzip) || self.raw.len() > INLINE_GZIP_BYTES_MAX {
             return;
         }
-        let (reserved, max) = (self.lease.size(), self.max_inflated.min(INLINE_INFLATED_BYTES_MAX));
+        let reserved = self.lease.size();
+        let max = self.max_inflated.min(INLINE_INFLATED_BYTES_MAX);
         match inflate::inflate(Encoding::Gzip, &self.raw, max, &mut self.lease) {
             Ok(body) => (self.raw, self.encoding) = (body, None),
             // `run` repeats the attempt with the full limit. Shrinking cannot fail.
@@ -440,7 +448,8 @@ pub struct Accepted<'a> {
 
 fn accepted(receipt: &LaneReceipt) -> FullResponse {
     let AppendReceipt { accepted, repeated, first, last } = receipt.durable;
-    let (lane, repeated) = (receipt.writer.lane(), NonZeroU64::new(repeated));
+    let lane = receipt.writer.lane();
+    let repeated = NonZeroU64::new(repeated);
     let mut body = problem::to_json(&Accepted { accepted, lane, first, last, repeated });
     body.push(b'\n');
     problem::json_response(StatusCode::ACCEPTED, body)

@@ -101,8 +101,10 @@ impl Samples {
 
 /// Returns the gateway's health now.
 pub fn check(gateway: &HttpContext) -> Health {
-    let (vitals, now_ms) = (&gateway.vitals, gateway.clock.unix_ms());
-    let (links, samples) = (gateway.links.snapshot(), Samples(gateway.metrics.text().unwrap_or_default()));
+    let vitals = &gateway.vitals;
+    let now_ms = gateway.clock.unix_ms();
+    let links = gateway.links.snapshot();
+    let samples = Samples(gateway.metrics.text().unwrap_or_default());
     let free_bytes = vitals.data_dir.as_deref().and_then(|dir| files::free_bytes(dir).ok());
     let mut problems = fleet_problems(gateway, &links);
     for lane in gateway.outbox.status() {
@@ -203,7 +205,8 @@ fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -
 }
 
 fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: i64) -> Vec<Problem> {
-    let (name, mut found) = (&lane.lane, Vec::new());
+    let name = &lane.lane;
+    let mut found = Vec::new();
     let about = |what: &str| format!("Lane {name} {what}");
     found.extend(lane.refusing.iter().map(|why| Problem::error("events-refused", about("is rejecting events"), why)));
     if vitals.has_grown(format!("lost {name}"), lane.lost.iter().map(|(_, events)| events).sum(), DAY) {
@@ -297,7 +300,8 @@ fn quarantine_problem(data_dir: &Path) -> Option<Problem> {
 }
 
 fn device_problems(gateway: &HttpContext, samples: &Samples) -> Vec<Problem> {
-    let (vitals, mut found) = (&gateway.vitals, Vec::new());
+    let vitals = &gateway.vitals;
+    let mut found = Vec::new();
     for (name, bridge) in gateway.bridges.snapshot() {
         if let Some(why) = bridge.last_error.as_ref().filter(|_| !bridge.connected) {
             found.push(Problem::error("bridge-down", format!("Bridge {name} is not connected"), why));
@@ -316,7 +320,8 @@ fn device_problems(gateway: &HttpContext, samples: &Samples) -> Vec<Problem> {
     for (model, error) in vitals.inference.iter().flat_map(Inference::problems) {
         found.push(Problem::warning("model-not-scoring", format!("Model {model} is not scoring"), error.to_string()));
     }
-    let (identity, tls) = (gateway.authenticator.status(), gateway.tls.as_ref().and_then(|tls| tls.status().error));
+    let identity = gateway.authenticator.status();
+    let tls = gateway.tls.as_ref().and_then(|tls| tls.status().error);
     let files = [identity.devices_file_error, identity.jwt_key_file_error, tls].into_iter().flatten();
     found.extend(files.map(|why| Problem::warning("file-not-applied", "A changed file was not applied", why)));
     let dropped = ["\"full\"", "\"total\""].map(|reason| samples.sum("mqtt_dropped_total", reason) as u64);
@@ -338,7 +343,10 @@ fn certificates(gateway: &HttpContext, samples: &Samples) -> Vec<(String, i64)> 
     let file = |labels: &str| labels.split('"').nth(1).unwrap_or_default().to_owned();
     let client =
         samples.of("client_certificate_expiry_timestamp_seconds").map(|(labels, at)| (file(labels), at as i64));
-    server.map(|own| (own.file.display().to_string(), own.expires_unix_s)).chain(client).collect()
+    server
+        .map(|certificate| (certificate.file.display().to_string(), certificate.expires_unix_s))
+        .chain(client)
+        .collect()
 }
 
 fn count(n: u64, what: &str) -> String {

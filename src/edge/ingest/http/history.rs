@@ -111,7 +111,8 @@ impl History {
     pub fn rates(&self, lane: &str) -> Option<[f64; 2]> {
         let rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
         let points = rings[0].get(lane)?.iter().rev().take(RATE_POINTS).take_while(|point| point.is_up);
-        let (last, first) = (points.clone().next()?, points.last()?);
+        let last = points.clone().next()?;
+        let first = points.last()?;
         let seconds = (last.at_s > first.at_s).then(|| (last.at_s - first.at_s) as f64)?;
         let events = [last.accepted.saturating_sub(first.accepted), last.confirmed.saturating_sub(first.confirmed)];
         Some(events.map(|events| events as f64 / seconds))
@@ -142,7 +143,8 @@ mod tests {
 
     #[test]
     fn lane_history_keeps_one_day_at_two_resolutions() {
-        let (history, links) = (History::default(), Links::default());
+        let history = History::default();
+        let links = Links::default();
         links.update("a", |link| link.state = LinkState::Up);
         let day = 24 * 3600;
         for at in (0..=2 * day).step_by(5) {
@@ -157,7 +159,8 @@ mod tests {
 
     #[test]
     fn lane_event_rates_are_averaged_over_recent_time_with_uplink_up() {
-        let (history, links) = (History::default(), Links::default());
+        let history = History::default();
+        let links = Links::default();
         let add = |at: u64, accepted, confirmed| {
             history.add(at, &[LaneStatus { confirmed, ..lane("a", accepted) }], &links);
         };
@@ -172,7 +175,8 @@ mod tests {
 
     #[test]
     fn lane_status_history_includes_added_lanes_and_forgets_removed_ones() {
-        let (history, links) = (History::default(), Links::default());
+        let history = History::default();
+        let links = Links::default();
         history.add(0, &[lane("a", 1)], &links);
         history.add(5, &[lane("a", 1), lane("b", 1)], &links);
         history.add(10, &[lane("b", 2)], &links);

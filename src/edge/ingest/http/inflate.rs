@@ -28,14 +28,15 @@ impl Encoding {
     pub fn from_headers(headers: &HeaderMap) -> Result<Option<Self>, Rejection> {
         let mut values = headers.get_all(CONTENT_ENCODING).iter();
         let Some(value) = values.next() else { return Ok(None) };
+        if values.next().is_some() {
+            return Err(unsupported("several encodings"));
+        }
         let name = value.to_str().unwrap_or_default().trim();
-        let is = |n: &str| name.eq_ignore_ascii_case(n);
-        match () {
-            () if values.next().is_some() => Err(unsupported("several encodings")),
-            () if is("identity") => Ok(None),
-            () if is("gzip") || is("x-gzip") => Ok(Some(Self::Gzip)),
-            () if is("zstd") => Ok(Some(Self::Zstd)),
-            () => Err(unsupported(name)),
+        match name.to_ascii_lowercase().as_str() {
+            "identity" => Ok(None),
+            "gzip" | "x-gzip" => Ok(Some(Self::Gzip)),
+            "zstd" => Ok(Some(Self::Zstd)),
+            _ => Err(unsupported(name)),
         }
     }
 }
@@ -99,7 +100,8 @@ fn read_all(
             return Err(Rejection::new(
                 RejectionKind::InflatedTooLarge,
                 format!(
-                    "the body has more than {max} bytes once decompressed; send several requests, or raise http.max_body"
+                    "the body has more than {max} bytes once decompressed; send several requests, or raise \
+                     http.max_body"
                 ),
             ));
         }

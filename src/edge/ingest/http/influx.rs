@@ -110,7 +110,8 @@ async fn query(
 /// They display the key `error` (version 1) or `message` (version 2). Telegraf's output for version 1 drops its batch
 /// after any 4xx status, so 429 becomes 503.
 pub fn respond(rejection: &Rejection) -> FullResponse {
-    let (mut response, detail) = (problem::respond(rejection), &*rejection.detail);
+    let mut response = problem::respond(rejection);
+    let detail = &*rejection.detail;
     if response.status() == StatusCode::TOO_MANY_REQUESTS {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     }

@@ -37,9 +37,11 @@ tidegate_common::metrics! {
         pub connections_open: Gauge = "http_connections_open", "Currently open connections";
         pub accept_errors: Counter = "http_accept_errors", "Failures to accept a connection";
         pub tls_failed: Counter = "http_tls_failed", "Connections that closed before completing the TLS handshake";
-        pub body_memory: Gauge = "http_body_memory_bytes", "Memory currently reserved for request bodies and their events";
+        pub body_memory: Gauge = "http_body_memory_bytes",
+            "Memory currently reserved for request bodies and their events";
         pub listeners_open: Gauge = "http_listeners_open", "Requests currently waiting for commands or configurations";
-        pub duration: Histogram = "http_post_duration_seconds", "Time from receiving the headers of an event POST to its response",
+        pub duration: Histogram = "http_post_duration_seconds",
+            "Time from receiving the headers of an event POST to its response",
             Histogram::new(DURATION_BUCKETS_S);
     }
 }

@@ -310,8 +310,14 @@ fn events() -> Value {
             "schema": { "description": "Like every other type that ends with +json, it is stored as it is sent" },
             "example": [{ "n": "temperature", "u": "Cel", "v": 21.5 }],
         },
-        "application/x-ndjson": { "schema": { "type": "string" }, "example": "{\"temperature\":21.5}\n{\"temperature\":21.6}\n" },
-        "text/plain": { "schema": { "type": "string", "description": "JSON, Influx line protocol or other text" }, "example": "open" },
+        "application/x-ndjson": {
+            "schema": { "type": "string" },
+            "example": "{\"temperature\":21.5}\n{\"temperature\":21.6}\n",
+        },
+        "text/plain": {
+            "schema": { "type": "string", "description": "JSON, Influx line protocol or other text" },
+            "example": "open",
+        },
         "application/cloudevents+json": { "schema": event },
         "application/cloudevents-batch+json": { "schema": { "type": "array", "items": event } },
     })
@@ -382,7 +388,8 @@ fn document() -> Value {
         "password": { "type": "http", "scheme": "basic" },
         "certificate": { "type": "mutualTLS" },
     });
-    let (title, error) = ("Tidegate gateway API", "The request was rejected. The problem document gives the reason");
+    let title = "Tidegate gateway API";
+    let error = "The request was rejected. The problem document gives the reason";
     let mut document = openapi::document(title, &paths, &schemas, &security, error);
     let retry_after = header("integer", "Seconds to wait before a retry. Sent with status 429 and 503");
     document["components"]["responses"]["Error"]["headers"]["Retry-After"] = retry_after;

@@ -116,7 +116,10 @@ mod tests {
         let body = response.into_body().collect().await.unwrap().to_bytes();
         assert_eq!(
             body,
-            r#"{"type":"urn:tidegate:problem:busy","title":"Too many events are waiting for the disk","status":429,"detail":"line 2: wait","line":2}"#
+            concat!(
+                r#"{"type":"urn:tidegate:problem:busy","title":"Too many events are waiting for the disk","#,
+                r#""status":429,"detail":"line 2: wait","line":2}"#
+            )
         );
     }
 }

@@ -158,7 +158,8 @@ mod tests {
         use tokio::io::AsyncReadExt;
         for length in [1, JOINED_BYTES_MAX - 4, JOINED_BYTES_MAX - 3, 1000] {
             let (ours, mut theirs) = duplex(2000);
-            let (body, mut received) = (vec![7; length], Vec::new());
+            let body = vec![7; length];
+            let mut received = Vec::new();
             let parts = [io::IoSlice::new(b"head"), io::IoSlice::new(&body)];
             let written = StallGuard::new(ours, Arc::default()).write_vectored(&parts).await.unwrap();
             theirs.read_to_end(&mut received).await.unwrap();

@@ -54,8 +54,7 @@ pub struct RtuLine {
 /// A serial port or a socket.
 struct Port {
     file: File,
-    /// The speed, the parity and the stop bits that it was opened with.
-    settings: (u32, Parity, u8),
+    settings: SerialSettings,
     opened_at: Instant,
 }
 
@@ -235,13 +234,13 @@ fn open_serial(path: &Path, device: &Modbus) -> Result<File, OpenError> {
 /// Changes the port's `settings` to raw bytes without flow control, with the speed and the framing of `device`.
 fn configure_serial(port: &File, mut settings: Termios, device: &Modbus) -> rustix::io::Result<()> {
     settings.make_raw();
-    settings.set_speed(device.baud)?;
+    settings.set_speed(device.serial.baud)?;
     settings.input_modes.remove(InputModes::IXOFF);
     let modes = &mut settings.control_modes;
     modes.insert(ControlModes::CLOCAL | ControlModes::CREAD);
     modes.remove(ControlModes::CRTSCTS);
-    modes.set(ControlModes::PARENB, device.parity != Parity::None);
-    modes.set(ControlModes::PARODD, device.parity == Parity::Odd);
-    modes.set(ControlModes::CSTOPB, device.stop_bits == 2);
+    modes.set(ControlModes::PARENB, device.serial.parity != Parity::None);
+    modes.set(ControlModes::PARODD, device.serial.parity == Parity::Odd);
+    modes.set(ControlModes::CSTOPB, device.serial.stop_bits == 2);
     termios::tcsetattr(port, OptionalActions::Now, &settings)
 }

@@ -82,7 +82,11 @@ impl SurplusWatch {
 
     pub fn record_surplus(&mut self, device: &Modbus, unit: u8) {
         if !self.is_suspect() {
-            tracing::warn!(url = %device.url, unit, "a Modbus reply came without a request; the line is polled more slowly");
+            tracing::warn!(
+                url = %device.url,
+                unit,
+                "a Modbus reply came without a request; the line is polled more slowly"
+            );
         }
         self.last_surplus_at = Some(Instant::now());
         self.tally.send_modify(|tally| *tally.surplus_by_unit.entry(unit).or_default() += 1);

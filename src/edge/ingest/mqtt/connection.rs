@@ -39,7 +39,7 @@ use crate::ingest::memory_budget::MemoryReservation;
 use appends::{AppendOutcome, InFlightAppends};
 use closing::ClosingState;
 use command_results::{CommandResultStored, InFlightResults};
-use final_read::FinalRead;
+use final_read::{FinalRead, Socket};
 use output::Output;
 use reading::{CostlyMessages, ThrottledInput};
 use tidegate_common::observe::limit::Limit;
@@ -397,7 +397,8 @@ impl Connection {
         let Some(last) = &self.final_read else { return false };
         let is_read = self.closing.is_some() || self.paused.is_none() && !self.undecoded;
         let is_empty = self.closing.is_some() || is_quiet && self.stream.received() == 0;
-        last.is_finished(Instant::now().into_std(), is_read && self.appends.all_submitted(), is_empty)
+        let socket = if is_empty { Socket::Empty } else { Socket::MayHaveData };
+        last.is_finished(Instant::now().into_std(), is_read && self.appends.all_submitted(), socket)
     }
 
     /// Finishes draining the socket, so that a pending close or session takeover can proceed.

@@ -78,7 +78,8 @@ pub struct MessageOrigin {
 enum SubjectRule {
     /// Use the subject derived from the MQTT topic.
     UseTopic,
-    /// Use the subject derived from the MQTT topic. The client is disconnected, so its permissions are looked up by name.
+    /// Use the subject derived from the MQTT topic. The client is disconnected, so its permissions are looked up by
+    /// name.
     Will(Authenticator),
     /// Use the event's subject. This applies to bridges, which carry the events of another broker's clients.
     Trust,
@@ -271,7 +272,8 @@ impl MessageOrigin {
 
     /// Prefixes a `subject` from `topic` or its payload with the sender's name if the sender may not use that subject.
     ///
-    /// This keeps the event and its order, without mixing it with another device's events. Returns the replaced subject.
+    /// This keeps the event and its order, without mixing it with another device's events. Returns the replaced
+    /// subject.
     fn confine(&self, subject: &mut String, topic: &str) -> Option<String> {
         let (authenticator, identity) = match &self.subject_rule {
             _ if self.device.is_empty() || self.device == *subject => return None,
@@ -406,7 +408,8 @@ impl EventForwarder {
         // Waiting for a permit would reorder the wills. They share one task, so they take only one thread.
         let built = off_runtime(rules.cost(message), || rules.events(origin, message, name))?;
         let Some(MessageEvents { writer, events, .. }) = built else { return Ok(false) };
-        let (mut batch, mut to_score) = (writer.sent_by(origin.sender()).batch(), Vec::new());
+        let mut batch = writer.sent_by(origin.sender()).batch();
+        let mut to_score = Vec::new();
         rules.scoring.push(events, &mut batch, &mut to_score)?;
         if !to_score.is_empty() {
             batch = rules.scoring.score_batch(batch, to_score).await;
@@ -427,7 +430,8 @@ impl ForwardingRules {
         decoders: Arc<Decoders>,
     ) -> Self {
         let mapper = Mapper::new(&config.mappings, &config.lanes, config.mqtt.unmapped);
-        let (lanes, device_activity) = (router.table(), router.device_activity().clone());
+        let lanes = router.table();
+        let device_activity = router.device_activity().clone();
         Self {
             mapper,
             lanes,
@@ -523,8 +527,11 @@ impl ForwardingRules {
         };
         let id = name
             .map_or_else(|| FallbackId::Random(random::uuid_v7()), |name| FallbackId::Stable(format_event_id(name)));
-        let (lane, topic_subject, format) = (route.lane, route.subject.clone(), route.payload);
-        let (precision, time_fields) = (route.precision, route.time_fields);
+        let lane = route.lane;
+        let topic_subject = route.subject.clone();
+        let format = route.payload;
+        let precision = route.precision;
+        let time_fields = route.time_fields;
         let now = Timestamp::from_unix_ms(self.clock.unix_ms());
         let mut event = mapping::event(route, view, source, now, id)?;
         if claimed.is_some() && event.subject == claimed {
@@ -538,7 +545,8 @@ impl ForwardingRules {
         }
         self.device_activity.record(event.key());
         let writer = self.lanes.choose(lane, &event.ty);
-        let (sent, bytes_max) = (message.properties.as_deref(), writer.record_bytes_max());
+        let sent = message.properties.as_deref();
+        let bytes_max = writer.record_bytes_max();
         trace::attach(sent.and_then(|p| trace::from_properties(&p.user)).as_ref(), &mut event, bytes_max);
         if let Some(in_topic) = &in_topic {
             in_topic.attach(&mut event, bytes_max);
@@ -548,7 +556,8 @@ impl ForwardingRules {
         }
         let is_bridged = matches!(origin.subject_rule, SubjectRule::Trust);
         let is_will = matches!(origin.subject_rule, SubjectRule::Will(_));
-        let (sender, confine) = (origin.sender(), &|subject: &mut String| drop(origin.confine(subject, topic)));
+        let sender = origin.sender();
+        let confine = &|subject: &mut String| drop(origin.confine(subject, topic));
         let context = MessageContext {
             message,
             sender,
@@ -584,7 +593,8 @@ mod tests {
     #[tokio::test]
     async fn will_and_bridged_events_take_subject_from_their_topic() {
         let (_dir, config) = testing::config(&["telemetry"]);
-        let (outbox, inference) = (testing::open(&config), Inference::new(&config, &Metrics::default()));
+        let outbox = testing::open(&config);
+        let inference = Inference::new(&config, &Metrics::default());
         let router = Router::new(&config.lanes, &outbox).unwrap();
         let upstream = EventForwarder::new(&config, &router, Clock::system(), inference);
         let content_type = Some("application/cloudevents+json".to_owned());
@@ -611,7 +621,8 @@ mod tests {
         let lines =
             tidegate_config::edge::Mapping { topic: "lines".into(), payload: Payload::Influx, ..Default::default() };
         config.mappings = vec![lines];
-        let (outbox, inference) = (testing::open(&config), Inference::new(&config, &Metrics::default()));
+        let outbox = testing::open(&config);
+        let inference = Inference::new(&config, &Metrics::default());
         let router = Router::new(&config.lanes, &outbox).unwrap();
         let rules = EventForwarder::new(&config, &router, Clock::system(), inference).rules();
         let growth = |topic: &str| {

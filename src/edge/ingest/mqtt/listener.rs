@@ -66,7 +66,9 @@ impl Listener {
         for (kind, socket) in self.sockets {
             let address = socket.local_addr();
             tracing::info!(%address, kind = kind.name(), connections_max, "listening for MQTT connections");
-            let (group, shared, limit) = (tasks.clone(), shared.clone(), limit.clone());
+            let group = tasks.clone();
+            let shared = shared.clone();
+            let limit = limit.clone();
             tasks.spawn("mqtt accept", async move {
                 let serve = |stream, peer, permit| {
                     let connection = connection::serve(shared.clone(), kind, stream, peer);

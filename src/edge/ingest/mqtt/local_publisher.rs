@@ -89,7 +89,10 @@ impl LocalPublisher {
     fn publish_from(&self, source: Source, messages: Vec<AppMessage>) {
         for mut message in messages {
             if self.commands.owner(&message.topic) != TopicOwner::Anybody {
-                tracing::debug!(topic = %message.topic, "did not publish a message locally because its topic is reserved for commands");
+                tracing::debug!(
+                    topic = %message.topic,
+                    "did not publish a message locally because its topic is reserved for commands"
+                );
                 continue;
             }
             if source == Source::Bridge && is_reserved(&message.topic) {

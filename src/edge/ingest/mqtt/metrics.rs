@@ -98,13 +98,15 @@ tidegate_common::metrics! {
         accept_errors: Counter = "mqtt_accept_errors", "Failures to accept a connection";
         ack_seconds: Histogram = "mqtt_ack_seconds", "Time from receiving a QoS 1 or 2 PUBLISH to its PUBACK or PUBREC",
             Histogram::new(ACK_BUCKETS_S);
-        memory: Gauge = "mqtt_memory_bytes", "Memory reserved for large packets and for messages waiting to be written to disk";
+        memory: Gauge = "mqtt_memory_bytes",
+            "Memory reserved for large packets and for messages waiting to be written to disk";
         connections: Family<KindLabel, Counter> = "mqtt_connections", "Accepted connections by transport";
         open: Family<KindLabel, Gauge> = "mqtt_connections_open", "Currently open connections";
         packets_in: Family<TypeLabel, Counter> = "mqtt_packets_received", "Packets from clients";
         packets_out: Family<TypeLabel, Counter> = "mqtt_packets_sent", "Packets to clients";
         messages: Family<OutcomeLabel, Counter> = "mqtt_messages", "Messages from clients by QoS and outcome";
-        refused: Family<ReasonLabel, Counter> = "mqtt_refused", "Messages that were not stored in the outbox, by reason";
+        refused: Family<ReasonLabel, Counter> = "mqtt_refused",
+            "Messages that were not stored in the outbox, by reason";
     }
 }
 

@@ -77,7 +77,8 @@ const SESSION_OVERHEAD_BYTES: u64 = 512;
 /// a socket count twice, because they briefly exist in two copies. TLS state (up to about 80 KiB per connection) and
 /// kernel socket buffers are not included.
 pub fn memory_bytes_max(mqtt: &edge::Mqtt) -> u64 {
-    let (connections, sessions) = (mqtt.max_connections as u64, mqtt.max_sessions as u64);
+    let connections = mqtt.max_connections as u64;
+    let sessions = mqtt.max_sessions as u64;
     let each = CONNECTION_OVERHEAD_BYTES * connections + SESSION_OVERHEAD_BYTES * sessions;
     let in_flight =
         2 * STORING_BYTES_MAX + INBOUND_BYTES_MAX + 2 * OUTBOUND_BYTES_MAX + shared_broker::QUEUED_WILL_BYTES_MAX;

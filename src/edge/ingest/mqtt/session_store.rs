@@ -97,12 +97,16 @@ impl SessionStore {
     /// skipped, so that the remaining state is still saved.
     pub fn rewrite(&self, compaction: &Compaction, records: &[BrokerRecord]) -> Result<(), AppendError> {
         let mut bytes: Vec<_> = records.iter().map(record_codec::encode).collect();
-        bytes.extend(self.timeline.sample_after(0).as_ref().map(record_codec::encode_clock)); // compaction deletes the older clock records
+        // The compaction deletes the older clock records.
+        bytes.extend(self.timeline.sample_after(0).as_ref().map(record_codec::encode_clock));
         for record in &bytes {
             match compaction.append(&[record]) {
                 Err(reason @ AppendError::Length { .. }) => {
-                    tracing::error!(%reason, "a record is too large for the MQTT session journal and was skipped during compaction; part \
-                         of a session or retained message will be lost on restart");
+                    tracing::error!(
+                        %reason,
+                        "a record is too large for the MQTT session journal and was skipped during compaction; part \
+                         of a session or retained message will be lost on restart"
+                    );
                 }
                 other => drop(other?),
             }
@@ -155,7 +159,8 @@ mod tests {
 
     #[tokio::test]
     async fn mqtt_session_store_refuses_to_open_with_unknown_format_version() {
-        let (dir, clock) = (tempfile::tempdir().unwrap(), Clock::system());
+        let dir = tempfile::tempdir().unwrap();
+        let clock = Clock::system();
         let (store, _) = open(dir.path(), &clock);
         let mut record = record_codec::encode(&BrokerRecord::SessionEnded { session: 7 });
         record[0] = 3;

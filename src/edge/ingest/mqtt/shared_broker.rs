@@ -372,8 +372,10 @@ impl SharedBroker {
         if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will.clone(), lease)).is_err() {
             self.0.unstored_wills.remove([will]);
             refusals::report(Limit::MqttWills, &will.client_id);
-            tracing::error!(topic = %will.message.topic, "the queue of MQTT will messages is full; one will message is not forwarded \
-                 upstream");
+            tracing::error!(
+                topic = %will.message.topic,
+                "the queue of MQTT will messages is full; one will message is not forwarded upstream"
+            );
         }
     }
 

@@ -136,7 +136,8 @@ impl SysTopics {
         for (load, (_, count)) in self.loads.iter_mut().zip(LOADS) {
             load.add(count(&counters).saturating_sub(count(&self.counters)), elapsed);
         }
-        (self.uptime, self.counters) = (uptime, counters);
+        self.uptime = uptime;
+        self.counters = counters;
         self.clients_maximum = self.clients_maximum.max(counters.broker.connections as u64);
 
         let mut all = self.broker();
@@ -306,7 +307,9 @@ mod tests {
 
         /// At a constant rate, the averages depend on the elapsed time, not on the sampling intervals.
         #[test]
-        fn sys_load_average_is_independent_of_sampling_interval(steps in prop::collection::vec(0_u64..100, 1..50), rate in 0_u64..1000) {
+        fn sys_load_average_is_independent_of_sampling_interval(
+            steps in prop::collection::vec(0_u64..100, 1..50), rate in 0_u64..1000,
+        ) {
             let mut cut = LoadAverage::default();
             for &step in &steps {
                 cut.add(rate * step, Duration::from_secs(step));

@@ -82,7 +82,8 @@ where
     stream.write_all(&answer).await?;
     stream.flush().await?;
     let early = head.split_off(used);
-    let (reader, out) = (FrameDecoder::default(), FrameBuf::EMPTY);
+    let reader = FrameDecoder::default();
+    let out = FrameBuf::EMPTY;
     let socket = WebSocket { stream, reader, early, out, frame_left: 0, pending_control: None, closing: false };
     Ok((socket, request.into_parts().0.headers))
 }
@@ -111,7 +112,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
     /// close frame.
     fn decode_frames(&mut self, buf: &mut ReadBuf<'_>, start: usize, cx: &mut Context<'_>) -> io::Result<bool> {
         let fed = self.reader.feed(&mut buf.filled_mut()[start..]).map_err(|fault| {
-            (self.pending_control, self.closing) = (Some(FrameBuf::close_for_error(fault)), true);
+            self.pending_control = Some(FrameBuf::close_for_error(fault));
+            self.closing = true;
             io::Error::new(io::ErrorKind::InvalidData, fault)
         });
         let fed = match fed {

@@ -118,10 +118,16 @@ impl LastValues {
             }
             table.encode()
         };
-        let (path, bytes) = (self.0.path.clone(), file.len());
+        let path = self.0.path.clone();
+        let bytes = file.len();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files::replace(&path, &file)).await {
             let path = self.0.path.display();
-            tracing::warn!(%path, %error, "cannot save the file used to deduplicate retained messages from MQTT bridges; some may be stored twice");
+            tracing::warn!(
+                %path,
+                %error,
+                "cannot save the file used to deduplicate retained messages from MQTT bridges; some may be stored \
+                 twice"
+            );
             let mut table = self.table();
             table.unsaved = table.unsaved.max(Unsaved::LiveValues);
         }

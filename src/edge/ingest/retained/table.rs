@@ -115,7 +115,8 @@ impl Table {
         }
         let entry = self.entries.entry(value.topic).or_default();
         if entry.reader != reader {
-            (entry.reader, entry.seen) = (reader, entry.stored);
+            entry.reader = reader;
+            entry.seen = entry.stored;
         }
         let previous = std::mem::replace(&mut entry.seen, value.payload);
         let age = match evidence {
@@ -124,7 +125,8 @@ impl Table {
             Evidence::Live => Age::Live,
         };
         if evidence == Evidence::Replay && !entry.is_retained {
-            (entry.is_retained, self.unsaved) = (true, Unsaved::Replays);
+            entry.is_retained = true;
+            self.unsaved = Unsaved::Replays;
         }
         Arrival { value, age, is_retained: entry.is_retained, changes: entry.changes }
     }
@@ -133,7 +135,8 @@ impl Table {
     pub fn stored(&mut self, arrival: &Arrival) {
         let Value { topic, payload } = arrival.value;
         if let Some(entry) = self.entries.get_mut(&topic).filter(|entry| entry.stored != payload) {
-            (entry.stored, entry.changes) = (payload, entry.changes.wrapping_add(1));
+            entry.stored = payload;
+            entry.changes = entry.changes.wrapping_add(1);
             let change = if arrival.age == Age::Live { Unsaved::LiveValues } else { Unsaved::Replays };
             self.unsaved = self.unsaved.max(change);
         }
@@ -166,7 +169,10 @@ impl Table {
         let body = FORMAT.decode(file)?;
         let entry = |bytes: &[u8]| {
             let mut from = FieldReader(bytes);
-            let (topic, stored, changes, is_retained) = (from.u64()?, from.u64()?, from.u32()?, from.bool()?);
+            let topic = from.u64()?;
+            let stored = from.u64()?;
+            let changes = from.u32()?;
+            let is_retained = from.bool()?;
             Some((topic, Entry { stored, changes, is_retained, ..Entry::default() }))
         };
         let entries = body.chunks(ENTRY_BYTES).map(entry).collect::<Option<_>>();

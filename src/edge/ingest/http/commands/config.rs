@@ -26,7 +26,8 @@ const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
 pub async fn get(shared: &ServerState, who: &Identity, device: &str, head: &Parts) -> Result<FullResponse, Rejection> {
     let [wait] = query(head, ["wait"])?;
     let wait = parse_wait(shared, wait.as_deref())?;
-    let (commands, known) = (&shared.gateway.commands, &tags(&head.headers, IF_NONE_MATCH));
+    let commands = &shared.gateway.commands;
+    let known = &tags(&head.headers, IF_NONE_MATCH);
     let found = long_poll(shared, who, device, wait, || async move {
         Ok(commands.config(device).await?.filter(|config| !matches_any_tag(config, known)))
     });

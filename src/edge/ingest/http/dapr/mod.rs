@@ -4,7 +4,7 @@
 //! ```text
 //! POST, PUT   /v1.0/publish/{pubsub}/{topic…}                one event → 204 once it is on disk
 //! POST, PUT   /v1.0-alpha1/publish/bulk/{pubsub}/{topic…}    several events; also under /v1.0
-//! POST, PUT   /v1.0/state/{store}                            saves keys; …/bulk reads keys, …/transaction writes atomically
+//! POST, PUT   /v1.0/state/{store}                            saves keys; …/bulk reads, …/transaction is atomic
 //! GET, DELETE /v1.0/state/{store}/{key}
 //! GET         /v1.0/healthz, /v1.0/healthz/outbound, /v1.0/metadata
 //! ```
@@ -155,12 +155,18 @@ pub async fn serve(shared: &ServerState, caller: &ClientAuth, request: Request<I
     let (mut head, mut body) = request.into_parts();
     map_api_token(&mut head.headers);
     let mut body_read = false;
-    let result = handle(shared, caller, &head, (&mut body, &mut body_read)).await;
+    let result = handle(shared, caller, &head, &mut body, &mut body_read).await;
     // `is_end_stream` is never true for a chunked body, so also check whether the body was read completely.
     let body_left = !body_read && !body.is_end_stream();
     let response = result.unwrap_or_else(|DaprError { code, refusal, failed }| {
         shared.counters.count_rejection(&refusal, caller);
-        tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, code, %refusal, "rejected a Dapr call");
+        tracing::debug!(
+            path = head.uri.path(),
+            status = refusal.kind.info().status,
+            code,
+            %refusal,
+            "rejected a Dapr call"
+        );
         // Reuse the status and headers of the problem document.
         let (mut head, _) = problem::respond(&refusal).into_parts();
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -185,12 +191,14 @@ async fn handle(
     shared: &ServerState,
     caller: &ClientAuth,
     head: &Parts,
-    (body, body_read): (&mut Incoming, &mut bool),
+    body: &mut Incoming,
+    body_read: &mut bool,
 ) -> Result<FullResponse, DaprError> {
     let Some(target) = Target::parse(&head.method, head.uri.path())? else {
         return Err(not_supported(head.uri.path()));
     };
-    let (post, get) = (matches!(head.method, Method::POST | Method::PUT), head.method == Method::GET);
+    let post = matches!(head.method, Method::POST | Method::PUT);
+    let get = head.method == Method::GET;
     if get && matches!(target, Target::Health | Target::OutboundHealth) {
         caller.admit_health_check(&head.method, &head.headers).await?;
         return if matches!(target, Target::Health) { metadata::health(shared) } else { metadata::outbound(shared) };

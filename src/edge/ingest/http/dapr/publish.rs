@@ -40,7 +40,8 @@ impl FailedEntry {
 /// Handles `POST /v1.0/publish/{pubsub}/{topic}`.
 pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<FullResponse, DaprError> {
     let publish = publish_call(call, pubsub, topic)?;
-    let (metadata, lane) = (Metadata::from_query(call.query()), publish.mapped.lane.clone());
+    let metadata = Metadata::from_query(call.query());
+    let lane = publish.mapped.lane.clone();
     let content_type = match call.head.headers.get(CONTENT_TYPE).map(|value| value.to_str()) {
         Some(Err(_)) => {
             return Err(Rejection::new(RejectionKind::BadRequest, "the Content-Type header is not ASCII").into());
@@ -59,7 +60,8 @@ pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Resu
 /// response lists the failed entries.
 pub async fn many(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<FullResponse, DaprError> {
     let publish = publish_call(call, pubsub, topic)?;
-    let (metadata, lane) = (Metadata::from_query(call.query()), publish.mapped.lane.clone());
+    let metadata = Metadata::from_query(call.query());
+    let lane = publish.mapped.lane.clone();
     let (body, lease) = call.read_body().await?;
     let max = call.shared.gateway.http.current().max_batch;
     let read = move |body: &Bytes| {
@@ -70,7 +72,8 @@ pub async fn many(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Res
         Ok(entries(&metadata, body, max)?.into_iter().map(event).collect::<Vec<_>>())
     };
     let entries = call.parse(&body, read).await.map_err(not_an_event)?;
-    let (mut failed, mut first) = (Vec::new(), None);
+    let mut failed = Vec::new();
+    let mut first = None;
     let mut lanes: Vec<(String, Vec<String>, Vec<Event>)> = Vec::new();
     for (id, event) in entries {
         match event {
@@ -143,7 +146,7 @@ async fn store(
     let positions = if events.len() > 1 { ItemPositions::Indexes } else { ItemPositions::Single };
     let request_trace = RequestTrace { started: Instant::now(), trace: trace::from_headers(&call.head.headers) };
     let decoded = Decoded { events, positions };
-    let submitted = submit_events(call.shared, &call.who, (decoded, request_trace), lease, lane).await?;
+    let submitted = submit_events(call.shared, &call.who, decoded, request_trace, lease, lane).await?;
     submitted.stored(call.shared, &ConnectionTimer::default()).await.map(drop)
 }
 

@@ -43,7 +43,8 @@ async fn write_body(
     read: WriteParser,
     code: &'static str,
 ) -> Result<FullResponse, DaprError> {
-    let (scope, metadata) = (key_scope(call, store)?, Metadata::from_query(call.query()));
+    let scope = key_scope(call, store)?;
+    let metadata = Metadata::from_query(call.query());
     let (body, _lease) = call.read_body().await?;
     let writes = call.parse(&body, move |body| read(&scope, &metadata, body)).await.map_err(malformed)?;
     write(call, writes, body.len()).await.map_err(DaprError::with_code(code))?;

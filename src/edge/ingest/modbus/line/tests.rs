@@ -58,18 +58,18 @@ impl Bridge {
         let unit = request[6];
         let soon = Instant::now().max(self.busy_until) + Duration::from_millis(1 + self.random.below(50));
         let late = soon + Duration::from_millis(900 + self.random.below(5000));
-        let own = |due| Reply { due, frame: reply_of(unit), is_owed: true };
+        let owed = |due| Reply { due, frame: reply_of(unit), is_owed: true };
         let extra = |due, frame| Reply { due, frame, is_owed: false };
         let is_spoiled = self.random.below(100) < self.fault_percent;
         let replies = match is_spoiled.then(|| self.random.below(8)) {
-            None => vec![own(soon)],
+            None => vec![owed(soon)],
             Some(0) => vec![],
-            Some(1) => vec![own(soon), extra(soon, reply_of(unit))],
-            Some(2) => vec![own(soon), extra(late, reply_of(unit))],
-            Some(3) => vec![extra(soon, reply_of(unit % 3 + 1)), own(late)],
-            Some(4) => vec![extra(soon, None), own(late)],
-            Some(5) => vec![extra(soon, Some(request.to_vec())), own(late)],
-            Some(_) => vec![own(late)],
+            Some(1) => vec![owed(soon), extra(soon, reply_of(unit))],
+            Some(2) => vec![owed(soon), extra(late, reply_of(unit))],
+            Some(3) => vec![extra(soon, reply_of(unit % 3 + 1)), owed(late)],
+            Some(4) => vec![extra(soon, None), owed(late)],
+            Some(5) => vec![extra(soon, Some(request.to_vec())), owed(late)],
+            Some(_) => vec![owed(late)],
         };
         self.replies.extend(replies);
         self.replies.sort_by_key(|reply| reply.due);

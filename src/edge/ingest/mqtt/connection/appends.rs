@@ -115,7 +115,8 @@ impl AppendBatch {
     /// Starts running the inference models on the events in `to_score`.
     pub fn request_scores(&mut self, scoring: &Scoring) {
         if !self.to_score.is_empty() {
-            let (to_score, empty) = (std::mem::take(&mut self.to_score), self.batch.emptied());
+            let to_score = std::mem::take(&mut self.to_score);
+            let empty = self.batch.emptied();
             let batch = std::mem::replace(&mut self.batch, empty);
             self.scored_bytes = batch.bytes();
             self.scoring = Some(Box::pin(scoring.score_batch(batch, to_score)));
@@ -219,7 +220,8 @@ impl InFlightAppends {
                 continue;
             };
             if append.position.is_refused() {
-                (self.journal_sync, self.busy) = (None, None);
+                self.journal_sync = None;
+                self.busy = None;
                 let lane = append.batch.lane().to_owned();
                 append.reject(AppendError::Busy { lane }.into());
                 continue;
@@ -231,7 +233,8 @@ impl InFlightAppends {
                     .get_or_insert_with(|| Box::pin(async move { journal.durable(position).await }))
                     .as_mut();
                 let Poll::Ready(named) = named.poll(cx) else { return };
-                (self.journal_sync, *after) = (None, None);
+                self.journal_sync = None;
+                *after = None;
                 if let Err(e) = named {
                     append.reject(ForwardError::journal_failed(&e));
                     continue;
@@ -240,7 +243,8 @@ impl InFlightAppends {
             // Later appends wait for this scoring too, to preserve the arrival order.
             if let Some(scoring) = &mut append.scoring {
                 let Poll::Ready(scored) = scoring.as_mut().poll(cx) else { return };
-                (append.batch, append.scoring) = (scored, None);
+                append.batch = scored;
+                append.scoring = None;
             }
             let now = Instant::now();
             if self.busy.is_some_and(|(_, again)| now < again) {

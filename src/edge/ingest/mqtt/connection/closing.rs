@@ -92,7 +92,8 @@ pub async fn close(connection: Box<Connection>) {
 /// Shuts down the write half, then discards input until the client closes or [`LINGER_BYTES_MAX`] is reached.
 pub async fn linger(stream: &mut Transport) -> io::Result<()> {
     stream.shutdown().await?;
-    let (mut scratch, mut left) = ([0; 1 << 10], LINGER_BYTES_MAX);
+    let mut scratch = [0; 1 << 10];
+    let mut left = LINGER_BYTES_MAX;
     while left > 0 {
         match stream.read(&mut scratch).await? {
             0 => break,

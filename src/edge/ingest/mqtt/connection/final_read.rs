@@ -34,11 +34,16 @@ impl FinalRead {
 
     /// Returns `true` if the connection's remaining input has been drained or the deadline has passed.
     ///
-    /// `is_processed` means that the broker and the outbox have everything read so far. `is_empty` means that the
-    /// socket has no more data.
-    pub fn is_finished(&self, now: Instant, is_processed: bool, is_empty: bool) -> bool {
-        self.until <= now || is_processed && (is_empty || self.unread == 0)
+    /// `is_processed` means that the broker and the outbox have everything read so far.
+    pub fn is_finished(&self, now: Instant, is_processed: bool, socket: Socket) -> bool {
+        self.until <= now || is_processed && (socket == Socket::Empty || self.unread == 0)
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Socket {
+    Empty,
+    MayHaveData,
 }
 
 #[cfg(test)]
@@ -56,17 +61,22 @@ mod tests {
             steps in prop::collection::vec((0..3_000_usize, 0..2_000_usize, any::<bool>(), 0..300_u64), 1..60),
         ) {
             let begun = Instant::now();
-            let (mut now, mut socket, mut read, mut is_taken_in) = (begun, received, 0, true);
+            let mut now = begun;
+            let mut socket = received;
+            let mut read = 0;
+            let mut is_taken_in = true;
             let mut last = FinalRead::new(received, begun, None);
             for (arrives, most, takes, millis) in steps {
                 let is_late = now >= begun + FINAL_READ_MAX;
-                let is_over = last.is_finished(now, is_taken_in, socket == 0);
+                let state = if socket == 0 { Socket::Empty } else { Socket::MayHaveData };
+                let is_over = last.is_finished(now, is_taken_in, state);
                 prop_assert_eq!(is_over, is_late || is_taken_in && read >= received);
                 if is_over {
                     break;
                 }
                 let bytes = socket.min(most);
-                (socket, read) = (socket - bytes + arrives, read + bytes);
+                socket = socket - bytes + arrives;
+                read += bytes;
                 last.read(bytes);
                 is_taken_in = takes;
                 now += Duration::from_millis(millis);

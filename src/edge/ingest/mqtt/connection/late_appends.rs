@@ -69,7 +69,9 @@ mod tests {
 
     /// Publishes the same QoS 2 message on every call.
     fn publish(seat: &ConnectionHandle) -> PublishOutcome {
-        let (qos, topic, packet_id) = (QoS::ExactlyOnce, "devices/d/x".into(), PacketId::new(7));
+        let qos = QoS::ExactlyOnce;
+        let topic = "devices/d/x".into();
+        let packet_id = PacketId::new(7);
         let publish = Publish { qos, topic, packet_id, payload: Bytes::from_static(b"1"), ..Publish::default() };
         seat.with_guard(|turn| turn.publish(publish)).0
     }
@@ -96,7 +98,9 @@ mod tests {
             &Authenticator::open(),
         )
         .unwrap();
-        let (hung, tasks, seat) = (HungLane::new("telemetry"), Tasks::new(), enter(&hub));
+        let hung = HungLane::new("telemetry");
+        let tasks = Tasks::new();
+        let seat = enter(&hub);
         assert!(matches!(publish(&seat), PublishOutcome::New { .. }));
         leave(seat, under_way(&hub, &hung), &tasks);
         assert_eq!(hub.counts().connections, 0);
@@ -121,7 +125,8 @@ mod tests {
             &Authenticator::open(),
         )
         .unwrap();
-        let (hung, tasks) = (HungLane::new("telemetry"), Tasks::new());
+        let hung = HungLane::new("telemetry");
+        let tasks = Tasks::new();
         leave(enter(&hub), under_way(&hub, &hung), &tasks);
         assert!(!hub.is_empty());
         assert!(tasks.stop(Duration::from_secs(20)).await && hub.is_empty());

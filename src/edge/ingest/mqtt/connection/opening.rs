@@ -114,8 +114,7 @@ async fn handshake(
     peer: SocketAddr,
 ) -> Result<Box<Connection>, OpenError> {
     let mut pending = open_transport(&shared, kind, stream, peer).await?;
-    let connect = first_packet(&shared, &mut pending, peer.ip().to_canonical()).await?;
-    let mut connect = without_token_as_client_id(&shared, connect);
+    let mut connect = first_packet(&shared, &mut pending, peer.ip().to_canonical()).await?;
     let version = connect.version;
     let (identity, guard) = match authenticate(&shared, &pending, &mut connect, peer).await {
         Ok(known) => known,
@@ -285,7 +284,7 @@ async fn first_packet(
                 return match packet {
                     Packet::Connect(connect) => {
                         pending.decoder.set_max_packet(shared.max_packet());
-                        Ok(*connect)
+                        Ok(without_token_as_client_id(shared, *connect))
                     }
                     // Unreachable in practice, because the decoder accepts only CONNECT as the first packet.
                     _ => Err(OpenError::NotConnect),
@@ -301,14 +300,14 @@ async fn first_packet(
                 return Err(OpenError::Violation(fault));
             }
         }
-        let PendingConnection { stream, input, .. } = &mut *pending;
+        let PendingConnection { stream, input, reservation, .. } = &mut *pending;
         let n = std::future::poll_fn(|cx| reading::poll_read(stream, cx, input)).await?;
         if n == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         shared.counters.bytes_in(n);
         if input.len() > counted {
-            if pending.reservation.grow(input.len() - counted).is_err() {
+            if reservation.grow(input.len() - counted).is_err() {
                 refusals::report(Limit::MqttMemory, peer);
                 return Err(OpenError::NoMemory);
             }

@@ -264,8 +264,13 @@ impl Output {
     /// Discards all output, because the client is no longer reachable.
     pub fn discard(&mut self) {
         self.discard_deferred();
-        (self.ready, self.counts, self.unflushed) = (BytesMut::new(), PacketRuns::default(), false);
-        (self.stalled, self.drain_deadline, self.needed_bytes, self.retry_at) = (None, None, None, None);
+        self.ready = BytesMut::new();
+        self.counts = PacketRuns::default();
+        self.unflushed = false;
+        self.stalled = None;
+        self.drain_deadline = None;
+        self.needed_bytes = None;
+        self.retry_at = None;
         let _ = self.reservation.resize(0);
     }
 
@@ -315,7 +320,8 @@ impl Output {
             self.unflushed = true;
         }
         // Free the buffers, so that an idle connection holds no memory.
-        (self.ready, self.counts) = (BytesMut::new(), PacketRuns::default());
+        self.ready = BytesMut::new();
+        self.counts = PacketRuns::default();
         if self.deferred_bytes == 0 && self.drain_deadline.take().is_some() {
             let _ = self.reservation.resize(0);
         }
@@ -325,7 +331,8 @@ impl Output {
                 return Poll::Pending;
             };
             flushed?;
-            (self.unflushed, self.stalled) = (false, None);
+            self.unflushed = false;
+            self.stalled = None;
         }
         Poll::Ready(Ok(()))
     }
@@ -452,9 +459,11 @@ mod tests {
 
     #[tokio::test]
     async fn mqtt_output_buffer_shrinks_when_memory_budget_is_exhausted() {
-        let (budget, counters) = (MemoryBudget::new(200_000, Gauge::default()), counters());
+        let budget = MemoryBudget::new(200_000, Gauge::default());
+        let counters = counters();
         let output = || Output::new(Version::V311, u32::MAX, &budget);
-        let (mut a, mut b) = (output(), output());
+        let mut a = output();
+        let mut b = output();
         let room = a.reserve().unwrap();
         assert_eq!((room.bytes, room.largest), (BYTES_MAX, BYTES_MAX));
         a.ready.resize(100_000, 0);

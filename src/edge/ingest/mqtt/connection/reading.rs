@@ -23,7 +23,7 @@ use crate::ingest::mqtt::transport::Transport;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_decode::permits::INLINE_COST_MAX;
-use tidegate_identity::QuotaExceeded;
+use tidegate_identity::{DeniedAction, QuotaExceeded};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{EventId, PublishOutcome, StoreFailure};
 use tidegate_mqtt::packet::{Decoder, Packet, PacketError, PacketId, QoS, ReasonCode, Version};
@@ -329,11 +329,15 @@ impl Connection {
         let output = &mut self.output;
         let refused = &mut self.reason_strings;
         let guard = &mut self.guard;
-        let (mut disconnected, mut over_quota) = (false, Vec::new());
-        let (mut oversized, packet_max) = (Vec::new(), self.shared.max_packet());
-        let (has_capacity, all_submitted) = (self.handle.journal().has_capacity(), self.appends.all_submitted());
+        let mut disconnected = false;
+        let mut over_quota = Vec::new();
+        let mut oversized = Vec::new();
+        let packet_max = self.shared.max_packet();
+        let has_capacity = self.handle.journal().has_capacity();
+        let all_submitted = self.appends.all_submitted();
         let (new, effects) = self.handle.with_guard(|broker| {
-            let (mut new, started) = (Vec::new(), Instant::now());
+            let mut new = Vec::new();
+            let started = Instant::now();
             let may_take = |packet: &Packet, new: &[AcceptedMessage]| match packet {
                 // DISCONNECT waits until all messages are submitted. See `Connection::may_resume`.
                 Packet::Disconnect(_) => all_submitted && new.is_empty(),
@@ -349,7 +353,8 @@ impl Connection {
                     // PINGRESP bypasses the broker, so that a stalled disk cannot delay it. Encoding it cannot fail.
                     (Packet::Pingreq, _) => _ = output.push_immediate(Packet::Pingresp),
                     (Packet::Publish(publish), Some(wait)) => {
-                        let (qos, id) = (publish.qos, publish.packet_id);
+                        let qos = publish.qos;
+                        let id = publish.packet_id;
                         let published = broker.publish_refused(*publish, ReasonCode::QUOTA_EXCEEDED);
                         if matches!(published, PublishOutcome::Answered) {
                             counters.count_outcome(qos, MessageOutcome::Rejected(ForwardErrorKind::Quota), 1);
@@ -359,11 +364,13 @@ impl Connection {
                         new.extend(accepted_message(published, qos, id));
                     }
                     (Packet::Publish(publish), None) => {
-                        let (qos, id) = (publish.qos, publish.packet_id);
+                        let qos = publish.qos;
+                        let id = publish.packet_id;
                         new.extend(accepted_message(broker.publish(*publish), qos, id));
                     }
                     (Packet::Oversized(publish, bytes), _) => {
-                        let (qos, id) = (publish.qos, publish.packet_id);
+                        let qos = publish.qos;
+                        let id = publish.packet_id;
                         let why = ForwardError::oversized(bytes, packet_max);
                         if let Some(topic) = broker.publish_oversized(*publish) {
                             refused.extend(id.map(|id| (id, why.text.clone())));
@@ -382,9 +389,7 @@ impl Connection {
             new
         });
         for wait in over_quota {
-            self.shared
-                .authenticator
-                .record_denied_action(&self.identity, &tidegate_identity::DeniedAction::Quota(wait));
+            self.shared.authenticator.record_denied_action(&self.identity, &DeniedAction::Quota(wait));
         }
         for (topic, qos, id, why) in &oversized {
             self.count_rejected(topic, *qos, *id, why);

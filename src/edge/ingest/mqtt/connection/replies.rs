@@ -184,7 +184,8 @@ impl Connection {
         refused.report(&self.identity, 1);
         let is_permanent = refused.to_store_failure().is_permanent;
         if is_permanent {
-            let (client, why) = (self.origin.client(), &refused.text);
+            let client = self.origin.client();
+            let why = &refused.text;
             let topic: String = topic.chars().take(TOPIC_CHARS_MAX).collect();
             self.shared.authenticator.record_denied_action(
                 &self.identity,
@@ -204,7 +205,8 @@ impl Connection {
 
     /// Counts and logs a message that the broker dropped because of its topic.
     fn count_refused_topic(&self, message: &RefusedPublish) {
-        let (client, why) = (self.origin.client(), message.why);
+        let client = self.origin.client();
+        let why = message.why;
         // The topic is not part of the key, because some clients put a request ID into every topic.
         if self.shared.refused_topics.should_log(&format!("{client} {why}")) {
             let topic: String = message.topic.chars().take(TOPIC_CHARS_MAX).collect();

@@ -29,10 +29,13 @@ impl ConnectionHandle {
     /// input.
     ///
     /// That input may contain messages, and a DISCONNECT that discards the will and can end the session
-    /// [MQTT-3.14.4-3]. Also waits up to `until` for the client's will to be stored, so that no new message overtakes it.
+    /// [MQTT-3.14.4-3]. Also waits up to `until` for the client's will to be stored, so that no new message overtakes
+    /// it.
     pub async fn connect(&self, connect: Connect, who: ClientIdentity, until: Instant) -> ConnectionEffects {
-        let (client_id, owner) = (connect.client_id.clone(), who.owner.clone());
-        let (mut connecting, mut caught_up) = (Some((connect, who)), None);
+        let client_id = connect.client_id.clone();
+        let owner = who.owner.clone();
+        let mut connecting = Some((connect, who));
+        let mut caught_up = None;
         loop {
             let (previous, effects) = self.with_guard(|guard| {
                 let previous = guard.broker.connection_of(&client_id, &owner);

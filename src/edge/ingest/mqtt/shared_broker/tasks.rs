@@ -61,9 +61,11 @@ impl SharedBroker {
     /// Spawns the broker's background tasks, which run until `tasks` stops. Must be called only once.
     pub fn start(&self, tasks: &Tasks, context: BackgroundContext) {
         let stopping = tasks.stopping();
-        let (shared, stop) = (self.clone(), stopping.clone());
+        let shared = self.clone();
+        let stop = stopping.clone();
         tasks.spawn("mqtt deadlines", async move { until(&stop, shared.deadlines()).await });
-        let (shared, stop) = (self.clone(), stopping.clone());
+        let shared = self.clone();
+        let stop = stopping.clone();
         tasks.spawn("mqtt journal compaction", async move { until(&stop, shared.run_compactions()).await });
         let BackgroundContext { forwarder, counters, outbox, links, sys_interval } = context;
         let unstored = self.0.will_receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -247,7 +249,11 @@ impl WillForwarder {
             Ok(false) => MessageOutcome::Local,
             Err(refused) => {
                 refused.report(client_id, 1);
-                tracing::warn!(topic = %message.topic, reason = %refused, "cannot store an MQTT will message in the outbox; it will not be sent to Pulsar");
+                tracing::warn!(
+                    topic = %message.topic,
+                    reason = %refused,
+                    "cannot store an MQTT will message in the outbox; it will not be sent to Pulsar"
+                );
                 MessageOutcome::Rejected(refused.kind)
             }
         };

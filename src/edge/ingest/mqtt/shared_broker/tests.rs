@@ -92,7 +92,8 @@ async fn wills_queued_for_the_outbox_are_bounded_in_bytes() {
 async fn simultaneous_wills_share_outbox_commits() {
     let (_dir, mut config) = testing::config(&["telemetry"]);
     config.outbox.commit_wait = Duration::from_millis(100);
-    let (clock, metrics) = (Clock::system(), Metrics::default());
+    let clock = Clock::system();
+    let metrics = Metrics::default();
     let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
     let inference = Inference::new(&config, &Metrics::default());
     let router = Router::new(&config.lanes, &outbox).unwrap();
@@ -106,7 +107,8 @@ async fn simultaneous_wills_share_outbox_commits() {
         let connect = Connect { will: Some(Will { message, delay_s: 0 }), ..with_will(n, 0) };
         hub.register_connection().with_guard(|turn| turn.connect(connect, anonymous()));
     }
-    let (counters, links) = (MqttMetrics::new(&Metrics::default()), Links::default());
+    let counters = MqttMetrics::new(&Metrics::default());
+    let links = Links::default();
     let work = BackgroundContext { forwarder, counters, outbox: outbox.clone(), links, sys_interval: Duration::ZERO };
     let tasks = Tasks::new();
     hub.start(&tasks, work);
@@ -120,7 +122,8 @@ async fn simultaneous_wills_share_outbox_commits() {
 }
 
 fn retained(n: u8, payload: Vec<u8>) -> AppMessage {
-    let (topic, payload) = (n.to_string().into(), Bytes::from(payload));
+    let topic = n.to_string().into();
+    let payload = Bytes::from(payload);
     AppMessage {
         topic,
         qos: QoS::AtLeastOnce,
@@ -205,7 +208,8 @@ async fn full_mqtt_session_journal_retries_compaction_only_after_broker_state_sh
         assert!(hub.journal().failure().is_some());
         // The append and the rewrite each count twice: when they are refused, and when the writer has synced the rest.
         eventually("a rewriting was tried", || meter.errors.get() >= 4).await;
-        let (written, errors) = (meter.written_bytes.get(), meter.errors.get());
+        let written = meter.written_bytes.get();
+        let errors = meter.errors.get();
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert_eq!((meter.written_bytes.get(), meter.errors.get()), (written, errors), "it writes for nothing");
         assert!(hub.journal().failure().is_some());

@@ -38,7 +38,8 @@ impl UnstoredWills {
 
     /// Waits until the client has no queued will.
     pub(super) async fn wait(&self, owner: Arc<str>, client_id: &str) {
-        let (key, mut changes) = ((owner, client_id.into()), self.0.subscribe());
+        let key = (owner, client_id.into());
+        let mut changes = self.0.subscribe();
         let _ = changes.wait_for(|counts| !counts.contains_key(&key)).await;
     }
 }

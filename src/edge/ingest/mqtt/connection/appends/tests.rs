@@ -170,7 +170,8 @@ async fn mqtt_messages_queued_behind_a_rejected_outbox_write_are_not_stored() {
 async fn mqtt_outbox_write_rejected_for_memory_fails_only_itself_and_later_writes() {
     let mut world = World::new();
     world.push(world.load(1..2, 10));
-    let (load, lease) = (world.load(2..3, 10), world.memory.reserve());
+    let load = world.load(2..3, 10);
+    let lease = world.memory.reserve();
     world.flights.reject(load, Instant::now(), lease, ForwardError::from(AppendError::Busy { lane: "a".to_owned() }));
     world.push(world.load(3..4, 10));
     assert!(world.poll().is_pending(), "the first is still on its way");
