@@ -275,7 +275,7 @@ fn collector(config: &CloudConfig, port: u16) -> Collector {
     Collector {
         url: otlp,
         token_file,
-        load_tls: Box::new(trust),
+        load_tls: Box::new(move || Ok(trust()?)),
         proxy: ProxyRule::of_process(),
         sample: 0.0,
         mode: "cloud",

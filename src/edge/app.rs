@@ -455,7 +455,7 @@ fn collector(config: &EdgeConfig) -> Collector {
     Collector {
         url: otlp,
         token_file,
-        load_tls: Box::new(trust),
+        load_tls: Box::new(move || Ok(trust()?)),
         proxy: config.uplink.proxy_rule(),
         sample,
         mode: "edge",

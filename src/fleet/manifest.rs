@@ -117,6 +117,17 @@ pub enum ManifestFieldError {
     SelfTest(#[from] crate::self_test::SelfTestError),
 }
 
+/// The reason why a gateway does not run a model's file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum VerifyError {
+    #[error("the model has not been verified against its signed manifest")]
+    NotVerified,
+    #[error("the model's manifest specifies a format other than onnx")]
+    Format,
+    #[error("the model file no longer matches its signed manifest; check the disk")]
+    Changed,
+}
+
 impl ManifestError {
     /// Returns a machine-readable error code. The codes match those of [`crate::artifact::Rejection`].
     pub fn code(&self) -> &'static str {

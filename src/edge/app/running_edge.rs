@@ -364,7 +364,7 @@ impl Reconfigurable for RunningEdge {
     fn read_modbus(&self, device: &str, unit: Option<u8>, span: Span) -> Option<ModbusRead> {
         let devices = self.modbus.clone();
         let device = device.to_owned();
-        Some(Box::pin(async move { devices.read(&device, unit, span).await }))
+        Some(Box::pin(async move { Ok(devices.read(&device, unit, span).await?) }))
     }
 
     fn log(&self) -> Archive {

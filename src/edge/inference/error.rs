@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::engine::FILE_BYTES_MAX;
 use super::failure::ScoreError;
 use super::self_test::SelfTestError;
-use tidegate_models::store::VerifyError;
+use tidegate_fleet::manifest::VerifyError;
 
 /// The reason why the inference runtime cannot open or run a model.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

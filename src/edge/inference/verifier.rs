@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, OnceLock};
 
+use tidegate_fleet::manifest::VerifyError;
 use tidegate_fleet::self_test::SelfTest;
-use tidegate_models::store::VerifyError;
 
 /// Confirms that model files match their signed manifests.
 pub trait ModelVerifier: Send + Sync {

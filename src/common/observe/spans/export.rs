@@ -273,7 +273,7 @@ mod tests {
     }
 
     fn collector(ca_file: Option<PathBuf>, token_file: Option<PathBuf>) -> Collector {
-        let load_tls = Box::new(move || tls::web(ca_file.as_deref()));
+        let load_tls = Box::new(move || Ok(tls::web(ca_file.as_deref())?));
         Collector {
             url: None,
             token_file,

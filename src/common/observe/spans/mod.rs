@@ -27,7 +27,6 @@ use crate::event::trace::{self, TraceContext, TraceParent};
 use crate::event::{Event, EventRef};
 use crate::net::ProxyRule;
 use crate::observe::metrics::Metrics;
-use crate::security::tls::TlsError;
 use crate::sys::clock::Clock;
 use crate::sys::random;
 use crate::sys::tasks::Tasks;
@@ -60,8 +59,8 @@ pub struct Collector {
     pub instance: String,
 }
 
-/// Callback that reads `trace.ca_file` and returns a TLS configuration .
-pub type TlsConfigLoader = Box<dyn Fn() -> Result<TlsConfig, TlsError> + Send + Sync>;
+/// Callback that reads `trace.ca_file` and returns a TLS configuration.
+pub type TlsConfigLoader = Box<dyn Fn() -> Result<TlsConfig, Box<dyn std::error::Error>> + Send + Sync>;
 
 /// Queue to the export task. It never blocks: a new span either reserves a slot or is dropped.
 #[derive(Debug)]

@@ -7,7 +7,6 @@ use tokio::sync::{mpsc, watch};
 
 use super::device_access::DeviceAccess;
 use crate::inference::NotScoringError;
-use crate::ingest::modbus::OperatorReadError;
 use tidegate_common::event::Event;
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::logs::archive::Archive;
@@ -28,7 +27,7 @@ pub const PROBE_TYPE: &str = "tidegate.probe";
 pub type FeatureCheck = Box<dyn Fn() -> Result<bool, FeatureError> + Send>;
 
 /// A read of Modbus registers in flight.
-pub type ModbusRead = BoxFuture<'static, Result<Vec<u16>, OperatorReadError>>;
+pub type ModbusRead = BoxFuture<'static, Result<Vec<u16>, Box<dyn Error + Send + Sync>>>;
 
 /// A feature that a document switches on, and that does not work.
 #[derive(Debug, thiserror::Error)]

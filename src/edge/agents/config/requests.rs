@@ -1,6 +1,7 @@
 //! Carries out the requests that operators send from the center, and sends their answers in reports.
 
 use std::convert::Infallible;
+use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,6 @@ use super::reporter::ReportHeader;
 use crate::agents::startup::AgentContext;
 use crate::blocking::{BlockingError, run_blocking};
 use crate::command_json;
-use crate::ingest::modbus::OperatorReadError;
 use tidegate_commands::{CommandError, CommandState, Commands};
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::logs::archive::Archive;
@@ -94,7 +94,7 @@ enum RequestError {
     #[error("it polls no device")]
     NoModbus,
     #[error(transparent)]
-    Modbus(#[from] OperatorReadError),
+    Modbus(Box<dyn Error + Send + Sync>),
     #[error("it would not start again, because its local configuration is invalid: {0}")]
     InvalidConfig(ConfigErrors),
     #[error("it cannot write to its data directory")]
@@ -305,7 +305,7 @@ async fn finish(answer: Answer, reply: Reply) {
 
 /// Returns the result of `read` as a JSON array.
 async fn registers(read: Option<ModbusRead>) -> Reply {
-    let registers = read.ok_or(RequestError::NoModbus)?.await?;
+    let registers = read.ok_or(RequestError::NoModbus)?.await.map_err(RequestError::Modbus)?;
     Ok(serde_json::to_vec(&registers)?)
 }
 

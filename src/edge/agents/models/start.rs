@@ -15,10 +15,10 @@ use tidegate_common::sys::{files, quarantine};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Model;
 use tidegate_fleet::artifact::TrustStore;
-use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::manifest::{ModelName, VerifyError};
 use tidegate_fleet::self_test::SelfTest;
 use tidegate_models::desired::{DesiredModels, RECORD_BYTES_MAX};
-use tidegate_models::store::{self, Files, ModelStore, StoreError, VerifyError};
+use tidegate_models::store::{self, Files, ModelStore, StoreError};
 
 /// Lets the inference engine check that a model file has passed its integrity check before running it.
 pub(super) struct StoreVerifier(pub(super) store::VerifiedVersions);

@@ -21,8 +21,8 @@ use tidegate_common::event::testing::sample;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Inference as Config;
+use tidegate_fleet::manifest::VerifyError;
 use tidegate_fleet::self_test::SelfTest;
-use tidegate_models::store::VerifyError;
 
 /// Test fixture with a gateway's models. Each model file is a short script.
 pub(crate) struct Site {

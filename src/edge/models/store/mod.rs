@@ -37,7 +37,7 @@ pub use self::assembly_lock::Version;
 pub use self::disk::{Disk, Files};
 pub use self::error::StoreError;
 pub use self::recovery::StartupFinding;
-pub use self::verified::{VerifiedVersions, VerifyError};
+pub use self::verified::VerifiedVersions;
 pub use tidegate_fleet::model_layout::DIR;
 
 use self::active::ActiveRecord;

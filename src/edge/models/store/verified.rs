@@ -5,18 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::assembly_lock::Version;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::manifest::{Format, Manifest};
+use tidegate_fleet::manifest::{Format, Manifest, VerifyError};
 use tidegate_fleet::self_test::SelfTest;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum VerifyError {
-    #[error("the model has not been verified against its signed manifest")]
-    NotVerified,
-    #[error("the model's manifest specifies a format other than onnx")]
-    Format,
-    #[error("the model file no longer matches its signed manifest; check the disk")]
-    Changed,
-}
 
 /// The manifest of each verified version on disk. Clones share the map.
 #[derive(Clone, Debug, Default)]

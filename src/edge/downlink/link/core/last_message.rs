@@ -101,7 +101,7 @@ impl LastMessageSearch {
     }
 
     /// Records a request for the backlog. Without a response, it is repeated at `deadline`.
-    pub fn await_backlog(&mut self, request_id: u64, deadline: Instant) {
+    pub fn expect_backlog(&mut self, request_id: u64, deadline: Instant) {
         self.request_id = request_id;
         self.check_at = Some(deadline);
     }
