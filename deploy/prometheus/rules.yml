@@ -40,7 +40,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is not responding"
-          description: Events wait in Pulsar until its retention period ends.
+          description: Events wait in the broker until its retention period ends.
       # A process in a crash loop responds between restarts, so it does not count as down.
       - alert: TidegateCloudRestarts
         expr: changes(tidegate_start_timestamp_seconds{job="tidegate-cloud"}[1h]) > 3
@@ -55,7 +55,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the disk has not responded for {{ $value | humanizeDuration }}"
-          description: Events wait in Pulsar. Check dmesg; restarting Tidegate does not fix a disk.
+          description: Events wait in the broker. Check dmesg; restarting Tidegate does not fix a disk.
       # Both sizes follow broker.disk_max or the disk, whichever is smaller. Acknowledged messages count as available.
       - alert: TidegateBrokerNearlyFull
         expr: tidegate_broker_disk_available_bytes < tidegate_broker_disk_used_bytes / 4
@@ -89,7 +89,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No cloud process is running
-          description: Events wait in Pulsar until its retention period ends. On Kubernetes, run kubectl get pods and kubectl describe to see why no pod starts.
+          description: Events wait in the broker until its retention period ends. On Kubernetes, run kubectl get pods and kubectl describe to see why no pod starts.
       # A process that cannot reach Pulsar receives no events, so it reports no sink failures. The sum is needed because only one of
       # several processes stores a lane. This rule and those below drop the labels that change when Kubernetes replaces or upgrades
       # a pod: if Prometheus copies pod labels, they include the ReplicaSet and the version.
@@ -99,7 +99,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No cloud process is storing lane {{ $labels.lane }} in {{ $labels.sink }}"
-          description: Pulsar is unreachable, Pulsar rejects the cloud's credentials, or the sink is failing. See /v1/status for the cause. Events wait in Pulsar.
+          description: The broker is unreachable or rejects the cloud's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
       # Compares with a day ago, because events that Pulsar deleted before a sink was added stay missing forever. Uses a six-hour
       # window in case the cloud was down at that time, and a sum because a replacement pod is a new instance.
       - alert: TidegateCloudMissing
@@ -117,7 +117,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot store events of lane {{ $labels.lane }} in {{ $labels.sink }}"
-          description: See /v1/status for the cause. Pulsar keeps the events in the meantime, and other sinks are not affected.
+          description: See /v1/status for the cause. The broker keeps the events in the meantime, and other sinks are not affected.
       - alert: TidegateCloudRefused
         expr: increase(tidegate_cloud_refused_total[1h]) > 0
         labels: {severity: warning}
@@ -162,7 +162,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} assignments cannot be written to gateway inboxes"
-          description: Pulsar is unreachable or rejects the writes. The cloud keeps retrying.
+          description: The broker is unreachable or rejects the writes. The cloud keeps retrying.
       - alert: TidegateRolloutPaused
         expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_rollouts_paused) > 0
         for: 15m

@@ -78,7 +78,7 @@ tests:
           - exp_labels: {severity: critical, job: tidegate-cloud, instance: a}
             exp_annotations:
               summary: "a: the disk has not responded for 3m 0s"
-              description: Events wait in Pulsar. Check dmesg; restarting Tidegate does not fix a disk.
+              description: Events wait in the broker. Check dmesg; restarting Tidegate does not fix a disk.
       - alertname: TidegateCloudClockWrong
         eval_time: 20m
         exp_alerts:
@@ -95,7 +95,7 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: critical, job: tidegate-cloud, instance: a}
-            exp_annotations: {summary: a is not responding, description: Events wait in Pulsar until its retention period ends.}
+            exp_annotations: {summary: a is not responding, description: Events wait in the broker until its retention period ends.}
   - name: cloud pods that move during an upgrade and cannot be scheduled two hours later
     interval: 1m
     input_series:
@@ -111,8 +111,8 @@ tests:
           - exp_labels: {severity: critical, job: tidegate-cloud}
             exp_annotations:
               summary: No cloud process is running
-              description: Events wait in Pulsar until its retention period ends. On Kubernetes, run kubectl get pods and kubectl describe to see why no pod starts.
-  - name: two processes that cannot reach Pulsar for a day, and two of which one stores
+              description: Events wait in the broker until its retention period ends. On Kubernetes, run kubectl get pods and kubectl describe to see why no pod starts.
+  - name: two processes that cannot reach the broker for a day, and two of which one stores
     interval: 1m
     input_series:
       - {series: 'tidegate_cloud_storing{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", lane="telemetry", sink="files"}', values: "1x10 0x1500"}
@@ -127,7 +127,7 @@ tests:
           - exp_labels: {severity: critical, lane: telemetry, sink: files}
             exp_annotations:
               summary: No cloud process is storing lane telemetry in files
-              description: Pulsar is unreachable, Pulsar rejects the cloud's credentials, or the sink is failing. See /v1/status for the cause. Events wait in Pulsar.
+              description: The broker is unreachable or rejects the cloud's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
   - name: a broker that restarted once, and one that keeps disconnecting
     interval: 1m
     input_series:
@@ -179,7 +179,7 @@ tests:
           - exp_labels: {severity: critical, instance: cloud, lane: telemetry, sink: files}
             exp_annotations:
               summary: cloud cannot store events of lane telemetry in files
-              description: See /v1/status for the cause. Pulsar keeps the events in the meantime, and other sinks are not affected.
+              description: See /v1/status for the cause. The broker keeps the events in the meantime, and other sinks are not affected.
       - {alertname: TidegateCloudSinkFailing, eval_time: 40m, exp_alerts: []}
   - name: one event that a database rejects, one undecodable message and one forged event
     interval: 1m
@@ -246,7 +246,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "4 assignments cannot be written to gateway inboxes"
-              description: Pulsar is unreachable or rejects the writes. The cloud keeps retrying.
+              description: The broker is unreachable or rejects the writes. The cloud keeps retrying.
   - name: a rollout that stays paused and is reported by two processes, and one that is paused briefly
     interval: 1m
     input_series:

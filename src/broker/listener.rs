@@ -81,7 +81,7 @@ pub struct Listeners {
 
 impl Listeners {
     pub fn bind(settings: &cloud::Broker, clock: &Clock) -> Result<Self, AppError> {
-        let plain = BoundListener::bind("Pulsar", "broker.listen", settings.listen).map_err(unavailable)?;
+        let plain = BoundListener::bind("the broker", "broker.listen", settings.listen).map_err(unavailable)?;
         let Some(address) = settings.tls_listen else { return Ok(Self { plain, secure: None }) };
         let files = Tls {
             certificate_file: settings.certificate_file.clone(),
@@ -95,7 +95,7 @@ impl Listeners {
             let text = e.to_string().replace("tls.certificate_file", "broker.certificate_file");
             setup(text.replace("tls.key_file", "broker.key_file").replace("tls.client_ca", "broker.client_ca"))
         })?;
-        let listener = BoundListener::bind("Pulsar with TLS", "broker.tls_listen", address).map_err(unavailable)?;
+        let listener = BoundListener::bind("the broker with TLS", "broker.tls_listen", address).map_err(unavailable)?;
         Ok(Self { plain, secure: Some((listener, tls)) })
     }
 

@@ -19,7 +19,7 @@ pub const AFTER: &str = "\
 A stream is one lane of one gateway. Each of its acknowledged events is in one of these columns:
   DELIVERED  stored in the sink
   LOST       discarded and reported by the gateway: full or thinned (lane.on_full),
-             damaged (disk corruption), dead-letter (rejected by Pulsar)
+             damaged (disk corruption), dead-letter (rejected by the broker)
   WAITING    still on the gateway's disk, by its latest report
   ACCEPTED   no longer expected, because an operator used --accept
   MISSING    none of these; for a moment, also an event in flight to the sink

@@ -51,7 +51,7 @@ const ABOUT: &str = "Delivers device events to Apache Pulsar, once and in order"
 /// Description for the main manual page. `tidegate --help` shows only the overview of commands.
 const LONG_ABOUT: &str = "\
 Tidegate sits between devices and Apache Pulsar. On a gateway (`tidegate edge`), it accepts events over HTTP and MQTT, \
-stores them on disk before it responds, and delivers each one to Pulsar once and in order, despite link, power and \
+stores them on disk before it responds, and delivers each one to the broker once and in order, despite link, power and \
 broker failures. In the cloud (`tidegate cloud`), it stores the events, removes duplicates, and reports missing ones.";
 
 const AFTER: &str = "\
@@ -77,7 +77,7 @@ enum Command {
     #[cfg(all(feature = "edge", feature = "cloud"))]
     #[command(after_long_help = standalone::AFTER)]
     Standalone(standalone::StandaloneArgs),
-    /// Accept device events and deliver them to Pulsar
+    /// Accept device events and deliver them to the broker
     #[cfg(feature = "edge")]
     #[command(after_long_help = edge::AFTER)]
     Edge(edge::EdgeArgs),
@@ -85,7 +85,7 @@ enum Command {
     #[cfg(feature = "edge")]
     #[command(after_long_help = join::AFTER)]
     Join(join::JoinArgs),
-    /// Store, audit and stream the events from Pulsar
+    /// Store, audit and stream the events from the broker
     #[cfg(feature = "cloud")]
     #[command(after_long_help = cloud::AFTER)]
     Cloud(ConfigArgs),

@@ -66,7 +66,7 @@ pub enum PackError {
     #[error("the published model data has too many {what} ({found}; the limit is {max}); publish the version again")]
     TooMany { what: &'static str, found: usize, max: usize },
     /// The message is truncated or inconsistent.
-    #[error("a Pulsar message with model data is damaged: {0}; publish the version again")]
+    #[error("a message with model data is damaged: {0}; publish the version again")]
     Damaged(&'static str),
     #[error(transparent)]
     Index(#[from] IndexError),

@@ -24,7 +24,7 @@ pub enum ErrorClass {
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    #[error("invalid Pulsar admin URL {url:?}: {reason}")]
+    #[error("invalid admin URL {url:?}: {reason}")]
     Url { url: String, reason: String },
     #[error("cannot load the CA certificates: {0}; check pulsar.ca_file")]
     Trust(#[from] TlsError),
@@ -32,7 +32,7 @@ pub enum AdminError {
     #[error("{0}; check pulsar.{key}", key = .0.key())]
     Credentials(#[from] CredentialsError),
     /// The connection could not be established, or broke during the request.
-    #[error("cannot reach the Pulsar admin API at {url}: {reason}; {remedy}")]
+    #[error("cannot reach the broker's admin API at {url}: {reason}; {remedy}")]
     Unreachable { url: String, reason: String, remedy: &'static str },
     #[error("TLS handshake with {url} failed: {reason}; {remedy}")]
     Tls { url: String, reason: String, remedy: &'static str },
@@ -52,7 +52,7 @@ pub enum AdminError {
         /// The redirect target, and why it was not followed.
         reason: String,
     },
-    #[error("unexpected response from {url}: {reason}; check that this is Pulsar's admin API")]
+    #[error("unexpected response from {url}: {reason}; check that this is the broker's admin API")]
     UnexpectedResponse { url: String, reason: String },
 }
 
@@ -92,7 +92,7 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
         }
         ureq::Error::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused => (
             "connection refused".to_owned(),
-            "is Pulsar running, and is `admin` its web port (8080, with TLS 8443), not the service port (6650)?",
+            "is the broker running, and is `admin` its web port (8080, with TLS 8443), not the service port (6650)?",
         ),
         ureq::Error::Io(e) => (
             e.to_string(),
@@ -147,7 +147,7 @@ pub(super) fn status_error(url: &str, status: u16, reason: Option<String>, with_
         (403, false, _) => "the cluster denies this to anonymous clients: set token_file to a superuser's token",
         // 4.0.7 returns 401 with a reason if the role is authenticated but not authorized.
         (401 | 403, true, _) => "the token's role may not do this: use the token of one of the broker's superUserRoles",
-        (404, _, false) => "this is not Pulsar's admin interface: check host, port and path of `admin`",
+        (404, _, false) => "this is not the broker's admin interface: check host, port and path of `admin`",
         (404, ..) => {
             "the resource was removed in the meantime, or `admin` points to another cluster: run the command again"
         }

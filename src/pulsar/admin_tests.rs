@@ -86,7 +86,7 @@ fn pulsar_admin_client_tells_retryable_responses_from_fatal_ones() {
     let admin = Admin::new(&url, &Credentials::None, None).unwrap();
     assert_eq!(admin.get::<Value>("x").unwrap(), None);
     let error = admin.get::<Value>("x").unwrap_err();
-    assert!(error.to_string().contains("not Pulsar's admin interface"), "{error}");
+    assert!(error.to_string().contains("not the broker's admin interface"), "{error}");
     let error = admin.get::<Value>("x").unwrap_err();
     assert!(error.to_string().contains("HTTP 503: try [31mlater;"), "no escape sequence may reach a terminal: {error}");
     assert_eq!(error.class(), ErrorClass::Retry);

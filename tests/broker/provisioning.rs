@@ -208,7 +208,7 @@ fn provisioning_reports_wrong_address_with_remedy() {
     expect(broker.admin_url().replace("http:", "https:"), &["write http:// in `admin`"], 64);
     expect(broker.service_url().replace("pulsar:", "http:"), &["service port (6650)"], 75);
     expect(broker.service_url(), &["this is a service URL"], 64);
-    expect(format!("{}/wrong", broker.admin_url()), &["HTTP 404", "not Pulsar's admin interface"], 64);
+    expect(format!("{}/wrong", broker.admin_url()), &["HTTP 404", "not the broker's admin interface"], 64);
     expect("127.0.0.1:8080".into(), &["http://"], 64);
 
     let mut config = config_for(&broker, "nobody");
@@ -228,7 +228,7 @@ fn provisioning_changes_nothing_if_a_cluster_is_unreachable() {
     config.pulsar.clusters = vec!["shared".into(), "away".into()];
     let (error, code) = failure(&config);
     assert!(
-        error.starts_with("cannot access cluster away: cannot reach the Pulsar admin API at http://127.0.0.1:1/"),
+        error.starts_with("cannot access cluster away: cannot reach the broker's admin API at http://127.0.0.1:1/"),
         "{error}"
     );
     assert_eq!(code, 75);
@@ -249,7 +249,7 @@ fn provisioning_waits_for_unreachable_cluster_until_timeout() {
     assert_eq!(error.exit_code(), 75);
     let text = String::from_utf8(out).unwrap();
     assert_eq!(
-        text.matches("waiting for standalone: cannot reach the Pulsar admin API at http://127.0.0.1:1/").count(),
+        text.matches("waiting for standalone: cannot reach the broker's admin API at http://127.0.0.1:1/").count(),
         1,
         "said once: {text}"
     );

@@ -52,7 +52,7 @@ fn doctor_reports_closed_and_occupied_ports_with_remedies() {
     assert_eq!(found.code, 1);
     found.has("ports", "error", "stop the program that uses this address");
     found.has("pulsar", "error", "Connection refused");
-    found.has("pulsar", "error", "check that Pulsar is running there");
+    found.has("pulsar", "error", "check that the broker is running there");
     found.has("pulsar", "error", "cannot find the address of no.such.host.invalid");
 }
 
@@ -65,7 +65,7 @@ fn doctor_finishes_in_bounded_time_on_unresponsive_network() {
     let begun = Instant::now();
     let found = examined(dir.path(), "edge", &config(dir.path(), free_port(), &uplink));
     assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
-    found.has("pulsar", "error", "the TLS and Pulsar handshakes took longer than");
+    found.has("pulsar", "error", "the handshakes with TLS and the broker took longer than");
 }
 
 #[test]
@@ -92,8 +92,8 @@ fn doctor_detects_clock_skew_against_a_server() {
     let found = examined(dir.path(), "cloud", &text);
     assert_eq!(found.code, 1);
     found.has("clock", "error", &format!("s ahead of {admin}"));
-    found.has("pulsar", "error", "check that Pulsar is running there");
-    found.has("provisioned", "error", "check that this is Pulsar's admin API");
+    found.has("pulsar", "error", "check that the broker is running there");
+    found.has("provisioned", "error", "check that this is the broker's admin API");
 }
 
 #[test]

@@ -87,7 +87,7 @@ async fn takes_over(broker: &Broker, tenant: &str) -> bool {
     let stored: Vec<u64> = cloud.stored("telemetry").into_iter().map(|((_, seq), _)| seq).collect();
     assert!(stored.iter().copied().eq(1..=EVENTS), "{} events, or in another order", stored.len());
     reads.abort();
-    cloud.log().contains("recovered messages that Pulsar had skipped during delivery")
+    cloud.log().contains("recovered messages that the broker had skipped during delivery")
 }
 
 /// Waits until the broker's statistics for any consumer satisfy `wanted`.

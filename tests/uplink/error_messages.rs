@@ -73,7 +73,7 @@ async fn uplink_reports_unusable_pulsar_address_and_delivers_through_the_next() 
     for (url, words) in [
         (format!("pulsar://127.0.0.1:{nobody}"), "cannot connect to 127.0.0.1"),
         ("pulsar://no-such-host.invalid:6650".to_owned(), "cannot find the address of no-such-host.invalid"),
-        (broker.admin_url().replace("http", "pulsar"), "this is Pulsar's binary port"),
+        (broker.admin_url().replace("http", "pulsar"), "this is the broker's binary port"),
         (broker.service_url().replace("pulsar:", "pulsar+ssl:"), "check that this port uses TLS"),
     ] {
         let mut config = config(&url, "address");

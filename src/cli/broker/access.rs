@@ -74,7 +74,7 @@ pub struct GatewayRoleArgs {
     /// Name of the gateway (gateway.id)
     #[arg(value_parser = gateway_name)]
     gateway: String,
-    /// Pulsar role of the gateway's credential [default: the gateway's name]
+    /// Broker role of the gateway's credential [default: the gateway's name]
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     role: Option<String>,
     /// Cloud configuration file; only [pulsar], [[lane]] and [[cluster]] are used

@@ -20,9 +20,9 @@ const GATEWAYS_MAX: i64 = 100_000;
 
 pub const AFTER: &str = "\
 Creates the tenant, namespaces, topics and subscriptions, and the settings that keep events safe. The command compares
-Pulsar with the configuration, applies what is missing, and checks again, so it is safe to repeat. It raises settings
-that are too weak, but never lowers one and deletes nothing. With several [[cluster]] entries, it registers the clusters
-with each other and sets up replication.
+the broker with the configuration, applies what is missing, and checks again, so it is safe to repeat. It raises
+settings that are too weak, but never lowers one and deletes nothing. With several [[cluster]] entries, it
+registers the clusters with each other and sets up replication.
 
   tidegate broker provision --config cloud.toml --dry-run    shows the plan
   tidegate broker provision --config cloud.toml
@@ -85,7 +85,7 @@ pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> R
     let seconds = started.elapsed().as_secs_f64();
     let steps = pluralize(summary.steps, "step");
     if summary.steps == 0 {
-        writeln!(out, "nothing to do: Pulsar is fully provisioned ({seconds:.1} s)")?;
+        writeln!(out, "nothing to do: the broker is fully provisioned ({seconds:.1} s)")?;
     } else if args.dry_run {
         writeln!(out, "{steps} to do; --dry-run: nothing was changed")?;
     } else {

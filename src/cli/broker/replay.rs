@@ -18,7 +18,7 @@ use tidegate_api::replays::{ReplayRequest, ReplayState, ReplayView};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const AFTER: &str = "\
-Pulsar retains consumed events for the time set in [pulsar] retention (7 days by default). A replay reads them again
+The broker retains consumed events for the time set in [pulsar] retention (7 days by default). A replay reads them again
 without disturbing live consumption, at no more than --rate events per second.
 
   tidegate broker replay read --from 2026-12-01T08:00:00Z --to 2026-12-01T09:00:00Z >hour.ndjson
@@ -28,9 +28,9 @@ without disturbing live consumption, at no more than --rate events per second.
   tidegate broker replay list
   tidegate broker replay stop 0123456789abcdef
 
-Times refer to when the gateway sent an event to Pulsar, which is later than the event's own time if the gateway was
+Times refer to when the gateway sent an event to the broker, which is later than the event's own time if the gateway was
 offline. Events are read one partition at a time, in order for each device. Duplicates are not removed: gateway,
-run, lane and seq (in Pulsar: tg_stream and tg_seq) identify an event uniquely. A replay cannot be copied into a
+run, lane and seq (in the broker: tg_stream and tg_seq) identify an event uniquely. A replay cannot be copied into a
 lane, because the cloud would discard its events as duplicates.
 
 Exit codes: 0 success; 1 the replay failed or was stopped; 64 rejected; 75 the cloud is unreachable, or the connection
@@ -71,7 +71,7 @@ pub struct SelectionArgs {
     /// [default: the oldest event]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// End at a time or after a Pulsar entry ID [default: the current end of the topic]
+    /// End at a time or after an entry ID [default: the current end of the topic]
     #[arg(long, value_name = "TIME")]
     to: Option<String>,
     /// Only events from this gateway

@@ -18,7 +18,7 @@ use tidegate_fleet::artifact::{Envelope, PayloadKind, Sha256Digest};
 
 pub(super) const AFTER: &str = "\
 The document is validated and signed on this machine. The cloud validates it again, applies its policy, and stores it.
-A rollout then delivers it to the selected gateways. Each gateway runs it on trial, commits it if Pulsar is still
+A rollout then delivers it to the selected gateways. Each gateway runs it on trial, commits it if the broker is still
 reachable, and otherwise reverts on its own.
 
   tidegate config push press.toml --gateway press-7 --wait

@@ -80,7 +80,7 @@ pub fn token(credentials: &Credentials, section: &str, clock: &Clock) -> Option<
     let shown = match credentials.token_blocking() {
         Ok(shown) => shown?,
         Err(e) => {
-            let why = "Pulsar denies connections without a token, unless authentication is off";
+            let why = "the broker denies connections without a token, unless authentication is off";
             let remedy = format!("provide the token, or correct {section}.{}", e.key());
             return Some(Finding::error(name, e.to_string(), why, remedy));
         }
@@ -90,19 +90,22 @@ pub fn token(credentials: &Credentials, section: &str, clock: &Clock) -> Option<
     };
     let left = (end_s - clock.unix_ms() / 1000).div_euclid(DAY_S);
     let renew = format!(
-        "get a new token from your Pulsar administrator and write it to {section}.token_file; no restart is \
+        "get a new token from the broker's administrator and write it to {section}.token_file; no restart is \
              needed"
     );
     Some(match left {
         ..0 => Finding::error(
             name,
             format!("the token expired {} days ago", -left),
-            "Pulsar rejects expired tokens",
+            "the broker rejects expired tokens",
             renew,
         ),
-        0..TOKEN_DAYS => {
-            Finding::warning(name, format!("the token expires in {left} days"), "Pulsar rejects expired tokens", renew)
-        }
+        0..TOKEN_DAYS => Finding::warning(
+            name,
+            format!("the token expires in {left} days"),
+            "the broker rejects expired tokens",
+            renew,
+        ),
         _ => Finding::ok(name, format!("{left} days left")),
     })
 }

@@ -120,7 +120,7 @@ fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
     // The process is running, but is not storing every lane.
     if let Some(reason) = unavailable_reason(&page) {
         let what = format!("running at {listen}, but not ready: {reason}");
-        let why = "events stay in Pulsar until the cloud can store them";
+        let why = "events stay in the broker until the cloud can store them";
         return Finding::error("process", what, why, "sudo journalctl -u tidegate-cloud -n 50");
     }
     gateway::port("HTTP", "http.listen", listen)
@@ -167,7 +167,7 @@ fn database(table: PostgresSink) -> Check {
 }
 
 fn database_findings<E: std::error::Error>(url: &str, result: Result<(), E>) -> Vec<Finding> {
-    let why = "events cannot be stored in this sink, and stay in Pulsar meanwhile";
+    let why = "events cannot be stored in this sink, and stay in the broker meanwhile";
     vec![match result {
         Ok(()) => Finding::ok("database", format!("{url} is reachable")),
         Err(e) => Finding::from_error("database", &e, why, "check the url of the [[sink]]"),
@@ -259,19 +259,19 @@ fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     let why = "events from gateways may be lost or stored twice";
     match provision(config, 0, true, Duration::ZERO, &mut seen) {
         Err(ProvisionError::Conflicts(conflicts)) => {
-            let why = "Pulsar does not match the configuration, and provisioning cannot repair that";
+            let why = "the broker does not match the configuration, and provisioning cannot repair that";
             conflicts.iter().map(|conflict| Finding::from_error("provisioned", conflict, why, "")).collect()
         }
         Err(e) => {
             vec![Finding::from_error(
                 "provisioned",
                 &e,
-                "cannot determine whether Pulsar is provisioned",
+                "cannot determine whether the broker is provisioned",
                 "check pulsar.admin",
             )]
         }
         Ok(summary) if summary.steps > STEPS_MAX => {
-            let what = format!("{} more provisioning steps are missing in Pulsar", summary.steps - STEPS_MAX);
+            let what = format!("{} more provisioning steps are missing in the broker", summary.steps - STEPS_MAX);
             seen.findings.push(Finding::error(
                 "provisioned",
                 what,

@@ -116,7 +116,7 @@ fn add_lane_findings(lane: &Lane, findings: &mut Vec<Finding>) {
     let about = |text: &str| format!("lane {}: {text}", lane.name);
     if let Some(reason) = &lane.refusing {
         let why = "devices get 503 responses and must keep their events";
-        let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to Pulsar so that the \
+        let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to the broker so that the \
              backlog drains";
         findings.push(Finding::from_error("outbox", &about(reason), why, remedy));
     }
@@ -126,7 +126,7 @@ fn add_lane_findings(lane: &Lane, findings: &mut Vec<Finding>) {
         findings.push(Finding::from_error("lanes", &about(warning), why, ""));
     }
     if lane.dead_letters > 0 {
-        let why = "Pulsar rejects these events; all others are delivered";
+        let why = "the broker rejects these events; all others are delivered";
         let remedy = "see the reasons with `tidegate outbox dead-letters list`, then retry or drop them";
         findings.push(Finding::warning("lanes", about(&format!("{} dead letters", lane.dead_letters)), why, remedy));
     }

@@ -22,7 +22,8 @@ use tidegate_pulsar::wire::{Address, Connector, frame, requests};
 /// Time limit for the whole probe.
 const PROBE_MAX: Duration = Duration::from_secs(4);
 
-const WHY: &str = "Pulsar's protocol is not HTTP and cannot pass an inspection, even if you trust the inspecting CA";
+const WHY: &str =
+    "the broker's protocol is not HTTP and cannot pass an inspection, even if you trust the inspecting CA";
 
 /// What came back through TLS in response to Pulsar's handshake.
 enum Answer {
@@ -39,13 +40,13 @@ pub async fn check(connector: &Connector, address: &Address) -> Option<Finding> 
     let (suspect, evidence) = match (answer, connector.proxy.proxy_for(&address.host)) {
         (Answer::Http, Some(proxy)) => (format!("the proxy {proxy} inspects TLS"), "the answer is HTTP"),
         (Answer::Http, None) => ("a firewall inspects TLS, or a web server answers".to_owned(), "the answer is HTTP"),
-        (Answer::Nothing, Some(proxy)) => (format!("the proxy {proxy} may inspect TLS"), "Pulsar does not answer"),
+        (Answer::Nothing, Some(proxy)) => (format!("the proxy {proxy} may inspect TLS"), "the broker does not answer"),
         (Answer::Nothing, None) | (Answer::Other, _) => return None,
     };
     let what = format!("{suspect}: the certificate for {broker} is issued by {issuer:?}, and {evidence}");
     let remedy = format!(
         "ask the network's administrator to exempt {broker} from TLS inspection (\"SSL bypass\", or \
-         \"ssl_bump splice\" in Squid). If that is the issuer of your own certificate, check that this is Pulsar's \
+         \"ssl_bump splice\" in Squid). If that is the issuer of your own certificate, check that this is the broker's \
          binary port"
     );
     Some(Finding::error("inspection", what, WHY, remedy))

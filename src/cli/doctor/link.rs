@@ -102,7 +102,7 @@ impl PulsarEndpoint {
             Some(proxy) => format!("through the proxy {proxy} of {}", proxy.source),
             None => reach_directly(address).await?,
         };
-        let step = if address.tls { "the TLS and Pulsar handshakes" } else { "the Pulsar handshake" };
+        let step = if address.tls { "the handshakes with TLS and the broker" } else { "the handshake with the broker" };
         match self.connector.connect(address, None).await {
             Ok(_) => Ok(way),
             Err(LinkError::Timeout { broker, limit, .. }) => Err(LinkError::Timeout { broker, step, limit }),
@@ -122,8 +122,8 @@ impl PulsarEndpoint {
                 let what = format!(
                     "{topic} has no partitions: it does not exist, or was not created by tidegate broker provision"
                 );
-                let why = "Pulsar may discard events sent to this topic, because provisioning sets up its retention \
-                     and the cloud's subscription";
+                let why = "the broker may discard events sent to this topic, because provisioning sets up its \
+                     retention and the cloud's subscription";
                 return vec![Finding::warning("topics", what, why, missing)];
             }
             Ok(_) => {}
@@ -208,7 +208,7 @@ mod tests {
         let lane = LaneTarget { gateway: "a".into(), topic: "persistent://t/telemetry/a".into(), stopped: None };
         let found = way(&[&url, "pulsar://no.such.name.invalid"], "pulsar").check(vec![lane]).await;
         assert_eq!(found.len(), 2, "nobody is there to be asked for lanes: {found:?}");
-        assert!(found[0].remedy.contains("check that Pulsar is running there"), "{found:?}");
+        assert!(found[0].remedy.contains("check that the broker is running there"), "{found:?}");
         assert!(found[1].remedy.contains("check pulsar.service and this machine's DNS"), "{found:?}");
     }
 

@@ -183,7 +183,7 @@ pub fn examine(target: &Target) -> Report {
 /// Replaces the advice to start Pulsar, for findings about a standalone's own broker at `port`.
 fn advise_standalone(findings: &mut [Finding], port: u16) {
     for finding in findings.iter_mut().filter(|finding| finding.what.contains(&format!(":{port}"))) {
-        if ["Pulsar is running", "is Pulsar running"].iter().any(|advice| finding.remedy.contains(advice)) {
+        if ["the broker is running", "is the broker running"].iter().any(|advice| finding.remedy.contains(advice)) {
             finding.remedy = "start `tidegate standalone`, which runs this broker".to_owned();
         }
     }

@@ -17,7 +17,7 @@ use tidegate_pulsar::wire::Address;
 
 pub(super) const AFTER: &str = "\
 The trust bundle tells joined gateways where the server and the broker are, and which CAs and signing keys to trust.
-This command takes the tenant, Pulsar's CAs and the controller key from cloud.toml, and keeps what no option changes.
+This command takes the tenant, the broker's CAs and the controller key from cloud.toml, and keeps all other values.
 It shows each change that no option asked for, and asks before it signs. Run it on the server, or on a copy of its
 configuration directory.
 

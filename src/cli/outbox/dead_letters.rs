@@ -31,7 +31,7 @@ use tidegate_storage::service_user::UserGuard;
 const REQUEUE_TIMEOUT: Duration = SCAN_INTERVAL.saturating_add(Duration::from_secs(4));
 
 const AFTER: &str = "\
-An event becomes a dead letter when Pulsar will never accept it, for example because it exceeds maxMessageSize. The
+An event becomes a dead letter when the broker will never accept it, for example because it exceeds maxMessageSize. The
 other events of its lane are still delivered.
 
 Examples:

@@ -220,7 +220,7 @@ fn rollout_operations() -> Vec<Operation> {
             .returns::<replays::ReplayView>(200),
         Operation::new(
             "POST /v1/replays",
-            "Replays events that Pulsar still holds. With the target \"download\", the response contains the \
+            "Replays events that the broker still holds. With the target \"download\", the response contains the \
          events, one per line",
         )
         .takes::<replays::ReplayRequest>()

@@ -120,13 +120,13 @@ impl OperatorLog {
             Ok(Err(error)) => {
                 tracing::error!(
                     %error,
-                    "cannot record an operator's request in the operator log in Pulsar; it is recorded only in this \
-                     process's log"
+                    "cannot record an operator's request in the operator log in the broker; it is recorded only in \
+                     this process's log"
                 );
             }
             Err(_) => tracing::error!(
-                "timed out recording an operator's request in the operator log in Pulsar; it might be recorded only \
-                 in this process's log"
+                "timed out recording an operator's request in the operator log in the broker; it might be recorded \
+                 only in this process's log"
             ),
         }
     }

@@ -174,7 +174,7 @@ pub(crate) const REPORTS: usize = 3;
 pub enum AppendError {
     #[error(transparent)]
     Write(#[from] WriteError),
-    #[error("the change is stored and will take effect, but reading it back from Pulsar took more than {} s; check its \
+    #[error("the change is stored and will take effect, but reading it back from the broker took more than {} s; check its \
          result later", READ_BACK_MAX.as_secs())]
     NotReadBack,
 }

@@ -30,12 +30,12 @@ impl From<(&str, &str)> for LaneLabels {
 tidegate_common::metrics! {
     /// Metrics of one lane in one sink. Clones share their values.
     pub struct LaneMetrics of LaneLabels in CloudMetrics {
-        pub received: Counter = "cloud_received", "Messages received from Pulsar, including duplicates";
+        pub received: Counter = "cloud_received", "Messages received from the broker, including duplicates";
         pub stored: Counter = "cloud_stored", "Events committed to the sink";
         pub duplicates: Counter = "cloud_duplicates", "Messages removed as duplicates of an earlier message";
         /// Counts messages that were already stored when Pulsar redelivered them, which happens after a reconnect or a
         /// restart.
-        pub redelivered: Counter = "cloud_redelivered", "Messages removed because Pulsar redelivered them";
+        pub redelivered: Counter = "cloud_redelivered", "Messages removed because the broker redelivered them";
         /// Counts events that could not be deduplicated, because they come from a producer other than Tidegate or
         /// exceed a size limit of the audit.
         pub unchecked: Counter = "cloud_unchecked",
@@ -43,7 +43,7 @@ tidegate_common::metrics! {
         pub undecodable: Counter = "cloud_undecodable", "Messages skipped because they could not be decoded";
         pub forged: Counter = "cloud_forged", "Events not stored because they failed the check of their sender";
         /// Counts the Pulsar entries acknowledged after a commit. An entry is one message or one batch of messages.
-        pub acknowledged: Counter = "cloud_acknowledged_entries", "Entries acknowledged to Pulsar";
+        pub acknowledged: Counter = "cloud_acknowledged_entries", "Entries acknowledged to the broker";
         pub commit_seconds: Histogram = "cloud_commit_seconds", "Duration of a commit to the sink",
             Histogram::new(COMMIT_SECONDS);
         pub files: Counter = "cloud_files", "Files completed";
@@ -90,7 +90,7 @@ mod tests {
             let line = format!("tidegate_cloud_storing{{lane=\"alarms\",sink=\"files\"}} {value}\n");
             metrics.text().unwrap().contains(&line)
         };
-        assert!(shows(0), "Pulsar was not reached yet");
+        assert!(shows(0), "the broker was not reached yet");
         board.set_partitions(1);
         board.set_connected(0, true);
         assert!(shows(1));

@@ -510,7 +510,7 @@ impl PartitionConsumer {
                 ledger,
                 entry,
                 count,
-                "recovered messages that Pulsar had skipped during delivery, or that a restored sink lacked"
+                "recovered messages that the broker had skipped during delivery, or that a restored sink lacked"
             );
         }
         Ok(gap.is_finished())
@@ -588,7 +588,13 @@ impl PartitionConsumer {
         self.lane.metrics.undecodable.inc();
         if self.unreadable.should_log(reason) {
             let EntryId { ledger, entry } = entry;
-            tracing::error!(topic = self.topic, ledger, entry, why = reason, "skipping an unreadable Pulsar entry");
+            tracing::error!(
+                topic = self.topic,
+                ledger,
+                entry,
+                why = reason,
+                "skipping an unreadable entry of the topic"
+            );
         }
     }
 
@@ -611,7 +617,7 @@ impl PartitionConsumer {
         if acknowledged.await.is_err() {
             tracing::warn!(
                 topic = self.topic,
-                "timed out writing the last events to the sink during shutdown; Pulsar will redeliver them"
+                "timed out writing the last events to the sink during shutdown; the broker will redeliver them"
             );
         }
         if timeout(CLOSE_TIMEOUT, consumer.close()).await.is_err() {

@@ -74,7 +74,7 @@ limits! {
     EventSize, Edge, "outbox.max_event", "the size of an event",
         "split the event, or raise outbox.max_event";
     OutboxSpace, Edge, "outbox.max_bytes", "disk space for events, in total, per lane or per sender",
-        "restore the link to Pulsar, free up disk space, or raise outbox.max_bytes or the lane's max_bytes";
+        "restore the link to the broker, free up disk space, or raise outbox.max_bytes or the lane's max_bytes";
     DiskQueue, Edge, "disk-queue", "events that wait for the disk",
         "send fewer events, or use a faster disk";
     WaitingCommands, Edge, "commands.max_waiting", "commands that wait for one device",

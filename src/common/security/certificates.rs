@@ -115,7 +115,7 @@ impl ClientCertificateMonitor {
     /// Spawns the monitoring task with an empty file list. The task runs until `tasks` stops.
     pub fn start(tasks: &Tasks, metrics: &Metrics) -> Self {
         let gauges = ExpiryGauges::default();
-        let help = "Unix time at which a client certificate for Pulsar or a bridged broker expires";
+        let help = "Unix time at which a client certificate for the uplink or a bridge expires";
         metrics.register(|r| r.register("client_certificate_expiry_timestamp_seconds", help, gauges.clone()));
         let (files, receiver) = watch::channel(Vec::new());
         let stopping = tasks.stopping().clone();

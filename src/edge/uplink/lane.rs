@@ -58,8 +58,8 @@ const STEADY_AFTER: Duration = Duration::from_secs(10);
 const LONG_OUTAGE: Duration = Duration::from_secs(600);
 
 /// Status message shown when delivery is blocked because no configured Pulsar address is on the allowlist.
-const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has been verified to belong \
-         to the right cluster";
+const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has \
+         been verified to belong to the right cluster";
 
 /// Prefix of the status warning shown while events are redirected because of a Pulsar blue/green cluster migration.
 const MIGRATED: &str = "the configured cluster has migrated";
@@ -457,7 +457,7 @@ impl LaneTask {
         let warning = (!on).then(|| {
             let namespace = self.topic.rsplit_once('/').map_or("", |(n, _)| n).trim_start_matches("persistent://");
             format!(
-                "deduplication is OFF for namespace {namespace}, so Pulsar stores events twice after a disruption; \
+                "deduplication is OFF for namespace {namespace}, so the broker stores events twice after a disruption; \
                  run `tidegate broker provision`, or pulsar-admin namespaces set-deduplication {namespace} --enable"
             )
         });

@@ -29,27 +29,27 @@ pub struct LaneErrorLabels {
 
 tidegate_common::metrics! {
     pub struct LaneMetrics of LaneLabels in UplinkMetrics {
-        pub sent: Counter = "uplink_sent_events", "Events sent to Pulsar, including resends";
+        pub sent: Counter = "uplink_sent_events", "Events sent to the broker, including resends";
         /// Wire bytes of the sent batches, including Pulsar's frame headers.
-        pub sent_bytes: Counter = "uplink_sent_bytes", "Bytes sent to Pulsar";
-        pub confirmed: Counter = "uplink_confirmed_events", "Events that Pulsar confirmed as stored";
+        pub sent_bytes: Counter = "uplink_sent_bytes", "Bytes sent to the broker";
+        pub confirmed: Counter = "uplink_confirmed_events", "Events that the broker confirmed as stored";
         pub resumed: Counter = "uplink_resumed_events",
-            "Events resent individually because Pulsar may already have stored them";
+            "Events resent individually because the broker may already have stored them";
         pub duplicates: Counter = "uplink_duplicate_events",
-            "Resent events that Pulsar recognized as duplicates and dropped";
-        pub connects: Counter = "uplink_connects", "Successful connections to Pulsar";
+            "Resent events that the broker recognized as duplicates and dropped";
+        pub connects: Counter = "uplink_connects", "Successful connections to the broker";
         pub in_flight: Gauge = "uplink_in_flight_bytes", "Bytes sent and not yet confirmed";
         pub paused: Gauge = "uplink_paused", "1 while quiet hours or a data limit pause delivery";
         pub duplicate_identity: Gauge = "uplink_duplicate_identity",
             "1 for five minutes after another gateway was found to deliver under the same identity";
         /// Histogram with buckets from 0.5 ms (a local broker) to 16 s (a slow link).
-        pub latency: Histogram = "uplink_receipt_seconds", "Time from sending to Pulsar's confirmation",
+        pub latency: Histogram = "uplink_receipt_seconds", "Time from sending to the broker's confirmation",
             Histogram::new(exponential_buckets(0.0005, 2.0, 16));
     } shared {
         errors: Family<LaneErrorLabels, Counter> = "uplink_errors",
-            "Failed or lost connections to Pulsar, by error class";
+            "Failed or lost connections to the broker, by error class";
         pub token_end: Gauge = "uplink_token_expiry_timestamp_seconds",
-            "Expiry of the Pulsar token in seconds since the Unix epoch, or 0 if it has none";
+            "Expiry of the broker token in seconds since the Unix epoch, or 0 if it has none";
     }
 }
 

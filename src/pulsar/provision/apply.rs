@@ -67,7 +67,7 @@ pub enum ProvisionError {
     },
     /// Pulsar accepted every step, but the changes did not become visible in time.
     #[error(
-        "Pulsar accepted every provisioning request, but some changes are still missing after {} s: {}; run the \
+        "the broker accepted every provisioning request, but some changes are still missing after {} s: {}; run the \
          command again, and check the brokers' logs if this persists",
         CONVERGENCE_TIMEOUT.as_secs(),
         .0.join("; ")

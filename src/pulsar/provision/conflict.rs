@@ -25,12 +25,12 @@ pub enum Conflict {
     )]
     UnknownCluster { at: String, name: String },
     #[error(
-        "lane {lane:?} has {actual} partitions at {at} and {desired} in the configuration, but Pulsar cannot remove \
-         partitions; set partitions = {actual}, or use another lane name"
+        "lane {lane:?} has {actual} partitions at {at} and {desired} in the configuration, but the broker cannot \
+         remove partitions; set partitions = {actual}, or use another lane name"
     )]
     Shrink { lane: String, at: String, actual: u32, desired: u32 },
     #[error(
-        "the topic {topic} at {at} exists without partitions, probably auto-created, and Pulsar cannot add them; \
+        "the topic {topic} at {at} exists without partitions, probably auto-created, and the broker cannot add them; \
          consume its messages and delete it, or use another lane name"
     )]
     NotPartitioned { topic: String, at: String },

@@ -105,10 +105,10 @@ async fn connect_errors_explain_timeout_and_non_pulsar_server() {
         () = answer => unreachable!(),
     };
     let error = error.to_string();
-    assert!(error.contains("this is Pulsar's binary port") && error.contains("captive portal"), "{error}");
+    assert!(error.contains("this is the broker's binary port") && error.contains("captive portal"), "{error}");
     drop(listener);
     let error = connector.connect(&address, None).await.err().unwrap();
-    assert!(error.to_string().contains("check that Pulsar is running there"), "{error}");
+    assert!(error.to_string().contains("check that the broker is running there"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,7 @@ pub struct Limits {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    #[error("the Pulsar entry is {bytes} bytes, but the limit is {max}")]
+    #[error("the entry is {bytes} bytes, but the limit is {max}")]
     TooLarge {
         /// The entry's size, or its declared size after decompression.
         bytes: usize,
@@ -38,7 +38,7 @@ pub enum EntryError {
     #[error("{0}")]
     Damaged(String),
     /// The entry was corrupted in transit, or its producer sent a wrong checksum.
-    #[error("the Pulsar entry's checksum is wrong")]
+    #[error("the entry's checksum is wrong")]
     Checksum,
     /// The entry uses a feature that Tidegate does not support.
     #[error("{0}")]

@@ -21,7 +21,7 @@ pub enum LinkError {
     #[error("cannot find the address of {host}: {reason}; check uplink.pulsar and this machine's DNS")]
     Dns { host: String, reason: String },
     #[error(
-        "cannot connect to {broker}: {reason}; check that Pulsar is running there and that no firewall blocks the \
+        "cannot connect to {broker}: {reason}; check that the broker is running there and that no firewall blocks the \
          connection"
     )]
     Connect { broker: String, reason: String },
@@ -59,8 +59,8 @@ pub enum LinkError {
     Silent { broker: String, silence: Duration },
     /// The received bytes do not follow Pulsar's binary protocol.
     #[error(
-        "invalid response from {broker}: {reason}; check that this is Pulsar's binary port (usually 6650, TLS 6651) \
-         and that no captive portal or proxy that inspects TLS intercepts the connection"
+        "invalid response from {broker}: {reason}; check that this is the broker's binary port (usually 6650, TLS \
+         6651) and that no captive portal or proxy that inspects TLS intercepts the connection"
     )]
     Protocol { broker: String, reason: String },
     #[error("broker {broker} refused {what}: {message} ({code:?}){}", advice(*code, message))]

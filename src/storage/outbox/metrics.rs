@@ -36,14 +36,15 @@ tidegate_common::metrics! {
         pub refused: Counter = "outbox_refused_events", "Events that the outbox rejected";
         pub repeated: Counter = "outbox_repeated_events", "Duplicate events that were already stored";
         lost: Counter = "outbox_lost_events", "Events lost to disk corruption or a power cut";
-        backlog_events: Gauge = "outbox_backlog_events", "Events not yet confirmed by Pulsar";
-        backlog_bytes: Gauge = "outbox_backlog_bytes", "Bytes not yet confirmed by Pulsar";
-        oldest_seconds: FloatGauge = "outbox_oldest_age_seconds", "Age of the oldest event not yet confirmed by Pulsar";
+        backlog_events: Gauge = "outbox_backlog_events", "Events not yet confirmed by the broker";
+        backlog_bytes: Gauge = "outbox_backlog_bytes", "Bytes not yet confirmed by the broker";
+        oldest_seconds: FloatGauge = "outbox_oldest_age_seconds",
+            "Age of the oldest event not yet confirmed by the broker";
         disk_bytes: Gauge = "outbox_disk_bytes", "Disk space used by the lane";
         largest_device_bytes: Gauge = "outbox_largest_device_bytes",
             "Disk space used by the lane's largest device, which /v1/status names";
         dead_letters: Gauge = "outbox_dead_letters",
-            "Events that Pulsar rejected permanently and that wait for an operator";
+            "Events that the broker rejected permanently and that wait for an operator";
     } shared {
         discarded: Family<DiscardLabels, Counter> = "outbox_discarded_events",
             "Acknowledged events that were evicted for space or moved to the dead letters";

@@ -338,7 +338,7 @@ fn doctor_advises_starting_standalone_when_it_is_not_running() {
     assert_eq!(workspace.run("standalone").0, 75);
     drop(other_program);
     let (_, doctor) = workspace.run("doctor");
-    for wrong in ["cannot write and sync", "the token expires", "Pulsar is running", "is Pulsar running"] {
+    for wrong in ["cannot write and sync", "the token expires", "the broker is running", "is the broker running"] {
         assert!(!doctor.contains(wrong), "{doctor}");
     }
     for output in [doctor, workspace.run("audit").1, workspace.run("tail").1] {

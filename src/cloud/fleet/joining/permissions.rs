@@ -259,10 +259,10 @@ impl Control {
             Ok(()) => None,
             // A cloud that grants no permissions need not have the right to change them.
             Err(PermissionError::Admin(e)) if !permissions.is_granting && e.class() != ErrorClass::Retry => {
-                tracing::warn!(reason = %e, "left a gateway's permissions or topics in Pulsar");
+                tracing::warn!(reason = %e, "left a gateway's permissions or topics in the broker");
                 Some(format!(
-                    "the cloud may not change Pulsar, so run \"tidegate broker access revoke\" as its administrator: \
-                     {e}"
+                    "the cloud may not change the broker, so run \"tidegate broker access revoke\" as its \
+                     administrator: {e}"
                 ))
             }
             Err(e) => return Err(e),

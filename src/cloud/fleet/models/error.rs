@@ -55,7 +55,7 @@ pub enum PublishError {
     )]
     CannotResume { name: ModelName, version: u64, why: String },
     #[error(
-        "a Pulsar message with model data is {bytes} bytes, but the broker's limit is {max}; raise the broker's \
+        "a message with model data is {bytes} bytes, but the broker's limit is {max}; raise the broker's \
          maxMessageSize"
     )]
     Message { bytes: usize, max: usize },
@@ -72,7 +72,7 @@ pub enum PublishError {
     #[error("{0}; upload the model again to resume publishing")]
     Write(#[from] WriteError),
     #[error(
-        "the model version is stored and will be published, but reading it back from Pulsar timed out; check again \
+        "the model version is stored and will be published, but reading it back from the broker timed out; check again \
          later"
     )]
     NotReadBack,

@@ -137,7 +137,7 @@ impl Models {
                 Some(index) if Hash::of(&index.encode()) == version.pack.index => indexes.push(index),
                 // The only consequence is that more chunks are transferred.
                 _ => {
-                    tracing::error!(%name, version = number, "cannot compute a delta against an earlier model version because its metadata in Pulsar is \
+                    tracing::error!(%name, version = number, "cannot compute a delta against an earlier model version because its metadata in the broker is \
                          missing or corrupt; gateways may have to download more data")
                 }
             }

@@ -106,7 +106,7 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
         let why = ended.map_or_else(|e| e.to_string(), |()| "the broker closed the subscription".to_owned());
         if logged.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
-            tracing::warn!(reason = why, "cannot consume the Pulsar topic for model updates; retrying");
+            tracing::warn!(reason = why, "cannot consume the topic for model updates; retrying");
             logged = Some((why, Instant::now()));
         }
         stop.run_until_cancelled(backoff.wait()).await;

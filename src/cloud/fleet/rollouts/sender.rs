@@ -131,7 +131,7 @@ impl Sender {
                 gateway,
                 others,
                 reason = why,
-                "cannot publish a gateway's configuration to its Pulsar topic; retrying (other gateways are not \
+                "cannot publish a gateway's configuration to its topic; retrying (other gateways are not \
                  affected)"
             );
             self.last_logged = Some((why, Instant::now()));

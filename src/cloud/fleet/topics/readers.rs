@@ -158,8 +158,8 @@ impl Control {
             shared.state.unknown_event = Some(0);
         } else if is_headless && !was_read {
             tracing::warn!(
-                "the oldest events of the rollout log are missing, possibly deleted by Pulsar's retention; gateways may \
-                 reject new configurations as outdated, so check them with `tidegate gateways list`"
+                "the oldest events of the rollout log are missing, possibly deleted by the broker's retention; \
+                 gateways may reject new configurations as outdated, so check them with `tidegate gateways list`"
             );
         }
     }
@@ -205,7 +205,7 @@ impl Control {
             shared.state.trim_documents();
         }
         if let Err(refusal) = &stored {
-            tracing::warn!(reason = %refusal, "skipping an invalid document or device list read from Pulsar");
+            tracing::warn!(reason = %refusal, "skipping an invalid document or device list read from the broker");
         }
         if !shared.is_leader {
             shared.state.to_send.clear();

@@ -69,8 +69,8 @@ const TABLES: [&str; 3] = [
 pub enum ClickHouseError {
     /// The server is unreachable or rejected the request.
     #[error(
-        "a request to ClickHouse at {url} failed: {action}: {reason}; nothing is lost because Pulsar keeps the events \
-         until a retry succeeds"
+        "a request to ClickHouse at {url} failed: {action}: {reason}; nothing is lost because the broker keeps the \
+         events until a retry succeeds"
     )]
     Failed { url: String, action: &'static str, reason: String },
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]

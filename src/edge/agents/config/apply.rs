@@ -191,7 +191,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let current = self.desired_link_settings();
         if source == self.running.source {
             tracing::info!(
-                "cannot reach the cloud with the fallback settings either; switching back to the Pulsar settings of \
+                "cannot reach the cloud with the fallback settings either; switching back to the broker settings of \
                  {name}"
             );
             self.fallback = None;
@@ -205,7 +205,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             return Err(FallbackError::Reconnected);
         }
         tracing::warn!(
-            "the cloud has been unreachable for a long time; trying the Pulsar settings of {name} as a fallback"
+            "the cloud has been unreachable for a long time; trying the broker settings of {name} as a fallback"
         );
         self.fallback = Some(FallbackSearch::default());
         self.set_link(Some(settings), generation);

@@ -138,7 +138,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             if let Err(error) = self.edge.set_allowlist(allowed).await {
                 tracing::error!(
                     reason = error.to_string(),
-                    "cannot update the list of Pulsar addresses that events may be sent to"
+                    "cannot update the list of broker addresses that events may be sent to"
                 );
             }
             self.save_verified_addresses().await;

@@ -46,7 +46,7 @@ impl CommandQueue {
 
     pub fn push(&self, bytes: Bytes, ack: CommandAck) {
         if let Err(reason) = self.0.try_send((bytes, ack)) {
-            tracing::warn!(%reason, "cannot queue a device command; it stays in Pulsar and will be redelivered");
+            tracing::warn!(%reason, "cannot queue a device command; it stays in the broker and will be redelivered");
         }
     }
 }

@@ -27,7 +27,7 @@ pub(super) enum FallbackError {
     Load(#[from] LoadError),
     #[error("a data limit pauses the control link")]
     Paused,
-    #[error("the fallback configuration has no Pulsar address")]
+    #[error("the fallback configuration has no broker address")]
     NoAddress,
     #[error("the fallback configuration has the same link settings")]
     SameSettings,

@@ -173,7 +173,9 @@ pub enum ReportError {
     Down(String),
     #[error("{0}")]
     Rejected(String),
-    #[error("cannot send another status report: {REPORTS_MAX} reports are already waiting for a receipt from Pulsar")]
+    #[error(
+        "cannot send another status report: {REPORTS_MAX} reports are already waiting for a receipt from the broker"
+    )]
     Busy,
     #[error("the report is {0} bytes, but the limit is {REPORT_BYTES_MAX}")]
     TooLarge(usize),

@@ -56,7 +56,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         route: "POST /v1/events",
         id: "postEvents",
-        text: "Stores events on disk atomically. Events acknowledged with 202 are delivered to Pulsar",
+        text: "Stores events on disk atomically. Events acknowledged with 202 are delivered to the broker",
         query: EVENT_DEFAULTS,
         body: EVENTS,
         responses: "202 AcceptedEvents",

@@ -35,7 +35,7 @@ pub enum StoreError {
     #[error("version {version} of {name} is already being downloaded; wait for that download to finish")]
     Busy { name: ModelName, version: u64 },
     #[error(
-        "the download of version {version} of {name} is incomplete: {messages} of its Pulsar messages are missing; \
+        "the download of version {version} of {name} is incomplete: {messages} of its messages are missing; \
          resume the download"
     )]
     Incomplete { name: ModelName, version: u64, messages: usize },

@@ -24,7 +24,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum SourceError {
     #[error(
         "the URL {0} is not allowed by models.sources; move the model to an allowed location, or send the file \
-         itself in Pulsar messages"
+         itself to the topic"
     )]
     NotAllowed(String),
     /// A permanent failure, such as a missing file.

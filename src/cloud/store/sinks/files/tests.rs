@@ -334,7 +334,7 @@ fn failed_sink_write_or_sync_keeps_the_previous_commit() {
         files.open.as_mut().unwrap().file = file.unwrap();
         write(&mut files, &mut checkpoint, 2);
         let error = files.commit(&checkpoint).unwrap_err().to_string();
-        assert!(error.contains(failure) && error.contains("Pulsar keeps"), "{error}");
+        assert!(error.contains(failure) && error.contains("the broker keeps"), "{error}");
         assert_eq!((lane.counted(), lane.content()), (1, vec![1]));
     }
 }

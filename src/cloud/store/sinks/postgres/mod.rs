@@ -53,7 +53,7 @@ const END_PAUSED_SESSIONS: &str = "select count(pg_terminate_backend(pid)) from 
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
     /// The database is unreachable or returned an error.
-    #[error("PostgreSQL at {url}: {action}: {source}; {} (nothing is lost because Pulsar keeps the events until a \
+    #[error("PostgreSQL at {url}: {action}: {source}; {} (nothing is lost because the broker keeps the events until a \
          retry succeeds)", remedy(.source))]
     Failed { url: String, action: &'static str, source: Box<SessionError> },
     #[error(

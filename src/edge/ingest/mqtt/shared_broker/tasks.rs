@@ -252,7 +252,7 @@ impl WillForwarder {
                 tracing::warn!(
                     topic = %message.topic,
                     reason = %refused,
-                    "cannot store an MQTT will message in the outbox; it will not be sent to Pulsar"
+                    "cannot store an MQTT will message in the outbox; it will not be sent to the cloud"
                 );
                 MessageOutcome::Rejected(refused.kind)
             }
