@@ -60,7 +60,15 @@ const CONFIG: House = House {
     has_top_code: true,
 };
 
-const HOUSES: &[House] = &[CONFIG, CLOUD];
+const CLOUD_FLEET: House = House {
+    folder: "src/cloud/fleet",
+    depth: 1,
+    rooms: &["state", "topics", "joining", "rollouts", "requests", "models", "views"],
+    single_files: &[],
+    has_top_code: true,
+};
+
+const HOUSES: &[House] = &[CONFIG, CLOUD, CLOUD_FLEET];
 
 /// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[
@@ -264,6 +272,22 @@ fn module_layering_check_rejects_upward_imports_and_files_outside_any_layer() {
         ("lib.rs", "//! About.\n\npub mod api;\npub use api::bind;", 1),
     ] {
         let found = CLOUD.violations(Path::new(file), text);
+        assert_eq!(found.len(), violations, "{file}: {text}: {found:?}");
+    }
+}
+
+#[test]
+fn room_check_in_a_subfolder_rejects_higher_rooms_and_the_top_file() {
+    for (file, text, violations) in [
+        ("topics/log.rs", "use crate::fleet::views::Views;", 1),
+        ("topics/log.rs", "use crate::fleet::{Control, state::ControlState, joining::{seal, Joining}};", 3),
+        ("topics/mod.rs", "use super::{models, state};", 1),
+        ("state/mod.rs", "use crate::topics::EntryId;", 0),
+        ("state/reports/mod.rs", "use super::super::topics;", 1),
+        ("mod.rs", "use self::views::Views;", 0),
+        ("loose.rs", "", 1),
+    ] {
+        let found = CLOUD_FLEET.violations(Path::new(file), text);
         assert_eq!(found.len(), violations, "{file}: {text}: {found:?}");
     }
 }

@@ -10,7 +10,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api;
 use crate::export::Exports;
-use crate::fleet::models::Models;
 use crate::fleet::{self, Control};
 use crate::keeper::Keeper;
 use crate::replay::Replays;
@@ -124,8 +123,7 @@ pub fn start(
     config.sinks.iter().try_for_each(create_sink_directory)?;
     let monitors = new_monitors(config, &clock);
     let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
-    let models = Models::start(tasks, config, control.clone(), &clock, metrics)?;
-    let replays = Replays::new(tasks, config, control.senders().clone(), &clock)?;
+    let replays = Replays::new(tasks, config, control.senders.clone(), &clock)?;
     let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
     let tls = load_tls(tasks, config, &clock, metrics)?;
     metrics.register(|r| r.register_collector(Box::new(StoringCollector(monitors.clone()))));
@@ -139,7 +137,7 @@ pub fn start(
         clock: &clock,
         monitors: &monitors,
         metrics: &cloud_metrics,
-        senders: control.senders(),
+        senders: &control.senders,
         live: &live,
     };
     for sink in &config.sinks {
@@ -155,7 +153,6 @@ pub fn start(
             metrics: metrics.clone(),
             tasks: tasks.clone(),
             control: control.clone(),
-            models,
             replays,
             bodies: Default::default(),
             access: api::AccessControl::new(config),

@@ -15,11 +15,11 @@ pub struct OwnCloud(pub Control);
 
 impl InProcessCloud for OwnCloud {
     fn greet(&self, version: &str) -> Result<Greeting, ContactError> {
-        self.0.greet(version).map_err(ContactError::new)
+        self.0.joining.greet(version).map_err(ContactError::new)
     }
 
     fn join(&self, request: String) -> BoxFuture<'_, Result<JoinReply, ContactError>> {
-        async move { self.0.join_in_process(request.as_bytes()).await.map_err(ContactError::new) }.boxed()
+        async move { self.0.joining.join_in_process(request.as_bytes()).await.map_err(ContactError::new) }.boxed()
     }
 }
 

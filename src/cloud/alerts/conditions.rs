@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::engine::Findings;
 use super::message::to_whole_second;
 use crate::fleet::Control;
-use crate::fleet::views::gateway::GatewayCondition;
+use crate::fleet::views::problems::GatewayCondition;
 use crate::history::{History, LastSeenFilter};
 use crate::store::lane_monitor::{LaneMonitor, blocking_problem};
 use crate::store::retention::{self, Forecast};
@@ -51,7 +51,7 @@ impl Conditions {
         history: &History,
         now_ms: i64,
     ) -> Vec<(&'r AlertRule, Findings)> {
-        let gateways = self.control.conditions();
+        let gateways = self.control.views.conditions();
         let mut results = Vec::new();
         for rule in rules {
             if let Some(findings) = self.check_rule(rule, gateways.as_ref(), history, now_ms) {

@@ -9,11 +9,10 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary, typed};
 use super::{AuthorizedRequest, no_handler};
-use crate::fleet::rollouts::operator_requests::RequestError;
 use crate::fleet::state::is_gateway;
 use crate::fleet::state::rollout::GatewayName;
 use crate::fleet::views::gateway_filter::{GatewayFilter, GatewayStateFilter};
-use crate::fleet::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
+use crate::fleet::{Control, RequestError, Topic, TopicState};
 use tidegate_api::List;
 use tidegate_api::documents::{StoredDeviceList, StoredDocument};
 use tidegate_api::requests::{Answer, AnswerText, CommandRequest, GatewayActionRequest, SentCommand};
@@ -33,26 +32,30 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
     let query = request.query;
     match request.path {
         ["gateways"] => {
-            require_loaded(control, REPORTS)?;
-            Ok(json(StatusCode::OK, &control.gateways(&gateway_filter(query)?, query.get("after"), query.limit()?)))
+            require_loaded(control, Topic::Reports)?;
+            Ok(json(
+                StatusCode::OK,
+                &control.views.gateways(&gateway_filter(query)?, query.get("after"), query.limit()?),
+            ))
         }
         ["gateways", gateway] => {
-            require_loaded(control, REPORTS)?;
+            require_loaded(control, Topic::Reports)?;
             let view = control
+                .views
                 .gateway(gateway)
                 .ok_or_else(|| Problem::not_found(format!("the gateway {gateway:?} has never reported")))?;
             Ok(json(StatusCode::OK, &view))
         }
         ["gateways", gateway, "requests", id] => {
-            require_loaded(control, REPORTS)?;
+            require_loaded(control, Topic::Reports)?;
             let from = query.get("offset").map_or(Ok(0), str::parse);
             let from = from.map_err(|_| Problem::bad_request("offset must be the index of a part"))?;
-            Ok(json(StatusCode::OK, &Answer { parts: control.answer_parts(gateway, id, from) }))
+            Ok(json(StatusCode::OK, &Answer { parts: control.requests.answer_parts(gateway, id, from) }))
         }
         // Browsers cannot decompress zstd.
         ["gateways", gateway, "requests", id, "text"] => {
-            require_loaded(control, REPORTS)?;
-            let parts = control.answer_parts(gateway, id, 0);
+            require_loaded(control, Topic::Reports)?;
+            let parts = control.requests.answer_parts(gateway, id, 0);
             let content =
                 || parts.iter().filter_map(|part| part.content()).flatten().take(ANSWER_BYTES_MAX).collect::<Vec<u8>>();
             let text =
@@ -60,38 +63,35 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
             Ok(json(StatusCode::OK, &AnswerText { text, error: parts.iter().find_map(|part| part.error.clone()) }))
         }
         ["device-lists", owner] => {
-            require_loaded(control, DOCUMENTS)?;
+            require_loaded(control, Topic::Documents)?;
             let owner = ListOwner::try_from((*owner).to_owned()).map_err(|e| Problem::bad_request(e.to_string()))?;
-            let list = control.device_list(&owner);
-            Ok(typed(
-                StatusCode::OK,
-                "application/json",
-                list.ok_or_else(|| Problem::not_found(format!("{owner} has no device list")))?,
-            ))
+            let missing = || Problem::not_found(format!("{owner} has no device list"));
+            Ok(typed(StatusCode::OK, "application/json", control.device_lists.get(&owner).ok_or_else(missing)?))
         }
         ["documents"] => {
-            require_loaded(control, DOCUMENTS)?;
+            require_loaded(control, Topic::Documents)?;
             let after = query.get("after").map(sha256).transpose()?;
-            Ok(json(StatusCode::OK, &control.documents(after, query.limit()?)))
+            Ok(json(StatusCode::OK, &control.views.documents(after, query.limit()?)))
         }
         ["documents", digest] => {
-            let envelope = control.document(sha256(digest)?).await?;
+            let envelope = control.documents.get(sha256(digest)?).await?;
             Ok(typed(StatusCode::OK, "application/json", envelope))
         }
         ["rollouts"] => {
-            require_loaded(control, LOG)?;
-            Ok(json(StatusCode::OK, &List { items: control.rollouts() }))
+            require_loaded(control, Topic::Log)?;
+            Ok(json(StatusCode::OK, &List { items: control.views.rollouts() }))
         }
         ["rollouts", id] => {
-            require_loaded(control, LOG)?;
+            require_loaded(control, Topic::Log)?;
             let view = control
+                .views
                 .rollout(id, usize::MAX)
                 .ok_or_else(|| Problem::not_found(format!("there is no rollout {id:?}")))?;
             Ok(json(StatusCode::OK, &view))
         }
         ["rollout-log"] => {
-            require_loaded(control, LOG)?;
-            Ok(json(StatusCode::OK, &control.rollout_log(query.get("gateway"), query.limit()?)))
+            require_loaded(control, Topic::Log)?;
+            Ok(json(StatusCode::OK, &control.views.rollout_log(query.get("gateway"), query.limit()?)))
         }
         _ => Err(no_handler(request)),
     }
@@ -102,43 +102,43 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
     let status = |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK };
     match (request.method, request.path) {
         ("POST", ["documents"]) => {
-            let stored = control.upload(body, by).await?;
+            let stored = control.documents.upload(body, by).await?;
             let about = format!("document version {}, {}", stored.version, stored.sha256);
             let answer = StoredDocument { sha256: stored.sha256, version: stored.version, warnings: stored.warnings };
             Ok(json_with_summary(status(!stored.already_stored), &answer, about))
         }
         ("POST", ["device-lists"]) => {
-            let list = control.upload_device_list(body, by).await?;
+            let list = control.device_lists.upload(body, by).await?;
             let about = format!("device list of {}, version {}", list.owner, list.version);
             Ok(json_with_summary(StatusCode::CREATED, &StoredDeviceList { version: list.version }, about))
         }
         ("POST", ["gateways", gateway, "requests"]) => {
             let asked: GatewayActionRequest = parse_json(body)?;
             let about = asked.action.describe();
-            let (id, expires) = Box::pin(control.request(gateway, asked, by)).await?;
+            let (id, expires) = Box::pin(control.requests.request(gateway, asked, by)).await?;
             let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
         ("POST", ["rollouts"]) => {
             let rollout: RolloutRequest = parse_json(body)?;
-            let (is_new, warnings) = Box::pin(control.create(&rollout, by)).await?;
-            let answer = CreatedRollout { rollout: control.rollout(&rollout.id, usize::MAX), warnings };
+            let (is_new, warnings) = Box::pin(control.rollouts.create(&rollout, by)).await?;
+            let answer = CreatedRollout { rollout: control.views.rollout(&rollout.id, usize::MAX), warnings };
             Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", rollout.id)))
         }
         ("POST", ["rollouts", id, action]) => {
             let act: RolloutActionRequest =
                 if body.is_empty() { RolloutActionRequest::default() } else { parse_json(body)? };
-            control.act(id, action, &act, by).await?;
+            control.rollouts.act(id, action, &act, by).await?;
             Ok(json_with_summary(
                 StatusCode::OK,
-                &RolloutActionResult { rollout: control.rollout(id, usize::MAX) },
+                &RolloutActionResult { rollout: control.views.rollout(id, usize::MAX) },
                 act.reason,
             ))
         }
         ("POST", ["gateways", gateway, "devices", device, "commands"]) => {
             let command: CommandRequest = parse_json(body)?;
             let about = format!("command {}", command.name);
-            let (id, expires) = Box::pin(control.command((gateway, device), command, by)).await?;
+            let (id, expires) = Box::pin(control.requests.command(gateway, device, command, by)).await?;
             let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
@@ -158,11 +158,11 @@ async fn change_gateway(
     by: &str,
 ) -> Result<Response, Problem> {
     let changed = match action {
-        ["approve"] => control.approve(gateway, &parse_json(body)?, by).await?,
-        ["revoke"] => control.revoke_gateway(gateway, by).await?,
-        ["replace"] => control.replace(gateway, &parse_json(body)?, by).await?,
-        ["set"] => control.set_gateway(gateway, parse_json(body)?, by).await?,
-        [] => control.remove_gateway(gateway, by).await?,
+        ["approve"] => control.gateways.approve(gateway, &parse_json(body)?, by).await?,
+        ["revoke"] => control.gateways.revoke(gateway, by).await?,
+        ["replace"] => control.gateways.replace(gateway, &parse_json(body)?, by).await?,
+        ["set"] => control.gateways.set(gateway, parse_json(body)?, by).await?,
+        [] => control.gateways.remove(gateway, by).await?,
         _ => return Err(Problem::not_found("unknown action")),
     };
     // These requests hold only names, and their responses may hold a token.
@@ -173,8 +173,8 @@ async fn change_gateway(
 }
 
 /// Fails with 503 until the given topic has been read to its end, because a partial state would be wrong.
-fn require_loaded(control: &Control, topic: usize) -> Result<(), Problem> {
-    match control.topic_state(topic) {
+fn require_loaded(control: &Control, topic: Topic) -> Result<(), Problem> {
+    match control.replica.topic_state(topic) {
         TopicState::Read => Ok(()),
         TopicState::Reading => {
             let text = "this process has just started and is still reading its control topics; try again in a moment";

@@ -24,10 +24,10 @@ pub async fn handle(
     match (request.method, request.path) {
         ("GET", ["join"]) => {
             let known = request.query.get("bundle").unwrap_or_default();
-            Ok(json(StatusCode::OK, &control.greet(known)?))
+            Ok(json(StatusCode::OK, &control.joining.greet(known)?))
         }
         ("POST", ["join"]) => {
-            let reply = control.join(body, from).await?;
+            let reply = control.joining.join(body, from).await?;
             let status = match reply {
                 JoinReply::Granted(_) | JoinReply::Renamed { .. } => StatusCode::OK,
                 JoinReply::Pending { .. } => StatusCode::ACCEPTED,
@@ -36,18 +36,18 @@ pub async fn handle(
             };
             Ok(json(status, &reply))
         }
-        ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &List { items: control.tokens().await? })),
+        ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &List { items: control.tokens.list().await? })),
         ("POST", ["join-tokens"]) => {
-            let token = control.create_token(&parse_json(body)?, request.by).await?;
+            let token = control.tokens.create(&parse_json(body)?, request.by).await?;
             Ok(json_with_summary(StatusCode::CREATED, &token, token_summary(&token)))
         }
         ("DELETE", ["join-tokens", id]) => {
             let with_gateways = request.query.get("gateways").map_or(Ok(false), str::parse);
             let with_gateways =
                 with_gateways.map_err(|_| Problem::bad_request("the parameter gateways must be true or false"))?;
-            Ok(json(StatusCode::OK, &control.revoke_token(id, with_gateways, request.by).await?))
+            Ok(json(StatusCode::OK, &control.tokens.revoke(id, with_gateways, request.by).await?))
         }
-        ("GET", ["unknown-keys"]) => Ok(json(StatusCode::OK, &control.unknown_keys())),
+        ("GET", ["unknown-keys"]) => Ok(json(StatusCode::OK, &control.approvals.unknown_keys())),
         _ => Err(no_handler(request)),
     }
 }

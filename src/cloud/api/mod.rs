@@ -35,7 +35,6 @@ use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::audit::AuditAction;
 use crate::export::Exports;
 use crate::fleet::Control;
-use crate::fleet::models::Models;
 use crate::keeper::Keeper;
 use crate::replay::Replays;
 use crate::store::lane_monitor::LaneMonitor;
@@ -98,7 +97,6 @@ pub(super) struct ApiContext {
     /// Task group for connections and for requests that change state.
     pub tasks: Tasks,
     pub control: Control,
-    pub models: Models,
     pub replays: Replays,
     pub bodies: BodyBudget,
     pub access: AccessControl,
@@ -338,9 +336,11 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
     const WAIT_MAX: Duration = Duration::from_secs(5);
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
     let is_starting = || match path {
-        ["models" | "in-use", ..] => shared.models.is_starting() || shared.control.is_starting(),
+        ["models" | "in-use", ..] => {
+            shared.control.models.catalog.is_starting() || shared.control.replica.is_starting()
+        }
         ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
-            shared.control.is_starting()
+            shared.control.replica.is_starting()
         }
         _ => false,
     };
@@ -371,11 +371,11 @@ async fn dispatch<B: Buf>(
         }
         BodyKind::Model => {
             body::expect_model(&request.headers)?;
-            return Box::pin(models::accept_upload(&shared.models, authorized, body)).await;
+            return Box::pin(models::accept_upload(&shared.control, authorized, body)).await;
         }
     };
     match authorized.path {
-        ["models" | "in-use", ..] => Box::pin(models::handle(&shared.models, authorized, &body.bytes)).await,
+        ["models" | "in-use", ..] => Box::pin(models::handle(&shared.control, authorized, &body.bytes)).await,
         ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes).await,
         ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes).await,
         ["join" | "join-tokens" | "unknown-keys", ..] => {
@@ -427,7 +427,7 @@ fn status(shared: &ApiContext) -> Status {
         is_keeper: shared.keeper.history().is_some(),
         listeners: shared.live.listeners(),
         lanes,
-        control: shared.control.status(),
+        control: shared.control.views.status(),
         problems: shared.problems.borrow().clone(),
         refused: refusals::summaries(),
     }

@@ -1,209 +1,176 @@
-//! Handles the operators' requests about join tokens and about which machine has which name.
+//! Handles the operators' requests about which machine has which name.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{JoinError, Joining};
+use super::approval::KeyApprovals;
+use super::permissions::Permissions;
+use super::tokens::{EXPIRES_IN, name_token};
+use super::{JoinError, JoinSecrets};
 use crate::audit::AuditAction;
-use crate::fleet::rollouts::operator_requests::RequestError;
-use crate::fleet::state::membership::record::{
-    Change, Exclusion, ExclusionKind, Mover, Profile, Record, TokenSpec, token_id,
-};
-use crate::fleet::state::membership::{Gateway, Refused, Registration, Standing, Token};
+use crate::fleet::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, TokenSpec};
+use crate::fleet::state::membership::{Registration, Standing};
 use crate::fleet::state::rollout::{EventKind, GatewayName};
-use crate::fleet::views::time;
-use crate::fleet::{AppendError, Control, KEYS};
-use crate::store::lane_monitor::GatewayPattern;
-use crate::topics::{Cut, OutgoingMessage};
-use tidegate_api::members::{
-    ApproveRequest, GatewayChange, JoinTokenRequest, ReplaceRequest, SetRequest, TokenRevocation, TokenView,
-};
+use crate::fleet::topics::{ControlTopics, KeysTopic, Replica, RequestError, RolloutLog};
+use crate::store::lane_monitor::{GatewayPattern, LaneMonitor};
+use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_config::gateway_name;
-use tidegate_config::units::parse_duration;
+use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::join::SharedSecret;
-
-const DAY: Duration = Duration::from_secs(86_400);
-
-/// Default and maximum lifetime of a join token.
-const EXPIRES_IN: Duration = DAY.saturating_mul(30);
-const EXPIRES_IN_MAX: Duration = DAY.saturating_mul(3650);
-
-/// Time for which a request waits for the broker. The work then goes on in the background.
-const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Time for which a removal waits until the sinks have closed the gateway's streams.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(3);
 
-fn token_view(token: &Token, now_ms: u64) -> TokenView {
-    let spec = &token.spec;
-    TokenView {
-        id: spec.id(),
-        token: None,
-        state: token.state(now_ms),
-        groups: spec.profile.groups.clone(),
-        labels: spec.profile.labels.clone(),
-        uses: token.uses,
-        uses_max: spec.uses_max,
-        expires_at: spec.expires_ms.map(time),
-        require_approval: spec.needs_approval,
-        gateway: spec.gateway.as_ref().map(GatewayName::to_string),
-        by: token.by.clone(),
-        at: time(token.created_ms),
-    }
+/// The service that describes, approves, revokes, replaces and removes gateways.
+pub struct GatewayChanges {
+    replica: Arc<Replica>,
+    log: Arc<RolloutLog>,
+    keys: Arc<KeysTopic>,
+    secrets: Option<Arc<JoinSecrets>>,
+    permissions: Arc<Permissions>,
+    approvals: Arc<KeyApprovals>,
+    lanes: Arc<[LaneMonitor]>,
 }
 
-fn gateway_change(gateway: &GatewayName, warnings: Vec<String>) -> GatewayChange {
-    GatewayChange { gateway: gateway.to_string(), token: None, warnings }
-}
-
-impl Control {
-    pub async fn create_token(&self, request: &JoinTokenRequest, by: &str) -> Result<TokenView, RequestError> {
-        let invalid = |text: &str| Err(RequestError::Invalid(text.to_owned()));
-        let expires_in = match request.expires_in.as_deref().map(parse_duration) {
-            None => EXPIRES_IN,
-            Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
-            _ => return invalid("invalid time until the token expires; use one such as 12h, of at most 3650d"),
-        };
-        if request.uses == Some(0) {
-            return invalid("a token with 0 uses is useless; allow at least 1");
+impl GatewayChanges {
+    pub fn new(
+        topics: &ControlTopics,
+        secrets: Option<Arc<JoinSecrets>>,
+        permissions: Arc<Permissions>,
+        approvals: Arc<KeyApprovals>,
+        lanes: Arc<[LaneMonitor]>,
+    ) -> Self {
+        Self {
+            replica: topics.replica.clone(),
+            log: topics.log.clone(),
+            keys: topics.keys.clone(),
+            secrets,
+            permissions,
+            approvals,
+            lanes,
         }
-        let profile = Profile::default().changed(Some(&request.groups), &request.labels);
-        profile.check().map_err(RequestError::Invalid)?;
-        let (joining, secret) = (self.joining()?, SharedSecret::new(random::bytes()));
-        let spec = TokenSpec {
-            digest: secret.digest(),
-            profile,
-            uses_max: request.uses,
-            expires_ms: Some(self.now_ms() + millis(expires_in)),
-            needs_approval: request.require_approval,
-            gateway: None,
-            mover: None,
-        };
-        self.catch_up_with_keys().await?;
-        self.change(by, Change::TokenCreated(spec.clone())).await?;
-        let view = token_view(&self.token(&spec.id())?, self.now_ms());
-        Ok(TokenView { token: Some(joining.token(secret, None).reveal()), ..view })
     }
 
-    /// Returns all join tokens, newest first.
-    pub async fn tokens(&self) -> Result<Vec<TokenView>, RequestError> {
-        self.catch_up_with_keys().await?;
-        Ok(self.with(|state| {
-            let mut all: Vec<&Token> = state.members.tokens().collect();
-            all.sort_by_key(|token| std::cmp::Reverse(token.created_ms));
-            all.into_iter().map(|token| token_view(token, self.now_ms())).collect()
-        }))
-    }
-
-    /// Revokes a token, and `with_gateways` also every gateway that came with it.
-    pub async fn revoke_token(&self, id: &str, with_gateways: bool, by: &str) -> Result<TokenRevocation, RequestError> {
-        self.catch_up_with_keys().await?;
-        // A restored cloud knows a later token only from the receipts of its gateways.
-        let named = self.with(|state| {
-            state.members.after(None).filter_map(|(_, gateway)| gateway.token).find(|token| token_id(token) == id)
-        });
-        let token = named.map_or_else(|| self.token(id).map(|token| token.spec.digest), Ok)?;
-        let gateways = self.with(|state| state.members.of_token(&token)).iter().map(GatewayName::to_string).collect();
-        if !with_gateways {
-            self.change(by, Change::TokenRevoked(token)).await?;
-            return Ok(TokenRevocation { gateways, warnings: Vec::new() });
-        }
-        self.change(by, Change::GatewaysRevoked { token, cut: self.cut().await? }).await?;
-        Ok(TokenRevocation { gateways, warnings: self.wait_for_cleanup().await })
-    }
-
-    pub async fn set_gateway(
+    pub async fn set(
         &self,
         gateway: &GatewayName,
         request: SetRequest,
         by: &str,
     ) -> Result<GatewayChange, RequestError> {
         let SetRequest { groups, labels } = request;
-        Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::Invalid)?;
-        self.catch_up_with_keys().await?;
+        Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::invalid)?;
+        self.keys.catch_up().await?;
         let mut warnings = self.unknown_name_warning(gateway);
-        self.change(by, Change::Described { gateway: gateway.clone(), groups, labels }).await?;
-        let problem = self.with(|state| state.layer_change(gateway).err());
-        warnings.extend(problem.map(|why| format!("{gateway} keeps its configuration, because {why}")));
+        self.keys.change(by, Change::Described { gateway: gateway.clone(), groups, labels }).await?;
+        let problem = self.replica.with(|state| state.layers().next_change(gateway).err());
+        warnings.extend(problem.map(|reason| format!("{gateway} keeps its configuration, because {reason}")));
         Ok(gateway_change(gateway, warnings))
     }
 
+    /// Approves an unknown key, a claim, a pending gateway or one of its machines, or gives a machine another name.
     pub async fn approve(
         &self,
         name: &GatewayName,
         request: &ApproveRequest,
         by: &str,
     ) -> Result<GatewayChange, RequestError> {
-        self.catch_up_with_keys().await?;
-        if let Some(id) = &request.key {
-            if request.machine.is_some() || request.new_name.is_some() {
-                return Err(RequestError::Invalid("key excludes machine and as; send only one of them".to_owned()));
+        self.keys.catch_up().await?;
+        let is_about_machine = request.machine.is_some() || request.new_name.is_some();
+        let warnings = if let Some(key_id) = &request.key {
+            if is_about_machine {
+                return Err(RequestError::invalid("key excludes machine and as; send only one of them"));
             }
-            let mut warnings = self.unknown_name_warning(name);
-            self.change(by, self.approval_of_key(name, id).await?).await?;
-            if self.with(|state| state.members.groups(name).is_empty()) {
-                warnings.push(format!(
-                    "{name} is in no group, so it refuses the devices of its former groups; add it to them with \
-                     \"tidegate gateways set {name} --group GROUP\""
-                ));
-            }
-            warnings.extend(self.wait_for_cleanup().await);
-            return Ok(gateway_change(name, warnings));
-        }
-        let claimant = self.with(|state| {
-            let gateway = state.members.get(name).filter(|gateway| gateway.standing != Standing::Pending)?;
-            Some(gateway.claim.as_ref()?.join.key.clone())
-        });
-        if let (Some(key), None, None) = (claimant, &request.machine, &request.new_name) {
-            let mut warnings = vec![format!("{name} now has the key {}, and its former key is revoked", key.id())];
-            self.change(by, Change::ClaimApproved { gateway: name.clone(), key, cut: self.cut().await? }).await?;
-            warnings.extend(self.wait_for_cleanup().await);
-            return Ok(gateway_change(name, warnings));
-        }
-        let (gateway, registration) = self.registered(name)?;
-        let has_clones = registration.machines.len() > 1;
-        if has_clones
-            && request.machine.is_none()
-            && (request.new_name.is_some() || gateway.standing == Standing::Joined)
-        {
-            let text = format!(
-                "{name} has several machines; choose one with --machine (see \"tidegate gateways show {name}\")"
-            );
-            return Err(RequestError::Conflict(text));
-        }
-        let Some(new_name) = &request.new_name else {
-            let cut = if self.may_have_untagged_events(name) { Some(self.cut().await?) } else { None };
-            self.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
-            return Ok(gateway_change(name, Vec::new()));
+            self.approve_key(name, key_id, by).await?
+        } else if !is_about_machine && let Some(key) = self.claimant(name) {
+            self.approve_claim(name, key, by).await?
+        } else {
+            self.approve_machine(name, request, by).await?
         };
-        let new_name = GatewayName::from(gateway_name(new_name).map_err(|e| RequestError::Invalid(e.to_string()))?);
-        let is_only = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
-        let hardware = request.machine.clone().filter(|hardware| !is_only(hardware));
-        let keeps_key = hardware.as_ref().map(|_| {
-            format!(
-                "that machine has had the key of {name}, and can go on using a copy; unless you trust it, run \
-                 \"tidegate gateways replace {name}\" once it has its new name"
-            )
-        });
-        if let Some(spec) = self.move_token(name, &registration, hardware, &new_name)? {
-            self.change(by, Change::Renamed(spec)).await?;
-        }
-        Ok(gateway_change(name, keeps_key.into_iter().chain(self.wait_for_cleanup().await).collect()))
+        Ok(gateway_change(name, warnings))
     }
 
-    pub async fn revoke_gateway(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
-        self.catch_up_with_keys().await?;
+    async fn approve_key(&self, name: &GatewayName, key_id: &str, by: &str) -> Result<Vec<String>, RequestError> {
+        let mut warnings = self.unknown_name_warning(name);
+        self.keys.change(by, self.approvals.approval_of_key(name, key_id).await?).await?;
+        if self.replica.with(|state| state.members.groups(name).is_empty()) {
+            warnings.push(format!(
+                "{name} is in no group, so it refuses the devices of its former groups; add it to them with \
+                 \"tidegate gateways set {name} --group GROUP\""
+            ));
+        }
+        warnings.extend(self.permissions.wait_for_cleanup().await);
+        Ok(warnings)
+    }
+
+    /// Returns the key that claims the name, unless the name's own key waits for approval.
+    fn claimant(&self, name: &GatewayName) -> Option<PublicKey> {
+        self.replica.with(|state| {
+            let gateway = state.members.get(name).filter(|gateway| gateway.standing != Standing::Pending)?;
+            Some(gateway.claim.as_ref()?.join.key.clone())
+        })
+    }
+
+    async fn approve_claim(&self, name: &GatewayName, key: PublicKey, by: &str) -> Result<Vec<String>, RequestError> {
+        let mut warnings = vec![format!("{name} now has the key {}, and its former key is revoked", key.id())];
+        let cut = self.keys.cut().await?;
+        self.keys.change(by, Change::ClaimApproved { gateway: name.clone(), key, cut }).await?;
+        warnings.extend(self.permissions.wait_for_cleanup().await);
+        Ok(warnings)
+    }
+
+    async fn approve_machine(
+        &self,
+        name: &GatewayName,
+        request: &ApproveRequest,
+        by: &str,
+    ) -> Result<Vec<String>, RequestError> {
+        let (standing, registration) = self.registered(name)?;
+        let has_clones = registration.machines.len() > 1;
+        let needs_choice = has_clones && (request.new_name.is_some() || standing == Standing::Joined);
+        if needs_choice && request.machine.is_none() {
+            return Err(RequestError::Conflict(format!(
+                "{name} has several machines; choose one with --machine (see \"tidegate gateways show {name}\")"
+            )));
+        }
+        let Some(new_name) = &request.new_name else {
+            let cut = if self.keys.may_have_untagged_events(name) { Some(self.keys.cut().await?) } else { None };
+            self.keys
+                .change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut })
+                .await?;
+            return Ok(Vec::new());
+        };
+        let new_name = GatewayName::from(gateway_name(new_name).map_err(RequestError::invalid)?);
+        // To rename the only machine is to rename the whole gateway.
+        let is_only_machine = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
+        let hardware = request.machine.clone().filter(|hardware| !is_only_machine(hardware));
+        let mut warnings = Vec::new();
+        if hardware.is_some() {
+            warnings.push(format!(
+                "that machine has had the key of {name}, and can go on using a copy; unless you trust it, run \
+                 \"tidegate gateways replace {name}\" once it has its new name"
+            ));
+        }
+        if let Some(token) = self.move_token(name, &registration, hardware, &new_name)? {
+            self.keys.change(by, Change::Renamed(token)).await?;
+        }
+        warnings.extend(self.permissions.wait_for_cleanup().await);
+        Ok(warnings)
+    }
+
+    pub async fn revoke(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
+        self.keys.catch_up().await?;
         self.exclude(gateway, ExclusionKind::Revoke, by).await
     }
 
-    pub async fn remove_gateway(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
-        self.catch_up_with_keys().await?;
+    pub async fn remove(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
+        self.keys.catch_up().await?;
         let change = self.exclude(gateway, ExclusionKind::Remove, by).await?;
         // A stream that stays open shows in the audit, where the operator can close it.
-        let lanes = self.0.lanes.iter().filter(|lane| !lane.is_standby() && lane.unavailable_reason().is_none());
+        let lanes = self.lanes.iter().filter(|lane| !lane.is_standby() && lane.unavailable_reason().is_none());
         let closed = lanes.map(|lane| lane.request(AuditAction::CloseIfComplete, GatewayPattern(gateway.to_string())));
         let _ = tokio::time::timeout(CLOSE_WAIT_MAX, join_all(closed)).await;
         Ok(change)
@@ -215,33 +182,41 @@ impl Control {
         request: &ReplaceRequest,
         by: &str,
     ) -> Result<GatewayChange, RequestError> {
-        self.catch_up_with_keys().await?;
+        self.keys.catch_up().await?;
         if let Some(other) = &request.with {
-            let other = GatewayName::from(gateway_name(other).map_err(|e| RequestError::Invalid(e.to_string()))?);
-            return match self.move_token(&other, &self.registered(&other)?.1, None, gateway)? {
+            let other = GatewayName::from(gateway_name(other).map_err(RequestError::invalid)?);
+            let (_, registration) = self.registered(&other)?;
+            return match self.move_token(&other, &registration, None, gateway)? {
                 Some(spec) => {
                     self.renumber_above(gateway, &other, by).await?;
                     self.exclude(gateway, ExclusionKind::Replace(Some(spec.into())), by).await
                 }
-                None => Ok(gateway_change(gateway, self.wait_for_cleanup().await)),
+                None => Ok(gateway_change(gateway, self.permissions.wait_for_cleanup().await)),
             };
         }
         let secret = SharedSecret::new(random::bytes());
-        let spec = TokenSpec { expires_ms: Some(self.now_ms() + millis(EXPIRES_IN)), ..name_token(&secret, gateway) };
-        let token = self.0.joining.as_ref().map(|joining| joining.token(secret, Some(gateway)).reveal());
-        let change = self.exclude(gateway, ExclusionKind::Replace(token.is_some().then(|| spec.into())), by).await?;
+        let spec =
+            TokenSpec { expires_ms: Some(self.replica.now_ms() + millis(EXPIRES_IN)), ..name_token(&secret, gateway) };
+        let token = self.secrets.as_ref().map(|secrets| secrets.join_token(secret, Some(gateway)).reveal());
+        let spec = if token.is_some() { Some(Box::new(spec)) } else { None };
+        let change = self.exclude(gateway, ExclusionKind::Replace(spec), by).await?;
         Ok(GatewayChange { token, ..change })
     }
 
     /// Assigns `gateway` its document again if `other` got a later assignment. The machine of `other` would otherwise
     /// reject the assignment of `gateway` as outdated.
     async fn renumber_above(&self, gateway: &GatewayName, other: &GatewayName, by: &str) -> Result<(), RequestError> {
-        let target = self.with(|state| {
-            let (own, others) = (state.rollouts.assignment(gateway)?, state.rollouts.assignment(other)?);
-            (others.number >= own.number).then(|| state.rollouts.kept_document(gateway, None).unwrap_or(own.stack))
+        let target = self.replica.with(|state| {
+            let assigned = state.rollouts.assignment(gateway)?;
+            if state.rollouts.assignment(other)?.number < assigned.number {
+                return None;
+            }
+            Some(state.rollouts.kept_document(gateway, None).unwrap_or(assigned.stack))
         });
         let Some(target) = target else { return Ok(()) };
-        self.append_as_operator(by, EventKind::Assigned { gateways: vec![gateway.clone()], target }).await.map(drop)
+        let assigned = EventKind::Assigned { gateways: vec![gateway.clone()], target };
+        let _effect = self.log.append_as_operator(by, assigned).await?;
+        Ok(())
     }
 
     async fn exclude(
@@ -251,9 +226,9 @@ impl Control {
         by: &str,
     ) -> Result<GatewayChange, RequestError> {
         let mut warnings = self.unknown_name_warning(gateway);
-        let exclusion = Exclusion { gateway: gateway.clone(), kind, cut: self.cut().await? };
-        self.change(by, Change::Excluded(Box::new(exclusion))).await?;
-        warnings.extend(self.wait_for_cleanup().await);
+        let exclusion = Exclusion { gateway: gateway.clone(), kind, cut: self.keys.cut().await? };
+        self.keys.change(by, Change::Excluded(Box::new(exclusion))).await?;
+        warnings.extend(self.permissions.wait_for_cleanup().await);
         Ok(gateway_change(gateway, warnings))
     }
 
@@ -265,29 +240,21 @@ impl Control {
         hardware: Option<String>,
         to: &GatewayName,
     ) -> Result<Option<TokenSpec>, RequestError> {
-        let is_moving = self.with(|state| {
-            let mut renames = state.members.renames(registration, self.now_ms());
+        let is_moving = self.replica.with(|state| {
+            let mut renames = state.members.renames(registration, self.replica.now_ms());
             renames.any(|(name, mover)| name == to && mover.hardware == hardware)
         });
+        let secrets = self.secrets.as_ref().ok_or_else(|| RequestError::conflict(JoinError::Off))?;
+        if is_moving {
+            return Ok(None);
+        }
         let mover = Mover { gateway: from.clone(), key: registration.key.clone(), hardware, nonce: random::hex16() };
-        let secret = self.joining()?.rename_secret(&mover.nonce);
-        Ok((!is_moving).then(|| TokenSpec { mover: Some(mover), ..name_token(&secret, to) }))
-    }
-
-    /// Returns warnings about the work in the broker that is not done.
-    async fn wait_for_cleanup(&self) -> Vec<String> {
-        let reason = match tokio::time::timeout(CLEANUP_WAIT_MAX, self.clean_up()).await {
-            Ok(Ok(remarks)) => return remarks,
-            Ok(Err(e)) => e.to_string(),
-            Err(_) => format!("it took more than {} s", CLEANUP_WAIT_MAX.as_secs()),
-        };
-        vec![format!(
-            "the permissions and topics in the broker are not changed yet, and the cloud keeps trying: {reason}"
-        )]
+        let secret = secrets.seal.rename_secret(&mover.nonce);
+        Ok(Some(TokenSpec { mover: Some(mover), ..name_token(&secret, to) }))
     }
 
     fn unknown_name_warning(&self, gateway: &GatewayName) -> Vec<String> {
-        let is_known = self.with(|state| {
+        let is_known = self.replica.with(|state| {
             state.members.get(gateway).is_some()
                 || state.fleet.get(gateway).is_some()
                 || state.rollouts.assignment(gateway).is_some()
@@ -297,73 +264,18 @@ impl Control {
         if is_known { Vec::new() } else { vec![text] }
     }
 
-    fn registered(&self, name: &GatewayName) -> Result<(Gateway, Registration), RequestError> {
-        let known = self.with(|state| state.members.get(name).cloned());
-        known.and_then(|mut gateway| gateway.registration.take().map(|own| (gateway, own))).ok_or_else(|| {
+    fn registered(&self, name: &GatewayName) -> Result<(Standing, Registration), RequestError> {
+        let registered = self.replica.with(|state| {
+            let gateway = state.members.get(name)?;
+            Some((gateway.standing, gateway.registration.clone()?))
+        });
+        registered.ok_or_else(|| {
             let unknown = format!("no gateway has joined as {name}; \"tidegate gateways list\" lists the gateways");
-            RequestError::NotFound(self.revoked_key_hint(name).unwrap_or(unknown))
+            RequestError::NotFound(self.approvals.revoked_key_hint(name).unwrap_or(unknown))
         })
-    }
-
-    fn token(&self, id: &str) -> Result<Token, RequestError> {
-        // The text does not quote `id`, which may be a whole token.
-        let unknown = "there is no join token with this ID; \"tidegate gateways token list\" shows the IDs";
-        let known = self.with(|state| state.members.tokens().find(|token| token.spec.id() == id).cloned());
-        known.ok_or_else(|| RequestError::NotFound(unknown.to_owned()))
-    }
-
-    fn joining(&self) -> Result<&Joining, RequestError> {
-        self.0.joining.as_ref().ok_or_else(|| RequestError::Conflict(JoinError::Off.to_string()))
-    }
-
-    async fn change(&self, by: &str, change: Change) -> Result<(), RequestError> {
-        let conflict = |refused: Refused| RequestError::Conflict(refused.detail);
-        self.with(|state| state.members.check(&change, self.now_ms())).map_err(conflict)?;
-        self.record(by, change).await?.map_err(conflict)
-    }
-
-    /// Appends a record to the keys topic, and returns its result once this process has read it back.
-    pub(crate) async fn record(&self, by: &str, change: Change) -> Result<Result<(), Refused>, AppendError> {
-        let payload = Record::new(self.now_ms(), by, change).encode().into();
-        let message = OutgoingMessage { key: "record".to_owned(), properties: Vec::new(), payload };
-        self.0.keys.write(message, AppendError::NotReadBack).await
-    }
-
-    /// Fails unless this process has read the keys topic once, and understood all of it.
-    pub(crate) fn require_keys(&self) -> Result<(), RequestError> {
-        self.require_read(KEYS, "the keys topic")?;
-        self.with(|state| state.newer_record.clone()).map_or(Ok(()), |why| Err(RequestError::Unavailable(why)))
-    }
-
-    /// Waits until this process has applied all records that were stored before now, and the topic has the
-    /// generation of its join secret.
-    pub(crate) async fn catch_up_with_keys(&self) -> Result<(), RequestError> {
-        self.require_keys()?;
-        let caught_up = Box::pin(self.0.senders.catch_up(Instant::now())).await;
-        caught_up.map_err(|e| RequestError::Unavailable(format!("the keys topic cannot be read: {e}")))?;
-        self.require_keys()?;
-        match &self.0.joining {
-            Some(joining) => self.begin_generation(joining).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the current end of all lanes.
-    pub(crate) async fn cut(&self) -> Result<Cut, RequestError> {
-        let cut = Box::pin(Cut::now(&self.0.cluster, &self.0.lane_topics, self.now_ms())).await;
-        cut.map_err(|e| RequestError::Unavailable(format!("cannot find the end of the lanes: {e}")))
     }
 }
 
-/// Returns a token for one use under the name `gateway`, which never expires.
-pub(crate) fn name_token(secret: &SharedSecret, gateway: &GatewayName) -> TokenSpec {
-    TokenSpec {
-        digest: secret.digest(),
-        profile: Profile::default(),
-        uses_max: Some(1),
-        expires_ms: None,
-        needs_approval: false,
-        gateway: Some(gateway.clone()),
-        mover: None,
-    }
+fn gateway_change(gateway: &GatewayName, warnings: Vec<String>) -> GatewayChange {
+    GatewayChange { gateway: gateway.to_string(), token: None, warnings }
 }

@@ -6,23 +6,26 @@
 //! should have no permissions, at its start and after each revocation.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::fleet::rollouts::operator_requests::{RequestError, rejection_error};
 use crate::fleet::state::membership::record::{Change, Cleanup};
 use crate::fleet::state::rollout::{EventKind, GatewayName};
-use crate::fleet::{Control, LOG};
+use crate::fleet::topics::{ControlTopics, KeysTopic, Replica, RequestError, RolloutLog, Topic};
 use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::random;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin_error::ErrorClass;
 use tidegate_pulsar::names::{self, Shard};
 use tidegate_pulsar::provision::{ProvisionError, access};
+
+/// Time for which an operator's request waits for the broker. The work then goes on in the background.
+const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Number of gateways whose permissions are read at the same time. A change takes all turns, because Pulsar keeps the
 /// permissions of a namespace in one record. Only a grant that changes nothing but a later shard takes one.
@@ -42,14 +45,17 @@ const OWN_GRANT_MAX: Duration = Duration::from_secs(15);
 const OTHER_GRANT_MAX: Duration = Duration::from_secs(3);
 
 pub struct Permissions {
+    replica: Arc<Replica>,
+    log: Arc<RolloutLog>,
+    keys: Arc<KeysTopic>,
     /// Never empty. The first is the cloud's own.
     clusters: Vec<ClusterAdmin>,
     /// Whether the cloud creates broker tokens, and so grants permissions itself.
     is_granting: bool,
     cleaning: Mutex<()>,
     last_shard: Mutex<Option<(Instant, Shard)>>,
-    /// Notified when the keys topic has been read, or has new work.
-    pub changed: Notify,
+    /// The reason why the last round of work has failed.
+    problem: std::sync::Mutex<Option<String>>,
 }
 
 /// Each cluster has its own turns, so that an unreachable one does not hold up the others.
@@ -80,7 +86,7 @@ pub enum PermissionError {
 }
 
 impl Permissions {
-    pub fn new(config: &CloudConfig, is_granting: bool) -> Self {
+    pub fn new(topics: &ControlTopics, config: &CloudConfig, is_granting: bool) -> Self {
         let admin = |config| ClusterAdmin {
             config: Arc::new(config),
             turns: Arc::new(Semaphore::new(TURNS as usize)),
@@ -88,24 +94,253 @@ impl Permissions {
             has_wildcard: AtomicBool::new(false),
         };
         let clusters = access::split_by_cluster(config).into_iter().map(admin).collect();
-        let (cleaning, last_shard) = Default::default();
-        Self { clusters, is_granting, cleaning, last_shard, changed: Notify::new() }
+        Self {
+            replica: topics.replica.clone(),
+            log: topics.log.clone(),
+            keys: topics.keys.clone(),
+            clusters,
+            is_granting,
+            cleaning: Mutex::default(),
+            last_shard: Mutex::default(),
+            problem: std::sync::Mutex::default(),
+        }
+    }
+
+    /// Finishes the work that the keys topic lists, until `stop` is canceled.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let log = LogThrottle::default();
+        let work = async {
+            loop {
+                self.keys.cleanups_due.notified().await;
+                self.work_until_done(&log).await;
+            }
+        };
+        stop.run_until_cancelled(work).await;
+    }
+
+    async fn work_until_done(&self, log: &LogThrottle) {
+        let mut pause = HEAD_START;
+        loop {
+            tokio::time::sleep(pause).await;
+            if self.keys.require_read().is_err() {
+                return;
+            }
+            let cleaned = self.clean_up().await;
+            let withdrawn = self.withdraw_stale_roles().await;
+            let error = cleaned.err().or(withdrawn.err());
+            let problem = error.map(|e| format!("cannot withdraw permissions or delete topics of gateways: {e}"));
+            self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&problem);
+            let Some(problem) = problem else { return };
+            if log.should_log(&problem) {
+                tracing::warn!("{problem} (retrying)");
+            }
+            pause = (2 * pause).min(PAUSE_MAX);
+        }
+    }
+
+    /// Returns the reason why the work in the broker is not done.
+    pub fn problem(&self) -> Option<String> {
+        self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Does the work that an operator's change has caused, and returns warnings about the part that is not done.
+    pub(super) async fn wait_for_cleanup(&self) -> Vec<String> {
+        let reason = match tokio::time::timeout(CLEANUP_WAIT_MAX, self.clean_up()).await {
+            Ok(Ok(remarks)) => return remarks,
+            Ok(Err(e)) => e.to_string(),
+            Err(_) => format!("it took more than {} s", CLEANUP_WAIT_MAX.as_secs()),
+        };
+        vec![format!(
+            "the permissions and topics in the broker are not changed yet, and the cloud keeps trying: {reason}"
+        )]
+    }
+
+    /// Returns the shard for a gateway that joins now.
+    pub(super) async fn choose_shard(&self) -> Result<Shard, RequestError> {
+        let last = self.last_shard().await.map_err(RequestError::unavailable)?;
+        Ok(self.replica.with(|state| state.members.choose_shard(last, random::bits())))
     }
 
     /// Returns the last shard of the cloud's own cluster. Permissions that are granted by hand are in the first.
-    pub async fn last_shard(&self) -> Result<Shard, PermissionError> {
+    async fn last_shard(&self) -> Result<Shard, PermissionError> {
         if !self.is_granting {
             return Ok(Shard::FIRST);
         }
-        let (mut known, own) = (self.last_shard.lock().await, &self.clusters[0]);
-        if let Some((_, last)) = known.filter(|(at, _)| at.elapsed() < SHARDS_TTL) {
+        let mut cached = self.last_shard.lock().await;
+        if let Some((read_at, last)) = *cached
+            && read_at.elapsed() < SHARDS_TTL
+        {
             return Ok(last);
         }
-        let last = match own.call(own.turn(0).await?, access::last_shard).await {
-            Ok(last) => last,
-            Err(e) => known.map(|(_, last)| last).ok_or(e)?,
+        let cluster = &self.clusters[0];
+        let last = match (cluster.call(cluster.turn(0).await?, access::last_shard).await, *cached) {
+            (Ok(last), _) | (Err(_), Some((_, last))) => last,
+            (Err(error), None) => return Err(error),
         };
-        Ok(known.insert((Instant::now(), last)).1)
+        *cached = Some((Instant::now(), last));
+        Ok(last)
+    }
+
+    /// Makes sure that `role` has the permissions of gateway `gateway`, unless the role has lost that name.
+    pub(super) async fn grant(&self, gateway: &GatewayName, role: &str, is_new: bool) -> Result<(), GrantFailure> {
+        if !self.is_granting {
+            return Ok(());
+        }
+        let grant = |index: usize| async move {
+            let cluster = &self.clusters[index];
+            let is_own_cluster = index == 0;
+            let limit = if is_own_cluster { OWN_GRANT_MAX } else { OTHER_GRANT_MAX };
+            let reason = match tokio::time::timeout(limit, self.grant_at(cluster, gateway, role, is_new)).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(e)) => e.to_string(),
+                Err(_) => format!("cluster {} timed out", cluster.config.pulsar.clusters.join(", ")),
+            };
+            Err(GrantFailure { reason, is_own_cluster })
+        };
+        // Clusters may share the record of a namespace, so the cloud's own cluster goes first, and alone.
+        let first = grant(0).await;
+        let others = join_all((1..self.clusters.len()).map(grant)).await;
+        std::iter::once(first).chain(others).collect()
+    }
+
+    async fn grant_at(
+        &self,
+        cluster: &ClusterAdmin,
+        gateway: &GatewayName,
+        role: &str,
+        is_new: bool,
+    ) -> Result<(), PermissionError> {
+        let shard = self.shard(gateway);
+        let grant = |dry_run| {
+            let gateway = gateway.clone();
+            let role = role.to_owned();
+            move |config: &CloudConfig| access::grant(config, (shard, gateway.as_str()), &role, dry_run)
+        };
+        if !is_new {
+            let missing = cluster.call(cluster.turn(1).await?, grant(true)).await?;
+            if missing.iter().all(|cluster| cluster.changed.is_empty()) {
+                return Ok(());
+            }
+        }
+
+        let changes_only_shard = shard != Shard::FIRST && cluster.has_wildcard.load(Relaxed);
+        let turn = cluster.turn(if changes_only_shard { 1 } else { TURNS }).await?;
+        // This comes before the check, so that a revocation after the check finds the role.
+        cluster.granted.lock().await.insert(role.to_owned());
+        if !self.is_stale(gateway, role) {
+            let done = cluster.call(turn, grant(false)).await?;
+            let has_changed_shared = done.iter().flat_map(|cluster| &cluster.changed).any(|changed| changed.is_shared);
+            cluster.has_wildcard.store(!has_changed_shared, Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Does all work that the keys topic lists, and returns remarks for the operator. A failure delays no other work.
+    async fn clean_up(&self) -> Result<Vec<String>, PermissionError> {
+        let _cleaning = self.cleaning.lock().await;
+        let mut remarks = Vec::new();
+        let mut failure = None;
+        let mut down = BTreeSet::new();
+        for cleanup in self.replica.with(|state| state.members.cleanups().clone()) {
+            match self.finish(cleanup, &mut down).await {
+                Ok(remark) => remarks.extend(remark),
+                Err(e) => failure = failure.or(Some(e)),
+            }
+        }
+        failure.map_or(Ok(remarks), Err)
+    }
+
+    /// Does one piece of work in all clusters, and returns a remark for the operator.
+    ///
+    /// `down` has the other clusters that have failed in this round. Each attempt there could cost a timeout.
+    async fn finish(&self, cleanup: Cleanup, down: &mut BTreeSet<usize>) -> Result<Option<String>, PermissionError> {
+        let mut done = Ok(());
+        for (index, cluster) in self.clusters.iter().enumerate() {
+            if down.contains(&index) && !matches!(cleanup, Cleanup::LeaveRollouts(_)) {
+                done = done.and(Err(PermissionError::Skipped));
+                continue;
+            }
+            let turn = cluster.turn(TURNS).await?;
+            if !self.replica.with(|state| state.members.cleanups().contains(&cleanup)) {
+                return Ok(None);
+            }
+            let result = match cleanup.clone() {
+                Cleanup::Withdraw { gateway: name, role } => {
+                    let shard = self.shard(&name);
+                    cluster.call(turn, move |config| withdraw(config, (shard, name.as_str()), &role)).await
+                }
+                Cleanup::DeleteTopics(name) => {
+                    let shard = self.shard(&name);
+                    cluster.call(turn, move |config| access::delete_topics(config, (shard, name.as_str()))).await
+                }
+                Cleanup::LeaveRollouts(name) => {
+                    drop(turn);
+                    self.replica.require_read(Topic::Log)?;
+                    let by =
+                        self.replica.with(|state| state.members.get(&name).map(|gateway| gateway.excluded_by.clone()));
+                    let departed = EventKind::Departed { gateways: vec![name] };
+                    let applied = self.log.append_as_operator(&by.unwrap_or_default(), departed).await;
+                    applied.map_err(RequestError::from)?.map_err(RequestError::from)?;
+                    break;
+                }
+            };
+            if index > 0 && matches!(&result, Err(PermissionError::Admin(e)) if e.class() == ErrorClass::Retry) {
+                down.insert(index);
+            }
+            done = done.and(result);
+        }
+        let remark = match done {
+            Ok(()) => None,
+            // A cloud that grants no permissions need not have the right to change them.
+            Err(PermissionError::Admin(e)) if !self.is_granting && e.class() != ErrorClass::Retry => {
+                tracing::warn!(reason = %e, "left a gateway's permissions or topics in the broker");
+                Some(format!(
+                    "the cloud may not change the broker, so run \"tidegate broker access revoke\" as its \
+                     administrator: {e}"
+                ))
+            }
+            Err(e) => return Err(e),
+        };
+        self.keys.offer("", Change::CleanedUp(cleanup)).await.map_err(RequestError::from)?;
+        Ok(remark)
+    }
+
+    async fn withdraw_stale_roles(&self) -> Result<(), PermissionError> {
+        if !self.is_granting {
+            return Ok(());
+        }
+        join_all(self.clusters.iter().map(|cluster| self.withdraw_stale_roles_at(cluster))).await.into_iter().collect()
+    }
+
+    async fn withdraw_stale_roles_at(&self, cluster: &ClusterAdmin) -> Result<(), PermissionError> {
+        let roles = cluster.call(cluster.turn(1).await?, access::roles).await?;
+        // A role is granted only after its record was stored.
+        self.keys.catch_up().await?;
+        let granted = cluster.granted.lock().await.clone();
+        for role in roles.union(&granted) {
+            let Some(gateway) = names::gateway_of_role(role).map(GatewayName::from) else { continue };
+            if self.is_stale(&gateway, role) {
+                let turn = cluster.turn(TURNS).await?;
+                let stale = role.clone();
+                let shard = self.shard(&gateway);
+                cluster.call(turn, move |config| withdraw(config, (shard, gateway.as_str()), &stale)).await?;
+                cluster.granted.lock().await.remove(role);
+                if roles.contains(role) {
+                    tracing::info!(role, "withdrew the permissions of a key that does not have its name");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn shard(&self, gateway: &GatewayName) -> Shard {
+        self.replica.with(|state| state.members.shard(gateway))
+    }
+
+    /// Returns whether the name is known, and `role` does not have it. An unknown name may still bring a receipt.
+    fn is_stale(&self, name: &GatewayName, role: &str) -> bool {
+        self.replica
+            .with(|state| state.members.get(name).is_some_and(|gateway| gateway.role(name).as_deref() != Some(role)))
     }
 }
 
@@ -129,183 +364,7 @@ impl ClusterAdmin {
     }
 }
 
-/// Finishes the work that the keys topic lists, until `stop` is canceled.
-pub async fn run(control: Control, stop: CancellationToken) {
-    let log = LogThrottle::default();
-    let work = async {
-        loop {
-            control.0.permissions.changed.notified().await;
-            let mut pause = HEAD_START;
-            loop {
-                tokio::time::sleep(pause).await;
-                if control.require_keys().is_err() {
-                    break;
-                }
-                let cleaned = control.clean_up().await.map(drop);
-                let problem = cleaned.and(control.withdraw_stale_roles().await).err();
-                let problem = problem.map(|e| format!("cannot withdraw permissions or delete topics of gateways: {e}"));
-                control.lock().cleanup_problem.clone_from(&problem);
-                let Some(problem) = problem else { break };
-                if log.should_log(&problem) {
-                    tracing::warn!("{problem} (retrying)");
-                }
-                pause = (2 * pause).min(PAUSE_MAX);
-            }
-        }
-    };
-    stop.run_until_cancelled(work).await;
-}
-
-impl Control {
-    /// Makes sure that `role` has the permissions of gateway `gateway`, unless the role has lost that name.
-    pub(crate) async fn grant(&self, gateway: &GatewayName, role: &str, is_new: bool) -> Result<(), GrantFailure> {
-        let Permissions { clusters, is_granting: true, .. } = &self.0.permissions else { return Ok(()) };
-        let grant = |index: usize| async move {
-            let (cluster, is_own_cluster) = (&clusters[index], index == 0);
-            let limit = if is_own_cluster { OWN_GRANT_MAX } else { OTHER_GRANT_MAX };
-            let reason = match tokio::time::timeout(limit, self.grant_at(cluster, gateway, role, is_new)).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(e)) => e.to_string(),
-                Err(_) => format!("cluster {} timed out", cluster.config.pulsar.clusters.join(", ")),
-            };
-            Err(GrantFailure { reason, is_own_cluster })
-        };
-        // Clusters may share the record of a namespace, so the own one does not compete with the others.
-        let own = grant(0).await;
-        own.and(join_all((1..clusters.len()).map(grant)).await.into_iter().collect())
-    }
-
-    async fn grant_at(
-        &self,
-        cluster: &ClusterAdmin,
-        gateway: &GatewayName,
-        role: &str,
-        is_new: bool,
-    ) -> Result<(), PermissionError> {
-        let shard = self.shard(gateway);
-        let grant = |dry_run| {
-            let (gateway, role) = (gateway.clone(), role.to_owned());
-            move |config: &CloudConfig| access::grant(config, (shard, gateway.as_str()), &role, dry_run)
-        };
-        if !is_new {
-            let missing = cluster.call(cluster.turn(1).await?, grant(true)).await?;
-            if missing.iter().all(|cluster| cluster.changed.is_empty()) {
-                return Ok(());
-            }
-        }
-        let is_apart = shard != Shard::FIRST && cluster.has_wildcard.load(Relaxed);
-        let turn = cluster.turn(if is_apart { 1 } else { TURNS }).await?;
-        // This comes before the check, so that a revocation after the check finds the role.
-        cluster.granted.lock().await.insert(role.to_owned());
-        if !self.is_stale(gateway, role) {
-            let done = cluster.call(turn, grant(false)).await?;
-            cluster
-                .has_wildcard
-                .store(done.iter().all(|cluster| cluster.changed.iter().all(|own| !own.is_shared)), Relaxed);
-        }
-        Ok(())
-    }
-
-    /// Does all work that the keys topic lists, and returns remarks for the operator. A failure delays no other work.
-    pub(crate) async fn clean_up(&self) -> Result<Vec<String>, PermissionError> {
-        let _cleaning = self.0.permissions.cleaning.lock().await;
-        let (mut remarks, mut failure, mut down) = (Vec::new(), None, BTreeSet::new());
-        for cleanup in self.with(|state| state.members.cleanups().clone()) {
-            match self.finish(cleanup, &mut down).await {
-                Ok(remark) => remarks.extend(remark),
-                Err(e) => failure = failure.or(Some(e)),
-            }
-        }
-        failure.map_or(Ok(remarks), Err)
-    }
-
-    /// `down` has the other clusters that have failed in this round. Each attempt there could cost a timeout.
-    async fn finish(&self, cleanup: Cleanup, down: &mut BTreeSet<usize>) -> Result<Option<String>, PermissionError> {
-        let permissions = &self.0.permissions;
-        let mut done = Ok(());
-        for (index, cluster) in permissions.clusters.iter().enumerate() {
-            if down.contains(&index) && !matches!(cleanup, Cleanup::LeaveRollouts(_)) {
-                done = done.and(Err(PermissionError::Skipped));
-                continue;
-            }
-            let turn = cluster.turn(TURNS).await?;
-            if !self.with(|state| state.members.cleanups().contains(&cleanup)) {
-                return Ok(None);
-            }
-            let result = match cleanup.clone() {
-                Cleanup::Withdraw { gateway: name, role } => {
-                    let shard = self.shard(&name);
-                    cluster.call(turn, move |config| withdraw(config, (shard, name.as_str()), &role)).await
-                }
-                Cleanup::DeleteTopics(name) => {
-                    let shard = self.shard(&name);
-                    cluster.call(turn, move |config| access::delete_topics(config, (shard, name.as_str()))).await
-                }
-                Cleanup::LeaveRollouts(name) => {
-                    drop(turn);
-                    self.require_read(LOG, "the rollout log")?;
-                    let by = self.with(|state| state.members.get(&name).map(|gateway| gateway.excluded_by.clone()));
-                    let departed = EventKind::Departed { gateways: vec![name] };
-                    self.append_as_operator(&by.unwrap_or_default(), departed).await?.map_err(rejection_error)?;
-                    break;
-                }
-            };
-            if index > 0 && matches!(&result, Err(PermissionError::Admin(e)) if e.class() == ErrorClass::Retry) {
-                down.insert(index);
-            }
-            done = done.and(result);
-        }
-        let remark = match done {
-            Ok(()) => None,
-            // A cloud that grants no permissions need not have the right to change them.
-            Err(PermissionError::Admin(e)) if !permissions.is_granting && e.class() != ErrorClass::Retry => {
-                tracing::warn!(reason = %e, "left a gateway's permissions or topics in the broker");
-                Some(format!(
-                    "the cloud may not change the broker, so run \"tidegate broker access revoke\" as its \
-                     administrator: {e}"
-                ))
-            }
-            Err(e) => return Err(e),
-        };
-        drop(self.record("", Change::CleanedUp(cleanup)).await.map_err(RequestError::from)?);
-        Ok(remark)
-    }
-
-    async fn withdraw_stale_roles(&self) -> Result<(), PermissionError> {
-        let Permissions { clusters, is_granting: true, .. } = &self.0.permissions else { return Ok(()) };
-        join_all(clusters.iter().map(|cluster| self.withdraw_stale_roles_at(cluster))).await.into_iter().collect()
-    }
-
-    async fn withdraw_stale_roles_at(&self, cluster: &ClusterAdmin) -> Result<(), PermissionError> {
-        let roles = cluster.call(cluster.turn(1).await?, access::roles).await?;
-        // A role is granted only after its record was stored.
-        self.catch_up_with_keys().await?;
-        let granted = cluster.granted.lock().await.clone();
-        for role in roles.union(&granted) {
-            let Some(gateway) = names::gateway_of_role(role).map(GatewayName::from) else { continue };
-            if self.is_stale(&gateway, role) {
-                let (turn, stale, shard) = (cluster.turn(TURNS).await?, role.clone(), self.shard(&gateway));
-                cluster.call(turn, move |config| withdraw(config, (shard, gateway.as_str()), &stale)).await?;
-                cluster.granted.lock().await.remove(role);
-                if roles.contains(role) {
-                    tracing::info!(role, "withdrew the permissions of a key that does not have its name");
-                }
-            }
-        }
-        Ok(())
-    }
-
-    pub(crate) fn shard(&self, gateway: &GatewayName) -> Shard {
-        self.with(|state| state.members.shard(gateway))
-    }
-
-    /// Returns whether the name is known, and `role` does not have it. An unknown name may still bring a receipt.
-    fn is_stale(&self, name: &GatewayName, role: &str) -> bool {
-        self.with(|state| state.members.get(name).is_some_and(|gateway| gateway.role(name).as_deref() != Some(role)))
-    }
-}
-
-/// A gateway on its own chooses its name, which may be that of a role with other duties.
+/// Withdraws `role`. A gateway that has not joined chooses its name, which may be that of a role with other duties.
 fn withdraw(config: &CloudConfig, (shard, gateway): access::Gateway<'_>, role: &str) -> Result<(), ProvisionError> {
     if role != gateway {
         access::revoke(config, (shard, gateway), role)?;

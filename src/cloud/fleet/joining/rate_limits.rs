@@ -14,10 +14,14 @@ use tidegate_fleet::artifact::KeyId;
 /// Number of buckets per kind. Clients are hashed into them, so the tables need no cleanup.
 const BUCKETS: usize = 4096;
 
-/// Requests per second, and the burst.
-const RENEWALS: (u64, u64) = (2, 20);
-const JOINS: (u64, u64) = (20, 500);
-const REFUSALS: (u64, u64) = (1, 20);
+struct Rate {
+    per_second: u64,
+    burst: u64,
+}
+
+const RENEWALS: Rate = Rate { per_second: 2, burst: 20 };
+const JOINS: Rate = Rate { per_second: 20, burst: 500 };
+const REFUSALS: Rate = Rate { per_second: 1, burst: 20 };
 
 #[derive(Clone, Copy, Debug)]
 pub enum Client {
@@ -36,7 +40,7 @@ pub struct RateLimits {
 
 impl RateLimits {
     pub fn new(hashes: RandomState) -> Self {
-        let table = |(rate, burst)| vec![TokenBucket::with_burst(rate, burst, Duration::ZERO); BUCKETS];
+        let table = |rate: Rate| vec![TokenBucket::with_burst(rate.per_second, rate.burst, Duration::ZERO); BUCKETS];
         Self { renewals: table(RENEWALS), joins: table(JOINS), refusals: table(REFUSALS), hashes }
     }
 
@@ -48,13 +52,12 @@ impl RateLimits {
             Client::Stranger(from) => &mut self.refusals[slot(&self.hashes, login_throttle::source(from))],
         };
         bucket.refill(now);
-        match bucket.wait(1) {
-            Duration::ZERO => {
-                bucket.take(1);
-                Ok(())
-            }
-            wait => Err(wait),
+        let wait = bucket.wait(1);
+        if !wait.is_zero() {
+            return Err(wait);
         }
+        bucket.take(1);
+        Ok(())
     }
 }
 
@@ -68,7 +71,8 @@ mod tests {
 
     #[test]
     fn strangers_do_not_slow_down_gateways_at_their_address() {
-        let (mut limits, from) = (RateLimits::new(RandomState::new()), IpAddr::from([192, 0, 2, 1]));
+        let mut limits = RateLimits::new(RandomState::new());
+        let from = IpAddr::from([192, 0, 2, 1]);
         let mut admitted =
             |client, s| (0..1000).filter(|_| limits.charge(client, Duration::from_secs(s)).is_ok()).count();
         assert_eq!((admitted(Client::Stranger(from), 0), admitted(Client::Stranger(from), 1)), (20, 1));

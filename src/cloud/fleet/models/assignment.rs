@@ -1,13 +1,17 @@
-//! Assigns model versions to gateways, either immediately or through a rollout.
+//! Assigns model versions to gateways at once, and resolves the version for a rollout.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use crate::fleet::rollouts::operator_requests::{NAMED_MAX, RequestError, rejection_error};
+use super::catalog_topic::CatalogTopic;
+use crate::fleet::rollouts::operator_requests::{NAMED_MAX, check_names};
+use crate::fleet::state::ControlState;
 use crate::fleet::state::rollout::{Audience, BATCH_MAX, EventKind, GatewayName};
-use crate::fleet::state::{ControlState, is_gateway};
-use crate::fleet::{Control, LOG, REPORTS};
+use crate::fleet::topics::{ControlTopics, Replica, RequestError, RolloutLog, Topic, Trust};
 use tidegate_api::models::AssignRequest;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
+use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::release;
 use tidegate_fleet::report::ModelOutcome;
 
 /// Maximum number of gateway names listed in a warning about skipped or unknown gateways.
@@ -20,44 +24,98 @@ pub struct AssignResult {
     pub warnings: Vec<String>,
 }
 
-impl Control {
+/// The service that assigns published versions.
+pub struct ModelAssignments {
+    replica: Arc<Replica>,
+    trust: Arc<Trust>,
+    log: Arc<RolloutLog>,
+    catalog: Arc<CatalogTopic>,
+}
+
+impl ModelAssignments {
+    pub(super) fn new(topics: &ControlTopics, catalog: Arc<CatalogTopic>) -> Self {
+        Self { replica: topics.replica.clone(), trust: topics.trust.clone(), log: topics.log.clone(), catalog }
+    }
+
+    /// Resolves a requested model version. It must be fully published, and its signing key must not be revoked.
+    pub fn resolve_version(
+        &self,
+        name: &str,
+        version: Option<u64>,
+        mode: Mode,
+    ) -> Result<ModelAssignment, RequestError> {
+        let trust = self.trust.keys();
+        if name == release::FILES || (name == release::NAME && mode != Mode::Active) {
+            return Err(RequestError::Invalid(format!("{name} holds releases; use \"tidegate release rollout\"")));
+        }
+        let shared = self.catalog.lock();
+        let no_model = || {
+            RequestError::NotFound(format!(
+                "there is no model {name:?}; \"tidegate model list\" shows the available ones"
+            ))
+        };
+        let name = ModelName::parse(name).ok_or_else(no_model)?;
+        let mut versions = shared.catalog.versions(&name).ok_or_else(no_model)?;
+        let found = match version {
+            Some(version) => shared.catalog.get(&name, version).ok_or_else(|| {
+                RequestError::NotFound(format!(
+                    "version {version} of model {name} was never published or is no longer in the catalog"
+                ))
+            })?,
+            // Any version will do for turning a model off.
+            None if mode == Mode::Off => versions.next().ok_or_else(no_model)?,
+            None => return Err(RequestError::Invalid("a model version is required unless the mode is off".to_owned())),
+        };
+        if found.is_revoked(&trust) && mode != Mode::Off {
+            let version = found.manifest.version;
+            let signer = &found.signer;
+            let text = format!(
+                "version {version} is signed by the revoked key {signer}, so gateways reject it; sign its file with \
+                 a higher version and publish that (no data is transferred twice)"
+            );
+            return Err(RequestError::Invalid(text));
+        }
+        let version = found.manifest.version;
+        let digest = found.digest;
+        Ok(ModelAssignment { name: name.clone(), version, digest, mode })
+    }
+
     /// Deploys a model version to gateways immediately instead of in waves. Skips gateways that are in an active
     /// rollout. A gateway that already has this version assigned gets it again only if the version failed there.
-    pub(crate) async fn assign_model(
+    pub async fn assign(
         &self,
         model: ModelAssignment,
         request: &AssignRequest,
         by: &str,
     ) -> Result<AssignResult, RequestError> {
-        self.require_read(LOG, "the rollout log")?;
+        self.replica.require_read(Topic::Log)?;
         if !request.groups.is_empty() || request.all {
-            self.require_read(REPORTS, "the reports topic")?;
+            self.replica.require_read(Topic::Reports)?;
         }
         let selected = self.gateways_to_assign(request)?;
-        let is_free = |gateway: &GatewayName| self.with(|state| state.rollouts.rollout_of(gateway).is_none());
-        let has = |gateway: &GatewayName| self.with(|state| is_assigned(state, gateway, &model));
-        let has_failed = |gateway: &GatewayName| self.with(|state| has_failed(state, gateway, &model));
+        let is_free = |gateway: &GatewayName| self.replica.with(|state| state.rollouts.rollout_of(gateway).is_none());
+        let has_model = |gateway: &GatewayName| self.replica.with(|state| is_assigned(state, gateway, &model));
+        let has_failed = |gateway: &GatewayName| self.replica.with(|state| has_failed(state, gateway, &model));
         let (had, lacking): (Vec<GatewayName>, Vec<GatewayName>) =
-            selected.into_iter().partition(|n| has(n) && !has_failed(n));
+            selected.into_iter().partition(|gateway| has_model(gateway) && !has_failed(gateway));
         let (free, busy): (Vec<GatewayName>, Vec<GatewayName>) = lacking.into_iter().partition(is_free);
         for gateways in free.chunks(BATCH_MAX) {
-            let (model, reason) = (model.clone(), request.reason.clone());
+            let model = model.clone();
+            let reason = request.reason.clone();
             let what = EventKind::ModelAssigned { gateways: gateways.to_vec(), model, reason };
-            what.check().map_err(|e| RequestError::Invalid(e.to_string()))?;
-            self.append_as_operator(by, what).await?.map_err(rejection_error)?;
+            what.check().map_err(RequestError::invalid)?;
+            self.log.append_as_operator(by, what).await??;
         }
         // Check the result in the log, because a rollout may have claimed a gateway in the meantime.
-        let (given, passed): (Vec<GatewayName>, Vec<GatewayName>) = free.into_iter().partition(has);
-        let passed: Vec<GatewayName> = busy.into_iter().chain(passed).collect();
+        let (given, skipped): (Vec<GatewayName>, Vec<GatewayName>) = free.into_iter().partition(has_model);
+        let skipped: Vec<GatewayName> = busy.into_iter().chain(skipped).collect();
         let mut warnings = Vec::new();
-        if !passed.is_empty() {
-            let shown: Vec<&str> = passed.iter().take(WARNING_NAMES_MAX).map(GatewayName::as_str).collect();
+        if !skipped.is_empty() {
             warnings.push(format!(
-                "skipped {} gateways that are in active rollouts or have reached their model limit: {}{}; assign the \
+                "skipped {} gateways that are in active rollouts or have reached their model limit: {}; assign the \
                  model to them later",
-                passed.len(),
-                shown.join(", "),
-                if passed.len() > WARNING_NAMES_MAX { ", …" } else { "" }
+                skipped.len(),
+                first_names(&skipped)
             ));
         }
         if given.is_empty() && had.is_empty() {
@@ -71,19 +129,18 @@ impl Control {
     /// Returns a warning that lists gateways that have never reported. This is not an error, because they may connect
     /// later.
     fn unknown_gateways_warning(&self, gateways: &[GatewayName]) -> Option<String> {
-        let unknown: Vec<&str> = self.with(|state| {
-            let unknown = gateways.iter().filter(|gateway| state.fleet.get(gateway).is_none());
-            unknown.map(GatewayName::as_str).collect()
-        });
-        let shown = unknown.get(..unknown.len().min(WARNING_NAMES_MAX)).unwrap_or_default().join(", ");
-        let more = if unknown.len() > WARNING_NAMES_MAX { ", …" } else { "" };
-        (!unknown.is_empty()).then(|| {
-            format!(
-                "{} of the gateways have never reported: {shown}{more}; they get the model when they connect, so \
-                 check their names (\"tidegate gateways list\" lists the known ones)",
-                unknown.len()
-            )
-        })
+        let unknown: Vec<GatewayName> = self
+            .replica
+            .with(|state| gateways.iter().filter(|gateway| state.fleet.get(gateway).is_none()).cloned().collect());
+        if unknown.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "{} of the gateways have never reported: {}; they get the model when they connect, so check their names \
+             (\"tidegate gateways list\" lists the known ones)",
+            unknown.len(),
+            first_names(&unknown)
+        ))
     }
 
     /// Resolves the gateways that a request selects. Fails if there are none.
@@ -92,34 +149,38 @@ impl Control {
             let text = format!("the request names {} gateways, the limit is {NAMED_MAX}", request.gateways.len());
             return Err(RequestError::Invalid(text));
         }
-        if let Some(name) = request.gateways.iter().find(|name| !is_gateway(name)) {
-            let shown: String = name.chars().take(64).collect();
-            let text = format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _");
-            return Err(RequestError::Invalid(text));
-        }
+        check_names(&request.gateways)?;
         let audience = Audience { all: request.all, groups: request.groups.clone() };
-        let selected: BTreeSet<GatewayName> = self.with(|state| {
+        let selected: BTreeSet<GatewayName> = self.replica.with(|state| {
             let members = state.audience(&audience);
             let named = request.gateways.iter().map(|name| GatewayName::from(name.as_str()));
             members.cloned().chain(named).collect()
         });
         if selected.is_empty() {
-            let text = "the request selects no gateway; specify gateways, groups with known gateways, or all (\"tidegate \
-                 gateways list\" lists them)";
+            let text = "the request selects no gateway; specify gateways, groups with known gateways, or all \
+                (\"tidegate gateways list\" lists them)";
             return Err(RequestError::Invalid(text.to_owned()));
         }
         Ok(selected)
     }
 }
 
+fn first_names(gateways: &[GatewayName]) -> String {
+    let mut shown: Vec<&str> = gateways.iter().take(WARNING_NAMES_MAX).map(GatewayName::as_str).collect();
+    if gateways.len() > WARNING_NAMES_MAX {
+        shown.push("…");
+    }
+    shown.join(", ")
+}
+
 /// Returns whether exactly this version and mode is already assigned to the gateway.
 fn is_assigned(state: &ControlState, gateway: &GatewayName, model: &ModelAssignment) -> bool {
     let models = state.rollouts.assignment(gateway).map(|assigned| assigned.models).unwrap_or_default();
-    let mut of_name = models.iter().filter(|had| had.name == model.name);
+    let of_name: Vec<_> = models.iter().filter(|assigned| assigned.name == model.name).collect();
     match model.mode {
         // No other version of this model may be assigned.
-        Mode::Active | Mode::Off => of_name.clone().count() == 1 && of_name.all(|had| had == model),
-        Mode::Shadow => of_name.any(|had| had == model),
+        Mode::Active | Mode::Off => of_name == [model],
+        Mode::Shadow => of_name.contains(&model),
     }
 }
 
@@ -127,10 +188,12 @@ fn is_assigned(state: &ControlState, gateway: &GatewayName, model: &ModelAssignm
 ///
 /// A manual rollback on the gateway also counts. It is detected from the version that the gateway reports.
 fn has_failed(state: &ControlState, gateway: &GatewayName, model: &ModelAssignment) -> bool {
-    let Some(seen) = state.fleet.get(gateway) else { return false };
-    let uses_other = || seen.models.iter().any(|uses| uses.name == model.name && uses.version != Some(model.version));
-    let mut results = seen.model_results.iter().filter(|told| told.name == model.name && told.version == model.version);
-    results.any(|told| match told.outcome {
+    let Some(reported) = state.fleet.get(gateway) else { return false };
+    let uses_other =
+        || reported.models.iter().any(|status| status.name == model.name && status.version != Some(model.version));
+    let mut results =
+        reported.model_results.iter().filter(|result| result.name == model.name && result.version == model.version);
+    results.any(|result| match result.outcome {
         ModelOutcome::Refused | ModelOutcome::Reverted => true,
         ModelOutcome::Active => uses_other(),
         _ => false,
@@ -143,18 +206,22 @@ mod tests {
     use crate::fleet::state::reports::LogContext;
     use tidegate_fleet::artifact::model::ModelName;
     use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
-    use tidegate_fleet::report::{GatewayReport, ModelStatus, ReportBody as Said, RunningConfig};
+    use tidegate_fleet::report::{GatewayReport, ModelStatus, ReportBody, RunningConfig};
 
     #[test]
     fn locally_reverted_model_version_can_be_assigned_again() {
-        let (mut state, press) = (ControlState::new(TrustStore::default()), GatewayName::from("press-7"));
+        let mut state = ControlState::new(TrustStore::default());
+        let press = GatewayName::from("press-7");
         let name = ModelName::parse("anomaly").unwrap();
         let model =
             ModelAssignment { name: name.clone(), version: 7, digest: Sha256Digest::of(b"7"), mode: Mode::Active };
-        let mut says = |what: Said| {
-            let (gateway, incarnation, software) = ("press-7".to_owned(), "0".to_owned(), "1".to_owned());
+        let mut says = |what: ReportBody| {
+            let gateway = "press-7".to_owned();
+            let incarnation = "0".to_owned();
+            let software = "1".to_owned();
             let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
-            let (trial, accepted) = (None, None);
+            let trial = None;
+            let accepted = None;
             let report = GatewayReport {
                 gateway,
                 incarnation,
@@ -171,12 +238,24 @@ mod tests {
             has_failed(&state, &press, &model)
         };
         let uses = |version| {
-            let (version, name) = (Some(version), name.clone());
+            let version = Some(version);
+            let name = name.clone();
             let model = ModelStatus { name, version, previous: None, shadow: None, fetching: None, scores: None };
-            Said::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model], health: None }
+            ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model], health: None }
         };
-        let (reason, detail, outcome) = (String::new(), String::new(), ModelOutcome::Active);
-        says(Said::Model { seq: 1, epoch: 0, number: 5, name: name.clone(), version: 7, outcome, reason, detail });
+        let reason = String::new();
+        let detail = String::new();
+        let outcome = ModelOutcome::Active;
+        says(ReportBody::Model {
+            seq: 1,
+            epoch: 0,
+            number: 5,
+            name: name.clone(),
+            version: 7,
+            outcome,
+            reason,
+            detail,
+        });
         assert_eq!([7, 6, 7].map(|version| says(uses(version))), [false, true, false]);
     }
 }

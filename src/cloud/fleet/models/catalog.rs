@@ -5,7 +5,7 @@
 //! resolves conflicts: a version is ignored unless its number is higher than all earlier ones. A number above
 //! [`COUNTED_VERSION_MAX`] must only be free, so that the thief of a key cannot use the numbers up.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -172,13 +172,18 @@ impl Catalog {
         self.models.get(name).map(|model| model.versions.iter().rev())
     }
 
+    /// Returns the numbers of a model's versions.
+    pub fn numbers(&self, name: &ModelName) -> BTreeSet<u64> {
+        self.versions(name).into_iter().flatten().map(|version| version.manifest.version).collect()
+    }
+
     /// Returns each model's newest version and version count, in name order and starting after `after`. Releases
     /// are left out.
     pub fn models<'c>(&'c self, after: Option<&'c str>) -> impl Iterator<Item = (&'c Version, usize)> {
-        let later = move |name: &ModelName| {
+        let is_listed = move |name: &ModelName| {
             after.is_none_or(|after| name.as_str() > after) && !release::is_reserved(name.as_str())
         };
-        let models = self.models.iter().filter(move |(name, _)| later(name));
+        let models = self.models.iter().filter(move |(name, _)| is_listed(name));
         models.filter_map(|(_, model)| Some((model.versions.back()?, model.versions.len())))
     }
 
@@ -187,10 +192,10 @@ impl Catalog {
     pub fn delta_bases(&self, manifest: &Manifest, max: usize) -> Vec<Version> {
         let Some(model) = self.models.get(&manifest.name) else { return Vec::new() };
         let below = || model.versions.iter().rev().filter(|known| known.manifest.version < manifest.version);
-        let mut kept: Vec<Version> = below().take(max).cloned().collect();
+        let mut bases: Vec<Version> = below().take(max).cloned().collect();
         let parent = below().skip(max).find(|known| Some(known.manifest.version) == manifest.parent);
-        kept.extend(parent.cloned());
-        kept
+        bases.extend(parent.cloned());
+        bases
     }
 }
 
@@ -222,9 +227,9 @@ mod tests {
         let mut catalog = Catalog::default();
         assert_eq!(catalog.apply(&event("a", 2, "anna")).unwrap().by, "anna");
         for again in [1, 2] {
-            let void = catalog.apply(&event("a", again, "bert"));
+            let rejected = catalog.apply(&event("a", again, "bert"));
             assert_eq!(
-                void,
+                rejected,
                 Err(CatalogRejection::NotHigher { name: ModelName::parse("a").unwrap(), version: again, highest: 2 })
             );
         }
@@ -238,7 +243,8 @@ mod tests {
 
     #[test]
     fn stolen_key_cannot_use_up_the_versions_of_a_model() {
-        let (mut catalog, name) = (Catalog::default(), ModelName::parse("a").unwrap());
+        let mut catalog = Catalog::default();
+        let name = ModelName::parse("a").unwrap();
         for stolen in [(1 << 53) - 1, COUNTED_VERSION_MAX + 1, COUNTED_VERSION_MAX] {
             catalog.apply(&event("a", stolen, "thief")).unwrap();
             assert!(catalog.apply(&event("a", stolen, "anna")).is_err());
@@ -249,7 +255,8 @@ mod tests {
 
     #[test]
     fn model_catalog_is_bounded_and_rejects_forgotten_versions() {
-        let (mut catalog, name) = (Catalog::default(), ModelName::parse("a").unwrap());
+        let mut catalog = Catalog::default();
+        let name = ModelName::parse("a").unwrap();
         let many = VERSIONS_MAX as u64 + 5;
         for version in 1..=many {
             catalog.apply(&event("a", version, "anna")).unwrap();
@@ -273,10 +280,10 @@ mod tests {
             let what = catalog.get(&ModelName::parse("a").unwrap(), 9).unwrap().manifest.clone();
             Manifest { version: 10, parent, ..what }
         };
-        let kept =
+        let bases =
             |parent| catalog.delta_bases(&manifest(parent), 3).iter().map(|v| v.manifest.version).collect::<Vec<_>>();
-        assert_eq!(kept(None), [9, 8, 7]);
-        assert_eq!(kept(Some(8)), [9, 8, 7]);
-        assert_eq!(kept(Some(2)), [9, 8, 7, 2]);
+        assert_eq!(bases(None), [9, 8, 7]);
+        assert_eq!(bases(Some(8)), [9, 8, 7]);
+        assert_eq!(bases(Some(2)), [9, 8, 7, 2]);
     }
 }

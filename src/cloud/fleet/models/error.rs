@@ -4,6 +4,7 @@ use std::io;
 
 use super::catalog::CatalogRejection;
 use super::format::FormatError;
+use super::resume::ResumeError;
 use crate::topics::{TopicError, WriteError};
 use tidegate_fleet::delta::DeltaError;
 use tidegate_fleet::hash::Hash;
@@ -18,7 +19,8 @@ pub enum PublishError {
     #[error("{}", .0.to_string().replace("downlink.", "control."))]
     Manifest(#[from] ManifestError),
     #[error(
-        "the manifest is for model {manifest} but was uploaded as {requested}; send it to /v1/models/{manifest}/versions"
+        "the manifest is for model {manifest} but was uploaded as {requested}; send it to \
+         /v1/models/{manifest}/versions"
     )]
     OtherName {
         /// The model name in the manifest.
@@ -50,10 +52,10 @@ pub enum PublishError {
     #[error(transparent)]
     Format(FormatError),
     #[error(
-        "an earlier publication of version {version} of model {name} was interrupted and cannot be resumed: {why}; \
-         sign the model again with a higher version"
+        "an earlier publication of version {version} of model {name} was interrupted and cannot be resumed: \
+         {mismatch}; sign the model again with a higher version"
     )]
-    CannotResume { name: ModelName, version: u64, why: String },
+    CannotResume { name: ModelName, version: u64, mismatch: ResumeError },
     #[error(
         "a message with model data is {bytes} bytes, but the broker's limit is {max}; raise the broker's \
          maxMessageSize"
@@ -63,8 +65,10 @@ pub enum PublishError {
     Busy,
     #[error("cannot store the model in cloud.data_dir for verification: {0}; check the disk and upload it again")]
     Disk(io::Error),
-    #[error("the model catalog is unavailable: {0}; upload the model again later")]
-    Catalog(String),
+    #[error("the model catalog is unavailable: the cloud is still starting; upload the model again later")]
+    Starting,
+    #[error("the model catalog is unavailable: it cannot be read: {problem}; upload the model again later")]
+    CatalogUnreadable { problem: String },
     /// Reading or writing the topic that holds the model file failed.
     #[error("{0}; upload the model again to resume publishing")]
     Pulsar(#[from] TopicError),
@@ -98,7 +102,7 @@ impl PublishError {
             Self::Message { .. } => "message-too-large",
             Self::Busy => "busy",
             Self::Disk(_) => "disk",
-            Self::Catalog(_) => "catalogue",
+            Self::Starting | Self::CatalogUnreadable { .. } => "catalogue",
             Self::Pulsar(_) | Self::Write(_) | Self::NotReadBack => "pulsar",
         }
     }
@@ -109,7 +113,8 @@ impl PublishError {
             self,
             Self::Busy
                 | Self::Disk(_)
-                | Self::Catalog(_)
+                | Self::Starting
+                | Self::CatalogUnreadable { .. }
                 | Self::Pulsar(_)
                 | Self::Write(_)
                 | Self::NotReadBack

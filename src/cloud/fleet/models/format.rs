@@ -14,6 +14,12 @@ const IR_VERSION: u64 = 1;
 /// Protobuf field number of `ModelProto.graph`.
 const GRAPH: u64 = 7;
 
+/// Protobuf's wire types, which are the lowest three bits of a field's tag.
+const VARINT: u64 = 0;
+const FIXED_64: u64 = 1;
+const LENGTH_DELIMITED: u64 = 2;
+const FIXED_32: u64 = 5;
+
 /// Maximum number of top-level protobuf fields. A model has about a dozen, plus one per function and metadata entry.
 const FIELDS_MAX: usize = 100_000;
 
@@ -24,9 +30,23 @@ pub enum FormatError {
         "the file is not an ONNX model: {0}; publish a valid ONNX file, or declare its format as \"opaque\" to skip \
          this check"
     )]
-    NotOnnx(&'static str),
+    NotOnnx(#[from] OnnxDefect),
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum OnnxDefect {
+    #[error("it is not a protobuf message")]
+    NotProtobuf,
+    #[error("it is truncated")]
+    Truncated,
+    #[error("it has too many fields")]
+    TooManyFields,
+    #[error("it has no ir_version")]
+    NoVersion,
+    #[error("it has no graph")]
+    NoGraph,
 }
 
 /// Checks that `file`, which has `size` bytes, is in `format`. Reads from the start of the file.
@@ -38,48 +58,52 @@ pub fn check(format: Format, file: impl Read + Seek, size: u64) -> Result<(), Fo
 }
 
 fn onnx(file: impl Read + Seek, size: u64) -> Result<(), FormatError> {
-    let wrong = FormatError::NotOnnx;
-    let (mut from, mut at, mut has_version, mut has_graph) = (BufReader::new(file), 0, false, false);
-    from.seek(SeekFrom::Start(0))?;
+    let mut reader = BufReader::new(file);
+    let mut at = 0;
+    let mut has_version = false;
+    let mut has_graph = false;
+    reader.seek(SeekFrom::Start(0))?;
     for _ in 0..FIELDS_MAX {
         if at == size {
-            return match (has_version, has_graph) {
-                (true, true) => Ok(()),
-                (false, _) => Err(wrong("it has no ir_version")),
-                (true, false) => Err(wrong("it has no graph")),
-            };
+            if !has_version {
+                return Err(OnnxDefect::NoVersion.into());
+            }
+            if !has_graph {
+                return Err(OnnxDefect::NoGraph.into());
+            }
+            return Ok(());
         }
-        let tag = varint(&mut from, &mut at)?;
+        let tag = varint(&mut reader, &mut at)?;
         let skipped = match (tag & 7, tag >> 3) {
-            (_, 0) => return Err(wrong("it is not a protobuf message")),
-            (0, field) => {
-                let value = varint(&mut from, &mut at)?;
+            (_, 0) => return Err(OnnxDefect::NotProtobuf.into()),
+            (VARINT, field) => {
+                let value = varint(&mut reader, &mut at)?;
                 has_version |= field == IR_VERSION && value > 0;
                 0
             }
-            (1, _) => 8,
-            (2, field) => {
-                let length = varint(&mut from, &mut at)?;
+            (FIXED_64, _) => 8,
+            (LENGTH_DELIMITED, field) => {
+                let length = varint(&mut reader, &mut at)?;
                 has_graph |= field == GRAPH && length > 0;
                 length
             }
-            (5, _) => 4,
-            _ => return Err(wrong("it is not a protobuf message")),
+            (FIXED_32, _) => 4,
+            _ => return Err(OnnxDefect::NotProtobuf.into()),
         };
-        at = at.checked_add(skipped).filter(|end| *end <= size).ok_or(wrong("it is truncated"))?;
-        from.seek_relative(i64::try_from(skipped).map_err(|_| wrong("it is truncated"))?)?;
+        at = at.checked_add(skipped).filter(|end| *end <= size).ok_or(OnnxDefect::Truncated)?;
+        reader.seek_relative(i64::try_from(skipped).map_err(|_| OnnxDefect::Truncated)?)?;
     }
-    Err(wrong("it has too many fields"))
+    Err(OnnxDefect::TooManyFields.into())
 }
 
 /// Reads a protobuf varint and advances `at` by its length.
-fn varint(from: &mut impl BufRead, at: &mut u64) -> Result<u64, FormatError> {
+fn varint(reader: &mut impl BufRead, at: &mut u64) -> Result<u64, FormatError> {
     let mut value = 0_u64;
     for shift in (0..64).step_by(7) {
         let mut byte = [0];
-        match from.read_exact(&mut byte) {
+        match reader.read_exact(&mut byte) {
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-                return Err(FormatError::NotOnnx("it is truncated"));
+                return Err(OnnxDefect::Truncated.into());
             }
             read => read?,
         }
@@ -89,7 +113,7 @@ fn varint(from: &mut impl BufRead, at: &mut u64) -> Result<u64, FormatError> {
             return Ok(value);
         }
     }
-    Err(FormatError::NotOnnx("it is not a protobuf message"))
+    Err(OnnxDefect::NotProtobuf.into())
 }
 
 #[cfg(test)]
@@ -100,7 +124,7 @@ mod tests {
 
     use super::*;
 
-    fn looked(bytes: &[u8]) -> Result<(), FormatError> {
+    fn check_onnx(bytes: &[u8]) -> Result<(), FormatError> {
         check(Format::Onnx, Cursor::new(bytes), bytes.len() as u64)
     }
 
@@ -113,12 +137,12 @@ mod tests {
 
     #[test]
     fn model_format_check_rejects_truncated_and_foreign_files() {
-        assert!(looked(&model(300)).is_ok());
+        assert!(check_onnx(&model(300)).is_ok());
         for part in 0..model(300).len() {
-            assert!(looked(&model(300)[..part]).is_err(), "{part}");
+            assert!(check_onnx(&model(300)[..part]).is_err(), "{part}");
         }
         for other in [&b"PK\x03\x04 a zip"[..], b"\x89PNG\r\n", b"# pickle", b"{\"a\":1}", &[0x08, 8], &[0xff; 40]] {
-            assert!(looked(other).is_err(), "{other:?}");
+            assert!(check_onnx(other).is_err(), "{other:?}");
         }
         assert!(check(Format::Opaque, Cursor::new(b"anything"), 8).is_ok());
     }
@@ -126,7 +150,7 @@ mod tests {
     proptest! {
         #[test]
         fn model_format_check_never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            let _ = looked(&bytes);
+            let _ = check_onnx(&bytes);
         }
     }
 }

@@ -1,26 +1,30 @@
 //! Publishes a model file from the local disk: writes its pack and adds the version to the catalog.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Seek as _};
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use pulsar::message::proto::ProducerAccessMode;
 use tokio::sync::mpsc;
 
 use super::catalog::{CatalogEventKind, CatalogRejection, Event, Pack, Version};
-use super::resume::{PackResumer, PartialPack};
-use super::{Models, PUBLISH_LOCKS, PublishError, PublishProgress, format};
-use crate::topics::{OutgoingMessage, PipelinedWriter, TopicError, read_all};
-use tidegate_fleet::artifact::TrustStore;
+use super::catalog_topic::{CatalogTopic, PublishProgress};
+use super::metrics::CatalogMetrics;
+use super::resume::{PackResumer, PartialPack, ResumeError};
+use super::{PublishError, format, packs};
+use crate::fleet::topics::{ControlTopics, Replica, Trust};
+use crate::topics::{Entry, OutgoingMessage, PipelinedWriter, read_all};
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_config::{CloudConfig, cloud};
 use tidegate_fleet::chunks::{self, ChunkSizes, ChunkedFile, FileChunk};
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::index::ChunkIndex;
-use tidegate_fleet::manifest::{Manifest, ModelName, SignedManifest};
-use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX, PackHeader, PackHeaderReader};
+use tidegate_fleet::manifest::{Manifest, SignedManifest};
+use tidegate_fleet::pack::{self, PIECE_BYTES_MAX};
 use tidegate_pulsar::names;
 
 /// Maximum number of earlier model versions that a new version can reuse chunks from, not counting its parent.
@@ -32,7 +36,13 @@ const DELTA_BASES_MAX: usize = 8;
 /// Maximum number of compressed messages queued for sending. Together they take at most 2 MiB.
 const AHEAD: usize = 8;
 
+/// Number of messages that the broker may send ahead when the stored part of a pack is read.
 const PERMITS: u32 = 64;
+
+/// Number of locks that prevent concurrent publishing of the same model.
+///
+/// A hash of the model name selects the lock, so up to this many models can be published in parallel.
+const PUBLISH_LOCKS: usize = 16;
 
 #[derive(Debug)]
 pub struct PublishResult {
@@ -41,27 +51,59 @@ pub struct PublishResult {
     pub already_published: bool,
 }
 
-impl Models {
+/// The service that turns a verified file into a published version.
+pub struct Publisher {
+    pub(super) replica: Arc<Replica>,
+    trust: Arc<Trust>,
+    catalog: Arc<CatalogTopic>,
+    pub(super) config: cloud::Models,
+    /// The directory for the unnamed files that hold models while they are verified.
+    pub(super) data_dir: PathBuf,
+    pub(super) metrics: CatalogMetrics,
+    locks: [tokio::sync::Mutex<()>; PUBLISH_LOCKS],
+}
+
+impl Publisher {
+    pub(super) fn new(
+        topics: &ControlTopics,
+        catalog: Arc<CatalogTopic>,
+        config: &CloudConfig,
+        metrics: &Metrics,
+    ) -> Self {
+        Self {
+            replica: topics.replica.clone(),
+            trust: topics.trust.clone(),
+            catalog,
+            config: config.models.clone(),
+            data_dir: config.cloud.data_dir.clone(),
+            metrics: CatalogMetrics::new(metrics),
+            locks: [const { tokio::sync::Mutex::const_new(()) }; PUBLISH_LOCKS],
+        }
+    }
+
     /// Verifies a manifest before its file is read. Also returns the existing version if the same one is already
     /// published.
     pub(super) fn check_manifest(
         &self,
         manifest: &[u8],
     ) -> Result<(SignedManifest, Option<PublishResult>), PublishError> {
-        self.require_read()?;
-        let trust = self.0.control.trust();
+        self.catalog.require_read()?;
+        let trust = self.trust.keys();
         let signed = SignedManifest::verify(manifest, &trust)?;
         let Manifest { name, version, size, .. } = signed.manifest();
-        if *size > self.0.config.max_bytes {
-            return Err(PublishError::TooLarge { size: *size, max: self.0.config.max_bytes });
+        if *size > self.config.max_bytes {
+            return Err(PublishError::TooLarge { size: *size, max: self.config.max_bytes });
         }
         let existing = self.published(&signed)?;
         if let Some(PublishResult { version: known, .. }) = &existing
             && known.is_revoked(&trust)
         {
             // The existing pack contains the manifest with the old signature, and gateways read only that one.
-            let (name, version, signer) = (name.clone(), *version, known.signer.clone());
-            return Err(PublishError::SignedBefore { name, version, signer });
+            return Err(PublishError::SignedBefore {
+                name: name.clone(),
+                version: *version,
+                signer: known.signer.clone(),
+            });
         }
         tracing::debug!(%name, version, is_there = existing.is_some(), "verified a model manifest");
         Ok((signed, existing))
@@ -70,12 +112,15 @@ impl Models {
     /// Returns the catalog entry if this exact version is published. Fails if the version number can no longer be used.
     fn published(&self, signed: &SignedManifest) -> Result<Option<PublishResult>, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
-        let shared = self.lock();
+        let shared = self.catalog.lock();
         match shared.catalog.get(name, *version) {
             Some(known) if known.digest == signed.digest() => {
                 Ok(Some(PublishResult { version: known.clone(), already_published: true }))
             }
-            _ => Ok(shared.catalog.check_next(name, *version).map(|()| None)?),
+            _ => {
+                shared.catalog.check_next(name, *version)?;
+                Ok(None)
+            }
         }
     }
 
@@ -87,32 +132,33 @@ impl Models {
         by: &str,
     ) -> Result<PublishResult, PublishError> {
         let Manifest { name, version, size, format, .. } = signed.manifest().clone();
-        let turn = usize::from(Hash::of(name.as_str().as_bytes()).bytes()[0]) % PUBLISH_LOCKS;
-        let _turn = self.0.publish_locks.get(turn).ok_or(PublishError::Busy)?.lock().await;
+        let hash = usize::from(Hash::of(name.as_str().as_bytes()).bytes()[0]);
+        let _guard = self.locks[hash % PUBLISH_LOCKS].lock().await;
         // Another request may have published the version while this one waited for the lock.
         if let Some(stored) = self.published(&signed)? {
             return Ok(stored);
         }
         let file = Arc::new(file);
-        let (reads, started) = (file.clone(), std::time::Instant::now());
-        let cut = blocking(move || {
-            format::check(format, &*reads, size)?;
-            (&*reads).rewind()?;
-            Ok(chunks::split(BufReader::new(&*reads), ChunkSizes::STANDARD)?)
+        let reader = file.clone();
+        let started = std::time::Instant::now();
+        let chunked = blocking(move || {
+            format::check(format, &*reader, size)?;
+            (&*reader).rewind()?;
+            Ok(chunks::split(BufReader::new(&*reader), ChunkSizes::STANDARD)?)
         });
-        let cut = cut.await?;
-        let kept = self.base_indexes(signed.manifest()).await?;
-        let layout = PackLayout::of(&signed, &cut, &kept.iter().collect::<Vec<_>>(), PIECE_BYTES_MAX)?;
+        let chunked = chunked.await?;
+        let bases = self.base_indexes(signed.manifest()).await?;
+        let layout = PackLayout::of(&signed, &chunked, &bases.iter().collect::<Vec<_>>(), PIECE_BYTES_MAX)?;
         let progress = PublishProgress { version, written: 0, total: layout.message_count() };
-        let _shown = ProgressGuard::new(self, signed.manifest(), progress);
-        let pack = self.write_pack(&signed, &cut, layout, file).await?;
+        let _progress = ProgressGuard::new(&self.catalog, signed.manifest(), progress);
+        let pack = self.write_pack(&signed, &chunked, layout, file).await?;
         let what = CatalogEventKind::Published {
             manifest: signed.envelope().encode(),
             signer: signed.signer().to_string(),
             pack,
         };
-        let at_ms = self.0.clock.unix_ms_or_zero();
-        let version = match self.append(&Event { at_ms, by: by.to_owned(), what }).await {
+        let at_ms = self.replica.now_ms();
+        let version = match self.catalog.append(&Event { at_ms, by: by.to_owned(), what }).await {
             // If two processes append the same version, the first entry counts as success for both.
             Err(PublishError::Rejected(CatalogRejection::NotHigher { .. })) => match self.published(&signed)? {
                 Some(stored) => return Ok(stored),
@@ -120,58 +166,41 @@ impl Models {
             },
             done => done?,
         };
-        self.0.metrics.published.inc();
-        self.0.published.notify_one();
+        self.metrics.published.inc();
+        self.catalog.published.notify_one();
         let ms = started.elapsed().as_millis();
-        tracing::info!(%name, version = version.manifest.version, by, bytes = pack.bytes, size, ms, "published a model version");
+        tracing::info!(
+            %name,
+            version = version.manifest.version,
+            by,
+            bytes = pack.bytes,
+            size,
+            ms,
+            "published a model version"
+        );
         Ok(PublishResult { version, already_published: false })
     }
 
     /// Reads from Pulsar the chunk indexes of the earlier model versions whose chunks the new version can reuse.
     async fn base_indexes(&self, manifest: &Manifest) -> Result<Vec<ChunkIndex>, PublishError> {
-        let kept = self.lock().catalog.delta_bases(manifest, DELTA_BASES_MAX);
-        let mut indexes = Vec::with_capacity(kept.len());
-        for version in kept {
-            let (name, number) = (&version.manifest.name, version.manifest.version);
-            match self.read_index(name, number, version.pack.heads).await? {
+        let bases = self.catalog.lock().catalog.delta_bases(manifest, DELTA_BASES_MAX);
+        let mut indexes = Vec::with_capacity(bases.len());
+        for version in bases {
+            let name = &version.manifest.name;
+            let number = version.manifest.version;
+            let header = packs::read_header(&self.replica, name, number, version.pack.heads).await?;
+            match header.map(|header| header.index) {
                 Some(index) if Hash::of(&index.encode()) == version.pack.index => indexes.push(index),
                 // The only consequence is that more chunks are transferred.
-                _ => {
-                    tracing::error!(%name, version = number, "cannot compute a delta against an earlier model version because its metadata in the broker is \
-                         missing or corrupt; gateways may have to download more data")
-                }
+                _ => tracing::error!(
+                    %name,
+                    version = number,
+                    "cannot compute a delta against an earlier model version because its metadata in the broker is \
+                     missing or corrupt; gateways may have to download more data"
+                ),
             }
         }
         Ok(indexes)
-    }
-
-    /// Reads the chunk index from the header of a pack, which has at most `heads` messages.
-    pub(super) async fn read_index(
-        &self,
-        name: &ModelName,
-        version: u64,
-        heads: u32,
-    ) -> Result<Option<ChunkIndex>, TopicError> {
-        Ok(self.read_header(name, version, heads).await?.map(|header| header.index))
-    }
-
-    pub(super) async fn read_header(
-        &self,
-        name: &ModelName,
-        version: u64,
-        heads: u32,
-    ) -> Result<Option<PackHeader>, TopicError> {
-        let (mut reader, mut found) = (PackHeaderReader::default(), None);
-        let take = |entry: crate::topics::Entry| {
-            let message = pack::decode(entry.payload.as_deref().unwrap_or_default());
-            match message.map(|message| (message.position, message.body)) {
-                Ok((place, Body::Head(part))) => found = reader.push(place, part).ok().flatten(),
-                _ => return ControlFlow::Break(()),
-            }
-            if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        };
-        read_all(&self.0.cluster, &names::pack_topic(&self.0.tenant, name.as_str(), version), heads, take).await?;
-        Ok(found)
     }
 
     /// Writes the model file to the version's topic, resuming after any messages that an interrupted attempt left
@@ -179,41 +208,47 @@ impl Models {
     async fn write_pack(
         &self,
         signed: &SignedManifest,
-        cut: &ChunkedFile,
+        chunked: &ChunkedFile,
         layout: PackLayout,
         file: Arc<File>,
     ) -> Result<Pack, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
-        let topic = names::pack_topic(&self.0.tenant, name.as_str(), *version);
-        let opened = PipelinedWriter::open(&self.0.cluster, &topic, ProducerAccessMode::Exclusive).await;
+        let topic = names::pack_topic(&self.replica.tenant, name.as_str(), *version);
+        let opened = PipelinedWriter::open(&self.replica.cluster, &topic, ProducerAccessMode::Exclusive).await;
         let mut writer = opened.map_err(|e| if e.is_taken() { PublishError::Busy } else { e.into() })?;
-        let PartialPack { next, bytes, base_ms, layout, .. } = self.partial_pack(signed, cut, layout, &topic).await?;
+        let PartialPack { next, bytes, base_ms, layout, .. } =
+            self.partial_pack(signed, chunked, layout, &topic).await?;
         // Always `Some`: `partial_pack` falls back to the new layout if the topic has none.
         let layout = Arc::new(layout.ok_or(PublishError::Busy)?);
         if next > 0 {
-            tracing::info!(%name, version, place = next, of = layout.message_count(), "resuming an interrupted model publication");
+            let of = layout.message_count();
+            tracing::info!(%name, version, place = next, of, "resuming an interrupted model publication");
         }
-        let base_ms = base_ms.unwrap_or_else(|| self.0.clock.unix_ms_or_zero());
+        let base_ms = base_ms.unwrap_or_else(|| self.replica.now_ms());
         let head = layout.head(signed);
-        let (made, mut ready) = mpsc::channel(AHEAD);
-        let (making, whole) = (layout.clone(), head);
+        let (sender, mut encoded) = mpsc::channel(AHEAD);
         // The task exits when the receiver is dropped.
-        let maker = tokio::task::spawn_blocking(move || encode_messages(&making, &whole, next, &file, &made));
-        let (mut position, mut sent) = (next, bytes);
-        while let Some(payload) = ready.recv().await {
+        let encoder = tokio::task::spawn_blocking({
+            let layout = layout.clone();
+            move || encode_messages(&layout, &head, next, &file, &sender)
+        });
+        let mut position = next;
+        let mut sent = bytes;
+        while let Some(payload) = encoded.recv().await {
             let size = payload.len();
             if size > writer.message_max() {
                 return Err(PublishError::Message { bytes: size, max: writer.message_max() });
             }
             let message = OutgoingMessage { key: name.to_string(), properties: Vec::new(), payload: payload.into() };
             writer.write(base_ms.saturating_add(u64::from(position)), &message).await?;
-            (position, sent) = (position + 1, sent + size as u64);
-            self.0.metrics.bytes.inc_by(size as u64);
-            if let Some(publishing) = self.lock().publishing.get_mut(name) {
+            position += 1;
+            sent += size as u64;
+            self.metrics.bytes.inc_by(size as u64);
+            if let Some(publishing) = self.catalog.lock().publishing.get_mut(name) {
                 publishing.written = position;
             }
         }
-        maker.await.map_err(|e| PublishError::Disk(io::Error::other(e)))??;
+        encoder.await.map_err(|e| PublishError::Disk(io::Error::other(e)))??;
         writer.wait_until_confirmed().await?;
         Ok(Pack {
             heads: layout.heads,
@@ -229,33 +264,30 @@ impl Models {
     async fn partial_pack(
         &self,
         signed: &SignedManifest,
-        cut: &ChunkedFile,
+        chunked: &ChunkedFile,
         layout: PackLayout,
         topic: &str,
     ) -> Result<PartialPack, PublishError> {
-        let trust: TrustStore = self.0.control.trust();
+        let trust = self.trust.keys();
         let Manifest { name, version, .. } = signed.manifest();
-        let published: BTreeSet<u64> = {
-            let shared = self.lock();
-            shared.catalog.versions(name).into_iter().flatten().map(|known| known.manifest.version).collect()
-        };
-        let mut resume = PackResumer::new(signed, cut, &trust, &published);
-        let mut wrong = None;
-        let take = |entry: crate::topics::Entry| {
+        let published = self.catalog.lock().catalog.numbers(name);
+        let mut resume = PackResumer::new(signed, chunked, &trust, &published);
+        let mut mismatch = None;
+        let take = |entry: Entry| {
             let payload = entry.payload.as_deref().unwrap_or_default();
-            wrong = resume.push(payload, entry.published_ms).err();
-            if wrong.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            mismatch = resume.push(payload, entry.published_ms).err();
+            if mismatch.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        read_all(&self.0.cluster, topic, PERMITS, take).await?;
-        let other = |why: String| PublishError::CannotResume { name: name.clone(), version: *version, why };
-        if let Some(why) = wrong {
-            return Err(other(why));
+        read_all(&self.replica.cluster, topic, PERMITS, take).await?;
+        let cannot_resume = |mismatch| PublishError::CannotResume { name: name.clone(), version: *version, mismatch };
+        if let Some(mismatch) = mismatch {
+            return Err(cannot_resume(mismatch));
         }
         let mut partial = resume.finish();
         if partial.layout.is_none() {
             let head = layout.head(signed);
-            if !partial.parts.iter().zip(&head).all(|(there, own)| there == own) {
-                return Err(other("its pack header is incomplete and differs from this one".to_owned()));
+            if !partial.parts.iter().zip(&head).all(|(stored, new)| stored == new) {
+                return Err(cannot_resume(ResumeError::OtherPartialHeader));
             }
             partial.layout = Some(layout);
         }
@@ -269,11 +301,11 @@ fn encode_messages(
     head: &[Vec<u8>],
     next: u32,
     file: &File,
-    made: &mpsc::Sender<Vec<u8>>,
+    sender: &mpsc::Sender<Vec<u8>>,
 ) -> io::Result<()> {
     let pieces = (layout.heads..).zip(&layout.pieces);
     for message in head.iter().skip(next as usize) {
-        if made.blocking_send(message.clone()).is_err() {
+        if sender.blocking_send(message.clone()).is_err() {
             return Ok(());
         }
     }
@@ -284,7 +316,7 @@ fn encode_messages(
         };
         let chunks = chunks.iter().map(read).collect::<io::Result<Vec<_>>>()?;
         let chunks: Vec<&[u8]> = chunks.iter().map(Vec::as_slice).collect();
-        if made.blocking_send(pack::encode_piece(position, layout.message_count(), &chunks)?).is_err() {
+        if sender.blocking_send(pack::encode_piece(position, layout.message_count(), &chunks)?).is_err() {
             return Ok(());
         }
     }
@@ -300,19 +332,19 @@ async fn blocking<T: Send + 'static>(
 
 /// Makes a publication's progress visible in the API until it is dropped.
 struct ProgressGuard<'m> {
-    models: &'m Models,
+    catalog: &'m CatalogTopic,
     manifest: &'m Manifest,
 }
 
 impl<'m> ProgressGuard<'m> {
-    fn new(models: &'m Models, manifest: &'m Manifest, progress: PublishProgress) -> Self {
-        models.lock().publishing.insert(manifest.name.clone(), progress);
-        Self { models, manifest }
+    fn new(catalog: &'m CatalogTopic, manifest: &'m Manifest, progress: PublishProgress) -> Self {
+        catalog.lock().publishing.insert(manifest.name.clone(), progress);
+        Self { catalog, manifest }
     }
 }
 
 impl Drop for ProgressGuard<'_> {
     fn drop(&mut self) {
-        self.models.lock().publishing.remove(&self.manifest.name);
+        self.catalog.lock().publishing.remove(&self.manifest.name);
     }
 }

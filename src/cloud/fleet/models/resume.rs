@@ -9,15 +9,15 @@ use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::chunks::ChunkedFile;
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::manifest::SignedManifest;
-use tidegate_fleet::pack::{self, Body, PackHeader, PackHeaderReader};
+use tidegate_fleet::manifest::{ManifestError, SignedManifest};
+use tidegate_fleet::pack::{self, Body, PackError, PackHeader, PackHeaderReader};
 
 /// Finds the point at which an interrupted model upload to Pulsar can resume.
 ///
 /// It checks that the messages already in the topic match the model file being published.
 pub struct PackResumer<'p> {
     signed: &'p SignedManifest,
-    cut: &'p ChunkedFile,
+    chunked: &'p ChunkedFile,
     trust: &'p TrustStore,
     /// The versions of this model that are completely stored in Pulsar.
     published: &'p BTreeSet<u64>,
@@ -41,16 +41,43 @@ pub struct PartialPack {
     pub parts: Vec<Vec<u8>>,
 }
 
+/// The way in which the stored messages differ from the model that is being published.
+#[derive(Debug, thiserror::Error)]
+pub enum ResumeError {
+    #[error(transparent)]
+    Pack(#[from] PackError),
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error("its pack has message {position} of {count} where message {expected} was expected")]
+    OutOfPlace { position: u32, count: u32, expected: u32 },
+    #[error("its pack has a piece before the end of the header")]
+    EarlyPiece,
+    #[error("the piece at position {position} has other chunks than the pack header lists")]
+    OtherPiece { position: u32 },
+    #[error("its pack has two headers")]
+    TwoHeaders,
+    #[error("it was started with another file or manifest")]
+    OtherFile,
+    #[error("it split the file into different chunks")]
+    OtherChunks,
+    #[error("it needs the pack of version {version}, which is not published")]
+    MissingBase { version: u64 },
+    #[error("its pack header does not locate all chunks")]
+    IncompleteIndex,
+    #[error("its pack header is incomplete and differs from this one")]
+    OtherPartialHeader,
+}
+
 impl<'p> PackResumer<'p> {
     pub fn new(
         signed: &'p SignedManifest,
-        cut: &'p ChunkedFile,
+        chunked: &'p ChunkedFile,
         trust: &'p TrustStore,
         published: &'p BTreeSet<u64>,
     ) -> Self {
         Self {
             signed,
-            cut,
+            chunked,
             trust,
             published,
             head: PackHeaderReader::default(),
@@ -59,20 +86,20 @@ impl<'p> PackResumer<'p> {
         }
     }
 
-    /// Checks the next stored message against the model file. The error describes the mismatch.
-    pub fn push(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), String> {
-        let message = pack::decode(bytes).map_err(|e| e.to_string())?;
-        if message.position != self.stored.next
-            || *self.message_count.get_or_insert(message.message_count) != message.message_count
-        {
-            return Err(format!(
-                "its pack has message {} of {} where message {} was expected",
-                message.position, message.message_count, self.stored.next
-            ));
+    /// Checks the next stored message against the model file.
+    pub fn push(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), ResumeError> {
+        let message = pack::decode(bytes)?;
+        let first_count = *self.message_count.get_or_insert(message.message_count);
+        if message.position != self.stored.next || message.message_count != first_count {
+            return Err(ResumeError::OutOfPlace {
+                position: message.position,
+                count: message.message_count,
+                expected: self.stored.next,
+            });
         }
         match message.body {
             Body::Head(part) if self.stored.layout.is_none() => {
-                let head = self.head.push(message.position, part).map_err(|e| e.to_string())?;
+                let head = self.head.push(message.position, part)?;
                 self.stored.parts.push(bytes.to_vec());
                 if let Some(head) = head {
                     self.stored.layout = Some(self.layout_of(&head, message.message_count)?);
@@ -80,17 +107,14 @@ impl<'p> PackResumer<'p> {
                 }
             }
             Body::Piece(piece) => {
-                let layout = self.stored.layout.as_ref().ok_or("its pack has a piece before the end of the header")?;
-                let wanted = layout.pieces.get((message.position - layout.heads.min(message.position)) as usize);
+                let layout = self.stored.layout.as_ref().ok_or(ResumeError::EarlyPiece)?;
+                let wanted = layout.pieces.get(message.position.saturating_sub(layout.heads) as usize);
                 let wanted: Vec<Hash> = wanted.into_iter().flatten().map(|chunk| chunk.hash).collect();
                 if !piece.chunks().map(|(hash, _)| hash).eq(wanted) {
-                    return Err(format!(
-                        "the piece at position {} has other chunks than the pack header lists",
-                        message.position
-                    ));
+                    return Err(ResumeError::OtherPiece { position: message.position });
                 }
             }
-            Body::Head(_) => return Err("its pack has two headers".to_owned()),
+            Body::Head(_) => return Err(ResumeError::TwoHeaders),
         }
         self.stored.base_ms.get_or_insert(published_ms.saturating_sub(u64::from(message.position)));
         self.stored.next += 1;
@@ -98,23 +122,22 @@ impl<'p> PackResumer<'p> {
         Ok(())
     }
 
-    fn layout_of(&self, head: &PackHeader, message_count: u32) -> Result<PackLayout, String> {
-        let other = || "it was started with another file or manifest".to_owned();
-        let stored = SignedManifest::verify(&head.manifest, self.trust).map_err(|e| e.to_string())?;
+    fn layout_of(&self, head: &PackHeader, message_count: u32) -> Result<PackLayout, ResumeError> {
+        let stored = SignedManifest::verify(&head.manifest, self.trust)?;
         if stored.digest() != self.signed.digest() || head.index.check_manifest(self.signed.manifest()).is_err() {
-            return Err(other());
+            return Err(ResumeError::OtherFile);
         }
-        let cut = self.cut.chunks.iter().map(|chunk| (chunk.hash, chunk.length));
-        if !head.index.entries().iter().map(|entry| (entry.hash, entry.length)).eq(cut) {
-            return Err("it split the file into different chunks".to_owned());
+        let chunked = self.chunked.chunks.iter().map(|chunk| (chunk.hash, chunk.length));
+        if !head.index.entries().iter().map(|entry| (entry.hash, entry.length)).eq(chunked) {
+            return Err(ResumeError::OtherChunks);
         }
         let current = self.signed.manifest().version;
-        let is_there = |version: u64| version == current || self.published.contains(&version);
-        if let Some(pack) = head.index.packs().iter().find(|pack| !is_there(pack.version)) {
-            return Err(format!("it needs the pack of version {}, which is not published", pack.version));
+        let is_available = |version: u64| version == current || self.published.contains(&version);
+        if let Some(pack) = head.index.packs().iter().find(|pack| !is_available(pack.version)) {
+            return Err(ResumeError::MissingBase { version: pack.version });
         }
         let layout = PackLayout::from_index(&head.index).filter(|layout| layout.message_count() == message_count);
-        layout.ok_or_else(|| "its pack header does not locate all chunks".to_owned())
+        layout.ok_or(ResumeError::IncompleteIndex)
     }
 
     /// Returns the resume point, after all stored messages have been validated.
@@ -147,7 +170,7 @@ mod tests {
 
     struct Version {
         signed: SignedManifest,
-        cut: ChunkedFile,
+        chunked: ChunkedFile,
         layout: PackLayout,
         messages: Vec<Vec<u8>>,
     }
@@ -164,20 +187,25 @@ mod tests {
             self_test: None,
         };
         let signed = SignedManifest::verify(manifest.sign(&key(1)).unwrap().encode().as_bytes(), &trust(1)).unwrap();
-        let cut = chunks::split(file, SMALL).unwrap();
-        let layout = PackLayout::of(&signed, &cut, kept, 2048).unwrap();
+        let chunked = chunks::split(file, SMALL).unwrap();
+        let layout = PackLayout::of(&signed, &chunked, kept, 2048).unwrap();
         let mut messages = layout.head(&signed);
         for (place, piece) in (layout.heads..).zip(&layout.pieces) {
             let piece: Vec<&[u8]> = piece.iter().map(|c| &file[c.offset as usize..][..c.length as usize]).collect();
             messages.push(pack::encode_piece(place, layout.message_count(), &piece).unwrap());
         }
-        Version { signed, cut, layout, messages }
+        Version { signed, chunked, layout, messages }
     }
 
     /// Returns how much of `there` the publisher of `of` can reuse.
-    fn resumed(of: &Version, there: &[Vec<u8>], trust: &TrustStore, published: &[u64]) -> Result<PartialPack, String> {
+    fn resumed(
+        of: &Version,
+        there: &[Vec<u8>],
+        trust: &TrustStore,
+        published: &[u64],
+    ) -> Result<PartialPack, ResumeError> {
         let published = published.iter().copied().collect();
-        let mut resume = PackResumer::new(&of.signed, &of.cut, trust, &published);
+        let mut resume = PackResumer::new(&of.signed, &of.chunked, trust, &published);
         for (place, message) in (0_u64..).zip(there) {
             resume.push(message, 1_000 + place)?;
         }
@@ -198,7 +226,9 @@ mod tests {
     proptest! {
         /// The same publisher resumes after an interruption at any point, keeping the original layout.
         #[test]
-        fn model_publication_resumes_after_interruption_at_any_point(seed: u64, length in 1_usize..20_000, at: prop::sample::Index) {
+        fn model_publication_resumes_after_interruption_at_any_point(
+            seed: u64, length in 1_usize..20_000, at: prop::sample::Index,
+        ) {
             let bytes = file(seed, length);
             let first = version(1, &bytes[..length / 2 + 1], &[]);
             let began = version(2, &bytes, &[&first.layout.index]);
@@ -214,7 +244,9 @@ mod tests {
 
         /// Modified messages are rejected unless the change leaves the decoded content intact.
         #[test]
-        fn model_publication_does_not_resume_from_corrupted_pulsar_messages(seed: u64, at: prop::sample::Index, bit in 0..8_u32) {
+        fn model_publication_does_not_resume_from_corrupted_pulsar_messages(
+            seed: u64, at: prop::sample::Index, bit in 0..8_u32,
+        ) {
             let began = version(2, &file(seed, 5_000), &[]);
             let mut there = began.messages.clone();
             let total: usize = there.iter().map(Vec::len).sum();
@@ -242,10 +274,20 @@ mod tests {
         let whole = &began.messages;
         assert!(resumed(&began, whole, &trust(1), &[1]).is_ok());
         let other = version(2, &file(8, 9_000), &[]);
-        assert!(resumed(&other, whole, &trust(1), &[1]).unwrap_err().contains("another file"));
-        assert!(resumed(&began, whole, &trust(2), &[1]).unwrap_err().contains("signed by"));
-        assert!(resumed(&began, whole, &trust(1), &[]).unwrap_err().contains("version 1, which is not published"));
-        assert!(resumed(&began, &whole[1..], &trust(1), &[1]).unwrap_err().contains("where message 0 was expected"));
+        assert!(resumed(&other, whole, &trust(1), &[1]).unwrap_err().to_string().contains("another file"));
+        assert!(resumed(&began, whole, &trust(2), &[1]).unwrap_err().to_string().contains("signed by"));
+        assert!(
+            resumed(&began, whole, &trust(1), &[])
+                .unwrap_err()
+                .to_string()
+                .contains("version 1, which is not published")
+        );
+        assert!(
+            resumed(&began, &whole[1..], &trust(1), &[1])
+                .unwrap_err()
+                .to_string()
+                .contains("where message 0 was expected")
+        );
         let twice = [&whole[..], &whole[whole.len() - 1..]].concat();
         assert!(resumed(&began, &twice, &trust(1), &[1]).is_err());
         assert!(resumed(&began, &[b"x".to_vec()], &trust(1), &[1]).is_err());

@@ -15,6 +15,7 @@ mod source;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::Write as _;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -22,13 +23,12 @@ use tidegate_pulsar::wire::{EntryError, Payload};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use self::assembler::{Step, UpdateAssembler, UpdatePart};
+use self::assembler::{PropertyError, Step, UpdateAssembler, UpdatePart};
 use self::source::SourceError;
-use super::publish::PublishResult;
+use super::PublishError;
+use super::publish::{PublishResult, Publisher};
 use super::upload::anonymous_file;
-use super::{Models, PublishError};
 use crate::topics::{Consumer, EntryId, OutgoingMessage, TopicError, Writer, failover, unpack};
-use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_fleet::manifest::SignedManifest;
 use tidegate_pulsar::names;
@@ -58,8 +58,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 enum UpdateError {
-    #[error("{0}")]
-    Message(String),
+    #[error("the message cannot be read: {0}")]
+    Unreadable(EntryError),
+    #[error(transparent)]
+    Property(#[from] PropertyError),
+    #[error("a model update needs either the file in parts 1 and up, or a single part with the property {URL}")]
+    NoFile,
     #[error("parts of the model update are missing; resend all parts with a new update name")]
     Gap,
     #[error("the remaining parts of the model update did not arrive; resend all parts with a new update name")]
@@ -73,7 +77,7 @@ enum UpdateError {
 impl UpdateError {
     fn code(&self) -> &'static str {
         match self {
-            Self::Message(_) => "malformed-update",
+            Self::Unreadable(_) | Self::Property(_) | Self::NoFile => "malformed-update",
             Self::Gap => "parts-missing",
             Self::TimedOut => "broken-off",
             Self::Source(SourceError::NotAllowed(_)) => "source-not-allowed",
@@ -91,12 +95,12 @@ struct IncomingUpdate {
 }
 
 /// Consumes and publishes model updates until `stop` is canceled.
-pub async fn run(models: Models, subscription: String, results: Writer, stop: CancellationToken) {
+pub async fn run(publisher: Arc<Publisher>, subscription: String, results: Writer, stop: CancellationToken) {
     let mut backoff = Backoff::default();
     let mut logged: Option<(String, Instant)> = None;
     while !stop.is_cancelled() {
         let session = UpdateSession {
-            models: models.clone(),
+            publisher: publisher.clone(),
             results: results.clone(),
             stop: stop.clone(),
             assembler: UpdateAssembler::default(),
@@ -104,10 +108,13 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
         };
         let session = Box::pin(session.run(&subscription, &mut backoff));
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
-        let why = ended.map_or_else(|e| e.to_string(), |()| "the broker closed the subscription".to_owned());
-        if logged.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
-            tracing::warn!(reason = why, "cannot consume the topic for model updates; retrying");
-            logged = Some((why, Instant::now()));
+        let reason = match ended {
+            Ok(()) => "the broker closed the subscription".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        if logged.as_ref().is_none_or(|(before, at)| *before != reason || at.elapsed() > LOG_INTERVAL) {
+            tracing::warn!(reason, "cannot consume the topic for model updates; retrying");
+            logged = Some((reason, Instant::now()));
         }
         stop.run_until_cancelled(backoff.wait()).await;
     }
@@ -117,7 +124,7 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
 ///
 /// Dropping it discards partly received models. That is safe because the broker redelivers unacknowledged messages.
 struct UpdateSession {
-    models: Models,
+    publisher: Arc<Publisher>,
     results: Writer,
     stop: CancellationToken,
     assembler: UpdateAssembler,
@@ -127,9 +134,9 @@ struct UpdateSession {
 impl UpdateSession {
     async fn run(mut self, subscription: &str, backoff: &mut Backoff) -> Result<(), TopicError> {
         let subscribe = failover(subscription, "tidegate");
-        let inner = &self.models.0;
-        let topic = names::updates_topic(&inner.tenant);
-        let (mut consumer, driver) = Consumer::open(&inner.cluster, &topic, subscribe, PERMITS).await?;
+        let replica = &self.publisher.replica;
+        let topic = names::updates_topic(&replica.tenant);
+        let (mut consumer, driver) = Consumer::open(&replica.cluster, &topic, subscribe, PERMITS).await?;
         // `join` lets a running publication finish even if the connection ends. Boxed because the future is too large
         // for a thread's stack.
         let (ended, ()) = tokio::join!(driver.run(), Box::pin(self.consume(&mut consumer, backoff)));
@@ -163,26 +170,26 @@ impl UpdateSession {
                     self.handle_message(message, at).await;
                 }
             }
-            Err(why) => self.reject("", &UpdateError::Message(format!("the message cannot be read: {why}"))).await,
+            Err(error) => self.reject("", &UpdateError::Unreadable(error)).await,
         }
         self.assembler.done(at);
     }
 
     fn now_ms(&self) -> u64 {
-        self.models.0.clock.unix_ms_or_zero()
+        self.publisher.replica.now_ms()
     }
 
     async fn handle_message(&mut self, message: &Payload, at: EntryId) {
         let properties = &message.metadata.properties;
-        let property = |name: &str| properties.iter().find(|p| p.key == name).map(|p| p.value.as_str());
+        let property = |name: &str| properties.iter().find(|pair| pair.key == name).map(|pair| pair.value.as_str());
         match UpdatePart::of(property) {
-            Err(why) => self.reject("", &UpdateError::Message(why)).await,
+            Err(error) => self.reject("", &error.into()).await,
             Ok(part) => {
                 let update = part.update.clone();
-                let taken = Box::pin(self.handle_part(&part, at, property(URL), &message.data)).await;
-                if let Err(refused) = taken {
+                let handled = Box::pin(self.handle_part(&part, at, property(URL), &message.data)).await;
+                if let Err(error) = handled {
                     self.assembler.close(&update);
-                    self.reject(&update, &refused).await;
+                    self.reject(&update, &error).await;
                 }
             }
         }
@@ -198,21 +205,23 @@ impl UpdateSession {
         let is_last = match self.assembler.handle(part, at, self.now_ms()) {
             Step::Skip => return Ok(()),
             Step::Gap => return Err(UpdateError::Gap),
-            Step::Start(over) => {
-                if let Some(over) = over {
-                    self.reject(&over, &UpdateError::TimedOut).await;
+            Step::Start { evicted } => {
+                if let Some(evicted) = evicted {
+                    self.reject(&evicted, &UpdateError::TimedOut).await;
                 }
                 return self.handle_manifest(part, url, data).await;
             }
-            Step::Data(is_last) => is_last,
+            Step::Data { is_last } => is_last,
         };
         let mut incoming = self.incoming.remove(&part.update).ok_or(UpdateError::Gap)?;
         incoming.bytes += data.len() as u64;
-        let (found, size) = (incoming.bytes, incoming.signed.manifest().size);
+        let found = incoming.bytes;
+        let size = incoming.signed.manifest().size;
         if found > size || (is_last && found < size) {
             return Err(PublishError::Size { found, size }.into());
         }
-        let (mut file, data) = (incoming.file, data.to_vec());
+        let mut file = incoming.file;
+        let data = data.to_vec();
         let written = tokio::task::spawn_blocking(move || file.write_all(&data).map(|()| file)).await;
         let file = written.unwrap_or_else(|e| Err(std::io::Error::other(e))).map_err(PublishError::from)?;
         if is_last {
@@ -228,7 +237,7 @@ impl UpdateSession {
         url: Option<&str>,
         manifest: &[u8],
     ) -> Result<(), UpdateError> {
-        let (signed, existing) = self.retry_transient(|| async { self.models.check_manifest(manifest) }).await?;
+        let (signed, existing) = self.retry_transient(|| async { self.publisher.check_manifest(manifest) }).await?;
         if let Some(stored) = existing {
             self.assembler.close(&part.update);
             self.report_published(&part.update, &stored).await;
@@ -240,36 +249,31 @@ impl UpdateSession {
                 Box::pin(self.publish(&part.update, signed, file)).await
             }
             None if part.parts > 1 => {
-                let file = anonymous_file(&self.models.0.data_dir).map_err(PublishError::from)?;
+                let file = anonymous_file(&self.publisher.data_dir).map_err(PublishError::from)?;
                 self.incoming.insert(part.update.clone(), IncomingUpdate { signed, file, bytes: 0 });
                 Ok(())
             }
-            _ => {
-                let text = format!(
-                    "a model update needs either the file in parts 1 and up, or a single part with the property {URL}"
-                );
-                Err(UpdateError::Message(text))
-            }
+            _ => Err(UpdateError::NoFile),
         }
     }
 
     async fn fetch(&self, url: &str, size: u64) -> Result<File, UpdateError> {
         let mut backoff = Backoff::default();
-        for n in 1.. {
-            let (url, config) = (url.to_owned(), self.models.0.config.clone());
-            let dir = self.models.0.data_dir.clone();
-            let fetching = move || source::fetch(&url, &config, &dir, size);
-            let fetched = tokio::task::spawn_blocking(fetching).await;
-            let fetched = fetched.map_err(|e| PublishError::Disk(std::io::Error::other(e)))?;
-            match fetched {
-                Err(SourceError::Unreachable { url, why }) if n < FETCH_TRIES => {
-                    tracing::info!(url, why, "cannot fetch a model file; retrying");
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let url = url.to_owned();
+            let config = self.publisher.config.clone();
+            let dir = self.publisher.data_dir.clone();
+            let fetched = tokio::task::spawn_blocking(move || source::fetch(&url, &config, &dir, size)).await;
+            match fetched.map_err(|e| PublishError::Disk(std::io::Error::other(e)))? {
+                Err(SourceError::Unreachable { url, reason }) if tries < FETCH_TRIES => {
+                    tracing::info!(url, reason, "cannot fetch a model file; retrying");
                     backoff.wait().await;
                 }
                 fetched => return Ok(fetched?),
             }
         }
-        Err(UpdateError::Gap) // unreachable: the loop always returns
     }
 
     /// Publishes a completely received update, retrying on transient errors.
@@ -278,7 +282,7 @@ impl UpdateSession {
         let file = &file;
         let publish = || async {
             let file = file.try_clone()?;
-            self.models.publish(signed.clone(), file, &by).await
+            self.publisher.publish(signed.clone(), file, &by).await
         };
         let stored = self.retry_transient(publish).await?;
         self.assembler.close(update);
@@ -291,14 +295,15 @@ impl UpdateSession {
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, PublishError> {
-        let (mut backoff, mut logged) = (Backoff::default(), None);
+        let mut backoff = Backoff::default();
+        let mut logged = None;
         loop {
             match attempt().await {
                 Err(e) if e.is_transient() => {
-                    let why = e.to_string();
-                    if logged.as_ref() != Some(&why) {
-                        tracing::warn!(reason = why, "cannot publish a model update; retrying");
-                        logged = Some(why);
+                    let reason = e.to_string();
+                    if logged.as_ref() != Some(&reason) {
+                        tracing::warn!(reason, "cannot publish a model update; retrying");
+                        logged = Some(reason);
                     }
                     backoff.wait().await;
                 }
@@ -315,16 +320,17 @@ impl UpdateSession {
             "name": manifest.name,
             "version": manifest.version,
             "sha256": stored.version.digest,
-            "at": Timestamp::from_unix_ms(self.models.0.clock.unix_ms()).to_string(),
+            "at": self.publisher.replica.now().to_string(),
         });
         self.report_result(update, result).await;
     }
 
-    async fn reject(&mut self, update: &str, refused: &UpdateError) {
+    async fn reject(&mut self, update: &str, error: &UpdateError) {
         let incoming = self.incoming.remove(update);
-        let manifest = incoming.as_ref().map(|taking| taking.signed.manifest());
-        let (code, reason) = (refused.code(), refused.to_string());
-        self.models.0.metrics.refused(code);
+        let manifest = incoming.as_ref().map(|incoming| incoming.signed.manifest());
+        let code = error.code();
+        let reason = error.to_string();
+        self.publisher.metrics.refused(code);
         tracing::warn!(update, code, reason, "rejected a model update");
         let result = json!({
             "update": update,
@@ -333,7 +339,7 @@ impl UpdateSession {
             "detail": reason,
             "name": manifest.map(|manifest| &manifest.name),
             "version": manifest.map(|manifest| manifest.version),
-            "at": Timestamp::from_unix_ms(self.models.0.clock.unix_ms()).to_string(),
+            "at": self.publisher.replica.now().to_string(),
         });
         self.report_result(update, result).await;
     }

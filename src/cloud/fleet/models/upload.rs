@@ -28,7 +28,11 @@ const DRAIN_MAX: Duration = Duration::from_secs(10);
 pub enum UploadError {
     #[error("the model upload was interrupted: {0}; upload it again")]
     Broken(String),
-    #[error("the model upload stalled for {} s or took more than {} s in total; upload it again", IDLE_MAX.as_secs(), UPLOAD_TIMEOUT.as_secs())]
+    #[error(
+        "the model upload stalled for {} s or took more than {} s in total; upload it again",
+        IDLE_MAX.as_secs(),
+        UPLOAD_TIMEOUT.as_secs()
+    )]
     Slow,
     #[error(
         "the request body must start with the signed manifest on one line of at most {ENVELOPE_BYTES_MAX} bytes, \
@@ -41,7 +45,7 @@ pub enum UploadError {
 
 pub struct UploadReader<S> {
     body: Pin<Box<S>>,
-    ahead: Bytes,
+    unread: Bytes,
     started: Instant,
 }
 
@@ -52,13 +56,13 @@ where
     E: std::fmt::Display,
 {
     pub fn new(body: S) -> Self {
-        Self { body: Box::pin(body), ahead: Bytes::new(), started: Instant::now() }
+        Self { body: Box::pin(body), unread: Bytes::new(), started: Instant::now() }
     }
 
     /// Returns the next bytes of the body, or `None` at its end.
     async fn next(&mut self) -> Result<Option<Bytes>, UploadError> {
-        if self.ahead.has_remaining() {
-            return Ok(Some(std::mem::take(&mut self.ahead)));
+        if self.unread.has_remaining() {
+            return Ok(Some(std::mem::take(&mut self.unread)));
         }
         let left = UPLOAD_TIMEOUT.saturating_sub(self.started.elapsed()).min(IDLE_MAX);
         match tokio::time::timeout(left, self.body.next()).await {
@@ -81,7 +85,7 @@ where
             line.extend_from_slice(&part);
             if end.is_some() {
                 chunk.advance(1);
-                self.ahead = chunk;
+                self.unread = chunk;
                 return Ok(line);
             }
         }
@@ -140,7 +144,7 @@ mod tests {
 
     use super::*;
 
-    fn incoming(parts: &[&'static str]) -> UploadReader<impl Stream<Item = Result<Bytes, String>> + use<>> {
+    fn incoming(parts: &[&'static str]) -> UploadReader<impl Stream<Item = io::Result<Bytes>> + use<>> {
         let parts: Vec<_> = parts.iter().map(|part| Ok(Bytes::from_static(part.as_bytes()))).collect();
         UploadReader::new(stream::iter(parts))
     }

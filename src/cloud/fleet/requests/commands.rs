@@ -7,12 +7,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::fleet::rollouts::operator_requests::RequestError;
 use crate::fleet::state::is_gateway;
 use crate::fleet::state::membership::Standing;
 use crate::fleet::state::rollout::GatewayName;
-use crate::fleet::{COMMAND_LOCKS, Control, REPORTS};
-use crate::topics::OutgoingMessage;
+use crate::fleet::topics::{ControlTopics, Replica, RequestError, Topic, Trust};
+use crate::topics::{FanoutWriter, OutgoingMessage};
 use tidegate_api::requests::{CommandRequest, GatewayActionRequest};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
@@ -21,25 +20,46 @@ use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::request::AnswerPart;
 use tidegate_fleet::artifact::{Action, Command, Envelope, GatewayRequest, PayloadKind, SecretKey, TrustStore};
 
+/// Number of locks that serialize the writes. Gateways are hashed onto them, so a stuck write blocks only 1 in 64.
+const QUEUE_LOCKS: usize = 64;
+
 /// Default lifetime of a command, the same as on a gateway.
 const EXPIRES_IN: Duration = Duration::from_secs(24 * 3600);
 
 const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-impl Control {
+/// The service that writes to the gateways' queues of commands.
+pub struct GatewayRequests {
+    replica: Arc<Replica>,
+    trust: Arc<Trust>,
+    writer: FanoutWriter,
+    /// Allow one write at a time per gateway.
+    locks: [tokio::sync::Mutex<()>; QUEUE_LOCKS],
+}
+
+impl GatewayRequests {
+    pub fn new(topics: &ControlTopics, writer: FanoutWriter) -> Self {
+        Self {
+            replica: topics.replica.clone(),
+            trust: topics.trust.clone(),
+            writer,
+            locks: [const { tokio::sync::Mutex::const_new(()) }; QUEUE_LOCKS],
+        }
+    }
+
     /// Signs a command and publishes it to the gateway's command topic. Returns its ID and expiry time.
     pub async fn command(
         &self,
-        (gateway, device): (&str, &str),
+        gateway: &str,
+        device: &str,
         request: CommandRequest,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
-        let refused = |text: String| Err(RequestError::Invalid(text));
         let key = self.signing_key_for(gateway)?;
         let (issued_at, expires_at) = self.lifetime(request.expires_in.as_deref())?;
         let (payload, content_type) = match (request.data, request.data_base64) {
             (Some(_), Some(_)) => {
-                return refused("the command has both data and data_base64; send only one of them".to_owned());
+                return Err(RequestError::invalid("the command has both data and data_base64; send only one of them"));
             }
             (Some(json), None) => (
                 json.get().as_bytes().to_vec(),
@@ -47,7 +67,7 @@ impl Control {
             ),
             (None, Some(text)) => match STANDARD.decode(text) {
                 Ok(bytes) => (bytes, request.datacontenttype),
-                Err(_) => return refused("data_base64 is not valid Base64".to_owned()),
+                Err(_) => return Err(RequestError::invalid("data_base64 is not valid Base64")),
             },
             (None, None) => (Vec::new(), None),
         };
@@ -65,10 +85,9 @@ impl Control {
         let envelope = command.to_envelope().signed_by(&key);
         // Validate the command as a gateway that trusts this key would.
         let verified = TrustStore::of_controller(key.public()).verify(envelope.clone(), PayloadKind::Command);
-        if let Err(refusal) = verified.and_then(|verified| Command::of(&verified)) {
-            return refused(refusal.to_string());
-        }
-        self.enqueue(gateway, &envelope).await.map(|()| (command.id, command.expires_at))
+        verified.and_then(|verified| Command::of(&verified)).map_err(RequestError::invalid)?;
+        self.enqueue(gateway, &envelope).await?;
+        Ok((command.id, command.expires_at))
     }
 
     /// Signs an operator's request and publishes it to the gateway's command topic. Returns its ID and expiry time.
@@ -81,11 +100,11 @@ impl Control {
         if matches!(request.action, Action::DeviceLists { .. }) {
             return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
         }
-        request.action.check().map_err(|e| RequestError::Invalid(e.to_string()))?;
+        request.action.check().map_err(RequestError::invalid)?;
         self.send_request(gateway, request.action, request.expires_in.as_deref(), by).await
     }
 
-    pub(crate) async fn send_request(
+    pub(super) async fn send_request(
         &self,
         gateway: &str,
         action: Action,
@@ -94,63 +113,68 @@ impl Control {
     ) -> Result<(String, Timestamp), RequestError> {
         let key = self.signing_key_for(gateway)?;
         let (issued_at, expires_at) = self.lifetime(expires_in)?;
-        let (gateway, id, by) = (gateway.to_owned(), random::hex16(), by.to_owned());
+        let gateway = gateway.to_owned();
+        let id = random::hex16();
+        let by = by.to_owned();
         let request = GatewayRequest { gateway, id, action, issued_at, expires_at, by };
-        self.enqueue(&request.gateway, &request.to_envelope().signed_by(&key)).await.map(|()| (request.id, expires_at))
+        self.enqueue(&request.gateway, &request.to_envelope().signed_by(&key)).await?;
+        Ok((request.id, expires_at))
     }
 
     /// Returns the parts of an answer that have arrived, starting at the index `from`.
     pub fn answer_parts(&self, gateway: &str, id: &str, from: usize) -> Vec<AnswerPart> {
-        self.with(|state| state.answers.get(&GatewayName::from(gateway), id).into_iter().skip(from).cloned().collect())
+        self.replica
+            .with(|state| state.answers.get(&GatewayName::from(gateway), id).into_iter().skip(from).cloned().collect())
     }
 
     /// Returns the controller key, if there is one and `gateway` can ever read what it signs.
     fn signing_key_for(&self, gateway_name: &str) -> Result<Arc<SecretKey>, RequestError> {
-        self.follow_bundle();
-        let Some(key) = self.controller_key() else {
-            let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
-                 process that has the key";
+        self.trust.follow_bundle();
+        let Some(key) = self.trust.controller_key() else {
+            let text = "this process cannot sign commands because control.controller_key is not set; send the request \
+                to a process that has the key";
             return Err(RequestError::Unavailable(text.to_owned()));
         };
-        if let Some(problem) = self.controller_key_problem() {
-            return Err(RequestError::Unavailable(problem));
-        }
+        self.trust.check_controller_key().map_err(RequestError::unavailable)?;
         if !is_gateway(gateway_name) {
             let text = format!("invalid gateway name {gateway_name:?}; use 1 to 64 letters, digits, - and _");
             return Err(RequestError::Invalid(text));
         }
-        self.require_read(REPORTS, "the reports topic")?;
+        self.replica.require_read(Topic::Reports)?;
         let name = GatewayName::from(gateway_name);
-        match self.with(|state| (state.is_known(&name), state.members.get(&name).map(|gateway| gateway.standing))) {
-            (false, _) => Err(RequestError::NotFound(format!(
-                "there is no gateway {gateway_name}; \"tidegate gateways list\" lists them"
-            ))),
-            (_, Some(Standing::Revoked)) => Err(RequestError::Conflict(format!(
-                "{gateway_name} is revoked and receives nothing; run \"tidegate gateways replace {gateway_name}\" first"
-            ))),
-            _ => Ok(key),
-        }
+        self.replica.with(|state| {
+            if !state.is_known(&name) {
+                let text = format!("there is no gateway {name}; \"tidegate gateways list\" lists them");
+                return Err(RequestError::NotFound(text));
+            }
+            if state.members.get(&name).is_some_and(|gateway| gateway.standing == Standing::Revoked) {
+                let text =
+                    format!("{name} is revoked and receives nothing; run \"tidegate gateways replace {name}\" first");
+                return Err(RequestError::Conflict(text));
+            }
+            Ok(key)
+        })
     }
 
     /// Returns the current time, and the time that is `expires_in` later.
     fn lifetime(&self, expires_in: Option<&str>) -> Result<(Timestamp, Timestamp), RequestError> {
-        let refused = |text: String| Err(RequestError::Invalid(text));
         let expires_in = match expires_in.map(parse_duration) {
             None => EXPIRES_IN,
             Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
-            Some(Ok(_)) => return refused("expires_in must be greater than zero and at most 365d".to_owned()),
-            Some(Err(e)) => return refused(format!("invalid expires_in: {e}")),
+            Some(Ok(_)) => return Err(RequestError::invalid("expires_in must be greater than zero and at most 365d")),
+            Some(Err(e)) => return Err(RequestError::Invalid(format!("invalid expires_in: {e}"))),
         };
-        let now_ms = self.0.clock.unix_ms();
+        let now_ms = self.replica.clock.unix_ms();
         Ok((Timestamp::from_unix_ms(now_ms), Timestamp::from_unix_ms(now_ms.saturating_add(signed_millis(expires_in)))))
     }
 
-    pub(crate) async fn enqueue(&self, gateway: &str, envelope: &Envelope) -> Result<(), RequestError> {
+    pub(super) async fn enqueue(&self, gateway: &str, envelope: &Envelope) -> Result<(), RequestError> {
         let message =
             OutgoingMessage { key: gateway.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
-        let topic = self.shard(&gateway.into()).commands_topic(&self.0.tenant, gateway);
-        let turn = gateway.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
-        let _turn = self.0.command_locks[turn % COMMAND_LOCKS].lock().await;
-        self.0.inboxes.send(&topic, &message, || true).await.map_err(|why| RequestError::Unavailable(why.to_string()))
+        let shard = self.replica.with(|state| state.members.shard(&gateway.into()));
+        let topic = shard.commands_topic(&self.replica.tenant, gateway);
+        let hash = gateway.bytes().fold(0_usize, |hash, byte| hash.wrapping_mul(31).wrapping_add(usize::from(byte)));
+        let _guard = self.locks[hash % QUEUE_LOCKS].lock().await;
+        self.writer.send(&topic, &message, || true).await.map_err(RequestError::unavailable)
     }
 }

@@ -1,18 +1,18 @@
 //! Checks a document by itself when it is uploaded, and the result on every target before a rollout starts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use super::operator_requests::{RequestError, RolloutRequest, refused, rejection_error};
-use super::policy::{DocumentPolicy, POLICY_BYTES_MAX};
-use crate::fleet::Control;
-use crate::fleet::state::artifact;
-use crate::fleet::state::layers;
+use super::policy::{DocumentPolicy, POLICY_BYTES_MAX, PolicyError};
 use crate::fleet::state::rollout::{GatewayName, Stack, TargetDigest};
-use tidegate_common::event::Timestamp;
+use crate::fleet::state::{artifact, layers};
+use crate::fleet::topics::{ControlTopics, DocumentsTopic, Replica, RequestError, RolloutLog, Trust};
 use tidegate_common::sys::files;
-use tidegate_config::layers::{Layer, LayerDocument, merge};
+use tidegate_config::layers::{Layer, LayerDocument, MergeError, merge};
 use tidegate_config::overlay::{DOCUMENT_BYTES_MAX, PushedDocument, check_alone};
+use tidegate_config::{CloudConfig, ConfigErrors};
 use tidegate_fleet::artifact::acceptance::verify_document;
 
 /// The name of a document in error messages.
@@ -20,12 +20,73 @@ const NAME: &str = "document";
 /// Maximum number of gateways that an error lists.
 const FAILURES_SHOWN: usize = 5;
 
-impl Control {
+/// The change that a rollout makes to a gateway's stack. See [`Stack::with`].
+pub struct LayerUpdate {
+    pub layer: Option<Layer>,
+    pub document: Option<TargetDigest>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PolicyFileError {
+    #[error("{}: cannot be read: {error}", path.display())]
+    Unreadable { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Invalid(#[from] PolicyError),
+}
+
+/// The reason why a document, or a stack of them, may not be rolled out.
+#[derive(Debug, thiserror::Error)]
+enum CheckError {
+    #[error("control.policy {0}; all documents are rejected until it is fixed")]
+    PolicyFile(#[from] PolicyFileError),
+    #[error(transparent)]
+    Invalid(#[from] ConfigErrors),
+    #[error("its layers have {0} bytes together, the limit is {DOCUMENT_BYTES_MAX}")]
+    TooLarge(usize),
+    #[error(transparent)]
+    Merge(#[from] MergeError),
+    #[error(transparent)]
+    PolicyFailed(#[from] PolicyError),
+    /// The policy's reasons, of which there is at least one.
+    #[error("denied by the policy: {}", .0.join("\ndenied by the policy: "))]
+    Denied(Vec<String>),
+    #[error(
+        "nothing was rolled out, because {failed} of {total} gateways could not run the result\n{}",
+        shown.join("\n")
+    )]
+    Targets { failed: usize, total: usize, shown: Vec<String> },
+}
+
+struct VerifiedDocument {
+    text: String,
+    parsed: LayerDocument,
+}
+
+/// The checks of documents, with the policy that may veto them.
+pub struct DocumentChecks {
+    replica: Arc<Replica>,
+    trust: Arc<Trust>,
+    log: Arc<RolloutLog>,
+    documents: Arc<DocumentsTopic>,
+    policy_file: Option<PathBuf>,
+}
+
+impl DocumentChecks {
+    pub fn new(topics: &ControlTopics, config: &CloudConfig) -> Self {
+        Self {
+            replica: topics.replica.clone(),
+            trust: topics.trust.clone(),
+            log: topics.log.clone(),
+            documents: topics.documents.clone(),
+            policy_file: config.control.policy.clone(),
+        }
+    }
+
     /// Validates a document, and returns its warnings. The policy sees it only if it is complete by itself.
-    pub(crate) async fn check_alone(&self, text: String) -> Result<Vec<String>, RequestError> {
+    pub(super) async fn check_alone(&self, text: String) -> Result<Vec<String>, RequestError> {
         self.with_policy(move |policy| {
-            let document = LayerDocument::parse(NAME, &text).map_err(|e| e.to_string())?;
-            let warnings = document.check(NAME).map_err(|e| e.to_string())?;
+            let document = LayerDocument::parse(NAME, &text)?;
+            let warnings = document.check(NAME)?;
             if document.scope.needs.is_empty() && document.scope.variables.is_empty() {
                 check_result(&text, policy)?;
             }
@@ -34,136 +95,126 @@ impl Control {
         .await
     }
 
-    /// Checks that a rollout changes the layer of a group or a gateway only there.
-    pub(crate) fn check_audience(&self, request: &RolloutRequest) -> Result<(), RequestError> {
-        let has_only = |group: &str| {
-            let is_in = |gateway: &String| {
-                self.with(|state| state.members.groups(&GatewayName::from(&**gateway)).iter().any(|of| of == group))
-            };
-            request.groups.iter().all(|of| of == group) && request.gateways.iter().all(is_in)
-        };
-        let text = match &request.layer {
-            Some(Layer::Group(group)) if request.all || !has_only(group) => {
-                format!("the document is only for the gateways of the group {group}; use --group {group}")
-            }
-            Some(Layer::Gateway) if request.all || !request.groups.is_empty() => {
-                "the document is only for the gateways that it names; use --gateway".to_owned()
-            }
-            _ => return Ok(()),
-        };
-        Err(RequestError::Invalid(text))
-    }
-
-    /// Checks what each of `gateways` would run after `change`, and appends the labels that it needs to the log.
-    pub(crate) async fn prepare_targets(
+    /// Checks what each of `gateways` would run after `update`, and appends the labels that it needs to the log.
+    pub(super) async fn prepare_targets(
         &self,
         gateways: &[GatewayName],
-        (layer, document): (Option<Layer>, Option<TargetDigest>),
+        update: &LayerUpdate,
         by: &str,
     ) -> Result<(), RequestError> {
-        let (mut stacks, mut labels, mut failures) =
-            (BTreeMap::<Stack, Vec<GatewayName>>::new(), Vec::new(), Vec::new());
+        let mut stacks = BTreeMap::<Stack, Vec<GatewayName>>::new();
+        let mut labels = Vec::new();
+        // One line for each gateway that could not run the result.
+        let mut failures = Vec::new();
         for gateway in gateways {
-            match self.with(|state| state.stack_after(gateway, layer.as_ref(), document)) {
-                Ok((stack, has_new_labels)) => {
-                    labels.extend(has_new_labels.then(|| (gateway.clone(), stack.labels.clone())));
-                    stacks.entry(stack).or_default().push(gateway.clone());
+            match self.replica.with(|state| state.layers().stack_after(gateway, update.layer.as_ref(), update.document))
+            {
+                Ok(next) => {
+                    if next.has_new_labels {
+                        labels.push((gateway.clone(), next.stack.labels.clone()));
+                    }
+                    stacks.entry(next.stack).or_default().push(gateway.clone());
                 }
-                Err(why) => failures.push((gateway.clone(), why)),
+                Err(error) => failures.push(format!("{gateway}: {error}")),
             }
         }
+
+        let digests: BTreeSet<_> =
+            update.document.into_iter().chain(stacks.keys().flat_map(Stack::documents)).collect();
         let mut documents = BTreeMap::new();
-        let all: BTreeSet<_> = document.into_iter().chain(stacks.keys().flat_map(Stack::documents)).collect();
-        for digest in all {
+        for digest in digests {
             documents.insert(digest, self.verified_document(digest).await?);
         }
-        let own = document.and_then(|digest| Some(documents.get(&digest)?.0.clone()));
-        if let Some(text) = own {
-            self.check_alone(text).await?;
+        if let Some(new) = update.document.and_then(|digest| documents.get(&digest)) {
+            self.check_alone(new.text.clone()).await?;
         }
-        let count = gateways.len();
+
+        let total = gateways.len();
         self.with_policy(move |policy| {
-            for (stack, gateways) in stacks.iter().filter(|(stack, _)| !stack.layers().is_empty()) {
-                let layers: Vec<_> = stack.documents().filter_map(|digest| documents.get(&digest)).collect();
-                if let Some(Err(why)) = gateways.first().map(|gateway| check_stack(&layers, gateway, stack, policy)) {
-                    failures.extend(gateways.iter().map(|gateway| (gateway.clone(), why.clone())));
+            for (stack, gateways) in &stacks {
+                // Gateways with the same stack run the same result.
+                let Some(first) = gateways.first() else { continue };
+                if let Err(error) = check_stack(stack, &documents, first, policy) {
+                    failures.extend(gateways.iter().map(|gateway| format!("{gateway}: {error}")));
                 }
             }
-            if failures.is_empty() { Ok(()) } else { Err(describe(&failures, count)) }
+            if failures.is_empty() {
+                return Ok(());
+            }
+            let failed = failures.len();
+            failures.truncate(FAILURES_SHOWN);
+            Err(CheckError::Targets { failed, total, shown: failures })
         })
         .await?;
+
         for event in layers::labeled(labels) {
-            self.append_as_operator(by, event).await?.map_err(rejection_error)?;
+            self.log.append_as_operator(by, event).await??;
         }
         Ok(())
     }
 
     /// Verifies a stored document again, because keys may have changed since it was uploaded.
-    async fn verified_document(&self, digest: TargetDigest) -> Result<(String, LayerDocument), RequestError> {
-        let envelope = self.envelope(artifact(digest)).await.map_err(RequestError::Unavailable)?;
-        let trust = self.trust();
-        let now = Timestamp::from_unix_ms(self.0.clock.unix_ms());
-        let text = verify_document((*envelope).clone(), &trust, Some(now)).map_err(|why| {
-            let known = self.with(|state| state.documents.get(artifact(digest)).cloned());
-            let name = known.map(|known| format!(" (the {} layer, version {})", known.scope.layer, known.version));
-            RequestError::Invalid(format!("{}{}", refused(why), name.unwrap_or_default()))
+    async fn verified_document(&self, digest: TargetDigest) -> Result<VerifiedDocument, RequestError> {
+        let sha256 = artifact(digest);
+        let envelope = self.documents.fetch(sha256).await.map_err(RequestError::unavailable)?;
+        let verified = verify_document((*envelope).clone(), &self.trust.keys(), Some(self.replica.now()));
+        let document = verified.map_err(|rejection| {
+            let error = RequestError::from(rejection);
+            match self.replica.with(|state| state.documents.get(sha256).cloned()) {
+                Some(info) => {
+                    RequestError::Invalid(format!("{error} (the {} layer, version {})", info.scope.layer, info.version))
+                }
+                None => error,
+            }
         })?;
-        let parsed = LayerDocument::parse(NAME, &text.text).map_err(|e| RequestError::Invalid(e.to_string()))?;
-        Ok((text.text, parsed))
+        let parsed = LayerDocument::parse(NAME, &document.text).map_err(RequestError::invalid)?;
+        Ok(VerifiedDocument { text: document.text, parsed })
     }
 
     /// Runs `check` off the async runtime, because a policy can take long to evaluate.
     async fn with_policy<T: Send + 'static>(
         &self,
-        check: impl FnOnce(Option<&DocumentPolicy>) -> Result<T, String> + Send + 'static,
+        check: impl FnOnce(Option<&DocumentPolicy>) -> Result<T, CheckError> + Send + 'static,
     ) -> Result<T, RequestError> {
-        let path: Option<PathBuf> = self.0.config.policy.clone();
+        let path = self.policy_file.clone();
         let checked = tokio::task::spawn_blocking(move || {
-            let policy = path.as_deref().map(read_policy).transpose();
-            let policy =
-                policy.map_err(|why| format!("control.policy {why}; all documents are rejected until it is fixed"))?;
+            let policy = path.as_deref().map(read_policy).transpose()?;
             check(policy.as_ref())
         });
-        checked.await.map_err(|e| RequestError::Unavailable(e.to_string()))?.map_err(RequestError::Invalid)
+        checked.await.map_err(RequestError::unavailable)?.map_err(RequestError::invalid)
     }
 }
 
 fn check_stack(
-    layers: &[&(String, LayerDocument)],
-    gateway: &GatewayName,
     stack: &Stack,
+    documents: &BTreeMap<TargetDigest, VerifiedDocument>,
+    gateway: &GatewayName,
     policy: Option<&DocumentPolicy>,
-) -> Result<(), String> {
-    let bytes: usize = layers.iter().map(|(text, _)| text.len()).sum();
-    if bytes > DOCUMENT_BYTES_MAX {
-        return Err(format!("its layers have {bytes} bytes together, the limit is {DOCUMENT_BYTES_MAX}"));
+) -> Result<(), CheckError> {
+    if stack.layers().is_empty() {
+        return Ok(());
     }
-    let documents: Vec<_> = layers.iter().map(|(_, document)| document).collect();
-    check_result(&merge(&documents, gateway.as_str(), &stack.labels).map_err(|error| error.to_string())?, policy)
+    let layers: Vec<_> = stack.documents().filter_map(|digest| documents.get(&digest)).collect();
+    let bytes = layers.iter().map(|layer| layer.text.len()).sum();
+    if bytes > DOCUMENT_BYTES_MAX {
+        return Err(CheckError::TooLarge(bytes));
+    }
+    let parsed: Vec<_> = layers.iter().map(|layer| &layer.parsed).collect();
+    let merged = merge(&parsed, gateway.as_str(), &stack.labels)?;
+    check_result(&merged, policy)
 }
 
 /// Checks a complete document against the gateway's validation rules and the policy.
-fn check_result(text: &str, policy: Option<&DocumentPolicy>) -> Result<(), String> {
-    let read = check_alone(PushedDocument { name: NAME, text }).map_err(|e| e.to_string())?;
-    let reasons = policy.map(|policy| policy.reasons(&read)).transpose().map_err(|e| e.to_string())?;
-    let denied: Vec<_> = reasons.iter().flatten().map(|reason| format!("denied by the policy: {reason}")).collect();
-    if denied.is_empty() { Ok(()) } else { Err(denied.join("\n")) }
+fn check_result(text: &str, policy: Option<&DocumentPolicy>) -> Result<(), CheckError> {
+    let config = check_alone(PushedDocument { name: NAME, text })?;
+    let Some(policy) = policy else { return Ok(()) };
+    let reasons = policy.reasons(&config)?;
+    if reasons.is_empty() { Ok(()) } else { Err(CheckError::Denied(reasons)) }
 }
 
-fn describe(failures: &[(GatewayName, String)], count: usize) -> String {
-    let shown: Vec<_> =
-        failures.iter().take(FAILURES_SHOWN).map(|(gateway, why)| format!("{gateway}: {why}")).collect();
-    format!(
-        "nothing was rolled out, because {} of {count} gateways could not run the result\n{}",
-        failures.len(),
-        shown.join("\n")
-    )
-}
-
-/// Reads and parses the policy file. The error text starts with the file's path.
-pub(crate) fn read_policy(path: &std::path::Path) -> Result<DocumentPolicy, String> {
-    let name = path.display().to_string();
+/// Reads and parses the policy file. The error's text starts with the file's path.
+pub fn read_policy(path: &Path) -> Result<DocumentPolicy, PolicyFileError> {
     let text = files::read_text_prefix(path, POLICY_BYTES_MAX as u64 + 1)
-        .map_err(|e| format!("{name}: cannot be read: {e}"))?;
-    DocumentPolicy::read(&name, &text).map_err(|e| e.to_string())
+        .map_err(|error| PolicyFileError::Unreadable { path: path.to_owned(), error })?;
+    Ok(DocumentPolicy::read(&path.display().to_string(), &text)?)
 }

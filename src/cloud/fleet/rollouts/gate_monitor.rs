@@ -32,49 +32,50 @@ impl GateMonitor {
     pub fn apply_gates(
         &mut self,
         rollouts: &Rollouts,
-        seen: &ReportedState,
-        said: GatewayVerdict,
+        reported: &ReportedState,
+        report: GatewayVerdict,
     ) -> Option<GatewayVerdict> {
-        let Some((model, gates)) = rollouts.gates_of(&said.gateway) else {
-            self.0.remove(&said.gateway);
-            return Some(said);
+        let Some((model, gates)) = rollouts.gates_of(&report.gateway) else {
+            self.0.remove(&report.gateway);
+            return Some(report);
         };
-        let concerns_model = said.model.as_ref().is_some_and(|about| about.concerns(model));
-        let number = rollouts.assignment(&said.gateway).map(|assigned| assigned.number);
-        if !concerns_model || said.verdict != Verdict::Success || number != Some(said.number) {
-            return Some(said);
+        let concerns_model = report.model.as_ref().is_some_and(|about| about.concerns(model));
+        let number = rollouts.assignment(&report.gateway).map(|assigned| assigned.number);
+        if !concerns_model || report.verdict != Verdict::Success || number != Some(report.number) {
+            return Some(report);
         }
-        match self.evaluate((&said.gateway, said.number), seen, model, gates) {
+        match self.evaluate(&report.gateway, report.number, reported, model, gates) {
             GateResult::Pending => None,
-            GateResult::Passed => Some(said),
+            GateResult::Passed => Some(report),
             GateResult::Failed(reason) => {
                 let model = Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None });
-                Some(GatewayVerdict { model, verdict: Verdict::Failure, reason, ..said })
+                Some(GatewayVerdict { model, verdict: Verdict::Failure, reason, ..report })
             }
         }
     }
 
     fn evaluate(
         &mut self,
-        (gateway, number): (&GatewayName, u64),
-        seen: &ReportedState,
+        gateway: &GatewayName,
+        number: u64,
+        reported: &ReportedState,
         model: &ModelAssignment,
         gates: &Gates,
     ) -> GateResult {
-        let new = BacklogBaseline { number, before_ms: seen.present_ms, backlog: None };
-        let watched = self.0.entry(gateway.clone()).or_insert(new);
-        if watched.number != number {
-            *watched = new;
+        let new = BacklogBaseline { number, before_ms: reported.present_ms, backlog: None };
+        let baseline = self.0.entry(gateway.clone()).or_insert(new);
+        if baseline.number != number {
+            *baseline = new;
         }
-        let waits: u64 = seen.lanes.iter().fold(0, |sum, lane| sum.saturating_add(lane.bytes));
-        if watched.backlog.is_none() && seen.present_ms != watched.before_ms {
-            watched.backlog = Some(waits);
+        let backlog: u64 = reported.lanes.iter().fold(0, |sum, lane| sum.saturating_add(lane.bytes));
+        if baseline.backlog.is_none() && reported.present_ms != baseline.before_ms {
+            baseline.backlog = Some(backlog);
         }
-        let has_baseline = gates.backlog_growth_max_bytes.is_none() || watched.backlog.is_some();
-        let backlog_growth = watched.backlog.map_or(0, |before| waits.saturating_sub(before));
-        match gates.evaluate(&Measurements { backlog_growth, ..measurements(seen, model) }) {
+        let has_baseline = gates.backlog_growth_max_bytes.is_none() || baseline.backlog.is_some();
+        let backlog_growth = baseline.backlog.map_or(0, |before| backlog.saturating_sub(before));
+        match gates.evaluate(&Measurements { backlog_growth, ..measurements(reported, model) }) {
             GateResult::Passed if !has_baseline => GateResult::Pending,
-            judged => judged,
+            result => result,
         }
     }
 }
@@ -82,9 +83,9 @@ impl GateMonitor {
 /// Returns the inference statistics that a gateway reported for `model`, such as errors and latency.
 ///
 /// Only statistics for the assigned version and mode (active or shadow) are used.
-pub fn measurements(seen: &ReportedState, model: &ModelAssignment) -> Measurements {
-    let of = seen.models.iter().find(|present| present.name == model.name);
-    let Some(ModelScores { active, shadow, compared, disagreed }) = of.and_then(|present| present.scores) else {
+pub fn measurements(reported: &ReportedState, model: &ModelAssignment) -> Measurements {
+    let status = reported.models.iter().find(|status| status.name == model.name);
+    let Some(ModelScores { active, shadow, compared, disagreed }) = status.and_then(|status| status.scores) else {
         return Measurements::default();
     };
     let run = if model.mode == Mode::Shadow { shadow } else { active };
@@ -112,7 +113,8 @@ mod tests {
     /// Starts a rollout of version 7 with `gates` to one gateway, and returns it with the gateway's assignment number.
     fn begun(gates: Gates) -> (Rollouts, u64) {
         let mut rollouts = Rollouts::default();
-        let (id, gateway) = (RolloutId::from("r"), GatewayName::from("press-7"));
+        let id = RolloutId::from("r");
+        let gateway = GatewayName::from("press-7");
         let wave = Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false };
         let plan = RolloutPlan { waves: vec![wave], gates, ..RolloutPlan::default() };
         let model = ModelAssignment {
@@ -121,7 +123,8 @@ mod tests {
             digest: Sha256Digest::of(b"7"),
             mode: Mode::Active,
         };
-        let (reason, audience) = (String::new(), Audience::default());
+        let reason = String::new();
+        let audience = Audience::default();
         for what in [
             EventKind::Created {
                 layer: None,
@@ -144,8 +147,11 @@ mod tests {
 
     fn say(fleet: &mut Fleet, heard_ms: u64, what: report::ReportBody) {
         let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
-        let (gateway, incarnation, software) = ("press-7".into(), "0".into(), "1".into());
-        let (trial, accepted) = (None, None);
+        let gateway = "press-7".into();
+        let incarnation = "0".into();
+        let software = "1".into();
+        let trial = None;
+        let accepted = None;
         let said = report::GatewayReport {
             gateway,
             incarnation,
@@ -173,16 +179,17 @@ mod tests {
         );
     }
 
-    fn counted(gated: &mut GateMonitor, rollouts: &Rollouts, fleet: &Fleet) -> Vec<(Verdict, String)> {
+    fn counted(monitor: &mut GateMonitor, rollouts: &Rollouts, fleet: &Fleet) -> Vec<(Verdict, String)> {
         let gateway = GatewayName::from("press-7");
         let seen = fleet.get(&gateway).unwrap();
-        let said = seen.model_verdicts(&gateway, 0).filter_map(|said| gated.apply_gates(rollouts, seen, said));
+        let said = seen.model_verdicts(&gateway, 0).filter_map(|said| monitor.apply_gates(rollouts, seen, said));
         said.map(|said| (said.verdict, said.reason)).collect()
     }
 
     fn told(number: u64, outcome: ModelOutcome) -> report::ReportBody {
         let name = ModelName::parse("press").unwrap();
-        let (reason, detail) = (String::new(), String::new());
+        let reason = String::new();
+        let detail = String::new();
         report::ReportBody::Model { seq: number, epoch: 0, number, name, version: 7, outcome, reason, detail }
     }
 
@@ -190,37 +197,39 @@ mod tests {
     fn model_rollout_counts_gateway_as_successful_only_while_it_passes_gates() {
         let gates = Gates { events_min: Some(10), alarms_share_max_ppm: Some(100_000), ..Gates::default() };
         let (rollouts, number) = begun(gates);
-        let (mut gated, mut fleet) = (GateMonitor::default(), Fleet::default());
+        let mut monitor = GateMonitor::default();
+        let mut fleet = Fleet::default();
         let run = |version, scored, alarms| VersionScores { version, scored, alarms, ..VersionScores::default() };
         say(&mut fleet, 1, told(number, ModelOutcome::Active));
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [], "it has not said what it measures");
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [], "it has not said what it measures");
         present(&mut fleet, 2, 0, run(6, 500, 0));
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [], "that is the version before");
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [], "that is the version before");
         present(&mut fleet, 3, 0, run(7, 9, 0));
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), []);
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), []);
         present(&mut fleet, 4, 0, run(7, 10, 1));
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Success, String::new())]);
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [(Verdict::Success, String::new())]);
         present(&mut fleet, 5, 0, run(7, 20, 3));
         let why = "alarms: 15 % of 20 events, the gate is 10 %".to_owned();
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Failure, why)]);
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [(Verdict::Failure, why)]);
         // Failures and reports for another assignment number bypass the gates.
         say(&mut fleet, 6, told(number + 1, ModelOutcome::Active));
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Success, String::new())]);
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [(Verdict::Success, String::new())]);
         say(&mut fleet, 7, told(number + 2, ModelOutcome::Reverted));
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Failure, String::new())]);
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [(Verdict::Failure, String::new())]);
     }
 
     #[test]
     fn rollout_gate_measures_backlog_growth_from_first_report_after_model_activation() {
         let (rollouts, number) = begun(Gates { backlog_growth_max_bytes: Some(100), ..Gates::default() });
-        let (mut gated, mut fleet) = (GateMonitor::default(), Fleet::default());
+        let mut monitor = GateMonitor::default();
+        let mut fleet = Fleet::default();
         present(&mut fleet, 1, 0, VersionScores::default());
         say(&mut fleet, 2, told(number, ModelOutcome::Active));
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [], "that was before");
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [], "that was before");
         present(&mut fleet, 3, 5_000, VersionScores::default());
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Success, String::new())]);
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [(Verdict::Success, String::new())]);
         present(&mut fleet, 4, 5_101, VersionScores::default());
         let why = "backlog: grew by 101 bytes, the gate is 100".to_owned();
-        assert_eq!(counted(&mut gated, &rollouts, &fleet), [(Verdict::Failure, why)]);
+        assert_eq!(counted(&mut monitor, &rollouts, &fleet), [(Verdict::Failure, why)]);
     }
 }

@@ -38,17 +38,17 @@ pub struct InboxRetryQueue {
 }
 
 impl InboxRetryQueue {
-    /// Schedules a retry of a failed write to the Pulsar topic of `gateway`. `alone` is `true` if the error affects
-    /// only this topic, not the whole broker.
-    pub fn failed(&mut self, gateway: GatewayName, alone: bool, now: Instant) {
+    /// Schedules a retry of a failed write to the Pulsar topic of `gateway`. `is_only_this_topic` is `true` if the
+    /// error affects only this topic, not the whole broker.
+    pub fn failed(&mut self, gateway: GatewayName, is_only_this_topic: bool, now: Instant) {
         if self.gateways.len() >= GATEWAYS_MAX && !self.gateways.contains_key(&gateway) {
             return;
         }
-        let wait = self.gateways.entry(gateway.clone()).or_insert(RetryState { next: WAIT_MIN, due: None });
-        let max = if alone { WAIT_MAX } else { WAIT_MAX_LINK };
-        let due = now + wait.next.min(max);
-        wait.next = (wait.next * 2).min(max);
-        if let Some(before) = wait.due.replace(due) {
+        let retry = self.gateways.entry(gateway.clone()).or_insert(RetryState { next: WAIT_MIN, due: None });
+        let max = if is_only_this_topic { WAIT_MAX } else { WAIT_MAX_LINK };
+        let due = now + retry.next.min(max);
+        retry.next = (retry.next * 2).min(max);
+        if let Some(before) = retry.due.replace(due) {
             self.queue.remove(&(before, gateway.clone()));
         }
         self.queue.insert((due, gateway));
@@ -56,21 +56,24 @@ impl InboxRetryQueue {
 
     /// Clears the retry and backoff state of `gateway` after a successful write to its Pulsar topic.
     pub fn done(&mut self, gateway: &GatewayName) {
-        if let Some(due) = self.gateways.remove(gateway).and_then(|wait| wait.due) {
+        if let Some(due) = self.gateways.remove(gateway).and_then(|retry| retry.due) {
             self.queue.remove(&(due, gateway.clone()));
         }
     }
 
     pub fn is_scheduled(&self, gateway: &GatewayName) -> bool {
-        self.gateways.get(gateway).is_some_and(|wait| wait.due.is_some())
+        self.gateways.get(gateway).is_some_and(|retry| retry.due.is_some())
     }
 
     /// Returns the next gateway whose delay has expired, and marks its retry as in flight.
     pub fn due(&mut self, now: Instant) -> Option<GatewayName> {
-        self.queue.first().filter(|(due, _)| *due <= now)?;
+        let (due, _) = self.queue.first()?;
+        if *due > now {
+            return None;
+        }
         let (_, gateway) = self.queue.pop_first()?;
-        if let Some(wait) = self.gateways.get_mut(&gateway) {
-            wait.due = None;
+        if let Some(retry) = self.gateways.get_mut(&gateway) {
+            retry.due = None;
         }
         Some(gateway)
     }
@@ -85,7 +88,8 @@ impl InboxRetryQueue {
     }
 
     pub fn clear(&mut self) {
-        (self.gateways, self.queue) = Default::default();
+        self.gateways.clear();
+        self.queue.clear();
     }
 }
 
@@ -95,24 +99,26 @@ mod tests {
 
     #[test]
     fn failed_assignment_send_is_retried_with_capped_exponential_backoff() {
-        let (mut later, gateway, mut now) = (InboxRetryQueue::default(), GatewayName::from("press-7"), Instant::now());
+        let mut retries = InboxRetryQueue::default();
+        let gateway = GatewayName::from("press-7");
+        let mut now = Instant::now();
         let mut waits = Vec::new();
         for _ in 0..9 {
-            later.failed(gateway.clone(), true, now);
+            retries.failed(gateway.clone(), true, now);
             let begun = now;
-            while later.due(now).is_none() {
-                assert!(later.is_scheduled(&gateway) && later.in_flight() == 0);
+            while retries.due(now).is_none() {
+                assert!(retries.is_scheduled(&gateway) && retries.in_flight() == 0);
                 now += Duration::from_secs(1);
             }
-            assert!(!later.is_scheduled(&gateway) && later.in_flight() == 1);
+            assert!(!retries.is_scheduled(&gateway) && retries.in_flight() == 1);
             waits.push((now - begun).as_secs());
         }
         assert_eq!(waits, [3, 6, 12, 24, 48, 96, 192, 300, 300]);
-        later.failed(gateway.clone(), false, now);
-        assert_eq!(later.due(now + WAIT_MAX_LINK), Some(gateway.clone()), "it is not its fault");
-        later.done(&gateway);
-        assert_eq!(later.len(), 0);
-        later.failed(gateway.clone(), true, now);
-        assert_eq!(later.due(now + WAIT_MIN), Some(gateway));
+        retries.failed(gateway.clone(), false, now);
+        assert_eq!(retries.due(now + WAIT_MAX_LINK), Some(gateway.clone()), "it is not its fault");
+        retries.done(&gateway);
+        assert_eq!(retries.len(), 0);
+        retries.failed(gateway.clone(), true, now);
+        assert_eq!(retries.due(now + WAIT_MIN), Some(gateway));
     }
 }

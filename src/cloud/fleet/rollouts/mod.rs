@@ -1,9 +1,15 @@
 //! Accepts documents and rollouts from operators, and runs the rollouts in the leader.
+//!
+//! Every process serves `uploads` and `operator_requests`, which pass the `document_checks` first. The process that
+//! wins the `election` runs the `controller`, which appends its decisions to the log, and the `sender`, which writes
+//! the resulting assignments to the gateways' inboxes.
 
 pub(super) mod controller;
 pub(super) mod document_checks;
+pub(super) mod election;
 pub(super) mod gate_monitor;
 mod inbox_retries;
 pub(crate) mod operator_requests;
 pub mod policy;
 pub(super) mod sender;
+pub(super) mod uploads;

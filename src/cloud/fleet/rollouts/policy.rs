@@ -32,15 +32,15 @@ pub enum PolicyError {
         /// Line number, starting at 1.
         line: usize,
     },
-    #[error("{name}: invalid Rego policy: {why}")]
-    Syntax { name: String, why: String },
+    #[error("{name}: invalid Rego policy: {reason}")]
+    Syntax { name: String, reason: String },
     #[error(
         "{name}: the policy has no set \"deny\" in package tidegate; start with `package tidegate` and add rules \
          such as: deny contains \"why\" if {{ … }}"
     )]
     NoDeny { name: String },
-    #[error("{name}: the policy cannot be evaluated, so the document is rejected: {why}")]
-    Failed { name: String, why: String },
+    #[error("{name}: the policy cannot be evaluated, so the document is rejected: {reason}")]
+    Failed { name: String, reason: String },
 }
 
 /// A parsed Rego policy for configuration documents.
@@ -63,7 +63,7 @@ impl DocumentPolicy {
         let mut engine = Engine::new();
         let package = engine
             .add_policy(named(), text.to_owned())
-            .map_err(|e| PolicyError::Syntax { name: named(), why: e.to_string() })?;
+            .map_err(|e| PolicyError::Syntax { name: named(), reason: e.to_string() })?;
         if package != "data.tidegate" {
             return Err(PolicyError::NoDeny { name: named() });
         }
@@ -73,10 +73,10 @@ impl DocumentPolicy {
         Ok(policy)
     }
 
-    /// Returns the reasons why the policy denies `document`. An empty list means that it passes.
+    /// Returns the reasons reason the policy denies `document`. An empty list means that it passes.
     pub fn reasons(&self, document: &OverlaidConfig) -> Result<Vec<String>, PolicyError> {
         let input = Value::from_json_str(&policy_input(document).to_string())
-            .map_err(|e| PolicyError::Failed { name: self.name.clone(), why: e.to_string() })?;
+            .map_err(|e| PolicyError::Failed { name: self.name.clone(), reason: e.to_string() })?;
         self.evaluate(input)
     }
 
@@ -85,9 +85,14 @@ impl DocumentPolicy {
         engine.set_input(input);
         // Without strict mode, a builtin with invalid arguments only makes its rule fail, and the document would pass.
         engine.set_strict_builtin_errors(true);
-        let denied = engine.eval_rule(DENY.to_owned()).map_err(|e| match e.to_string() {
-            why if why == "not a valid rule path" => PolicyError::NoDeny { name: self.name.clone() },
-            why => PolicyError::Failed { name: self.name.clone(), why },
+        let denied = engine.eval_rule(DENY.to_owned()).map_err(|error| {
+            let name = self.name.clone();
+            let reason = error.to_string();
+            if reason == "not a valid rule path" {
+                PolicyError::NoDeny { name }
+            } else {
+                PolicyError::Failed { name, reason }
+            }
         })?;
         let Value::Set(reasons) = denied else { return Err(PolicyError::NoDeny { name: self.name.clone() }) };
         let reason = |value: &Value| match value {
@@ -167,7 +172,8 @@ mod tests {
 
     #[test]
     fn policy_input_contains_the_settings_of_the_document() {
-        let text = "[http]\nmax_body = \"8MiB\"\nbody_timeout = \"90s\"\n[uplink]\npulsar = [\"pulsar://a\"]\ntoken = \"s3cret\"\n\
+        let text = "[http]\nmax_body = \"8MiB\"\nbody_timeout = \"90s\"\n[uplink]\npulsar = [\"pulsar://a\"]\ntoken = \
+            \"s3cret\"\n\
                     [mqtt]\nmax_connections = 7\n[[lane]]\nname = \"a\"\n[document]\nversion = 3\n";
         let document = check_alone(PushedDocument { name: "p", text }).unwrap();
         assert_eq!(
@@ -178,7 +184,8 @@ mod tests {
                 "uplink": { "pulsar": ["pulsar://a:6650"], "token": "(secret)" },
                 "mqtt": { "max_connections": 7 },
                 "lane": [{
-                    "name": "a", "types": [], "mqtt": [], "priority": 5, "weight": 1, "quiet_hours": [], "on_full": "refuse",
+                    "name": "a", "types": [], "mqtt": [], "priority": 5, "weight": 1, "quiet_hours": [],
+                    "on_full": "refuse",
                 }],
             })
         );
@@ -225,7 +232,8 @@ mod tests {
     fn rego_policy_gives_same_result_for_document_on_repeated_evaluation() {
         let policy = DocumentPolicy::read("policy.rego", EXAMPLE).unwrap();
         let read = |text| check_alone(PushedDocument { name: "p", text }).unwrap();
-        let (bad, good) = (read("[outbox]\nmax_bytes = \"16MiB\""), read("[log]\nlevel = \"warn\""));
+        let bad = read("[outbox]\nmax_bytes = \"16MiB\"");
+        let good = read("[log]\nlevel = \"warn\"");
         for _ in 0..3 {
             assert_eq!(policy.reasons(&bad).unwrap().len(), 1);
             assert_eq!(policy.reasons(&good).unwrap().len(), 0);

@@ -6,19 +6,23 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::inbox_retries::InboxRetryQueue;
-use crate::fleet::state::artifact;
 use crate::fleet::state::documents::EnvelopeLocation;
 use crate::fleet::state::rollout::{self, GatewayName};
-use crate::fleet::{Control, SharedState};
-use crate::topics::{self, OutgoingMessage, SendError};
+use crate::fleet::state::{ControlState, artifact};
+use crate::fleet::topics::{ControlTopics, DocumentsTopic, FetchError, Replica, Trust, UntrustedKeyError};
+use crate::topics::{FanoutWriter, OutgoingMessage, SendError};
 use tidegate_common::event::Timestamp;
+use tidegate_common::observe::metrics::{Metrics, family};
 use tidegate_fleet::artifact::message::MESSAGE_BYTES_MAX;
 use tidegate_fleet::artifact::{Assignment, DocumentRef, Envelope, InboxMessage, SecretKey, Sha256Digest};
-use tidegate_pulsar::names;
 
 /// Interval between checks for updates that are waiting to be sent to gateways.
 const TICK: Duration = Duration::from_millis(50);
@@ -40,24 +44,10 @@ const FETCH_FAILURE_TTL: Duration = Duration::from_secs(3);
 /// Minimum interval between log lines with the same failure reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Sends assignments to the gateways' inbox topics while this process is the leader, until `stop` is canceled.
-pub async fn run(control: Control, stop: CancellationToken) {
-    let mut sender = Sender::new(control);
-    let mut flights = FuturesUnordered::new();
-    while !stop.is_cancelled() {
-        while let Some(gateway) = sender.next() {
-            flights.push(sender.work.clone().send(gateway));
-        }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            Some((gateway, sent)) = flights.next(), if !flights.is_empty() => sender.handle_result(gateway, sent),
-            () = tokio::time::sleep(TICK) => {}
-        }
-    }
-}
-
-struct Sender {
-    work: InboxWriter,
+pub struct Sender {
+    replica: Arc<Replica>,
+    writer: Arc<InboxWriter>,
+    metrics: SenderMetrics,
     /// Gateways whose topic is being written. Only one write per gateway runs at a time, because the gateway acts on
     /// the last message in its topic.
     in_flight: BTreeSet<GatewayName>,
@@ -65,208 +55,231 @@ struct Sender {
     last_logged: Option<(String, Instant)>,
 }
 
+/// Builds and writes the message for one inbox.
+struct InboxWriter {
+    replica: Arc<Replica>,
+    trust: Arc<Trust>,
+    documents: Arc<DocumentsTopic>,
+    inboxes: FanoutWriter,
+    /// One permit for each KiB of [`MEMORY_BUDGET_KIB`].
+    memory: Semaphore,
+    /// The lock also allows only one fetch at a time.
+    last_failed_fetch: tokio::sync::Mutex<Option<FailedFetch>>,
+}
+
+struct FailedFetch {
+    sha256: Sha256Digest,
+    at: Instant,
+    error: Arc<FetchError>,
+}
+
+/// The reason why a gateway's message cannot be built.
+#[derive(Debug, thiserror::Error)]
+enum MessageError {
+    #[error(transparent)]
+    Fetch(#[from] Arc<FetchError>),
+    #[error(transparent)]
+    Key(#[from] UntrustedKeyError),
+    #[error("the inbox message for {gateway} has {bytes} bytes, the limit is {MESSAGE_BYTES_MAX}")]
+    TooLarge { gateway: GatewayName, bytes: usize },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ResultLabel {
+    result: &'static str,
+}
+
+tidegate_common::metrics! {
+    struct SenderMetrics {
+        assignments: Family<ResultLabel, Counter> = "cloud_assignments",
+            "Attempts to write an assignment to an inbox, by result",
+            family(["sent", "failed"].map(|result| ResultLabel { result }));
+        waiting: Gauge = "cloud_inboxes_waiting", "Inboxes whose write failed and will be retried";
+    }
+}
+
 impl Sender {
-    fn new(control: Control) -> Self {
-        let work =
-            InboxWriter { control, memory: Arc::new(Semaphore::new(MEMORY_BUDGET_KIB)), fetching: Arc::default() };
-        Self { work, in_flight: BTreeSet::new(), retries: InboxRetryQueue::default(), last_logged: None }
+    pub fn new(topics: &ControlTopics, inboxes: FanoutWriter, metrics: &Metrics) -> Self {
+        let writer = InboxWriter {
+            replica: topics.replica.clone(),
+            trust: topics.trust.clone(),
+            documents: topics.documents.clone(),
+            inboxes,
+            memory: Semaphore::new(MEMORY_BUDGET_KIB),
+            last_failed_fetch: tokio::sync::Mutex::default(),
+        };
+        Self {
+            replica: topics.replica.clone(),
+            writer: Arc::new(writer),
+            metrics: SenderMetrics::new(metrics),
+            in_flight: BTreeSet::new(),
+            retries: InboxRetryQueue::default(),
+            last_logged: None,
+        }
     }
 
-    /// Returns the next gateway to send its configuration assignment to. First attempts take priority over retries.
+    /// Sends assignments to the gateways' inbox topics while this process is the leader, until `stop` is canceled.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let mut writes = FuturesUnordered::new();
+        while !stop.is_cancelled() {
+            while let Some(gateway) = self.next() {
+                writes.push(self.writer.clone().send(gateway));
+            }
+            tokio::select! {
+                () = stop.cancelled() => return,
+                Some((gateway, sent)) = writes.next(), if !writes.is_empty() => self.handle_result(gateway, sent),
+                () = tokio::time::sleep(TICK) => {}
+            }
+        }
+    }
+
+    /// Returns the next gateway to send its assignment to. First attempts take priority over retries.
     fn next(&mut self) -> Option<GatewayName> {
-        let mut shared = self.work.control.lock();
+        let mut shared = self.replica.lock();
         if !shared.is_leader {
             self.retries.clear();
-            self.work.control.0.metrics.waiting.set(0);
+            self.metrics.waiting.set(0);
         }
         if !shared.may_send() || self.in_flight.len() >= WINDOW {
             return None;
         }
-        let waiting = &mut shared.state.to_send;
-        let fresh = loop {
-            let Some(gateway) = waiting.iter().find(|gateway| !self.in_flight.contains(*gateway)).cloned() else {
-                break None;
-            };
-            waiting.remove(&gateway);
-            if !self.retries.is_scheduled(&gateway) {
-                break Some(gateway);
-            }
+        let gateway = match self.take_first_attempt(&mut shared.state.to_send) {
+            Some(gateway) => gateway,
+            None if self.retries.in_flight() < RETRIES_MAX => self.retries.due(Instant::now())?,
+            None => return None,
         };
-        let again = || (self.retries.in_flight() < RETRIES_MAX).then(|| self.retries.due(Instant::now())).flatten();
-        let gateway = fresh.or_else(again)?;
         self.in_flight.insert(gateway.clone());
         Some(gateway)
     }
 
+    /// Takes the next gateway from `waiting`. Drops those that wait for a retry, which sends the newest assignment.
+    fn take_first_attempt(&self, waiting: &mut BTreeSet<GatewayName>) -> Option<GatewayName> {
+        loop {
+            let gateway = waiting.iter().find(|gateway| !self.in_flight.contains(*gateway))?.clone();
+            waiting.remove(&gateway);
+            if !self.retries.is_scheduled(&gateway) {
+                return Some(gateway);
+            }
+        }
+    }
+
     fn handle_result(&mut self, gateway: GatewayName, sent: Result<(), SendError>) {
         self.in_flight.remove(&gateway);
-        let metrics = self.work.control.0.metrics.clone();
         match sent {
             Ok(()) => {
-                metrics.assigned(true);
+                self.metrics.assignments.get_or_create(&ResultLabel { result: "sent" }).inc();
                 self.retries.done(&gateway);
             }
             Err(SendError::Stale) => {
                 self.retries.done(&gateway);
-                let mut shared = self.work.control.lock();
+                let mut shared = self.replica.lock();
                 if shared.is_leader {
                     shared.state.to_send.insert(gateway);
                 }
             }
-            Err(why) => {
-                metrics.assigned(false);
-                self.log_failure(&gateway, &why);
-                self.retries.failed(gateway, matches!(why, SendError::Topic(_)), Instant::now());
+            Err(error) => {
+                self.metrics.assignments.get_or_create(&ResultLabel { result: "failed" }).inc();
+                self.log_failure(&gateway, &error);
+                self.retries.failed(gateway, matches!(error, SendError::Topic(_)), Instant::now());
             }
         }
-        metrics.waiting.set(i64::try_from(self.retries.len()).unwrap_or(i64::MAX));
+        self.metrics.waiting.set(i64::try_from(self.retries.len()).unwrap_or(i64::MAX));
     }
 
     /// Logs a failed write: immediately for a new reason, and once a minute for a repeated one.
-    fn log_failure(&mut self, gateway: &GatewayName, why: &SendError) {
-        let why = why.to_string();
-        if self.last_logged.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
-            let (gateway, others) = (gateway.as_str(), self.retries.len());
+    fn log_failure(&mut self, gateway: &GatewayName, error: &SendError) {
+        let reason = error.to_string();
+        if self.last_logged.as_ref().is_none_or(|(logged, at)| *logged != reason || at.elapsed() > LOG_INTERVAL) {
             tracing::warn!(
-                gateway,
-                others,
-                reason = why,
+                gateway = gateway.as_str(),
+                others = self.retries.len(),
+                reason,
                 "cannot publish a gateway's configuration to its topic; retrying (other gateways are not \
                  affected)"
             );
-            self.last_logged = Some((why, Instant::now()));
+            self.last_logged = Some((reason, Instant::now()));
         }
     }
 }
 
-/// Writes configuration assignments to the per-gateway Pulsar topics. Cloned for each write.
-#[derive(Clone)]
-struct InboxWriter {
-    control: Control,
-    memory: Arc<Semaphore>,
-    /// Lock that allows only one document fetch at a time. It also caches the most recent fetch error.
-    fetching: Arc<tokio::sync::Mutex<Option<(Sha256Digest, Instant, String)>>>,
-}
-
 impl InboxWriter {
-    async fn send(self, gateway: GatewayName) -> (GatewayName, Result<(), SendError>) {
+    async fn send(self: Arc<Self>, gateway: GatewayName) -> (GatewayName, Result<(), SendError>) {
         let sent = self.write(&gateway).await;
         (gateway, sent)
     }
 
     async fn write(&self, gateway: &GatewayName) -> Result<(), SendError> {
         let kib = |bytes: usize| u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX);
-        let stopping = || SendError::Link("the process is shutting down".to_owned());
         // Reserve the maximum message size until the actual size is known.
-        let mut reservation =
-            self.memory.clone().acquire_many_owned(kib(MESSAGE_BYTES_MAX)).await.map_err(|_| stopping())?;
-        let Some((number, message)) = self.message(gateway).await.map_err(SendError::Topic)? else { return Ok(()) };
-        drop(reservation.split(kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1) as usize));
-        let topic = self.control.shard(gateway).inbox_topic(&self.control.0.tenant, gateway.as_str());
-        let is_due = || {
-            let shared = self.control.lock();
-            let now = shared.state.rollouts.assignment(gateway).map(|assigned| assigned.number);
-            shared.may_send() && now == Some(number)
+        let reservation = self.memory.acquire_many(kib(MESSAGE_BYTES_MAX)).await;
+        let mut reservation = reservation.map_err(|_| SendError::Link("the process is shutting down".to_owned()))?;
+        let Some(assigned) = self.replica.with(|state| state.rollouts.assignment(gateway)) else { return Ok(()) };
+        let message = self.message(gateway, &assigned).await.map_err(|e| SendError::Topic(e.to_string()))?;
+        let Some(message) = message else { return Ok(()) };
+        let unused_kib = kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1);
+        drop(reservation.split(unused_kib as usize));
+
+        let shard = self.replica.with(|state| state.members.shard(gateway));
+        let topic = shard.inbox_topic(&self.replica.tenant, gateway.as_str());
+        let is_still_due = || {
+            let shared = self.replica.lock();
+            let current = shared.state.rollouts.assignment(gateway);
+            shared.may_send() && current.is_some_and(|current| current.number == assigned.number)
         };
-        self.control.0.inboxes.send(&topic, &message, is_due).await
+        self.inboxes.send(&topic, &message, is_still_due).await
     }
 
-    async fn message(&self, gateway: &GatewayName) -> Result<Option<(u64, OutgoingMessage)>, String> {
-        let Some(assigned) = self.control.with(|state| state.rollouts.assignment(gateway)) else { return Ok(None) };
+    /// Builds the message with a gateway's assignment and documents. Returns `None` if `assigned` is outdated by then.
+    async fn message(
+        &self,
+        gateway: &GatewayName,
+        assigned: &rollout::Assignment,
+    ) -> Result<Option<OutgoingMessage>, MessageError> {
         let mut documents = Vec::new();
         for sha256 in assigned.stack.documents().map(artifact) {
             documents.push(Envelope::clone(&*self.document(sha256).await?));
         }
-        self.control.message(gateway, &assigned, documents)
-    }
-
-    /// Returns the signed configuration document with this hash. Concurrent callers share one fetch.
-    async fn document(&self, sha256: Sha256Digest) -> Result<Arc<Envelope>, String> {
-        if let Some(EnvelopeLocation::Cached(envelope)) = self.control.with(|state| state.documents.find(sha256)) {
-            return Ok(envelope);
-        }
-        let mut fetching = self.fetching.lock().await;
-        if let Some((of, at, why)) = &*fetching
-            && *of == sha256
-            && at.elapsed() < FETCH_FAILURE_TTL
-        {
-            return Err(why.clone());
-        }
-        let envelope = self.control.envelope(sha256).await;
-        *fetching = envelope.as_ref().err().map(|why| (sha256, Instant::now(), why.clone()));
-        envelope
-    }
-}
-
-impl SharedState {
-    /// Returns whether both the broker and the rollout log confirm that this process is still the leader.
-    ///
-    /// A process that was suspended for a long time fails this check. Otherwise it could overwrite a gateway's
-    /// assignment with an outdated one.
-    fn may_send(&self) -> bool {
-        let lead = self.state.rollouts.leader();
-        self.is_leader && self.term.as_ref().is_some_and(|r| r.lease.is_certain() && (r.epoch, &*r.name) == lead)
-    }
-}
-
-impl Control {
-    /// Builds the message with a gateway's desired configuration and models. Also returns the update's serial number.
-    ///
-    /// Returns `None` if `assigned` is outdated.
-    fn message(
-        &self,
-        gateway: &GatewayName,
-        assigned: &rollout::Assignment,
-        documents: Vec<Envelope>,
-    ) -> Result<Option<(u64, OutgoingMessage)>, String> {
-        let Some(key) = self.controller_key() else { return Ok(None) };
-        if let Some(problem) = self.controller_key_problem() {
-            return Err(problem);
-        }
-        if self.with(|state| state.rollouts.assignment(gateway)).as_ref() != Some(assigned) {
+        let Some(key) = self.trust.controller_key() else { return Ok(None) };
+        self.trust.check_controller_key()?;
+        if self.replica.with(|state| state.rollouts.assignment(gateway)).as_ref() != Some(assigned) {
             // The change has already queued another write.
             return Ok(None);
         }
-        let (references, epoch) = self.with(|state| {
-            let reference = |sha256| {
-                let known = state.documents.get(sha256).ok_or_else(|| format!("unknown document {sha256}"))?;
-                Ok(DocumentRef { sha256, version: known.version })
-            };
-            let references: Result<Vec<_>, String> = assigned.stack.documents().map(artifact).map(reference).collect();
-            (references, state.documents.trust().epoch())
-        });
-        let assignment = sign(gateway, assigned, (epoch, references?), &key);
-        let message = InboxMessage { assignment, documents }.encode();
-        if message.len() > MESSAGE_BYTES_MAX {
-            return Err(format!(
-                "the inbox message for {gateway} has {} bytes, the limit is {MESSAGE_BYTES_MAX}",
-                message.len()
-            ));
+        let (epoch, references) =
+            self.replica.with(|state| (state.documents.trust().epoch(), references(state, assigned)));
+        let references = references.map_err(Arc::new)?;
+        let assignment = sign(gateway, assigned, epoch, references, &key);
+        let payload = InboxMessage { assignment, documents }.encode();
+        if payload.len() > MESSAGE_BYTES_MAX {
+            return Err(MessageError::TooLarge { gateway: gateway.clone(), bytes: payload.len() });
         }
-        let message =
-            OutgoingMessage { key: gateway.as_str().to_owned(), properties: Vec::new(), payload: message.into() };
-        Ok(Some((assigned.number, message)))
+        Ok(Some(OutgoingMessage { key: gateway.to_string(), properties: Vec::new(), payload: payload.into() }))
     }
 
-    /// Returns the signed configuration document with this hash from the cache, or fetches it from Pulsar.
-    pub(crate) async fn envelope(&self, sha256: Sha256Digest) -> Result<Arc<Envelope>, String> {
-        let position = match self.with(|state| state.documents.find(sha256)) {
-            Some(EnvelopeLocation::Cached(envelope)) => return Ok(envelope),
-            Some(EnvelopeLocation::InTopic(position)) => position,
-            None => return Err(format!("unknown document {sha256}")),
-        };
-        let topic = names::documents_topic(&self.0.tenant);
-        let gone =
-            || format!("document {sha256} is no longer in {topic} at position {}:{}", position.ledger, position.entry);
-        let entry =
-            topics::fetch(&self.0.cluster, &topic, position).await.map_err(|e| e.to_string())?.ok_or_else(gone)?;
-        let envelope = Envelope::decode(&entry.payload.unwrap_or_default()).map_err(|_| gone())?;
-        if Sha256Digest::of(envelope.unverified_payload()) != sha256 {
-            return Err(gone());
+    /// Returns the signed document with this digest. Concurrent callers share one fetch.
+    async fn document(&self, sha256: Sha256Digest) -> Result<Arc<Envelope>, Arc<FetchError>> {
+        if let Some(EnvelopeLocation::Cached(envelope)) = self.replica.with(|state| state.documents.find(sha256)) {
+            return Ok(envelope);
         }
-        self.lock().state.documents.cache(sha256, envelope.clone());
-        Ok(Arc::new(envelope))
+        let mut last_failed = self.last_failed_fetch.lock().await;
+        if let Some(failed) = &*last_failed
+            && failed.sha256 == sha256
+            && failed.at.elapsed() < FETCH_FAILURE_TTL
+        {
+            return Err(failed.error.clone());
+        }
+        let fetched = self.documents.fetch(sha256).await.map_err(Arc::new);
+        *last_failed = fetched.clone().err().map(|error| FailedFetch { sha256, at: Instant::now(), error });
+        fetched
     }
+}
+
+fn references(state: &ControlState, assigned: &rollout::Assignment) -> Result<Vec<DocumentRef>, FetchError> {
+    let reference = |sha256| {
+        let document = state.documents.get(sha256).ok_or(FetchError::Unknown(sha256))?;
+        Ok(DocumentRef { sha256, version: document.version })
+    };
+    assigned.stack.documents().map(artifact).map(reference).collect()
 }
 
 /// Signs a gateway's desired configuration and models.
@@ -277,7 +290,8 @@ impl Control {
 fn sign(
     gateway: &GatewayName,
     assigned: &rollout::Assignment,
-    (epoch, documents): (u64, Vec<DocumentRef>),
+    epoch: u64,
+    documents: Vec<DocumentRef>,
     key: &SecretKey,
 ) -> Envelope {
     let reason = assigned.rollout.as_ref().map(|id| format!("roll-out {id}")).unwrap_or_default();
@@ -299,20 +313,24 @@ fn sign(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_common::observe::metrics::Metrics;
+    use crate::fleet::topics::TopicInputs;
     use tidegate_common::sys::clock::Clock;
     use tidegate_common::sys::tasks::Tasks;
     use tidegate_config::CloudConfig;
 
     #[tokio::test]
     async fn cloud_process_resets_unsent_assignments_metric_after_losing_leadership() {
-        let (config, metrics) = (CloudConfig::default(), Metrics::default());
-        let control = Control::start(&Tasks::new(), &config, Default::default(), &Clock::system(), &metrics).unwrap();
-        let mut sender = Sender::new(control.clone());
-        control.lock().is_leader = true;
+        let config = CloudConfig::default();
+        let metrics = Metrics::default();
+        let tasks = Tasks::new();
+        let clock = Clock::system();
+        let topics = ControlTopics::open(&tasks, &config, TopicInputs::default(), &clock, &metrics).unwrap();
+        let inboxes = FanoutWriter::new(&tasks, topics.replica.cluster.clone(), clock);
+        let mut sender = Sender::new(&topics, inboxes, &metrics);
+        topics.replica.lock().is_leader = true;
         sender.handle_result(GatewayName::from("press-7"), Err(SendError::Link("the broker is away".to_owned())));
-        assert_eq!(control.0.metrics.waiting.get(), 1);
-        control.lock().is_leader = false;
-        assert_eq!((sender.next(), control.0.metrics.waiting.get()), (None, 0));
+        assert_eq!(sender.metrics.waiting.get(), 1);
+        topics.replica.lock().is_leader = false;
+        assert_eq!((sender.next(), sender.metrics.waiting.get()), (None, 0));
     }
 }

@@ -1,36 +1,47 @@
-//! Finds the gateways that are *ahead*: they report an assignment or a device list that this cloud does not know. [pure]
+//! Finds gateways that are *ahead*: they report an assignment or a device list that this cloud does not know. [pure]
 //!
-//! This follows a restore, a lost rollout log or a stolen key. A report can also be forged, so it never changes a number
-//! of the cloud. The operator decides, and starts a new epoch.
+//! This follows a restore, a lost rollout log or a stolen key. A report can also be forged, so it never changes a
+//! number of the cloud. The operator decides, and starts a new epoch.
 
-use super::rollout::GatewayName;
-use super::{ControlState, artifact};
+use super::artifact;
+use super::device_lists::DeviceListCheck;
+use super::documents::Documents;
+use super::reports::Fleet;
+use super::rollout::{GatewayName, Rollouts};
 use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNKNOWN};
 
 /// Time before an unknown assignment counts. Its report can be read before its event, which is in another topic.
 const GRACE_MS: u64 = 3_000;
 
-impl ControlState {
+/// The parts of the state that show whether a gateway is ahead.
+pub struct AheadCheck<'s> {
+    pub(super) documents: &'s Documents,
+    pub(super) rollouts: &'s Rollouts,
+    pub(super) fleet: &'s Fleet,
+    pub(super) device_lists: DeviceListCheck<'s>,
+}
+
+impl AheadCheck<'_> {
     pub fn is_ahead(&self, gateway: &GatewayName, now_ms: u64) -> bool {
         self.has_unknown_assignment(gateway, now_ms)
             || self.has_unassigned_document(gateway)
-            || !self.unknown_device_lists(gateway).is_empty()
+            || !self.device_lists.unknown(gateway).is_empty()
     }
 
     /// Returns whether `gateway` rejects this cloud's changes until a new epoch. Otherwise the next change reaches it.
     pub fn needs_epoch(&self, gateway: &GatewayName, now_ms: u64) -> bool {
-        let health = self.fleet.get(gateway).and_then(|seen| seen.health.as_ref());
-        let lists = self.unknown_device_lists(gateway);
+        let health = self.fleet.get(gateway).and_then(|reported| reported.health.as_ref());
+        let lists = self.device_lists.unknown(gateway);
         let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
         self.has_unknown_assignment(gateway, now_ms)
             || versions.any(|list| list.epoch >= self.documents.trust().epoch())
     }
 
     /// Returns the problem and its remedy if any of `gateways` is ahead.
-    pub fn ahead_problem<'n>(&self, gateways: impl Iterator<Item = &'n GatewayName>, now_ms: u64) -> Option<String> {
+    pub fn problem<'n>(&self, gateways: impl Iterator<Item = &'n GatewayName>, now_ms: u64) -> Option<String> {
         let ahead: Vec<&GatewayName> = gateways.filter(|gateway| self.is_ahead(gateway, now_ms)).collect();
         let (first, others) = ahead.split_first()?;
-        let who = match others.len() {
+        let subject = match others.len() {
             0 => format!("gateway {first} reports"),
             others => format!("{first} and {others} more gateways report"),
         };
@@ -42,21 +53,21 @@ impl ControlState {
         } else {
             REPLACE_UNKNOWN.to_owned()
         };
-        Some(format!("{who} an assignment or a device list that this cloud does not know; {remedy}"))
+        Some(format!("{subject} an assignment or a device list that this cloud does not know; {remedy}"))
     }
 
     /// Returns whether `gateway` runs a document of an earlier epoch, which no assignment of this cloud replaces.
     fn has_unassigned_document(&self, gateway: &GatewayName) -> bool {
         let epoch = self.documents.trust().epoch();
-        let committed = self.fleet.get(gateway).map(|seen| &seen.committed);
+        let committed = self.fleet.get(gateway).map(|reported| &reported.committed);
         committed.is_some_and(|running| running.sha256.is_some() && running.epoch < epoch)
             && self.rollouts.assignment(gateway).is_none()
     }
 
     fn has_unknown_assignment(&self, gateway: &GatewayName, now_ms: u64) -> bool {
-        let Some(seen) = self.fleet.get(gateway) else { return false };
+        let Some(reported) = self.fleet.get(gateway) else { return false };
         // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
-        let (accepted, since_ms) = seen.accepted.unwrap_or_else(|| (seen.number(), seen.last_seen_ms));
+        let (accepted, since_ms) = reported.accepted.unwrap_or_else(|| (reported.number(), reported.last_seen_ms));
         if now_ms.saturating_sub(since_ms) < GRACE_MS {
             return false;
         }
@@ -65,14 +76,15 @@ impl ControlState {
             return accepted > AssignmentNumber::new(epoch, self.rollouts.index());
         };
         let number = AssignmentNumber::new(epoch, assigned.number);
-        accepted > number
-            || self.rollouts.is_outstanding(gateway) && seen.has_other_document(number, assigned.target.map(artifact))
+        let is_reused = reported.has_other_document(number, assigned.target.map(artifact));
+        accepted > number || (is_reused && self.rollouts.is_outstanding(gateway))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fleet::state::ControlState;
     use crate::fleet::state::reports::LogContext;
     use crate::fleet::state::rollout::{Author, Event, EventKind, TargetDigest};
     use tidegate_fleet::artifact::TrustBundle;
@@ -100,7 +112,7 @@ mod tests {
 
         fn ahead(&self, now_ms: u64) -> Vec<&str> {
             let gateways = self.0.fleet.after(None).map(|(gateway, _)| gateway);
-            gateways.filter(|gateway| self.0.is_ahead(gateway, now_ms)).map(GatewayName::as_str).collect()
+            gateways.filter(|gateway| self.0.ahead().is_ahead(gateway, now_ms)).map(GatewayName::as_str).collect()
         }
     }
 
@@ -114,7 +126,7 @@ mod tests {
         site.says("d", r#""accepted":{"epoch":2,"number":1},"#, 0);
         assert!(site.ahead(GRACE_MS - 1).is_empty());
         assert_eq!(site.ahead(GRACE_MS), ["b", "c", "d"]);
-        let text = site.0.ahead_problem(site.0.fleet.after(None).map(|(gateway, _)| gateway), GRACE_MS).unwrap();
+        let text = site.0.ahead().problem(site.0.fleet.after(None).map(|(gateway, _)| gateway), GRACE_MS).unwrap();
         assert!(text.starts_with("b and 2 more gateways") && text.contains(NEW_EPOCH), "{text}");
         site.start_epoch(3);
         assert!(site.ahead(GRACE_MS).is_empty());

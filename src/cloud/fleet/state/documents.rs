@@ -70,6 +70,7 @@ pub struct Documents {
     /// signed again. Uploads and gateways reject it.
     former: TrustStore,
     known: BTreeMap<Sha256Digest, DocumentInfo>,
+    /// The digests in `known`, oldest first.
     order: VecDeque<Sha256Digest>,
     cached: VecDeque<(Sha256Digest, Arc<Envelope>)>,
     cached_bytes: usize,
@@ -88,7 +89,8 @@ pub struct StoredList {
 impl StoredList {
     /// Returns whether `reported` has changes that this list may lack, and no new epoch has begun between them.
     pub fn conflicts_with(&self, reported: ListVersion) -> bool {
-        let differs = |own: &ListVersion| own.number() == reported.number() && own.digest != reported.digest;
+        let differs =
+            |earlier: &ListVersion| earlier.number() == reported.number() && earlier.digest != reported.digest;
         reported != self.version && (reported.number() >= self.version.number() || self.earlier.iter().any(differs))
     }
 }
@@ -132,6 +134,10 @@ impl Documents {
             self.store_list(list, verified.signer(), envelope);
             return Ok(DocumentUpdate::DeviceList);
         }
+        self.apply_document(envelope, origin)
+    }
+
+    fn apply_document(&mut self, envelope: Envelope, origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
         let verified = self.verify_stored(&envelope, PayloadKind::Config)?;
         let unreadable = |why: String| Rejection::Document { why };
         let text = std::str::from_utf8(verified.payload())
@@ -144,7 +150,9 @@ impl Documents {
         // themselves.
         let sets = check_alone(PushedDocument { name: "document", text }).map(|read| read.sets.into_iter().collect());
         let UploadInfo { position, by, at_ms } = origin;
-        let (signer, bytes, sets) = (verified.signer(), text.len(), sets.unwrap_or_default());
+        let signer = verified.signer();
+        let bytes = text.len();
+        let sets = sets.unwrap_or_default();
         let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
         let keys = hints.filter_map(|hint| KeyId::parse(hint).ok()).chain([signer]).collect();
         let known = DocumentInfo { sha256, version, scope, expires, bytes, signer, keys, by, at_ms, sets, position };
@@ -164,7 +172,7 @@ impl Documents {
 
     fn verify_stored(&self, envelope: &Envelope, kind: PayloadKind) -> Result<VerifiedPayload, Rejection> {
         let current = self.trust.verify(envelope.clone(), kind);
-        current.or_else(|why| self.former.verify(envelope.clone(), kind).map_err(|_| why))
+        current.or_else(|rejection| self.former.verify(envelope.clone(), kind).map_err(|_| rejection))
     }
 
     /// Checks that `list` may replace the stored one. A list of a revoked key keeps none out, whatever its numbers.
@@ -208,19 +216,19 @@ impl Documents {
         let mut surplus = self.order.len().saturating_sub(KNOWN_MAX - KNOWN_MAX / 10);
         let known = &mut self.known;
         self.order.retain(|sha256| {
-            let goes = surplus > 0 && !is_in_use(*sha256);
-            if goes {
-                surplus -= 1;
-                known.remove(sha256);
+            if surplus == 0 || is_in_use(*sha256) {
+                return true;
             }
-            !goes
+            surplus -= 1;
+            known.remove(sha256);
+            false
         });
     }
 
     /// Adds a signed document to the in-memory cache, evicting the oldest ones to stay within the size limits.
     pub fn cache(&mut self, sha256: Sha256Digest, envelope: Envelope) {
         let size = |envelope: &Envelope| envelope.unverified_payload().len();
-        if let Some(i) = self.cached.iter().position(|(held, _)| *held == sha256)
+        if let Some(i) = self.cached.iter().position(|(digest, _)| *digest == sha256)
             && let Some((_, before)) = self.cached.remove(i)
         {
             self.cached_bytes -= size(&before);
@@ -234,7 +242,7 @@ impl Documents {
     }
 
     pub fn find(&self, sha256: Sha256Digest) -> Option<EnvelopeLocation> {
-        if let Some((_, envelope)) = self.cached.iter().find(|(held, _)| *held == sha256) {
+        if let Some((_, envelope)) = self.cached.iter().find(|(digest, _)| *digest == sha256) {
             return Some(EnvelopeLocation::Cached(envelope.clone()));
         }
         self.known.get(&sha256).map(|known| EnvelopeLocation::InTopic(known.position))
@@ -309,7 +317,8 @@ mod tests {
     #[test]
     fn document_of_a_revoked_key_stays_in_the_index() {
         let mut documents = trusting(1, 9);
-        let (artifact_keys, revoked) = (vec![key(2).public().clone()], vec![key(1).public().clone()]);
+        let artifact_keys = vec![key(2).public().clone()];
+        let revoked = vec![key(1).public().clone()];
         documents.set_bundle(&TrustBundle { artifact_keys, revoked, ..TrustBundle::example() });
         let text = "[document]\nversion = 1\n";
         assert!(documents.apply(signed(text, 1).as_bytes(), at(0)).is_ok());
@@ -329,8 +338,8 @@ mod tests {
         documents.apply(signed("[document]\nversion = 4\n", 1).as_bytes(), at(1)).unwrap();
         documents.apply(signed(&format!("[document]\nversion = {LAST}\n"), 1).as_bytes(), at(2)).unwrap();
         documents.set_bundle(&TrustBundle { revoked: vec![key(1).public().clone()], ..TrustBundle::example() });
-        let own = empty.next(0).to_envelope().signed_by(&key(2));
-        assert_eq!(documents.apply(own.encode().as_bytes(), at(3)), Ok(DocumentUpdate::DeviceList));
+        let honest = empty.next(0).to_envelope().signed_by(&key(2));
+        assert_eq!(documents.apply(honest.encode().as_bytes(), at(3)), Ok(DocumentUpdate::DeviceList));
         assert_eq!(documents.version_max(), 4);
     }
 

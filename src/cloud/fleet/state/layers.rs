@@ -2,11 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::rollout::{BATCH_MAX, EventKind, GatewayName, RolloutId, Stack, TargetDigest};
-use super::{ControlState, artifact};
-use tidegate_config::layers::{LAYERS_MAX, Labels, Layer};
+use super::artifact;
+use super::documents::Documents;
+use super::membership::Members;
+use super::rollout::{BATCH_MAX, EventKind, GatewayName, RolloutId, Rollouts, Stack, TargetDigest};
+use tidegate_config::layers::{LAYERS_MAX, Labels, Layer, ScopeError};
 
-/// What the leader must do about the documents or models of a gateway that is in no rollout.
+/// The parts of the state that decide a gateway's stack.
+pub struct Layers<'s> {
+    pub(super) members: &'s Members,
+    pub(super) documents: &'s Documents,
+    pub(super) rollouts: &'s Rollouts,
+}
+
+/// The leader's next step for a gateway that is in no rollout.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LayerChange {
     /// Enroll it in this rollout, after storing these labels if there are any.
@@ -15,72 +24,97 @@ pub enum LayerChange {
     Assign(Stack),
 }
 
-impl ControlState {
-    /// Returns `stack` with the current labels of `gateway` that its documents use. The error says which document the
-    /// gateway would reject.
-    pub fn resolve(&self, gateway_name: &GatewayName, mut stack: Stack) -> Result<Stack, String> {
-        let layers: Vec<Layer> = stack.layers().iter().map(|(layer, _)| layer.clone()).collect();
-        if layers.len() > LAYERS_MAX {
-            return Err(format!("it would have more than {LAYERS_MAX} layers; put it into fewer groups"));
-        }
-        let none = Labels::new();
-        let labels = self.members.get(gateway_name).map_or(&none, |gateway| &gateway.profile.labels);
-        let mut used = Labels::new();
-        for (layer, document) in stack.layers() {
-            // Right after a start, the document may not have been read yet.
-            let Some(known) = self.documents.get(artifact(*document)) else { return Ok(stack) };
-            let about = |why| format!("the {layer} layer, version {}, {why}", known.version);
-            known.scope.check(gateway_name.as_str(), &layers, labels).map_err(|error| about(error.to_string()))?;
-            let is_used = |(name, _): &(&String, &String)| known.scope.variables.contains_key(*name);
-            used.extend(labels.iter().filter(is_used).map(|(name, value)| (name.clone(), value.clone())));
-        }
-        stack.labels = used;
-        Ok(stack)
-    }
+/// The stack that a rollout would give to a gateway.
+pub struct NextStack {
+    pub stack: Stack,
+    /// Whether its labels must be appended to the log first.
+    pub has_new_labels: bool,
+}
 
-    /// Returns the stack that a rollout of `document` in `layer` gives to `gateway`, and whether its labels must be
-    /// appended to the log first.
+/// The reason why a gateway would reject a stack.
+#[derive(Debug, thiserror::Error)]
+pub enum StackError {
+    #[error("it would have more than {LAYERS_MAX} layers; put it into fewer groups")]
+    TooManyLayers,
+    /// A document is not for this gateway, or needs a layer or a label that it lacks.
+    #[error("the {layer} layer, version {version}, {reason}")]
+    OutOfScope { layer: Layer, version: u64, reason: ScopeError },
+}
+
+impl Layers<'_> {
+    /// Returns the stack that a rollout of `document` in `layer` gives to `gateway`.
     pub fn stack_after(
         &self,
         gateway: &GatewayName,
         layer: Option<&Layer>,
         document: Option<TargetDigest>,
-    ) -> Result<(Stack, bool), String> {
+    ) -> Result<NextStack, StackError> {
         let logged = self.rollouts.next_stack(gateway, layer, document);
-        let stack = self.resolve(gateway, logged.clone())?;
-        let has_new_labels = stack != logged;
-        Ok((stack, has_new_labels))
+        let stack = self.with_current_labels(gateway, logged.clone())?;
+        Ok(NextStack { has_new_labels: stack != logged, stack })
     }
 
-    /// Returns the next step that brings `gateway` in line with its groups and labels, or why there is none.
-    pub fn layer_change(&self, gateway: &GatewayName) -> Result<Option<LayerChange>, String> {
+    /// Returns the next step that brings `gateway` in line with its groups and labels.
+    pub fn next_change(&self, gateway: &GatewayName) -> Result<Option<LayerChange>, StackError> {
         if self.rollouts.rollout_of(gateway).is_some() {
             return Ok(None);
         }
         let groups = self.members.groups(gateway);
         let assigned = self.rollouts.assignment(gateway).map(|assigned| assigned.stack).unwrap_or_default();
-        let own = self.resolve(gateway, assigned.clone().within(groups));
+        let wanted = self.with_current_labels(gateway, assigned.clone().within(groups));
         // The layer of a former group goes first, because it may conflict with that of the new one.
-        let has_left = own.as_ref().is_ok_and(|own| own.layers() != assigned.layers());
-        if let Some(id) = self.rollouts.to_join(gateway, groups).filter(|_| !has_left) {
-            let of_document = self.rollouts.created(id).filter(|spec| spec.model.is_none());
-            let after = of_document.map(|spec| self.stack_after(gateway, spec.layer, spec.target)).transpose()?;
-            let labels = after.and_then(|(stack, is_new)| is_new.then_some(stack.labels));
-            return Ok(Some(LayerChange::Join(id.clone(), labels)));
+        let has_left_group = wanted.as_ref().is_ok_and(|wanted| wanted.layers() != assigned.layers());
+        if !has_left_group && let Some(rollout) = self.rollouts.to_join(gateway, groups) {
+            return Ok(Some(LayerChange::Join(rollout.clone(), self.new_labels(gateway, rollout)?)));
         }
-        Ok(Some(own?).filter(|own| *own != assigned).map(LayerChange::Assign))
+        let wanted = wanted?;
+        Ok(if wanted == assigned { None } else { Some(LayerChange::Assign(wanted)) })
+    }
+
+    /// Returns the labels that the log lacks before `gateway` can join `rollout`.
+    fn new_labels(&self, gateway: &GatewayName, rollout: &RolloutId) -> Result<Option<Labels>, StackError> {
+        let Some(spec) = self.rollouts.created(rollout).filter(|spec| spec.model.is_none()) else { return Ok(None) };
+        let next = self.stack_after(gateway, spec.layer, spec.target)?;
+        Ok(next.has_new_labels.then_some(next.stack.labels))
+    }
+
+    /// Returns `stack` with those of the gateway's current labels that its documents use.
+    fn with_current_labels(&self, name: &GatewayName, mut stack: Stack) -> Result<Stack, StackError> {
+        let layers: Vec<Layer> = stack.layers().iter().map(|(layer, _)| layer.clone()).collect();
+        if layers.len() > LAYERS_MAX {
+            return Err(StackError::TooManyLayers);
+        }
+        let no_labels = Labels::new();
+        let labels = self.members.get(name).map_or(&no_labels, |gateway| &gateway.profile.labels);
+        let mut used = Labels::new();
+        for (layer, digest) in stack.layers() {
+            // Right after a start, the document may not have been read yet.
+            let Some(document) = self.documents.get(artifact(*digest)) else { return Ok(stack) };
+            if let Err(reason) = document.scope.check(name.as_str(), &layers, labels) {
+                return Err(StackError::OutOfScope { layer: layer.clone(), version: document.version, reason });
+            }
+            for (label, value) in labels {
+                if document.scope.variables.contains_key(label) {
+                    used.insert(label.clone(), value.clone());
+                }
+            }
+        }
+        stack.labels = used;
+        Ok(stack)
     }
 }
 
 /// Returns the events that store the labels of these gateways.
 pub fn labeled(gateways: impl IntoIterator<Item = (GatewayName, Labels)>) -> Vec<EventKind> {
-    let mut alike = BTreeMap::<Labels, Vec<GatewayName>>::new();
+    let mut by_labels = BTreeMap::<Labels, Vec<GatewayName>>::new();
     for (gateway, labels) in gateways {
-        alike.entry(labels).or_default().push(gateway);
+        by_labels.entry(labels).or_default().push(gateway);
     }
-    let batches =
-        alike.iter().flat_map(|(labels, gateways)| gateways.chunks(BATCH_MAX).map(move |gateways| (labels, gateways)));
-    batches
-        .map(|(labels, gateways)| EventKind::Labeled { gateways: gateways.to_vec(), labels: labels.clone() })
-        .collect()
+    let mut events = Vec::new();
+    for (labels, gateways) in by_labels {
+        for batch in gateways.chunks(BATCH_MAX) {
+            events.push(EventKind::Labeled { gateways: batch.to_vec(), labels: labels.clone() });
+        }
+    }
+    events
 }

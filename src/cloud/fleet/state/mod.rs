@@ -2,6 +2,7 @@
 //! reports. [pure]
 
 mod ahead;
+pub mod device_lists;
 pub mod documents;
 pub mod layers;
 pub mod membership;
@@ -13,8 +14,12 @@ mod trust_check;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
+use self::ahead::AheadCheck;
+use self::device_lists::DeviceListCheck;
 use self::documents::{DocumentUpdate, Documents, UploadInfo};
+use self::layers::Layers;
 use self::membership::record::{Change, Record};
 use self::membership::{Gateway, Members, Refused};
 use self::recent_changes::RecentChanges;
@@ -22,9 +27,11 @@ use self::reports::answers::Answers;
 use self::reports::keys::Keys;
 use self::reports::rejection::ReportRejection;
 use self::reports::{Fleet, LogContext};
-use self::rollout::{Audience, Author, Event, EventKind, EventRejection, GatewayName, Rollouts, UnixMs};
+use self::rollout::{Audience, Author, Event, EventKind, EventRejection, GatewayName, Rollouts, TargetDigest, UnixMs};
+use self::trust_check::TrustCheck;
+use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::assignment::GATEWAY_BYTES_MAX;
-use tidegate_fleet::artifact::{Rejection, TrustStore};
+use tidegate_fleet::artifact::{Rejection, Sha256Digest, TrustStore};
 use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, ReportBody, UnverifiedReport};
 use tidegate_pulsar::names::Shard;
 
@@ -72,11 +79,31 @@ impl ControlState {
         Self { documents: Documents::new(trust), ..Self::default() }
     }
 
+    pub fn layers(&self) -> Layers<'_> {
+        Layers { members: &self.members, documents: &self.documents, rollouts: &self.rollouts }
+    }
+
+    pub fn device_lists(&self) -> DeviceListCheck<'_> {
+        DeviceListCheck { members: &self.members, documents: &self.documents, fleet: &self.fleet }
+    }
+
+    pub fn ahead(&self) -> AheadCheck<'_> {
+        AheadCheck {
+            documents: &self.documents,
+            rollouts: &self.rollouts,
+            fleet: &self.fleet,
+            device_lists: self.device_lists(),
+        }
+    }
+
+    pub fn trust_check(&self) -> TrustCheck<'_> {
+        TrustCheck { documents: &self.documents, rollouts: &self.rollouts, recent: &self.recent, fleet: &self.fleet }
+    }
+
     /// Applies the next message of the rollout log. Unreadable messages are counted too, so that all processes agree on
     /// event numbers.
     pub fn apply_event(&mut self, payload: Option<&[u8]>) -> ApplyResult {
-        let read = payload.map(|bytes| (bytes, serde_json::from_slice::<Event>(bytes)));
-        let Some((_, Ok(event))) = read else {
+        let Some(event) = payload.and_then(|bytes| serde_json::from_slice::<Event>(bytes).ok()) else {
             if payload.is_some_and(is_from_newer_version) {
                 self.unknown_event = Some(self.rollouts.index() + 1);
             }
@@ -84,21 +111,29 @@ impl ControlState {
         };
         let result = self.rollouts.apply(&event);
         self.recent.apply(&event, &result, &self.rollouts);
-        match (&event.by, &event.what, &result) {
-            (_, EventKind::Departed { gateways }, Ok(_)) => {
-                gateways.iter().for_each(|gateway| self.fleet.forget(gateway))
+        let result = result.map(|changed| self.follow_event(&event, changed));
+        ApplyResult { index: self.rollouts.index(), result }
+    }
+
+    /// Updates the other parts after an event that has changed the assignments of `changed`.
+    fn follow_event(&mut self, event: &Event, changed: Vec<GatewayName>) {
+        match &event.what {
+            EventKind::Departed { gateways } => {
+                for gateway in gateways {
+                    self.fleet.forget(gateway);
+                }
             }
-            (Author::Controller { .. }, EventKind::Aborted { .. }, Ok(reverted)) if !reverted.is_empty() => {
-                self.aborted_ms = event.at_ms;
+            // The rollout's members are free for the layers and models that they lack.
+            EventKind::Completed { .. } => self.fleet.mark_all_fresh(),
+            EventKind::Aborted { .. } => {
+                self.fleet.mark_all_fresh();
+                if matches!(event.by, Author::Controller { .. }) && !changed.is_empty() {
+                    self.aborted_ms = event.at_ms;
+                }
             }
             _ => {}
         }
-        if let (EventKind::Completed { .. } | EventKind::Aborted { .. }, Ok(_)) = (&event.what, &result) {
-            // Its members are free for the layers and models that they lack.
-            self.fleet.mark_all_fresh();
-        }
-        let index = self.rollouts.index();
-        ApplyResult { index, result: result.map(|gateways| self.to_send.extend(gateways)) }
+        self.to_send.extend(changed);
     }
 
     /// Skips an unreadable message of the rollout log but still counts it, so that all processes agree on the event
@@ -122,13 +157,11 @@ impl ControlState {
         let stored = self.documents.apply(payload.unwrap_or_default(), origin)?;
         match stored {
             DocumentUpdate::NewSignatures(sha256) => {
-                let (rollouts, given) = (&self.rollouts, target(sha256));
-                let has = |gateway: &&GatewayName| {
-                    rollouts
-                        .assignment(gateway)
-                        .is_some_and(|assigned| assigned.stack.documents().any(|own| own == given))
+                let has_document = |gateway: &&GatewayName| {
+                    let Some(assigned) = self.rollouts.assignment(gateway) else { return false };
+                    assigned.stack.documents().any(|document| document == target(sha256))
                 };
-                self.to_send.extend(rollouts.assigned().filter(has).cloned());
+                self.to_send.extend(self.rollouts.assigned().filter(has_document).cloned());
             }
             DocumentUpdate::DeviceList => self.fleet.mark_all_fresh(),
             DocumentUpdate::Document(_) => {}
@@ -187,19 +220,20 @@ impl ControlState {
         received_ms: u64,
     ) -> Result<(), ReportRejection> {
         let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(ReportRejection::Unreadable)?;
-        let claim = UnverifiedReport::parse(payload);
-        let report = claim.as_ref().map_or(payload, |claim| claim.report);
+        let signed = UnverifiedReport::parse(payload);
+        let report = signed.as_ref().map_or(payload, |signed| signed.report);
         let mut report: GatewayReport =
             tidegate_common::json::from_slice(report).map_err(|_| ReportRejection::Unreadable)?;
         if !is_gateway(&report.gateway) || key.is_some_and(|key| key != report.gateway) {
             return Err(ReportRejection::Unreadable);
         }
-        let (claim, gateway) = (claim.ok_or(ReportRejection::Unsigned)?, GatewayName::from(&*report.gateway));
+        let signed = signed.ok_or(ReportRejection::Unsigned)?;
+        let gateway = GatewayName::from(&*report.gateway);
         // Skip the signature check if the key is wrong anyway.
-        if self.members.key(&gateway) == Some(&claim.key) && !claim.has_valid_signature() {
+        if self.members.key(&gateway) == Some(&signed.key) && !signed.has_valid_signature() {
             return Err(ReportRejection::Forged);
         }
-        self.keys.check(&self.members, &gateway, &claim.key, received_ms)?;
+        self.keys.check(&self.members, &gateway, &signed.key, received_ms)?;
         if let ReportBody::Answer { id, part } = report.what {
             self.answers.add(gateway, id, part);
             return Ok(());
@@ -218,13 +252,15 @@ impl ControlState {
     ///
     /// No wave ends until all gateway reports have been read (`reports_current`). Gateways may have reported failures
     /// while there was no leader.
-    pub fn decide(&self, lead_ms: UnixMs, reports_current: bool) -> Vec<EventKind> {
-        let mut due = self.rollouts.decide(lead_ms);
-        due.retain(|what| reports_current || !matches!(what, EventKind::Advanced { .. } | EventKind::Completed { .. }));
+    pub fn decide(&self, leader_ms: UnixMs, reports_current: bool) -> Vec<EventKind> {
+        let mut due = self.rollouts.decide(leader_ms);
+        if !reports_current {
+            due.retain(|event| !matches!(event, EventKind::Advanced { .. } | EventKind::Completed { .. }));
+        }
         due
     }
 
-    pub fn version_of(&self, target: Option<rollout::TargetDigest>) -> Option<u64> {
+    pub fn version_of(&self, target: Option<TargetDigest>) -> Option<u64> {
         self.documents.get(artifact(target?)).map(|known| known.version)
     }
 
@@ -235,7 +271,9 @@ impl ControlState {
         let is_needed =
             |gateway: &GatewayName| rollouts.assignment(gateway).is_some() || rollouts.rollout_of(gateway).is_some();
         let gone = self.fleet.forget_silent(now_ms, is_needed);
-        gone.iter().for_each(|gateway| self.keys.forget(gateway));
+        for gateway in &gone {
+            self.keys.forget(gateway);
+        }
         gone.len()
     }
 
@@ -243,49 +281,51 @@ impl ControlState {
     /// rollout log, which shows which are in use.
     pub fn trim_documents(&mut self) {
         if self.documents.is_over_limit() {
-            let in_use = self.in_use();
+            let in_use = self.documents_in_use();
             self.documents.forget_oldest(|sha256| in_use.contains(&target(sha256)));
         }
     }
 
     /// Returns the documents that are assigned to gateways, are rollback targets, or belong to a rollout.
-    pub fn in_use(&self) -> BTreeSet<rollout::TargetDigest> {
-        let rolled = self.rollouts.ids().filter_map(|id| self.rollouts.created(id)?.target);
-        self.gateway_documents().chain(rolled).collect()
-    }
-
-    /// Returns the documents that are assigned to gateways or are their rollback targets.
-    pub fn gateway_documents(&self) -> impl Iterator<Item = rollout::TargetDigest> {
-        let assigned = self.rollouts.assigned().filter_map(move |gateway| self.rollouts.assignment(gateway));
-        let before = self.rollouts.assigned().flat_map(move |gateway| self.recent.previous(gateway));
-        assigned.flat_map(|assigned| assigned.stack.documents()).chain(before.filter_map(|(_, document)| document))
+    pub fn documents_in_use(&self) -> BTreeSet<TargetDigest> {
+        let rolled_out = self.rollouts.ids().filter_map(|id| self.rollouts.created(id)?.target);
+        self.recent.gateway_documents(&self.rollouts).chain(rolled_out).collect()
     }
 }
 
 /// Returns whether `name` is a valid gateway name, by the same rule as `gateway.id`.
 pub fn is_gateway(name: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    !name.is_empty() && name.len() <= GATEWAY_BYTES_MAX && name.chars().all(plain)
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    !name.is_empty() && name.len() <= GATEWAY_BYTES_MAX && name.chars().all(is_allowed)
 }
 
-pub fn artifact(digest: rollout::TargetDigest) -> tidegate_fleet::artifact::Sha256Digest {
-    tidegate_fleet::artifact::Sha256Digest::from_bytes(digest.0)
+pub fn timestamp(unix_ms: u64) -> Timestamp {
+    Timestamp::from_unix_ms(i64::try_from(unix_ms).unwrap_or(i64::MAX))
 }
 
-pub fn target(digest: tidegate_fleet::artifact::Sha256Digest) -> rollout::TargetDigest {
-    rollout::TargetDigest(digest.bytes())
+/// Formats a time for the API.
+pub fn time(unix_ms: u64) -> String {
+    timestamp(unix_ms).to_string()
+}
+
+/// Converts a document's digest from the type of the rollout log to that of signed artifacts.
+pub fn artifact(digest: TargetDigest) -> Sha256Digest {
+    Sha256Digest::from_bytes(digest.0)
+}
+
+/// The inverse of [`artifact`].
+pub fn target(digest: Sha256Digest) -> TargetDigest {
+    TargetDigest(digest.bytes())
 }
 
 /// Returns whether a message that failed to parse looks like a rollout event from a newer Tidegate version.
 fn is_from_newer_version(bytes: &[u8]) -> bool {
     #[derive(Deserialize)]
+    #[allow(dead_code)] // only the presence of the fields is checked
     struct EventShape {
-        #[allow(dead_code)] // only its presence is checked
         at_ms: u64,
-        #[allow(dead_code)]
-        by: serde_json::Value,
-        #[allow(dead_code)]
-        what: serde_json::Value,
+        by: IgnoredAny,
+        what: IgnoredAny,
     }
     serde_json::from_slice::<EventShape>(bytes).is_ok()
 }
@@ -312,9 +352,9 @@ impl ControlState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::state::rollout::{GatewayVerdict as Told, RolloutId, RolloutPlan, Verdict};
+    use crate::fleet::state::rollout::{GatewayVerdict, RolloutId, RolloutPlan, Verdict};
     use tidegate_fleet::artifact::SecretKey;
-    use tidegate_fleet::report::{ReportBody as Said, RunningConfig};
+    use tidegate_fleet::report::RunningConfig;
 
     fn state() -> ControlState {
         ControlState::new(TrustStore::default())
@@ -337,12 +377,17 @@ mod tests {
 
     #[test]
     fn wave_does_not_advance_before_all_reports_are_read() {
-        let (id, gateway) = (RolloutId::from("r"), GatewayName::from("press-7"));
+        let id = RolloutId::from("r");
+        let gateway = GatewayName::from("press-7");
         for verdict in [Verdict::Success, Verdict::Failure] {
-            let (mut state, mut plan) = (state(), RolloutPlan::default());
+            let mut state = state();
+            let mut plan = RolloutPlan::default();
             plan.waves.iter_mut().for_each(|wave| wave.soak_ms = 0);
-            let (rollout, reason, audience) = (id.clone(), String::new(), Audience::default());
-            let told = Told { gateway: gateway.clone(), number: 3, model: None, verdict, reason: String::new() };
+            let rollout = id.clone();
+            let reason = String::new();
+            let audience = Audience::default();
+            let report =
+                GatewayVerdict { gateway: gateway.clone(), number: 3, model: None, verdict, reason: String::new() };
             for what in [
                 EventKind::Created {
                     layer: None,
@@ -356,7 +401,7 @@ mod tests {
                 },
                 EventKind::Enrolled { rollout: id.clone(), gateways: vec![gateway.clone()] },
                 EventKind::Started { rollout: id.clone() },
-                EventKind::Reported { reports: vec![told] },
+                EventKind::Reported { reports: vec![report] },
             ] {
                 let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what };
                 state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
@@ -384,7 +429,7 @@ mod tests {
             trial: None,
             accepted: None,
             progress: Vec::new(),
-            what: Said::Leaving,
+            what: ReportBody::Leaving,
         };
         report.message(key.map(|n| SecretKey::from_seed(&[n; 32]).unwrap()).as_ref())
     }
@@ -425,8 +470,8 @@ mod tests {
         assert!(matches!(take(&report("press-7", Some(2))), Err(ReportRejection::KeyConflict { .. })));
         assert_eq!(take(&report("invented", Some(3))), Err(ReportRejection::NotJoined));
         // The proof of another report.
-        let own = String::from_utf8(report("press-7", Some(7))).unwrap();
-        let forged = own.replace("\"0\"", "\"1\"");
+        let genuine = String::from_utf8(report("press-7", Some(7))).unwrap();
+        let forged = genuine.replace("\"0\"", "\"1\"");
         assert_eq!(take(forged.as_bytes()), Err(ReportRejection::Forged));
         assert_eq!(state.fleet.get(&GatewayName::from("press-7")).unwrap().incarnation, "0");
     }

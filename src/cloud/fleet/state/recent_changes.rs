@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::rollout::{
-    Assignment, Author, Event, EventKind, EventRejection, GatewayName, RolloutId, Rollouts, Stack, TargetDigest,
-    UnixMs, Verdict,
+    Assignment, Author, Event, EventKind, EventRejection, GatewayName, GatewayVerdict, RolloutId, Rollouts, Stack,
+    TargetDigest, UnixMs, Verdict,
 };
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
@@ -83,20 +83,15 @@ impl RecentChanges {
             (EventKind::Reported { reports }, Ok(_)) => {
                 // Verdicts on models do not decide the outcome of a document.
                 for report in reports.iter().filter(|report| report.model.is_none()) {
-                    let change = self
-                        .gateways
-                        .get_mut(&report.gateway)
-                        .and_then(|changes| changes.known.iter_mut().find(|change| change.number == report.number));
-                    let is_news = |change: &Change| change.outcome.as_ref().map(|o| o.0) < Some(report.verdict);
-                    if let Some(change) = change.filter(|change| is_news(change)) {
-                        change.outcome = Some((report.verdict, report.reason.clone(), event.at_ms));
-                    }
+                    self.record_outcome(report, event.at_ms);
                 }
                 return;
             }
             (EventKind::Labeled { .. }, _) => return,
             (EventKind::Departed { gateways }, Ok(_)) => {
-                gateways.iter().for_each(|gateway| _ = self.gateways.remove(gateway))
+                for gateway in gateways {
+                    self.gateways.remove(gateway);
+                }
             }
             (EventKind::Aborted { rollout, .. }, Ok(changed)) => {
                 // Aborting a model rollout leaves the document in place.
@@ -105,10 +100,14 @@ impl RecentChanges {
                     if is_document {
                         self.mark_reverted(gateway, rollout);
                     }
-                    self.change(gateway, rollouts.assignment(gateway));
+                    self.record_assignment(gateway, rollouts.assignment(gateway));
                 }
             }
-            (_, Ok(changed)) => changed.iter().for_each(|gateway| self.change(gateway, rollouts.assignment(gateway))),
+            (_, Ok(changed)) => {
+                for gateway in changed {
+                    self.record_assignment(gateway, rollouts.assignment(gateway));
+                }
+            }
             (_, Err(_)) => {}
         }
         if self.lines.len() >= LINES_MAX {
@@ -117,16 +116,28 @@ impl RecentChanges {
         self.lines.push_back(LogEntry::of(event, result, rollouts.index()));
     }
 
-    fn change(&mut self, gateway: &GatewayName, assignment: Option<Assignment>) {
+    fn record_outcome(&mut self, report: &GatewayVerdict, at_ms: UnixMs) {
+        let Some(changes) = self.gateways.get_mut(&report.gateway) else { return };
+        let Some(change) = changes.known.iter_mut().find(|change| change.number == report.number) else { return };
+        // A failure replaces a success, but not the reverse.
+        if change.outcome.as_ref().is_none_or(|(verdict, ..)| *verdict < report.verdict) {
+            change.outcome = Some((report.verdict, report.reason.clone(), at_ms));
+        }
+    }
+
+    fn record_assignment(&mut self, gateway: &GatewayName, assignment: Option<Assignment>) {
         let Some(Assignment { number, stack: target, at_ms, rollout, .. }) = assignment else { return };
         let change = Change { number, at_ms, target, rollout, outcome: None, reverted: false };
         self.gateways.entry(gateway.clone()).or_default().push(change);
     }
 
     fn mark_reverted(&mut self, gateway: &GatewayName, rollout: &RolloutId) {
-        let changes = self.gateways.get_mut(gateway).into_iter().flat_map(|changes| &mut changes.known);
-        let given = changes.filter(|change| change.rollout.as_ref() == Some(rollout));
-        given.for_each(|change| change.reverted = true);
+        let Some(changes) = self.gateways.get_mut(gateway) else { return };
+        for change in &mut changes.known {
+            if change.rollout.as_ref() == Some(rollout) {
+                change.reverted = true;
+            }
+        }
     }
 
     /// Returns the log entries, newest first. If `gateway` is given, returns only the entries about that gateway or
@@ -154,6 +165,13 @@ impl RecentChanges {
         self.gateways.get(gateway).into_iter().flat_map(|changes| changes.known.iter().rev())
     }
 
+    /// Returns the documents that are assigned to gateways or are their rollback targets.
+    pub fn gateway_documents(&self, rollouts: &Rollouts) -> impl Iterator<Item = TargetDigest> {
+        let assignments = rollouts.assigned().filter_map(|gateway| rollouts.assignment(gateway));
+        let previous = rollouts.assigned().flat_map(|gateway| self.previous(gateway));
+        assignments.flat_map(|assigned| assigned.stack.documents()).chain(previous.filter_map(|(_, document)| document))
+    }
+
     /// Returns, for each layer, the last document that the gateway ran successfully before its current one. `None`
     /// means that it had no such layer. The layer that has changed last comes first.
     pub fn previous(&self, gateway: &GatewayName) -> Vec<(Layer, Option<TargetDigest>)> {
@@ -166,7 +184,7 @@ impl RecentChanges {
         let mut found: Vec<(Layer, Option<TargetDigest>)> = Vec::new();
         for before in good.chain(is_complete.then_some(&local)) {
             for (layer, _) in now.target.layers().iter().rev().chain(before.layers()) {
-                if before.get(layer) != now.target.get(layer) && !found.iter().any(|(of, _)| of == layer) {
+                if before.get(layer) != now.target.get(layer) && !found.iter().any(|(listed, _)| listed == layer) {
                     found.push((layer.clone(), before.get(layer)));
                 }
             }
@@ -181,15 +199,17 @@ impl Changes {
     /// This keeps older configurations available for rollback. Model assignments cause such duplicates.
     fn push(&mut self, change: Change) {
         if self.known.len() >= CHANGES_MAX {
-            let is_known_twice = |(at, old): &(usize, &Change)| {
-                let mut newer = self.known.iter().skip(at + 1).filter(|new| new.target == old.target);
-                newer.any(|new| new.is_good() || !old.is_good())
-            };
-            let twice = self.known.iter().enumerate().find(is_known_twice).map(|(at, _)| at);
-            self.is_truncated |= twice.is_none();
-            self.known.remove(twice.unwrap_or(0));
+            let duplicate = (0..self.known.len()).find(|index| self.is_repeated_later(*index));
+            self.is_truncated |= duplicate.is_none();
+            self.known.remove(duplicate.unwrap_or(0));
         }
         self.known.push_back(change);
+    }
+
+    /// Returns whether a newer change has the same stack, and serves a rollback at least as well.
+    fn is_repeated_later(&self, index: usize) -> bool {
+        let old = &self.known[index];
+        self.known.iter().skip(index + 1).any(|new| new.target == old.target && (new.is_good() || !old.is_good()))
     }
 }
 
@@ -213,33 +233,35 @@ impl LogEntry {
         line
     }
 
-    fn describe(&mut self, what: &EventKind) {
-        let mut name = |word, id: Option<&RolloutId>| (self.what, self.rollout) = (Cow::Borrowed(word), id.cloned());
-        match what {
-            EventKind::Begun { .. } => name("begun", None),
-            EventKind::Claimed => name("claimed", None),
-            EventKind::Created { rollout, .. } => name("created", Some(rollout)),
-            EventKind::Enrolled { rollout, .. } => name("enrolled", Some(rollout)),
-            EventKind::Started { rollout } => name("started", Some(rollout)),
-            EventKind::Advanced { rollout, .. } => name("advanced", Some(rollout)),
-            EventKind::Approved { rollout, .. } => name("approved", Some(rollout)),
-            EventKind::Passed { rollout, .. } => name("passed", Some(rollout)),
-            EventKind::Paused { rollout, .. } => name("paused", Some(rollout)),
-            EventKind::Resumed { rollout } => name("resumed", Some(rollout)),
-            EventKind::Retired { rollout, .. } => name("retired", Some(rollout)),
-            EventKind::Soaking { rollout } => name("soaking", Some(rollout)),
-            EventKind::Aborted { rollout, .. } => name("aborted", Some(rollout)),
-            EventKind::Completed { rollout } => name("completed", Some(rollout)),
-            EventKind::Reported { .. } => name("reported", None),
-            EventKind::Absent { rollout, .. } => name("absent", Some(rollout)),
-            EventKind::Departed { .. } => name("departed", None),
-            EventKind::Assigned { .. } => name("assigned", None),
-            EventKind::Labeled { .. } => name("labeled", None),
-            EventKind::ModelAssigned { .. } => name("assigned-model", None),
-        }
-        match what {
+    fn describe(&mut self, event: &EventKind) {
+        let (kind, rollout) = match event {
+            EventKind::Begun { .. } => ("begun", None),
+            EventKind::Claimed => ("claimed", None),
+            EventKind::Created { rollout, .. } => ("created", Some(rollout)),
+            EventKind::Enrolled { rollout, .. } => ("enrolled", Some(rollout)),
+            EventKind::Started { rollout } => ("started", Some(rollout)),
+            EventKind::Advanced { rollout, .. } => ("advanced", Some(rollout)),
+            EventKind::Approved { rollout, .. } => ("approved", Some(rollout)),
+            EventKind::Passed { rollout, .. } => ("passed", Some(rollout)),
+            EventKind::Paused { rollout, .. } => ("paused", Some(rollout)),
+            EventKind::Resumed { rollout } => ("resumed", Some(rollout)),
+            EventKind::Retired { rollout, .. } => ("retired", Some(rollout)),
+            EventKind::Soaking { rollout } => ("soaking", Some(rollout)),
+            EventKind::Aborted { rollout, .. } => ("aborted", Some(rollout)),
+            EventKind::Completed { rollout } => ("completed", Some(rollout)),
+            EventKind::Reported { .. } => ("reported", None),
+            EventKind::Absent { rollout, .. } => ("absent", Some(rollout)),
+            EventKind::Departed { .. } => ("departed", None),
+            EventKind::Assigned { .. } => ("assigned", None),
+            EventKind::Labeled { .. } => ("labeled", None),
+            EventKind::ModelAssigned { .. } => ("assigned-model", None),
+        };
+        self.what = Cow::Borrowed(kind);
+        self.rollout = rollout.cloned();
+        match event {
             EventKind::Created { target, model: None, reason, .. } => {
-                (self.target, self.reason) = (*target, reason.clone())
+                self.target = *target;
+                self.reason.clone_from(reason);
             }
             EventKind::Created { model: Some(model), reason, .. } => self.reason = describe_model(model, reason),
             EventKind::Assigned { target, .. } => self.target = target.documents().last(),
@@ -254,9 +276,10 @@ impl LogEntry {
         | EventKind::Absent { gateways, .. }
         | EventKind::Departed { gateways }
         | EventKind::Assigned { gateways, .. }
-        | EventKind::ModelAssigned { gateways, .. } = what
+        | EventKind::ModelAssigned { gateways, .. } = event
         {
-            (self.gateways, self.named) = (gateways.len(), gateways.iter().take(NAMED_MAX).cloned().collect());
+            self.gateways = gateways.len();
+            self.named = gateways.iter().take(NAMED_MAX).cloned().collect();
         }
     }
 }
@@ -269,7 +292,7 @@ fn describe_model(model: &ModelAssignment, reason: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::state::rollout::{Audience, GatewayVerdict, RolloutPlan};
+    use crate::fleet::state::rollout::{Audience, RolloutPlan};
     use tidegate_fleet::artifact::model::ModelName;
     use tidegate_fleet::artifact::{self, Mode};
 
@@ -298,7 +321,8 @@ mod tests {
         /// Reports success for the gateway's current assignment.
         fn runs(&mut self) {
             let number = self.rollouts.assignment(&press()).unwrap().number;
-            let (verdict, reason) = (Verdict::Success, String::new());
+            let verdict = Verdict::Success;
+            let reason = String::new();
             let report = GatewayVerdict { gateway: press(), number, model: None, verdict, reason };
             self.request(EventKind::Reported { reports: vec![report] });
         }
@@ -311,11 +335,15 @@ mod tests {
 
     #[test]
     fn rollback_skips_documents_of_aborted_rollouts() {
-        let (mut log, id) = (Log::default(), RolloutId::from("third"));
+        let mut log = Log::default();
+        let id = RolloutId::from("third");
         log.give(1);
         log.give(2);
-        let (reason, audience, plan) = (String::new(), Audience::default(), RolloutPlan::default());
-        let (rollout, target) = (id.clone(), document(3));
+        let reason = String::new();
+        let audience = Audience::default();
+        let plan = RolloutPlan::default();
+        let rollout = id.clone();
+        let target = document(3);
         log.request(EventKind::Created {
             layer: None,
             rollout,
@@ -342,7 +370,8 @@ mod tests {
         for (now, before) in [(1, None), (2, document(1))] {
             log.give(now);
             for version in 1..=2 * CHANGES_MAX as u64 {
-                let (name, digest) = (ModelName::parse("press").unwrap(), artifact::Sha256Digest::of(b""));
+                let name = ModelName::parse("press").unwrap();
+                let digest = artifact::Sha256Digest::of(b"");
                 let model = ModelAssignment { name, version, digest, mode: Mode::Active };
                 log.request(EventKind::ModelAssigned { gateways: vec![press()], model, reason: String::new() });
                 log.runs();

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::documents::DocumentInfo;
-use super::rollout::{RolloutId, TargetDigest};
-use super::{ControlState, artifact};
+use super::artifact;
+use super::documents::{DocumentInfo, Documents};
+use super::recent_changes::RecentChanges;
+use super::reports::Fleet;
+use super::rollout::{RolloutId, Rollouts, TargetDigest};
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
 use tidegate_fleet::release;
@@ -12,30 +14,25 @@ use tidegate_fleet::release;
 /// Maximum number of documents listed in a warning. Further ones are only counted.
 const NAMED_MAX: usize = 5;
 
-/// Returns an error message if gateways would reject this configuration document on delivery, because its signer is
-/// untrusted or it has expired.
-fn rejection_reason(known: &DocumentInfo, trust: &TrustStore, now: Timestamp) -> Option<String> {
-    let DocumentInfo { sha256, version, signer, expires, .. } = known;
-    if !known.keys.iter().any(|id| trust.trusts(Role::Artifact, *id)) {
-        return Some(format!(
-            "gateways reject document version {version} ({sha256}) because they do not trust its signer {signer}; \
-             run \"tidegate keys rotate {signer}\" to sign it again"
-        ));
-    }
-    let expires = expires.filter(|expires| now >= *expires)?;
-    Some(format!(
-        "gateways reject document version {version} ({sha256}) because it expired at {expires}; push it again with a \
-         later expiry time"
-    ))
+/// The parts of the state that show what gateways would reject.
+pub struct TrustCheck<'s> {
+    pub(super) documents: &'s Documents,
+    pub(super) rollouts: &'s Rollouts,
+    pub(super) recent: &'s RecentChanges,
+    pub(super) fleet: &'s Fleet,
 }
 
-impl ControlState {
+impl TrustCheck<'_> {
     /// Returns a warning for each configuration in use that no trusted key has signed.
     ///
     /// Configurations kept for rollback are checked too.
     pub fn untrusted_documents(&self) -> Vec<String> {
         // Nothing has expired at that time.
-        self.rejection_warnings(self.gateway_documents(), self.documents.trust(), Timestamp::from_unix_ms(0))
+        self.rejection_warnings(
+            self.recent.gateway_documents(self.rollouts),
+            self.documents.trust(),
+            Timestamp::from_unix_ms(0),
+        )
     }
 
     /// Returns a warning for each revoked key that has signed a current device list.
@@ -49,7 +46,9 @@ impl ControlState {
         let warning = |(signer, mut owners): (KeyId, Vec<String>)| {
             let more = owners.len().saturating_sub(NAMED_MAX);
             owners.truncate(NAMED_MAX);
-            owners.extend((more > 0).then(|| format!("{more} more")));
+            if more > 0 {
+                owners.push(format!("{more} more"));
+            }
             format!(
                 "new gateways reject the device list of {} because they do not trust its signer {signer}; run \
                  \"tidegate keys rotate {signer}\" to sign it again",
@@ -62,13 +61,16 @@ impl ControlState {
     /// Returns a warning for each configuration in this rollout that gateways would reject. Rollback targets are
     /// checked too.
     pub fn rejected_in_rollout(&self, rollout: &RolloutId, now: Timestamp) -> Vec<String> {
-        let lacking = self.rollouts.assigned().filter_map(|gateway| {
-            let assigned = self.rollouts.assignment(gateway)?;
-            let target = assigned.target.filter(|_| assigned.document_rollout.as_ref() == Some(rollout))?;
-            let runs = self.fleet.get(gateway).and_then(|seen| seen.committed.sha256);
-            (runs != Some(artifact(target))).then(|| assigned.stack.documents())
-        });
-        self.rejection_warnings(lacking.flatten(), self.documents.trust(), now)
+        let mut documents = Vec::new();
+        for gateway in self.rollouts.assigned() {
+            let Some(assigned) = self.rollouts.assignment(gateway) else { continue };
+            let Some(target) = assigned.target else { continue };
+            let running = self.fleet.get(gateway).and_then(|reported| reported.committed.sha256);
+            if assigned.document_rollout.as_ref() == Some(rollout) && running != Some(artifact(target)) {
+                documents.extend(assigned.stack.documents());
+            }
+        }
+        self.rejection_warnings(documents.into_iter(), self.documents.trust(), now)
     }
 
     /// Returns a warning if `newer` drops a trusted key while models are in use.
@@ -85,13 +87,14 @@ impl ControlState {
             .map(|model| model.name.to_string());
         let models = models.filter(|name| !release::is_reserved(name));
         let names: Vec<String> = models.collect::<BTreeSet<_>>().into_iter().collect();
-        (!names.is_empty()).then(|| {
-            format!(
-                "gateways will reject any version of their models ({}) that {gone} signed; run \
-                 \"tidegate keys rotate {gone}\" to keep them valid",
-                names.join(", ")
-            )
-        })
+        if names.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "gateways will reject any version of their models ({}) that {gone} signed; run \
+             \"tidegate keys rotate {gone}\" to keep them valid",
+            names.join(", ")
+        ))
     }
 
     fn rejection_warnings(
@@ -101,15 +104,33 @@ impl ControlState {
         now: Timestamp,
     ) -> Vec<String> {
         let documents: BTreeSet<TargetDigest> = documents.collect();
-        let known = documents.into_iter().filter_map(|target| self.documents.get(artifact(target)));
-        let mut refusals: Vec<String> = known.filter_map(|known| rejection_reason(known, trust, now)).collect();
-        if refusals.len() > NAMED_MAX {
-            let more = refusals.len() - NAMED_MAX;
-            refusals.truncate(NAMED_MAX);
-            refusals.push(format!("and {more} more documents"));
+        let document = documents.into_iter().filter_map(|target| self.documents.get(artifact(target)));
+        let mut warnings: Vec<String> =
+            document.filter_map(|document| rejection_reason(document, trust, now)).collect();
+        if warnings.len() > NAMED_MAX {
+            let more = warnings.len() - NAMED_MAX;
+            warnings.truncate(NAMED_MAX);
+            warnings.push(format!("and {more} more documents"));
         }
-        refusals
+        warnings
     }
+}
+
+/// Returns an error message if gateways would reject this configuration document on delivery, because its signer is
+/// untrusted or it has expired.
+fn rejection_reason(document: &DocumentInfo, trust: &TrustStore, now: Timestamp) -> Option<String> {
+    let DocumentInfo { sha256, version, signer, expires, .. } = document;
+    if !document.keys.iter().any(|id| trust.trusts(Role::Artifact, *id)) {
+        return Some(format!(
+            "gateways reject document version {version} ({sha256}) because they do not trust its signer {signer}; \
+             run \"tidegate keys rotate {signer}\" to sign it again"
+        ));
+    }
+    let expires = expires.filter(|expires| now >= *expires)?;
+    Some(format!(
+        "gateways reject document version {version} ({sha256}) because it expired at {expires}; push it again with a \
+         later expiry time"
+    ))
 }
 
 #[cfg(test)]
@@ -117,7 +138,7 @@ mod tests {
     use super::*;
     use crate::fleet::state::documents::UploadInfo;
     use crate::fleet::state::rollout::{Author, Event, EventKind, GatewayName};
-    use crate::fleet::state::target;
+    use crate::fleet::state::{ControlState, target};
     use crate::topics::EntryId;
     use tidegate_config::edge::Downlink;
     use tidegate_fleet::artifact::model::ModelName;
@@ -146,12 +167,12 @@ mod tests {
 
     /// Returns a cloud state that trusts key 1 and assigns version 3 of a document to a gateway.
     fn assigned(expires: &str, by: &[u8]) -> (ControlState, Envelope) {
-        let own = Downlink {
+        let downlink = Downlink {
             root_keys: vec![key(ROOT).public().to_string()],
             artifact_keys: vec![key(1).public().to_string()],
             ..Downlink::default()
         };
-        let mut state = ControlState::new(TrustStore::new(&own).unwrap());
+        let mut state = ControlState::new(TrustStore::new(&downlink).unwrap());
         let text = format!("[document]\nversion = 3\n{expires}");
         let unsigned = Envelope::new(PayloadKind::Config, text.as_bytes().to_vec());
         let document = by.iter().fold(unsigned.clone(), |document, n| document.signed_by(&key(*n)));
@@ -164,14 +185,14 @@ mod tests {
     #[test]
     fn document_signed_only_by_revoked_key_is_flagged_until_signed_again() {
         let (mut state, unsigned) = assigned("", &[1]);
-        assert_eq!(state.untrusted_documents(), [""; 0]);
+        assert_eq!(state.trust_check().untrusted_documents(), [""; 0]);
         state.documents.set_bundle(&bundle(&[2], &[1]));
-        let refused = state.untrusted_documents();
+        let refused = state.trust_check().untrusted_documents();
         assert!(refused.len() == 1 && refused[0].contains("document version 3 "), "{refused:?}");
 
         state.to_send.clear();
         store(&mut state, &unsigned.signed_by(&key(2)));
-        assert_eq!(state.untrusted_documents(), [""; 0]);
+        assert_eq!(state.trust_check().untrusted_documents(), [""; 0]);
         assert!(state.to_send.contains(&GatewayName::from("press-7")), "its inbox has the old signature");
     }
 
@@ -179,8 +200,13 @@ mod tests {
     fn trust_check_accepts_cosigned_document_and_flags_expired_one() {
         let (state, _) = assigned("expires = \"2027-01-01T00:00:00Z\"\n", &[1, 2]);
         let newer = TrustStore::of_bundle(&bundle(&[2], &[1]));
-        let at =
-            |text: &str| state.rejection_warnings(state.gateway_documents(), &newer, Timestamp::parse(text).unwrap());
+        let at = |text: &str| {
+            state.trust_check().rejection_warnings(
+                state.recent.gateway_documents(&state.rollouts),
+                &newer,
+                Timestamp::parse(text).unwrap(),
+            )
+        };
         assert_eq!(at("2026-12-31T23:59:59Z"), [""; 0]);
         assert!(at("2027-01-01T00:00:00Z")[0].contains("expired at 2027-01-01"));
     }
@@ -189,14 +215,14 @@ mod tests {
     fn removing_possible_model_signing_key_warns_about_assigned_models() {
         let (mut state, _) = assigned("", &[1]);
         let with = |artifact: &[u8], revoked: &[u8]| TrustStore::of_bundle(&bundle(artifact, revoked));
-        assert_eq!(state.model_signer_warning(&with(&[], &[1])), None, "there are none");
+        assert_eq!(state.trust_check().model_signer_warning(&with(&[], &[1])), None, "there are none");
         let name = ModelName::parse("press").unwrap();
         let model = ModelAssignment { name, version: 7, digest: artifact::Sha256Digest::of(b"7"), mode: Mode::Active };
         request(
             &mut state,
             EventKind::ModelAssigned { gateways: vec![GatewayName::from("press-7")], model, reason: String::new() },
         );
-        assert_eq!(state.model_signer_warning(&with(&[1, 2], &[])), None, "no key goes");
-        assert!(state.model_signer_warning(&with(&[2], &[1])).unwrap().contains("(press)"));
+        assert_eq!(state.trust_check().model_signer_warning(&with(&[1, 2], &[])), None, "no key goes");
+        assert!(state.trust_check().model_signer_warning(&with(&[2], &[1])).unwrap().contains("(press)"));
     }
 }

@@ -5,16 +5,19 @@
 //!
 //! Pulsar deletes the old events itself: the leader limits the log's size, to far more than follows a snapshot.
 
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 
+use super::progress::ReaderId;
+use super::replica::{Replica, SharedState};
 use super::report_snapshot::{decode, encode};
 use crate::fleet::state::recent_changes::RecentChanges;
 use crate::fleet::state::rollout::{Rollouts, UnixMs};
-use crate::fleet::{Control, LOG, SharedState};
-use crate::topics::{self, Bookmark, Entry, EntryId, OutgoingMessage, Start, TopicError, Writer};
+use crate::topics::{self, Bookmark, Entry, EntryId, OutgoingMessage, Start, TopicError, WriteError, Writer};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
@@ -64,6 +67,25 @@ pub struct UnsavedEvents {
     pub has_unreadable_snapshot: bool,
 }
 
+/// The place at which the reader of the log starts.
+#[derive(Default)]
+pub struct LogStart {
+    /// The last event of the snapshot that was restored. Without one, the log is read from its start.
+    pub after: Option<Bookmark>,
+    /// A snapshot whose last event is not at its position. It replaces the state once that event has passed.
+    pub awaited: Option<LogSnapshot>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum SaveError {
+    #[error(transparent)]
+    Encode(#[from] io::Error),
+    #[error(transparent)]
+    Canceled(#[from] JoinError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
 impl UnsavedEvents {
     pub fn add(&mut self, entry: &Entry) {
         self.bytes += entry.payload.as_ref().map_or(0, Vec::len);
@@ -73,66 +95,83 @@ impl UnsavedEvents {
 
 impl LogSnapshot {
     pub fn ends_with(&self, entry: &Entry) -> bool {
-        entry.id() == Some(&self.last.1)
+        let (_, last_id) = &self.last;
+        entry.id() == Some(last_id)
     }
 
-    pub(crate) fn restore(self, SharedState { state, unsaved_events, .. }: &mut SharedState) {
-        (state.rollouts, state.recent, state.aborted_ms) = (self.rollouts, self.recent, self.aborted_ms);
-        unsaved_events.bytes = 0;
+    pub fn restore(self, shared: &mut SharedState) {
+        shared.state.rollouts = self.rollouts;
+        shared.state.recent = self.recent;
+        shared.state.aborted_ms = self.aborted_ms;
+        shared.unsaved_events.bytes = 0;
     }
 
+    /// Returns a snapshot if one is due, with the size of the unsaved events that it covers.
     fn if_due(shared: &SharedState) -> Option<(Self, usize)> {
-        let (state, unsaved) = (&shared.state, &shared.unsaved_events);
+        let SharedState { state, unsaved_events: unsaved, .. } = shared;
         let is_due = unsaved.bytes >= BYTES_MIN.max(state.rollouts.gateway_count() * BYTES_PER_GATEWAY);
-        let last = unsaved.last.clone().filter(|_| is_due && shared.is_leader && state.unknown_event.is_none())?;
-        let (rollouts, recent) = (state.rollouts.clone(), state.recent.clone());
-        Some((Self { last, rollouts, recent, aborted_ms: state.aborted_ms }, unsaved.bytes))
+        if !is_due || !shared.is_leader || state.unknown_event.is_some() {
+            return None;
+        }
+        let snapshot = Self {
+            last: unsaved.last.clone()?,
+            rollouts: state.rollouts.clone(),
+            recent: state.recent.clone(),
+            aborted_ms: state.aborted_ms,
+        };
+        Some((snapshot, unsaved.bytes))
     }
 }
 
-impl Control {
-    /// Restores the newest snapshot and returns its last event. Returns the snapshot instead if that event is elsewhere.
-    pub(crate) async fn start_from_snapshot(&self) -> (Option<Bookmark>, Option<LogSnapshot>) {
-        let mut backoff = Backoff::default();
-        loop {
-            match Box::pin(self.find_snapshot()).await {
-                Ok(Some((snapshot, Some(last)))) if snapshot.ends_with(&last) => {
-                    snapshot.restore(&mut self.lock());
-                    return (Some(last.bookmark()), None);
-                }
-                Ok(found) => return (None, found.map(|(snapshot, _)| snapshot)),
-                Err(e) => self.set_problem(LOG, e.to_string()),
-            }
-            backoff.wait().await;
+/// Restores the newest snapshot into `replica`. Retries until the broker answers.
+pub async fn load(replica: &Replica) -> LogStart {
+    let mut backoff = Backoff::default();
+    loop {
+        match Box::pin(try_load(replica)).await {
+            Ok(start) => return start,
+            Err(error) => replica.set_problem(ReaderId::Log, error.to_string()),
         }
+        backoff.wait().await;
     }
+}
 
-    /// Returns the newest snapshot, and the log's entry at its position.
-    async fn find_snapshot(&self) -> Result<Option<(LogSnapshot, Option<Entry>)>, TopicError> {
-        let (cluster, topic) = (&self.0.cluster, names::snapshots_topic(&self.0.tenant));
-        let Some(newest) = topics::newest(cluster, &topic).await? else { return Ok(None) };
-        let mut joiner = PartJoiner::default();
-        for start in [Start::At(EntryId { entry: 0, ..newest }), Start::First] {
-            if joiner.complete.is_none() {
-                topics::read_from(cluster, &topic, start, |entry| joiner.push(entry)).await?;
-            }
+async fn try_load(replica: &Replica) -> Result<LogStart, TopicError> {
+    let Some(bytes) = read_newest(replica).await? else { return Ok(LogStart::default()) };
+    let Ok(Ok(Versioned::V1(snapshot))) = spawn_blocking(move || decode(&bytes[..])).await else {
+        replica.lock().unsaved_events.has_unreadable_snapshot = true;
+        return Ok(LogStart::default());
+    };
+    let (position, _) = snapshot.last;
+    let payload = topics::entry_at(&replica.cluster, &names::rollouts_topic(&replica.tenant), position).await?;
+    match payload.map(|payload| Entry::new(position, payload)) {
+        Some(entry) if snapshot.ends_with(&entry) => {
+            snapshot.restore(&mut replica.lock());
+            Ok(LogStart { after: Some(entry.bookmark()), awaited: None })
         }
-        let Some(bytes) = joiner.complete else { return Ok(None) };
-        let Ok(Ok(Versioned::V1(snapshot))) = spawn_blocking(move || decode(&bytes[..])).await else {
-            self.lock().unsaved_events.has_unreadable_snapshot = true;
-            return Ok(None);
-        };
-        let (log, position) = (names::rollouts_topic(&self.0.tenant), snapshot.last.0);
-        let last = topics::entry_at(cluster, &log, position).await?.map(|payload| Entry::new(position, payload));
-        Ok(Some((snapshot, last)))
+        _ => Ok(LogStart { after: None, awaited: Some(snapshot) }),
     }
+}
+
+/// Returns the bytes of the newest complete snapshot. Reads the whole topic only if its last ledger has none.
+async fn read_newest(replica: &Replica) -> Result<Option<Vec<u8>>, TopicError> {
+    let topic = names::snapshots_topic(&replica.tenant);
+    let Some(newest) = topics::newest(&replica.cluster, &topic).await? else { return Ok(None) };
+    let mut joiner = PartJoiner::default();
+    for start in [Start::At(EntryId { entry: 0, ..newest }), Start::First] {
+        if joiner.complete.is_none() {
+            topics::read_from(&replica.cluster, &topic, start, |entry| joiner.push(entry)).await?;
+        }
+    }
+    Ok(joiner.complete)
 }
 
 /// Keeps the last snapshot of which all parts have followed each other.
 #[derive(Default)]
 struct PartJoiner {
-    /// The property that the next part must have, and the bytes so far.
-    open: (String, Vec<u8>),
+    /// The property that the next part must have.
+    expected: String,
+    /// The parts so far.
+    bytes: Vec<u8>,
     complete: Option<Vec<u8>>,
 }
 
@@ -141,60 +180,66 @@ impl PartJoiner {
         let name = entry.property(PART).unwrap_or_default();
         let [id, index, count] = name.split('/').collect::<Vec<_>>()[..] else { return };
         if index == "0" {
-            self.open.1.clear();
-        } else if name != self.open.0 {
+            self.bytes.clear();
+        } else if name != self.expected {
             return;
         }
         let next = index.parse::<u64>().map_or(0, |index| index.saturating_add(1)).to_string();
-        self.open.0 = format!("{id}/{next}/{count}");
-        self.open.1.extend(entry.payload.iter().flatten());
+        self.expected = format!("{id}/{next}/{count}");
+        self.bytes.extend(entry.payload.iter().flatten());
         if next == count {
-            self.complete = Some(std::mem::take(&mut self.open).1);
+            self.complete = Some(std::mem::take(&mut self.bytes));
+            self.expected.clear();
         }
     }
 }
 
 /// Saves a snapshot whenever one is due and this process is the leader, until `tasks` stops.
-pub async fn run(control: Control, tasks: Tasks) {
-    let (stop, topic) = (tasks.stopping(), names::snapshots_topic(&control.0.tenant));
-    let (writer, work) = Writer::new(control.0.cluster.clone(), topic, control.0.clock.clone(), stop.clone());
+pub async fn save_log_snapshots(replica: Arc<Replica>, pulsar: Pulsar, tasks: Tasks) {
+    let stop = tasks.stopping();
+    let topic = names::snapshots_topic(&replica.tenant);
+    let (writer, work) = Writer::new(replica.cluster.clone(), topic, replica.clock.clone(), stop.clone());
     tasks.spawn_contained("control snapshot writer", work);
-    let (log, mut pause) = (LogThrottle::default(), CHECK_INTERVAL);
+    let log = LogThrottle::default();
+    let mut pause = CHECK_INTERVAL;
     while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         pause = CHECK_INTERVAL;
-        let Some((snapshot, bytes)) = LogSnapshot::if_due(&control.lock()) else { continue };
+        let Some((snapshot, bytes)) = LogSnapshot::if_due(&replica.lock()) else { continue };
         let index = snapshot.rollouts.index();
         if let Err(error) = save(&writer, snapshot).await {
             if log.should_log("") {
-                tracing::warn!(error, "cannot save a snapshot of the rollout log; retrying");
+                tracing::warn!(error = error.to_string(), "cannot save a snapshot of the rollout log; retrying");
             }
             pause = RETRY_PAUSE;
             continue;
         }
-        let mut shared = control.lock();
+        let mut shared = replica.lock();
         shared.unsaved_events.bytes = shared.unsaved_events.bytes.saturating_sub(bytes);
         tracing::info!(index, "saved a snapshot of the rollout log");
-        let pulsar = control.0.pulsar.clone();
+        let pulsar = pulsar.clone();
         spawn_blocking(move || {
             // The embedded broker and Pulsar 2.10 have no policies per topic.
-            limit_retention(&pulsar).unwrap_or_else(|reason| tracing::info!(%reason, "the rollout log is kept whole"));
+            if let Err(reason) = limit_retention(&pulsar) {
+                tracing::info!(%reason, "the rollout log is kept whole");
+            }
         });
     }
 }
 
-async fn save(writer: &Writer, snapshot: LogSnapshot) -> Result<(), String> {
-    let encoded = spawn_blocking(move || encode(&Versioned::V1(snapshot))).await.map_err(|e| e.to_string())?;
-    let (bytes, id) = (encoded.map_err(|e| e.to_string())?, random::hex16());
+async fn save(writer: &Writer, snapshot: LogSnapshot) -> Result<(), SaveError> {
+    let bytes = spawn_blocking(move || encode(&Versioned::V1(snapshot))).await??;
+    let id = random::hex16();
     for (index, part) in bytes.chunks(PART_BYTES).enumerate() {
         let properties = vec![(PART, format!("{id}/{index}/{}", bytes.len().div_ceil(PART_BYTES)))];
         let message = OutgoingMessage { key: "snapshot".to_owned(), properties, payload: part.to_vec().into() };
-        writer.write(message).await.map_err(|e| e.to_string())?;
+        writer.write(message).await?;
     }
     Ok(())
 }
 
 fn limit_retention(pulsar: &Pulsar) -> Result<(), AdminError> {
-    let (admin, tenant) = (Admin::of(pulsar)?, &pulsar.tenant);
+    let admin = Admin::of(pulsar)?;
+    let tenant = &pulsar.tenant;
     for (topic, megabytes) in [(names::rollouts_topic(tenant), LOG_MB), (names::snapshots_topic(tenant), SNAPSHOTS_MB)]
     {
         let path = format!("{}/retention", topic.replacen("://", "/", 1));
@@ -212,7 +257,8 @@ mod tests {
     fn interrupted_snapshot_leaves_the_previous_one() {
         let mut joiner = PartJoiner::default();
         for name in ["z/1/2", "a/0/2", "a/1/2", "b/0/3", "b/1/3", "c/0/2", "b/2/3", "odd"] {
-            let (position, properties) = (EntryId { ledger: 1, entry: 1 }, vec![(PART.to_owned(), name.to_owned())]);
+            let position = EntryId { ledger: 1, entry: 1 };
+            let properties = vec![(PART.to_owned(), name.to_owned())];
             let payload = Some(name.as_bytes().to_vec());
             joiner.push(Entry { position, key: None, properties, published_ms: 0, sequence_id: 0, payload });
         }

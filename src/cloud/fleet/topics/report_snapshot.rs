@@ -1,37 +1,39 @@
-//! Saves what the reports have told this process, so that a start verifies only the reports after that.
+//! Defines the snapshots of the reported state, so that a start verifies only the reports after that.
 //!
 //! Each partition of the reports has a file, which is a cache. A process reads all retained reports if it is missing or
 //! damaged, or if the broker no longer has what it was made from.
 
 use std::io::{self, BufReader, BufWriter};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
-use tokio_util::sync::CancellationToken;
 
+use super::progress::Topic;
+use super::replica::SharedState;
 use crate::fleet::state::ControlState;
 use crate::fleet::state::reports::ReportedState;
 use crate::fleet::state::reports::keys::KeyConflict;
 use crate::fleet::state::rollout::GatewayName;
-use crate::fleet::{Control, REPORTS, SharedState};
 use crate::topics::Bookmark;
-use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::{files, quarantine};
 use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::request::AnswerPart;
 
-/// A snapshot is due after as many reports as a partition has gateways, but at least this many. Saving then costs about a
-/// tenth of what verifying them has.
+/// A snapshot is due after as many reports as a partition has gateways, but at least this many. Saving then costs about
+/// a tenth of what verifying them has.
 const REPORTS_MIN: usize = 1000;
 
 /// The body is the output of [`encode`].
 const FORMAT: StateFormat = StateFormat::new("reports", 1, u32::MAX as u64);
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The reports of one partition that were read after its last snapshot.
+#[derive(Clone, Copy)]
+pub struct UnsavedReports {
+    pub count: usize,
+    pub last: Bookmark,
+}
 
 #[derive(Serialize, Deserialize)]
 pub struct Snapshot {
@@ -56,10 +58,28 @@ struct Gateway {
 }
 
 impl Snapshot {
+    /// Takes a snapshot of the partition with the most unsaved reports, and returns it with that partition.
+    pub fn take_if_due(shared: &mut SharedState) -> Option<(usize, Self)> {
+        let (&partition, &unsaved) = shared.unsaved_reports.iter().max_by_key(|(_, unsaved)| unsaved.count)?;
+        // A process that cannot read the log or the keys has misjudged reports.
+        let has_misjudged = shared.state.unknown_event.is_some() || shared.state.newer_record.is_some();
+        if has_misjudged || !shared.progress.of(Topic::Reports).is_read {
+            return None;
+        }
+        // If there are shards, the first partition has none of the gateways that have joined them.
+        let gateways_per_partition = shared.state.fleet.len() / (shared.progress.reports.len() - 1).max(1);
+        if unsaved.count < REPORTS_MIN.max(gateways_per_partition) {
+            return None;
+        }
+        shared.unsaved_reports.remove(&partition);
+        Some((partition, Self::of(&shared.state, partition, unsaved.last)))
+    }
+
     fn of(state: &ControlState, partition: usize, last_report: Bookmark) -> Self {
-        let is_own = |name: &GatewayName| state.members.shard(name).reports_partition() == partition;
+        let is_in_partition = |name: &GatewayName| state.members.shard(name).reports_partition() == partition;
         let gateway = |(name, reported): (&GatewayName, &ReportedState)| {
-            let (key, conflict) = (state.members.key(name)?.clone(), state.keys.conflict(name).cloned());
+            let key = state.members.key(name)?.clone();
+            let conflict = state.keys.conflict(name).cloned();
             Some(Gateway { name: name.clone(), key, conflict, reported: reported.clone() })
         };
         Self {
@@ -68,8 +88,8 @@ impl Snapshot {
             log_index: state.rollouts.index(),
             records: state.records,
             since_ms: state.fleet.since_ms(),
-            gateways: state.fleet.after(None).filter(|(name, _)| is_own(name)).filter_map(gateway).collect(),
-            answers: state.answers.all().into_iter().filter(|(name, ..)| is_own(name)).collect(),
+            gateways: state.fleet.after(None).filter(|(name, _)| is_in_partition(name)).filter_map(gateway).collect(),
+            answers: state.answers.all().into_iter().filter(|(name, ..)| is_in_partition(name)).collect(),
         }
     }
 
@@ -83,17 +103,23 @@ impl Snapshot {
     pub fn restore(self, state: &mut ControlState) {
         let mut gateways = Vec::new();
         for Gateway { name, key, conflict, reported } in self.gateways {
-            let is_same = state.excluded_at.get(&name).is_none_or(|record| *record <= self.records)
-                && state.members.key(&name) == Some(&key);
-            if is_same && state.keys.check(&state.members, &name, &key, reported.last_seen_ms).is_ok() {
-                conflict.into_iter().for_each(|conflict| state.keys.restore_conflict(name.clone(), conflict));
+            let is_excluded_since = state.excluded_at.get(&name).is_some_and(|record| *record > self.records);
+            if is_excluded_since || state.members.key(&name) != Some(&key) {
+                continue;
+            }
+            if state.keys.check(&state.members, &name, &key, reported.last_seen_ms).is_ok() {
+                if let Some(conflict) = conflict {
+                    state.keys.restore_conflict(name.clone(), conflict);
+                }
                 state.progress.extend(reported.progress.iter().map(|lane| (name.to_string(), lane.clone())));
                 gateways.push((name, reported));
             }
         }
         state.fleet.restore(gateways, self.since_ms);
-        for (gateway, id, part) in self.answers.into_iter().filter(|(gateway, ..)| state.fleet.get(gateway).is_some()) {
-            state.answers.add(gateway, id, part);
+        for (gateway, id, part) in self.answers {
+            if state.fleet.get(&gateway).is_some() {
+                state.answers.add(gateway, id, part);
+            }
         }
     }
 
@@ -106,15 +132,12 @@ impl Snapshot {
     }
 
     /// The file is private, because answers hold the logs of gateways.
-    fn save(&self, path: &Path) -> io::Result<()> {
-        path.parent().map_or(Ok(()), files::create_dir_durable)?;
+    pub fn save(&self, path: &Path) -> io::Result<()> {
+        if let Some(dir) = path.parent() {
+            files::create_dir_durable(dir)?;
+        }
         files::replace_private(path, &FORMAT.encode(&encode(self)?), 0o600)
     }
-}
-
-/// Returns the file of a partition.
-pub fn path(dir: &Path, partition: usize) -> PathBuf {
-    dir.join(format!("reports-{partition}"))
 }
 
 /// Returns compressed JSON with a checksum.
@@ -128,33 +151,4 @@ pub fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
 
 pub fn decode<T: DeserializeOwned>(bytes: impl io::Read) -> io::Result<T> {
     Ok(serde_json::from_reader(BufReader::new(zstd::Decoder::new(bytes)?))?)
-}
-
-/// Saves a snapshot whenever one is due, until `stop` is canceled.
-pub async fn run(control: Control, stop: CancellationToken) {
-    let log = LogThrottle::default();
-    while stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
-        let Some((partition, snapshot)) = take_if_due(&mut control.lock()) else { continue };
-        let file = path(&control.0.snapshot_dir, partition);
-        let path = file.clone();
-        if let Ok(Err(error)) = spawn_blocking(move || snapshot.save(&path)).await
-            && log.should_log("")
-        {
-            let file = file.display();
-            tracing::warn!(%file, %error, "cannot save the reports, so the next start is slower; check cloud.data_dir");
-        }
-    }
-}
-
-/// Takes a snapshot of the partition with the most unsaved reports.
-fn take_if_due(shared: &mut SharedState) -> Option<(usize, Snapshot)> {
-    let (&partition, &(reports, last)) = shared.unsaved_reports.iter().max_by_key(|(_, (reports, _))| reports)?;
-    // A process that cannot read the log or the keys has misjudged reports.
-    let is_sound = shared.state.unknown_event.is_none() && shared.state.newer_record.is_none();
-    let gateways = shared.state.fleet.len() / (shared.topics.len() - REPORTS - 1).max(1);
-    if !is_sound || !shared.progress(REPORTS).is_read || reports < REPORTS_MIN.max(gateways) {
-        return None;
-    }
-    shared.unsaved_reports.remove(&partition);
-    Some((partition, Snapshot::of(&shared.state, partition, last)))
 }

@@ -1,6 +1,6 @@
 //! Filters the list of gateways by the query parameters `group`, `name` and `state`. [pure]
 
-use super::gateway::current_rejection;
+use super::problems::{current_rejection, problems};
 use crate::fleet::state::ControlState;
 use crate::fleet::state::reports::ReportedState;
 use crate::fleet::state::rollout::GatewayName;
@@ -38,36 +38,37 @@ impl GatewayStateFilter {
 impl GatewayFilter {
     /// Returns whether `gateway` passes the filter. `now_ms` and `present_ms` determine whether it is online.
     pub fn matches(&self, state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> bool {
-        let seen = state.fleet.get(name);
-        let is_in = |group: &String| state.members.groups(name).contains(group);
-        let is_called = |part: &String| name.as_str().to_lowercase().contains(part);
-        let is_present = || seen.is_some_and(|seen| seen.is_present(now_ms, present_ms));
-        self.name.as_ref().is_none_or(is_called)
-            && self.group.as_ref().is_none_or(is_in)
-            && self.state.is_none_or(|which| match which {
-                GatewayStateFilter::Online => is_present(),
-                GatewayStateFilter::Offline => !is_present(),
-                GatewayStateFilter::Trial => seen.is_some_and(|seen| seen.trial.is_some()),
-                GatewayStateFilter::Failing => {
-                    seen.is_some_and(has_failed)
-                        || !state.problems(name, now_ms, present_ms).is_empty()
-                        || current_rejection(state, name).is_some()
-                        || state
-                            .members
-                            .get(name)
-                            .is_some_and(|gateway| gateway.needs_approval() || gateway.clones() > 0)
-                        || state.keys.conflict(name).is_some()
-                        || seen.is_some_and(|seen| seen.has_duplicate_identity(now_ms))
-                        || state.is_ahead(name, now_ms)
-                }
-            })
+        if self.name.as_ref().is_some_and(|part| !name.as_str().to_lowercase().contains(part)) {
+            return false;
+        }
+        if self.group.as_ref().is_some_and(|group| !state.members.groups(name).contains(group)) {
+            return false;
+        }
+        let reported = state.fleet.get(name);
+        let is_present = reported.is_some_and(|reported| reported.is_present(now_ms, present_ms));
+        match self.state {
+            None => true,
+            Some(GatewayStateFilter::Online) => is_present,
+            Some(GatewayStateFilter::Offline) => !is_present,
+            Some(GatewayStateFilter::Trial) => reported.is_some_and(|reported| reported.trial.is_some()),
+            Some(GatewayStateFilter::Failing) => needs_attention(state, name, now_ms, present_ms),
+        }
     }
 }
 
-fn has_failed(seen: &ReportedState) -> bool {
-    let document = seen.decided.as_ref().map(|decided| decided.outcome);
+fn needs_attention(state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> bool {
+    state.fleet.get(name).is_some_and(|reported| has_failed(reported) || reported.has_duplicate_identity(now_ms))
+        || state.members.get(name).is_some_and(|gateway| gateway.needs_approval() || gateway.clones() > 0)
+        || !problems(state, name, now_ms, present_ms).is_empty()
+        || current_rejection(state, name).is_some()
+        || state.keys.conflict(name).is_some()
+        || state.ahead().is_ahead(name, now_ms)
+}
+
+fn has_failed(reported: &ReportedState) -> bool {
+    let document = reported.decided.as_ref().map(|decided| decided.outcome);
     matches!(document, Some(Outcome::Reverted | Outcome::Refused | Outcome::Fallback))
-        || seen
+        || reported
             .model_results
             .iter()
             .any(|result| matches!(result.outcome, ModelOutcome::Reverted | ModelOutcome::Refused))

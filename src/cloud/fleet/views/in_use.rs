@@ -1,31 +1,78 @@
-//! What gateways use, or may get with a rollback or by joining. `tidegate keys rotate` keeps all of it valid.
+//! Lists what gateways use, or may get with a rollback or by joining. `tidegate keys rotate` keeps all of it valid.
 
 use std::collections::BTreeSet;
 
-use super::time;
-use crate::fleet::rollouts::operator_requests::RequestError;
-use crate::fleet::state::artifact;
-use crate::fleet::{Control, DOCUMENTS, LOG};
-use tidegate_api::in_use::{DocumentInUse, InUse, Origin};
-use tidegate_fleet::artifact::Sha256Digest;
+use super::models::ModelViews;
+use crate::fleet::models::catalog::Version;
+use crate::fleet::models::{packs, retire};
+use crate::fleet::state::{ControlState, target, time};
+use crate::fleet::topics::{RequestError, Topic};
+use tidegate_api::in_use::{DocumentInUse, InUse, ManifestInUse, Origin};
+use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::release;
 
-pub(crate) fn origin(by: &str, at_ms: u64) -> Origin {
-    Origin { by: by.to_owned(), at: time(at_ms) }
+impl ModelViews {
+    /// Answers `GET /v1/in-use`.
+    pub async fn in_use(&self) -> Result<InUse, RequestError> {
+        for topic in [Topic::Log, Topic::Documents, Topic::Reports] {
+            self.replica.require_read(topic)?;
+        }
+        let mut in_use = self.replica.with(documents_in_use);
+        for Version { manifest, by, at_ms, pack, .. } in self.versions_in_use() {
+            let header = packs::read_header(&self.replica, &manifest.name, manifest.version, pack.heads).await;
+            // No gateway can fetch a version without a header.
+            if let Some(header) = header.map_err(RequestError::unavailable)? {
+                let envelope = String::from_utf8_lossy(&header.manifest).into_owned();
+                in_use.manifests.push(ManifestInUse { envelope, origin: Origin { by, at: time(at_ms) } });
+            }
+        }
+        Ok(in_use)
+    }
+
+    /// Returns the versions in use, the newest version of each model, and the programs of the releases among them.
+    fn versions_in_use(&self) -> Vec<Version> {
+        let names: Vec<ModelName> = self.catalog.lock().catalog.names().cloned().collect();
+        let is_programs = |name: &&ModelName| name.as_str() == release::FILES;
+        let mut found: Vec<Version> = Vec::new();
+        for name in names.iter().filter(|name| !is_programs(name)) {
+            let numbers = self.replica.with(|state| numbers_in_use(state, name));
+            let state = self.catalog.lock();
+            let mut versions = state.catalog.versions(name).into_iter().flatten();
+            found.extend(versions.next().cloned());
+            found.extend(versions.filter(|version| numbers.contains(&version.manifest.version)).cloned());
+        }
+
+        let release_of = |version: &Version| version.manifest.metadata.get(release::VERSION_KEY).cloned();
+        let releases = found.iter().filter(|version| version.manifest.name.as_str() == release::NAME);
+        let releases: BTreeSet<String> = releases.filter_map(release_of).collect();
+        let state = self.catalog.lock();
+        for program in names.iter().filter(is_programs).filter_map(|name| state.catalog.versions(name)).flatten() {
+            if release_of(program).is_some_and(|release| releases.contains(&release)) {
+                found.push(program.clone());
+            }
+        }
+        found
+    }
 }
 
-impl Control {
-    /// Returns the documents and device lists. The catalog of models adds the manifests.
-    pub(crate) fn in_use(&self) -> Result<InUse, RequestError> {
-        self.require_read(LOG, "the rollout log")?;
-        self.require_read(DOCUMENTS, "the documents topic")?;
-        Ok(self.with(|state| {
-            let of_rollouts = state.rollouts.ids().filter_map(|id| state.rollouts.created(id)?.target);
-            let digests: BTreeSet<Sha256Digest> = state.gateway_documents().chain(of_rollouts).map(artifact).collect();
-            let known = state.documents.newest_first().filter(|known| digests.contains(&known.sha256));
-            let documents =
-                known.map(|known| DocumentInUse { sha256: known.sha256, origin: origin(&known.by, known.at_ms) });
-            let device_lists = state.documents.device_lists().map(|(owner, _)| owner.to_string()).collect();
-            InUse { documents: documents.collect(), device_lists, manifests: Vec::new() }
-        }))
+/// Returns the documents and device lists, without any manifest.
+fn documents_in_use(state: &ControlState) -> InUse {
+    let digests = state.documents_in_use();
+    let used = state.documents.newest_first().filter(|document| digests.contains(&target(document.sha256)));
+    let documents = used.map(|document| DocumentInUse {
+        sha256: document.sha256,
+        origin: Origin { by: document.by.clone(), at: time(document.at_ms) },
+    });
+    let device_lists = state.documents.device_lists().map(|(owner, _)| owner.to_string()).collect();
+    InUse { documents: documents.collect(), device_lists, manifests: Vec::new() }
+}
+
+fn numbers_in_use(state: &ControlState, name: &ModelName) -> BTreeSet<u64> {
+    let mut numbers = retire::assigned(&state.rollouts, name);
+    // A gateway keeps a committed release whatever is assigned to it, so its report counts too.
+    if name.as_str() == release::NAME {
+        let running = state.fleet.after(None).flat_map(|(_, reported)| &reported.models);
+        numbers.extend(running.filter(|model| model.name == *name).filter_map(|model| model.version));
     }
+    numbers
 }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::{PART, PARTS, UPDATE};
 use crate::topics::EntryId;
 
 /// Maximum number of model updates being received at the same time, each into its own file on disk. Beyond this, the
@@ -33,28 +34,33 @@ pub struct UpdatePart {
     pub parts: u32,
 }
 
+/// The fault in the properties of a message. The text is meant for the model's publisher.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PropertyError {
+    #[error("the message has no property {0}")]
+    Missing(&'static str),
+    #[error("the property {0} is not a number")]
+    NotNumber(&'static str),
+    #[error("the property {UPDATE} must be 1 to {NAME_BYTES_MAX} letters, digits and -_.")]
+    InvalidName,
+    #[error("invalid part {part} of {parts}; an update has 1 to {PARTS_MAX} parts, numbered from 0")]
+    InvalidPart { part: u32, parts: u32 },
+}
+
 impl UpdatePart {
-    /// Parses the update name, part index and part count from a message's properties. The error text is meant for the
-    /// model's publisher.
-    pub fn of<'p>(property: impl Fn(&str) -> Option<&'p str>) -> Result<Self, String> {
-        let text = |name: &str| property(name).ok_or_else(|| format!("the message has no property {name}"));
-        let number = |name: &str| {
-            let value = text(name)?;
-            value.parse::<u32>().map_err(|_| format!("the property {name} is not a number"))
-        };
-        let update = text(super::UPDATE)?;
-        let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
-        if !(1..=NAME_BYTES_MAX).contains(&update.len()) || !update.bytes().all(plain) {
-            return Err(format!(
-                "the property {} must be 1 to {NAME_BYTES_MAX} letters, digits and -_.",
-                super::UPDATE
-            ));
+    /// Parses the update name, part index and part count from a message's properties.
+    pub fn of<'p>(property: impl Fn(&str) -> Option<&'p str>) -> Result<Self, PropertyError> {
+        let text = |name: &'static str| property(name).ok_or(PropertyError::Missing(name));
+        let number = |name| text(name)?.parse::<u32>().map_err(|_| PropertyError::NotNumber(name));
+        let update = text(UPDATE)?;
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if !(1..=NAME_BYTES_MAX).contains(&update.len()) || !update.bytes().all(is_allowed) {
+            return Err(PropertyError::InvalidName);
         }
-        let (part, parts) = (number(super::PART)?, number(super::PARTS)?);
+        let part = number(PART)?;
+        let parts = number(PARTS)?;
         if !(1..=PARTS_MAX).contains(&parts) || part >= parts {
-            return Err(format!(
-                "invalid part {part} of {parts}; an update has 1 to {PARTS_MAX} parts, numbered from 0"
-            ));
+            return Err(PropertyError::InvalidPart { part, parts });
         }
         Ok(Self { update: update.to_owned(), part, parts })
     }
@@ -66,11 +72,10 @@ pub enum Step {
     /// Ignore the message, because it is a duplicate or its model update has already finished or been abandoned.
     Skip,
     /// The message starts a new model update.
-    ///
-    /// If too many updates are in progress, one is dropped, and the value is its name.
-    Start(Option<String>),
-    /// The message carries the next piece of the model file. The flag is `true` for the last piece.
-    Data(bool),
+    /// `evicted` names the update that was abandoned to make room.
+    Start { evicted: Option<String> },
+    /// The message carries the next piece of the model file.
+    Data { is_last: bool },
     /// Earlier messages of this model update are missing, so the update is abandoned.
     Gap,
 }
@@ -101,23 +106,32 @@ impl UpdateAssembler {
         match self.open.get_mut(&part.update) {
             Some(open) if part.part < open.next => Step::Skip,
             Some(open) if part.part == open.next && part.parts == open.parts => {
-                (open.next, open.last_part_ms) = (part.part + 1, now_ms);
-                Step::Data(open.next == open.parts)
+                open.next = part.part + 1;
+                open.last_part_ms = now_ms;
+                Step::Data { is_last: open.next == open.parts }
             }
             None if part.part == 0 => {
-                let full = self.open.len() >= OPEN_MAX;
-                let silent = self.open.iter().min_by_key(|(_, open)| open.last_part_ms).map(|(name, _)| name.clone());
-                let evicted = silent.filter(|_| full);
-                evicted.iter().for_each(|name| self.close(name));
+                let evicted = self.make_room();
                 let open = OpenUpdate { parts: part.parts, next: 1, first: at, last_part_ms: now_ms };
                 self.open.insert(part.update.clone(), open);
-                Step::Start(evicted)
+                Step::Start { evicted }
             }
             _ => {
                 self.close(&part.update);
                 Step::Gap
             }
         }
+    }
+
+    /// Closes the update that has been idle longest if too many are open, and returns its name.
+    fn make_room(&mut self) -> Option<String> {
+        if self.open.len() < OPEN_MAX {
+            return None;
+        }
+        let (name, _) = self.open.iter().min_by_key(|(_, open)| open.last_part_ms)?;
+        let name = name.clone();
+        self.close(&name);
+        Some(name)
     }
 
     /// Marks a model update as finished or abandoned, so that any further messages for it are ignored.
@@ -134,7 +148,9 @@ impl UpdateAssembler {
         let is_silent = |open: &OpenUpdate| now_ms.saturating_sub(open.last_part_ms) > SILENT_MS_MAX;
         let expired: Vec<String> =
             self.open.iter().filter(|(_, open)| is_silent(open)).map(|(name, _)| name.clone()).collect();
-        expired.iter().for_each(|name| self.close(name));
+        for name in &expired {
+            self.close(name);
+        }
         expired
     }
 
@@ -148,11 +164,10 @@ impl UpdateAssembler {
     /// Returns the newest entry that is safe to acknowledge cumulatively, or `None` if that has not changed. Entries of
     /// unfinished model updates stay unacknowledged.
     pub fn acknowledge(&mut self) -> Option<EntryId> {
-        let first = self.open.values().map(|open| open.first).min();
+        let first_open = self.open.values().map(|open| open.first).min();
         let mut last = None;
-        while let Some(front) = self.handled.front().copied().filter(|front| first.is_none_or(|first| *front < first)) {
-            self.handled.pop_front();
-            last = Some(front);
+        while self.handled.front().is_some_and(|entry| first_open.is_none_or(|first| *entry < first)) {
+            last = self.handled.pop_front();
         }
         last
     }
@@ -174,37 +189,37 @@ mod tests {
 
     #[test]
     fn model_update_parts_must_arrive_in_order() {
-        let mut desk = UpdateAssembler::default();
-        assert_eq!(desk.handle(&part("a", 0, 3), at(0), 0), Step::Start(None));
-        assert_eq!(desk.handle(&part("a", 1, 3), at(1), 0), Step::Data(false));
-        assert_eq!(desk.handle(&part("a", 1, 3), at(2), 0), Step::Skip);
-        assert_eq!(desk.handle(&part("a", 2, 3), at(3), 0), Step::Data(true));
-        desk.close("a");
-        assert_eq!(desk.handle(&part("a", 0, 3), at(4), 0), Step::Skip);
-        assert_eq!(desk.handle(&part("b", 1, 3), at(5), 0), Step::Gap);
-        assert_eq!(desk.handle(&part("c", 0, 3), at(6), 0), Step::Start(None));
-        assert_eq!(desk.handle(&part("c", 2, 3), at(7), 0), Step::Gap);
-        assert_eq!(desk.handle(&part("c", 1, 3), at(8), 0), Step::Skip);
-        assert!(desk.open.is_empty());
+        let mut assembler = UpdateAssembler::default();
+        assert_eq!(assembler.handle(&part("a", 0, 3), at(0), 0), Step::Start { evicted: None });
+        assert_eq!(assembler.handle(&part("a", 1, 3), at(1), 0), Step::Data { is_last: false });
+        assert_eq!(assembler.handle(&part("a", 1, 3), at(2), 0), Step::Skip);
+        assert_eq!(assembler.handle(&part("a", 2, 3), at(3), 0), Step::Data { is_last: true });
+        assembler.close("a");
+        assert_eq!(assembler.handle(&part("a", 0, 3), at(4), 0), Step::Skip);
+        assert_eq!(assembler.handle(&part("b", 1, 3), at(5), 0), Step::Gap);
+        assert_eq!(assembler.handle(&part("c", 0, 3), at(6), 0), Step::Start { evicted: None });
+        assert_eq!(assembler.handle(&part("c", 2, 3), at(7), 0), Step::Gap);
+        assert_eq!(assembler.handle(&part("c", 1, 3), at(8), 0), Step::Skip);
+        assert!(assembler.open.is_empty());
     }
 
     #[test]
     fn new_model_update_evicts_longest_idle_one_when_too_many_are_open() {
-        let mut desk = UpdateAssembler::default();
+        let mut assembler = UpdateAssembler::default();
         for n in 0..OPEN_MAX as u64 {
-            assert_eq!(desk.handle(&part(&format!("u{n}"), 0, 9), at(n), 100 - n), Step::Start(None));
+            assert_eq!(assembler.handle(&part(&format!("u{n}"), 0, 9), at(n), 100 - n), Step::Start { evicted: None });
         }
         let last = format!("u{}", OPEN_MAX - 1);
-        assert_eq!(desk.handle(&part("more", 0, 9), at(9), 100), Step::Start(Some(last)));
-        assert_eq!(desk.close_idle(SILENT_MS_MAX + 99), ["u2"], "the one that was heard at 98");
+        assert_eq!(assembler.handle(&part("more", 0, 9), at(9), 100), Step::Start { evicted: Some(last) });
+        assert_eq!(assembler.close_idle(SILENT_MS_MAX + 99), ["u2"], "the one that was heard at 98");
     }
 
     #[test]
     fn model_update_message_with_invalid_id_or_part_number_is_rejected() {
         let read = |update: &'static str, part: &'static str, parts: &'static str| {
             UpdatePart::of(|name| match name {
-                super::super::UPDATE => Some(update),
-                super::super::PART => Some(part),
+                UPDATE => Some(update),
+                PART => Some(part),
                 _ => Some(parts),
             })
         };
@@ -224,30 +239,32 @@ mod tests {
         fn cloud_acknowledges_model_update_messages_only_after_the_update_ends(
             steps in prop::collection::vec((0..6u8, 0..4u32, prop::bool::weighted(0.1), 0..400_000u64), 1..200),
         ) {
-            let (mut desk, mut acknowledged, mut now) = (UpdateAssembler::default(), None, 0);
+    let mut assembler = UpdateAssembler::default();
+    let mut acknowledged = None;
+    let mut now = 0;
             let mut firsts: BTreeMap<String, EntryId> = BTreeMap::new();
             for (entry, (update, n, over, ms)) in (0..).zip(steps) {
                 now += ms;
                 let name = format!("u{update}");
-                let step = desk.handle(&part(&name, n, 4), at(entry), now);
-                if let Step::Start(out) = &step {
+                let step = assembler.handle(&part(&name, n, 4), at(entry), now);
+                if let Step::Start { evicted: out } = &step {
                     out.iter().for_each(|out| _ = firsts.remove(out));
                     firsts.insert(name.clone(), at(entry));
                 }
-                if step == Step::Data(true) || step == Step::Gap || over {
-                    desk.close(&name);
+                if matches!(step, Step::Data { is_last: true } | Step::Gap) || over {
+                    assembler.close(&name);
                     firsts.remove(&name);
                 }
-                desk.close_idle(now).iter().for_each(|out| _ = firsts.remove(out));
-                desk.done(at(entry));
-                let told = desk.acknowledge();
+                assembler.close_idle(now).iter().for_each(|out| _ = firsts.remove(out));
+                assembler.done(at(entry));
+                let told = assembler.acknowledge();
                 acknowledged = acknowledged.max(told);
                 let oldest = firsts.values().min().copied();
                 prop_assert!(oldest.is_none_or(|first| acknowledged < Some(first)));
                 if oldest.is_none() {
                     prop_assert_eq!(acknowledged, Some(at(entry)));
                 }
-                prop_assert!(desk.open.len() <= OPEN_MAX && desk.closed.len() <= CLOSED_MAX);
+                prop_assert!(assembler.open.len() <= OPEN_MAX && assembler.closed.len() <= CLOSED_MAX);
             }
         }
     }

@@ -28,11 +28,11 @@ pub enum SourceError {
     )]
     NotAllowed(String),
     /// A permanent failure, such as a missing file.
-    #[error("cannot read {url}: {why}; check that the file exists and that this process has permission to read it")]
-    Unreadable { url: String, why: String },
+    #[error("cannot read {url}: {reason}; check that the file exists and that this process has permission to read it")]
+    Unreadable { url: String, reason: String },
     /// A transient failure that is worth retrying.
-    #[error("cannot reach {url}: {why}")]
-    Unreachable { url: String, why: String },
+    #[error("cannot reach {url}: {reason}")]
+    Unreachable { url: String, reason: String },
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
@@ -48,7 +48,7 @@ pub fn fetch(url: &str, config: &cloud::Models, dir: &Path, size: u64) -> Result
         None => https(url, config.ca_file.as_deref())?,
     };
     let mut to = anonymous_file(dir).map_err(PublishError::from)?;
-    let failed = |e: io::Error| SourceError::Unreachable { url: url.to_owned(), why: e.to_string() };
+    let failed = |e: io::Error| SourceError::Unreachable { url: url.to_owned(), reason: e.to_string() };
     let found = io::copy(&mut from.take(size.saturating_add(1)), &mut to).map_err(failed)?;
     if found == size { Ok(to) } else { Err(PublishError::Size { found, size }.into()) }
 }
@@ -70,7 +70,7 @@ fn stays_below(path: &str) -> bool {
 
 /// Opens a local file, provided that it is inside an allowed directory after resolving symlinks.
 fn file(url: &str, path: &str, sources: &[String]) -> Result<File, SourceError> {
-    let failed = |e: io::Error| SourceError::Unreadable { url: url.to_owned(), why: e.to_string() };
+    let failed = |e: io::Error| SourceError::Unreadable { url: url.to_owned(), reason: e.to_string() };
     let real = PathBuf::from(path).canonicalize().map_err(failed)?;
     let places = sources.iter().filter_map(|source| source.strip_prefix("file://"));
     if !places.filter_map(|place| Path::new(place).canonicalize().ok()).any(|place| real.starts_with(place)) {
@@ -83,7 +83,7 @@ fn file(url: &str, path: &str, sources: &[String]) -> Result<File, SourceError> 
 
 /// Starts an HTTPS download. Redirects are not followed, because they could lead outside `models.sources`.
 fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError> {
-    let unreachable = |why: String| SourceError::Unreachable { url: url.to_owned(), why };
+    let unreachable = |reason: String| SourceError::Unreachable { url: url.to_owned(), reason };
     let tls = tls::web(ca_file).map_err(|e| unreachable(format!("{e}; check models.ca_file")))?;
     let agent: Agent = Agent::config_builder()
         .tls_config(tls)
@@ -101,7 +101,7 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
         status @ (408 | 429 | 500..) => Err(unreachable(format!("the server responded with status {status}"))),
         status => Err(SourceError::Unreadable {
             url: url.to_owned(),
-            why: format!("the server responded with status {status}"),
+            reason: format!("the server responded with status {status}"),
         }),
     }
 }
@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn model_source_is_read_only_from_allowed_locations() {
         let dir = tempfile::tempdir().unwrap();
-        let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
+        let inside = dir.path().join("in");
+        let outside = dir.path().join("out");
         for place in [&inside, &outside] {
             std::fs::create_dir(place).unwrap();
             std::fs::write(place.join("m"), b"model").unwrap();
@@ -179,7 +180,8 @@ mod tests {
             for answer in answers {
                 let connection = rustls::ServerConnection::new(server.clone()).unwrap();
                 let mut stream = rustls::StreamOwned::new(connection, listener.accept().unwrap().0);
-                let (mut head, mut part) = (Vec::new(), [0; 1024]);
+                let mut head = Vec::new();
+                let mut part = [0; 1024];
                 while !head.ends_with(b"\r\n\r\n") {
                     let read = stream.read(&mut part).unwrap();
                     head.extend_from_slice(&part[..read]);
@@ -194,7 +196,8 @@ mod tests {
             assert!(stream.read(&mut [0; 1024]).is_err());
         })
         .unwrap();
-        let (place, ca_file) = (format!("https://localhost:{port}/"), dir.path().join("ca.pem"));
+        let place = format!("https://localhost:{port}/");
+        let ca_file = dir.path().join("ca.pem");
         std::fs::write(&ca_file, made.cert.pem()).unwrap();
         let mut config = config(std::slice::from_ref(&place));
         config.ca_file = Some(ca_file);

@@ -1,25 +1,28 @@
 //! Tests how the rollout controller turns gateway reports into log events.
 
 use super::*;
+use crate::fleet::state::artifact;
 use crate::fleet::state::reports::LogContext;
-use crate::fleet::state::rollout::{Audience, Event, RolloutPlan, TargetDigest, Wave};
+use crate::fleet::state::rollout::{
+    Audience, GatewayName, GatewayVerdict, RolloutId, RolloutPlan, TargetDigest, Verdict, VerdictModel, Wave,
+};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment, TrustStore};
-use tidegate_fleet::report::{self, ModelOutcome, Outcome, RunningConfig};
+use tidegate_fleet::report::{self, MODELS_NOT_STORED, ModelOutcome, Outcome, RunningConfig};
 
 /// The state of a gateway that runs only its local configuration.
 const OWN: RunningConfig = RunningConfig { epoch: 0, number: 0, sha256: None };
 
 struct TestLeader {
     state: ControlState,
-    watch: ControllerMemory,
+    memory: ControllerMemory,
 }
 
 impl TestLeader {
     fn new() -> Self {
-        let mut lead = Self { state: ControlState::new(TrustStore::default()), watch: ControllerMemory::default() };
-        lead.decide(EventKind::Claimed);
-        lead
+        let mut leader = Self { state: ControlState::new(TrustStore::default()), memory: ControllerMemory::default() };
+        leader.decide(EventKind::Claimed);
+        leader
     }
 
     fn event(&mut self, at_ms: UnixMs, by: Author, what: EventKind) {
@@ -85,7 +88,7 @@ impl TestLeader {
     }
 
     fn due(&mut self) -> Vec<EventKind> {
-        process_reports(&mut self.state, &mut self.watch, REJECTION_TIMEOUT)
+        self.memory.reports.process(&mut self.state, REJECTION_TIMEOUT, self.memory.reports_since.is_some())
     }
 }
 
@@ -95,17 +98,19 @@ fn present() -> report::ReportBody {
 
 #[test]
 fn rollout_waits_longer_for_recently_seen_gateway_than_for_long_offline_one() {
-    let mut lead = TestLeader::new();
+    let mut leader = TestLeader::new();
     let begun_ms = 100_000_000;
     for (gateway, heard_ms) in [("away", 1_000), ("hung", begun_ms - 30_000), ("cut", begun_ms + 500)] {
-        lead.hear(gateway, heard_ms, OWN, present());
+        leader.hear(gateway, heard_ms, OWN, present());
     }
-    lead.hear("stopped", begun_ms - 30_000, OWN, report::ReportBody::Leaving);
-    lead.roll_out(begun_ms, &["away", "hung", "cut", "stopped", "never"]);
+    leader.hear("stopped", begun_ms - 30_000, OWN, report::ReportBody::Leaving);
+    leader.roll_out(begun_ms, &["away", "hung", "cut", "stopped", "never"]);
     let absent = |later_ms: u64, known_ms: u64| {
         let now_ms = begun_ms + later_ms;
-        let due =
-            absent(&lead.state, &AbsenceThresholds { now_ms, absent_after_ms: 900_000, present_ms: 180_000, known_ms });
+        let due = absent(
+            &leader.state,
+            &AbsenceThresholds { now_ms, absent_after_ms: 900_000, present_ms: 180_000, known_ms },
+        );
         let gateways = due.into_iter().flat_map(|what| match what {
             EventKind::Absent { gateways, .. } => gateways,
             other => panic!("{other:?}"),
@@ -122,27 +127,27 @@ fn rollout_waits_longer_for_recently_seen_gateway_than_for_long_offline_one() {
 
 #[test]
 fn replacement_gateway_joins_the_rollouts_of_its_removed_predecessor() {
-    let mut lead = TestLeader::new();
-    lead.roll_out(1, &["press-1"]);
+    let mut leader = TestLeader::new();
+    leader.roll_out(1, &["press-1"]);
     let press = GatewayName::from("press-7");
     let joins = EventKind::Enrolled { rollout: RolloutId::from("r"), gateways: vec![press.clone()] };
     for heard_ms in [10, 20] {
-        lead.hear("press-7", heard_ms, OWN, present());
-        assert_eq!(lead.due(), std::slice::from_ref(&joins));
-        lead.hear("press-7", heard_ms + 1, OWN, present());
-        assert_eq!(lead.due(), [], "it is tried once");
-        lead.decide(joins.clone());
-        lead.request(heard_ms, EventKind::Departed { gateways: vec![press.clone()] });
+        leader.hear("press-7", heard_ms, OWN, present());
+        assert_eq!(leader.due(), std::slice::from_ref(&joins));
+        leader.hear("press-7", heard_ms + 1, OWN, present());
+        assert_eq!(leader.due(), [], "it is tried once");
+        leader.decide(joins.clone());
+        leader.request(heard_ms, EventKind::Departed { gateways: vec![press.clone()] });
     }
 }
 
 /// Assigns `document` to press-7, which reports `verdict`.
-fn assigned(lead: &mut TestLeader, document: TargetDigest, verdict: Verdict) -> u64 {
+fn assigned(leader: &mut TestLeader, document: TargetDigest, verdict: Verdict) -> u64 {
     let gateway = GatewayName::from("press-7");
-    lead.request(1, EventKind::Assigned { gateways: vec![gateway.clone()], target: Some(document).into() });
-    let number = lead.state.rollouts.assignment(&gateway).unwrap().number;
+    leader.request(1, EventKind::Assigned { gateways: vec![gateway.clone()], target: Some(document).into() });
+    let number = leader.state.rollouts.assignment(&gateway).unwrap().number;
     let report = GatewayVerdict { gateway, number, model: None, verdict, reason: String::new() };
-    lead.decide(EventKind::Reported { reports: vec![report] });
+    leader.decide(EventKind::Reported { reports: vec![report] });
     number
 }
 
@@ -158,129 +163,138 @@ fn decided(seq: u64, number: u64, outcome: Outcome, reason: &str) -> report::Rep
 
 #[test]
 fn gateway_that_loses_last_good_document_is_reassigned_it_once() {
-    let mut lead = TestLeader::new();
-    lead.watch.reports_since = Some(Instant::now());
-    let (good, bad) = (TargetDigest([1; 32]), TargetDigest([2; 32]));
-    let number = assigned(&mut lead, good, Verdict::Success);
-    assigned(&mut lead, bad, Verdict::Failure);
-    lead.hear("press-7", 1, RunningConfig { epoch: 0, number, sha256: Some(artifact(good)) }, present());
-    assert_eq!(lead.due(), []);
+    let mut leader = TestLeader::new();
+    leader.memory.reports_since = Some(Instant::now());
+    let good = TargetDigest([1; 32]);
+    let bad = TargetDigest([2; 32]);
+    let number = assigned(&mut leader, good, Verdict::Success);
+    assigned(&mut leader, bad, Verdict::Failure);
+    leader.hear("press-7", 1, RunningConfig { epoch: 0, number, sha256: Some(artifact(good)) }, present());
+    assert_eq!(leader.due(), []);
     // The gateway's disk is unreadable. It reports that for the first assignment and runs its local configuration.
-    lead.hear("press-7", 2, OWN, damaged(number));
+    leader.hear("press-7", 2, OWN, damaged(number));
     let again = EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(good).into() };
-    assert_eq!(lead.due(), std::slice::from_ref(&again));
-    lead.decide(again);
-    lead.hear("press-7", 3, OWN, present());
-    assert_eq!(lead.due(), [], "it is on its way");
-    let number = lead.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
-    let (reason, detail) = ("unhealthy".to_owned(), String::new());
+    assert_eq!(leader.due(), std::slice::from_ref(&again));
+    leader.decide(again);
+    leader.hear("press-7", 3, OWN, present());
+    assert_eq!(leader.due(), [], "it is on its way");
+    let number = leader.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
+    let reason = "unhealthy".to_owned();
+    let detail = String::new();
     let failed = report::ReportBody::Decided { seq: 4, epoch: 0, number, outcome: Outcome::Reverted, reason, detail };
-    lead.hear("press-7", 4, OWN, failed);
-    lead.due().into_iter().for_each(|reported| lead.decide(reported));
-    lead.hear("press-7", 5, OWN, present());
-    assert_eq!(lead.due(), [], "once");
+    leader.hear("press-7", 4, OWN, failed);
+    leader.due().into_iter().for_each(|reported| leader.decide(reported));
+    leader.hear("press-7", 5, OWN, present());
+    assert_eq!(leader.due(), [], "once");
 }
 
 #[test]
 fn gateway_that_lost_newest_document_is_not_assigned_an_older_one() {
-    let mut lead = TestLeader::new();
-    lead.watch.reports_since = Some(Instant::now());
-    assigned(&mut lead, TargetDigest([1; 32]), Verdict::Success);
-    let number = assigned(&mut lead, TargetDigest([2; 32]), Verdict::Success);
-    lead.hear("press-7", 2, OWN, damaged(number));
-    lead.due().into_iter().for_each(|reported| lead.decide(reported));
-    lead.hear("press-7", 3, OWN, present());
-    assert_eq!(lead.due(), []);
+    let mut leader = TestLeader::new();
+    leader.memory.reports_since = Some(Instant::now());
+    assigned(&mut leader, TargetDigest([1; 32]), Verdict::Success);
+    let number = assigned(&mut leader, TargetDigest([2; 32]), Verdict::Success);
+    leader.hear("press-7", 2, OWN, damaged(number));
+    leader.due().into_iter().for_each(|reported| leader.decide(reported));
+    leader.hear("press-7", 3, OWN, present());
+    assert_eq!(leader.due(), []);
 }
 
 #[test]
 fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
     for has_new_disk in [false, true] {
-        let mut lead = TestLeader::new();
-        lead.watch.reports_since = Some(Instant::now());
-        let (good, bad) = (TargetDigest([1; 32]), TargetDigest([2; 32]));
-        let number = assigned(&mut lead, good, Verdict::Success);
+        let mut leader = TestLeader::new();
+        leader.memory.reports_since = Some(Instant::now());
+        let good = TargetDigest([1; 32]);
+        let bad = TargetDigest([2; 32]);
+        let number = assigned(&mut leader, good, Verdict::Success);
         let runs = RunningConfig { epoch: 0, number, sha256: Some(artifact(good)) };
-        let number = assigned(&mut lead, bad, Verdict::Failure);
-        lead.hear("press-7", 1, runs, decided(2, number, Outcome::Reverted, "unhealthy"));
+        let number = assigned(&mut leader, bad, Verdict::Failure);
+        leader.hear("press-7", 1, runs, decided(2, number, Outcome::Reverted, "unhealthy"));
         if !has_new_disk {
-            lead.hear("press-7", 2, OWN, decided(1, number, Outcome::Fallback, "record-damaged"));
+            leader.hear("press-7", 2, OWN, decided(1, number, Outcome::Fallback, "record-damaged"));
         }
-        lead.hear("press-7", 3, OWN, present());
-        assert_eq!(lead.due(), [], "it tries the newest");
+        leader.hear("press-7", 3, OWN, present());
+        assert_eq!(leader.due(), [], "it tries the newest");
         let seq = if has_new_disk { 1 } else { 2 };
-        lead.hear("press-7", 4, OWN, decided(seq, number, Outcome::Reverted, "unhealthy"));
+        leader.hear("press-7", 4, OWN, decided(seq, number, Outcome::Reverted, "unhealthy"));
         let again = EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(good).into() };
-        assert_eq!(lead.due(), std::slice::from_ref(&again));
-        lead.decide(again);
-        let number = lead.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
-        lead.hear("press-7", 5, OWN, decided(3, number, Outcome::Reverted, "unhealthy"));
-        lead.due().into_iter().for_each(|reported| lead.decide(reported));
-        lead.hear("press-7", 6, OWN, present());
-        assert_eq!(lead.due(), [], "once");
+        assert_eq!(leader.due(), std::slice::from_ref(&again));
+        leader.decide(again);
+        let number = leader.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
+        leader.hear("press-7", 5, OWN, decided(3, number, Outcome::Reverted, "unhealthy"));
+        leader.due().into_iter().for_each(|reported| leader.decide(reported));
+        leader.hear("press-7", 6, OWN, present());
+        assert_eq!(leader.due(), [], "once");
     }
 }
 
 #[test]
 fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() {
-    let away = |lead: &mut TestLeader, document| {
-        lead.request(
+    let away = |leader: &mut TestLeader, document| {
+        leader.request(
             1,
             EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(document).into() },
         );
     };
-    let (first, second, third) = (TargetDigest([1; 32]), TargetDigest([2; 32]), TargetDigest([3; 32]));
-    let mut lead = TestLeader::new();
-    lead.watch.reports_since = Some(Instant::now());
-    away(&mut lead, first);
-    assigned(&mut lead, second, Verdict::Failure);
-    lead.hear("press-7", 1, OWN, present());
-    assert_eq!(lead.due(), [], "the first was replaced before it came");
-    let number = assigned(&mut lead, first, Verdict::Success);
-    away(&mut lead, second);
-    assigned(&mut lead, third, Verdict::Failure);
-    lead.hear("press-7", 2, OWN, damaged(number));
+    let first = TargetDigest([1; 32]);
+    let second = TargetDigest([2; 32]);
+    let third = TargetDigest([3; 32]);
+    let mut leader = TestLeader::new();
+    leader.memory.reports_since = Some(Instant::now());
+    away(&mut leader, first);
+    assigned(&mut leader, second, Verdict::Failure);
+    leader.hear("press-7", 1, OWN, present());
+    assert_eq!(leader.due(), [], "the first was replaced before it came");
+    let number = assigned(&mut leader, first, Verdict::Success);
+    away(&mut leader, second);
+    assigned(&mut leader, third, Verdict::Failure);
+    leader.hear("press-7", 2, OWN, damaged(number));
     let again = EventKind::Assigned { gateways: vec![GatewayName::from("press-7")], target: Some(first).into() };
-    assert_eq!(lead.due(), [again], "it ran the first, and never the second");
+    assert_eq!(leader.due(), [again], "it ran the first, and never the second");
     // The gateway lost its link with the newest document and reverted it. The report of that eventually expires.
-    let mut lead = TestLeader::new();
-    lead.watch.reports_since = Some(Instant::now());
-    assigned(&mut lead, first, Verdict::Success);
-    let number = assigned(&mut lead, second, Verdict::Success);
-    let (gateway, reason) = (GatewayName::from("press-7"), "link-lost".to_owned());
+    let mut leader = TestLeader::new();
+    leader.memory.reports_since = Some(Instant::now());
+    assigned(&mut leader, first, Verdict::Success);
+    let number = assigned(&mut leader, second, Verdict::Success);
+    let gateway = GatewayName::from("press-7");
+    let reason = "link-lost".to_owned();
     let left = GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, reason };
-    lead.decide(EventKind::Reported { reports: vec![left] });
-    lead.hear("press-7", 3, OWN, present());
-    assert_eq!(lead.due(), []);
+    leader.decide(EventKind::Reported { reports: vec![left] });
+    leader.hear("press-7", 3, OWN, present());
+    assert_eq!(leader.due(), []);
 }
 
 #[test]
 fn model_storage_failure_fails_only_the_affected_model() {
-    let (mut lead, press) = (TestLeader::new(), GatewayName::from("press-7"));
+    let mut leader = TestLeader::new();
+    let press = GatewayName::from("press-7");
     let name = |name: &str| ModelName::parse(name).unwrap();
     let model = |of: &str| {
         let digest = artifact(TargetDigest([1; 32]));
         ModelAssignment { name: name(of), version: 1, digest, mode: Mode::Active }
     };
-    let say = |lead: &mut TestLeader, of: &str, outcome: ModelOutcome, reason: &str| {
-        let number = lead.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
-        let (reason, detail) = (reason.to_owned(), String::new());
+    let say = |leader: &mut TestLeader, of: &str, outcome: ModelOutcome, reason: &str| {
+        let number = leader.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
+        let reason = reason.to_owned();
+        let detail = String::new();
         let told =
             report::ReportBody::Model { seq: 0, epoch: 0, number, name: name(of), version: 1, outcome, reason, detail };
-        lead.hear("press-7", 1, OWN, told);
+        leader.hear("press-7", 1, OWN, told);
         number
     };
-    lead.request(
+    leader.request(
         1,
         EventKind::ModelAssigned { gateways: vec![press.clone()], model: model("old"), reason: String::new() },
     );
-    say(&mut lead, "old", ModelOutcome::Active, "");
-    lead.due().into_iter().for_each(|reported| lead.decide(reported));
-    lead.bring(1, &["press-7"], None, Some(model("new")));
-    say(&mut lead, "old", ModelOutcome::Refused, MODELS_NOT_STORED);
-    let number = say(&mut lead, "new", ModelOutcome::Refused, MODELS_NOT_STORED);
-    let (verdict, reason) = (Verdict::Failure, MODELS_NOT_STORED.to_owned());
+    say(&mut leader, "old", ModelOutcome::Active, "");
+    leader.due().into_iter().for_each(|reported| leader.decide(reported));
+    leader.bring(1, &["press-7"], None, Some(model("new")));
+    say(&mut leader, "old", ModelOutcome::Refused, MODELS_NOT_STORED);
+    let number = say(&mut leader, "new", ModelOutcome::Refused, MODELS_NOT_STORED);
+    let verdict = Verdict::Failure;
+    let reason = MODELS_NOT_STORED.to_owned();
     let model = Some(VerdictModel { name: name("new"), version: 1, mode: None });
     let failed = GatewayVerdict { gateway: press, number, model, verdict, reason };
-    assert_eq!(lead.due(), [EventKind::Reported { reports: vec![failed] }]);
+    assert_eq!(leader.due(), [EventKind::Reported { reports: vec![failed] }]);
 }

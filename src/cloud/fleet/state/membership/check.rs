@@ -1,12 +1,12 @@
 //! Decides whether a record of the keys topic takes effect. [pure]
 
 use super::record::{Change, Cleanup, ExclusionKind, Join, Permit, Profile, TokenSpec};
-use super::{GATEWAYS_MAX, Gateway, Members, PENDING_MAX, Registration, Standing, TOKENS_MAX, TokenState};
+use super::{GATEWAYS_MAX, Members, PENDING_MAX, Registration, Standing, TOKENS_MAX, TokenState};
 use crate::fleet::state::rollout::GatewayName;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::JoinRefusal;
 
-/// Why a change has no effect. An operator's change has the reason `Other`.
+/// The reason why a change has no effect. An operator's change has the reason `Other`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct Refused {
@@ -51,14 +51,7 @@ impl Members {
             Change::TokenCreated(spec) => self.check_token(spec, at_ms),
             Change::Joined(join) => self.check_join(join, at_ms),
             Change::Approved { key, machine, .. } => self.check_machine(key, machine.as_deref()).map(drop),
-            Change::ClaimApproved { gateway: name, key, .. } => {
-                match self.claim(name, key).is_some() && !self.is_revoked(key) && !self.names.contains_key(key) {
-                    true => Ok(()),
-                    false => {
-                        Err(Refused::other(format!("that key no longer claims {name}; see \"tidegate gateways list\"")))
-                    }
-                }
-            }
+            Change::ClaimApproved { gateway, key, .. } => self.check_claim(gateway, key),
             Change::KeyApproved { join, .. } => self.check_approved_key(join),
             Change::Renamed(spec) => match &spec.gateway {
                 Some(name) if !self.is_free(name) => {
@@ -71,9 +64,9 @@ impl Members {
                 if self.get(name).is_some_and(|gateway| gateway.standing == Standing::Retired) {
                     return Err(Refused::other(format!("{name} has taken another name; use that one")));
                 }
-                let none = Profile::default();
-                let profile = self.get(name).map_or(&none, |gateway| &gateway.profile);
-                profile.changed(groups.as_deref(), labels).check().map_err(Refused::other)
+                let empty = Profile::default();
+                let profile = self.get(name).map_or(&empty, |gateway| &gateway.profile);
+                profile.changed(groups.as_deref(), labels).check().map_err(|e| Refused::other(e.to_string()))
             }
             // A full table must not prevent a revocation.
             Change::Excluded(exclusion) => match &exclusion.kind {
@@ -92,8 +85,7 @@ impl Members {
         if self.names.contains_key(key) {
             return Ok(());
         }
-        let known = self.get(name);
-        let is_registered = known.is_some_and(|gateway| gateway.registration.is_some());
+        let is_registered = self.get(name).is_some_and(|gateway| gateway.registration.is_some());
         let is_available = match permit {
             Permit::Token(digest) => match self.valid_token(digest, name, at_ms)?.gateway {
                 Some(_) => !is_registered && !self.is_being_removed(name),
@@ -102,25 +94,44 @@ impl Members {
             Permit::Receipt { token: Some(token), .. } if self.leaked_tokens.contains(token) => {
                 return Err(Refused::revoked());
             }
-            Permit::Receipt { joined_ms, .. } => {
-                let is_outdated = known.is_some_and(|gateway| *joined_ms <= gateway.since_ms);
-                if is_outdated && known.is_some_and(|own| !matches!(own.standing, Standing::Joined | Standing::Retired))
-                {
-                    return Err(Refused::revoked());
-                }
-                let rival = known.and_then(|gateway| gateway.claim.as_ref()).filter(|claim| claim.join.key != *key);
-                !is_outdated && rival.is_none_or(|claim| claim.joined_ms < *joined_ms) && !self.is_being_removed(name)
-            }
+            Permit::Receipt { joined_ms, .. } => self.is_open_to_receipt(name, key, *joined_ms)?,
         };
-        if is_available && self.pending_keys.len() >= PENDING_MAX && self.needs_approval(join) {
+        if !is_available {
+            return Err(Refused::name_taken(name));
+        }
+        if self.pending_keys.len() >= PENDING_MAX && self.needs_approval(join) {
             return Err(Refused::other(format!("{PENDING_MAX} gateways wait for approval; approve or remove some")));
         }
-        if is_available { self.check_capacity(name) } else { Err(Refused::name_taken(name)) }
+        self.check_capacity(name)
+    }
+
+    /// Returns whether a receipt from `joined_ms` may take or claim the name. Fails if its key was excluded since.
+    fn is_open_to_receipt(&self, name: &GatewayName, key: &PublicKey, joined_ms: u64) -> Result<bool, Refused> {
+        if let Some(gateway) = self.get(name) {
+            // The name has changed hands since the receipt was made.
+            if joined_ms <= gateway.since_ms {
+                return match gateway.standing {
+                    Standing::Joined | Standing::Retired => Ok(false),
+                    _ => Err(Refused::revoked()),
+                };
+            }
+            if gateway.claim.as_ref().is_some_and(|rival| rival.join.key != *key && rival.joined_ms >= joined_ms) {
+                return Ok(false);
+            }
+        }
+        Ok(!self.is_being_removed(name))
+    }
+
+    fn check_claim(&self, name: &GatewayName, key: &PublicKey) -> Result<(), Refused> {
+        if self.claim(name, key).is_none() || self.is_revoked(key) || self.names.contains_key(key) {
+            return Err(Refused::other(format!("that key no longer claims {name}; see \"tidegate gateways list\"")));
+        }
+        Ok(())
     }
 
     fn valid_token(&self, digest: &Sha256Digest, gateway: &GatewayName, at_ms: u64) -> Result<&TokenSpec, Refused> {
-        let refused = |what: &str| {
-            let text = format!("the join token {what}; create a new one with \"tidegate gateways token create\"");
+        let refused = |fault: &str| {
+            let text = format!("the join token {fault}; create a new one with \"tidegate gateways token create\"");
             Err(Refused::new(JoinRefusal::Token, text))
         };
         let Some(token) = self.tokens.get(digest) else { return refused("is unknown to this cloud") };
@@ -149,14 +160,15 @@ impl Members {
     }
 
     fn is_being_removed(&self, gateway: &GatewayName) -> bool {
-        [Cleanup::LeaveRollouts, Cleanup::DeleteTopics].iter().any(|of| self.cleanups.contains(&of(gateway.clone())))
+        self.cleanups.contains(&Cleanup::LeaveRollouts(gateway.clone()))
+            || self.cleanups.contains(&Cleanup::DeleteTopics(gateway.clone()))
     }
 
     fn check_capacity(&self, gateway: &GatewayName) -> Result<(), Refused> {
-        match self.is_full() && self.get(gateway).is_none() {
-            true => Err(Refused::other(format!("the fleet has used {GATEWAYS_MAX} names; reuse a removed one"))),
-            false => Ok(()),
+        if self.is_full() && self.get(gateway).is_none() {
+            return Err(Refused::other(format!("the fleet has used {GATEWAYS_MAX} names; reuse a removed one")));
         }
+        Ok(())
     }
 
     fn check_token(&self, spec: &TokenSpec, at_ms: u64) -> Result<(), Refused> {
@@ -164,7 +176,7 @@ impl Members {
             return Err(Refused::other(format!("there are {TOKENS_MAX} valid join tokens; revoke some")));
         }
         let Some(mover) = &spec.mover else { return Ok(()) };
-        let (_, registration) = self.check_machine(&mover.key, mover.hardware.as_deref())?;
+        let registration = self.check_machine(&mover.key, mover.hardware.as_deref())?;
         let from = &mover.gateway;
         let mut renames = self.renames(registration, at_ms);
         let text = if spec.gateway.as_ref() == Some(from) {
@@ -181,18 +193,17 @@ impl Members {
         Err(Refused::other(text))
     }
 
-    fn check_machine(&self, key: &PublicKey, hardware: Option<&str>) -> Result<(&Gateway, &Registration), Refused> {
+    fn check_machine(&self, key: &PublicKey, hardware: Option<&str>) -> Result<&Registration, Refused> {
         let known = self.of_key(key).filter(|(_, gateway, _)| gateway.standing != Standing::Retired);
-        let Some((name, gateway, registration)) = known else {
+        let Some((name, _, registration)) = known else {
             return Err(Refused::other(
                 "the gateway no longer has this name; \"tidegate gateways list\" shows its state",
             ));
         };
-        match hardware.is_some_and(|hardware| registration.machine(hardware).is_none()) {
-            true => {
-                Err(Refused::other(format!("{name} has no such machine; \"tidegate gateways show {name}\" lists them")))
-            }
-            false => Ok((gateway, registration)),
+        if hardware.is_some_and(|hardware| registration.machine(hardware).is_none()) {
+            let text = format!("{name} has no such machine; \"tidegate gateways show {name}\" lists them");
+            return Err(Refused::other(text));
         }
+        Ok(registration)
     }
 }

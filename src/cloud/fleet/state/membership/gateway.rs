@@ -1,4 +1,4 @@
-//! What the keys topic says about one name and one join token. [pure]
+//! Defines the state of one name and of one join token, as the keys topic gives it. [pure]
 
 use super::MACHINES_MAX;
 use super::record::{Join, Profile, TokenSpec};
@@ -85,8 +85,10 @@ impl Gateway {
 
     /// Returns whether the name is listed even if it has neither reports nor an assignment.
     pub fn is_listed(&self) -> bool {
+        if self.claim.is_some() {
+            return true;
+        }
         match self.standing {
-            _ if self.claim.is_some() => true,
             Standing::Free => !self.profile.is_empty(),
             Standing::Retired => false,
             _ => true,
@@ -117,13 +119,14 @@ impl Gateway {
         if !self.has_joined() && (is_join_required || self.standing != Standing::Revoked) {
             return None;
         }
-        let current = self.registration.iter().filter(|_| self.standing != Standing::Pending);
-        let secrets = current.flat_map(|own| own.replaced.iter().map(|(_, secret)| secret).chain([&own.tag_secret]));
-        let current = secrets.map(|secret| SenderKey { secret: secret.clone(), until: None });
-        Some(Sender {
-            keys: self.former_keys.iter().cloned().chain(current).collect(),
-            untagged_until: self.untagged_until.clone(),
-        })
+        let mut keys = self.former_keys.clone();
+        if self.standing != Standing::Pending
+            && let Some(registration) = &self.registration
+        {
+            let secrets = registration.replaced.iter().map(|(_, secret)| secret).chain([&registration.tag_secret]);
+            keys.extend(secrets.map(|secret| SenderKey { secret: secret.clone(), until: None }));
+        }
+        Some(Sender { keys, untagged_until: self.untagged_until.clone() })
     }
 }
 
@@ -134,8 +137,10 @@ impl Registration {
 
     /// Returns whether `hardware` belongs in the list and is missing. An empty ID counts only beside another one.
     pub fn lacks(&self, hardware: &str) -> bool {
-        let counts = !(hardware.is_empty() && self.machines.is_empty());
-        counts && self.machine(hardware).is_none() && self.machines.len() < MACHINES_MAX
+        if hardware.is_empty() && self.machines.is_empty() {
+            return false;
+        }
+        self.machine(hardware).is_none() && self.machines.len() < MACHINES_MAX
     }
 
     pub fn is_clone(&self, hardware: &str) -> bool {

@@ -79,9 +79,14 @@ impl Members {
     }
 
     pub(super) fn end_replaced_tag_secrets(&mut self, key: &PublicKey, generation: &str, cut: Cut) {
-        let Some(name) = self.names.get(key).cloned().filter(|_| generation == self.tag_generation()) else { return };
+        if generation != self.tag_generation() {
+            return;
+        }
+        let Some(name) = self.names.get(key).cloned() else { return };
         let gateway = self.edit(&name);
-        let Some(registration) = gateway.registration.as_mut().filter(|own| own.can_end_replaced_secrets()) else {
+        let Some(registration) =
+            gateway.registration.as_mut().filter(|registration| registration.can_end_replaced_secrets())
+        else {
             return;
         };
         let until = Some(Arc::new(cut));

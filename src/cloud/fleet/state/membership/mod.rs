@@ -27,7 +27,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use self::record::{Change, Cleanup, Exclusion, ExclusionKind, Generation, Join, Mover, Permit, Record, TokenSpec};
+use self::record::{
+    Change, Cleanup, Exclusion, ExclusionKind, Generation, Join, Mover, Permit, Profile, Record, TokenSpec,
+};
 use crate::fleet::state::rollout::{self, GatewayName};
 use crate::store::senders::SenderKey;
 use crate::topics::Cut;
@@ -72,7 +74,7 @@ pub struct Members {
     effects: Effects,
 }
 
-/// What a record has changed.
+/// The names that a record has changed.
 #[derive(Debug, Default)]
 pub struct Effects {
     pub changed: Vec<GatewayName>,
@@ -106,7 +108,9 @@ impl Members {
                 gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
             }
             Change::Excluded(exclusion) => self.exclude(*exclusion, by, at_ms),
-            Change::CleanedUp(cleanup) => drop(self.cleanups.remove(&cleanup)),
+            Change::CleanedUp(cleanup) => {
+                self.cleanups.remove(&cleanup);
+            }
             Change::GenerationBegun { generation, cut } => self.begin_generation(generation, cut),
             Change::TagSecretTaken { key, generation, cut } => self.end_replaced_tag_secrets(&key, &generation, cut),
         }
@@ -190,7 +194,8 @@ impl Members {
     /// Returns whether several machines report under this name, or did until a recent rename.
     pub fn is_shared(&self, name: &GatewayName, now_ms: u64) -> bool {
         let registration = self.get(name).and_then(|gateway| gateway.registration.as_ref());
-        registration.is_some_and(|own| own.machines.len() > 1 || self.renames(own, now_ms).next().is_some())
+        let Some(registration) = registration else { return false };
+        registration.machines.len() > 1 || self.renames(registration, now_ms).next().is_some()
     }
 
     pub fn is_full(&self) -> bool {
@@ -214,20 +219,26 @@ impl Members {
         hardware: &str,
         now_ms: u64,
     ) -> Option<(&GatewayName, &Mover)> {
-        let is_open = |to| self.get(to).is_some_and(|gateway| gateway.standing == Standing::Reserved);
-        let mut renames = self.renames(registration, now_ms);
-        renames.find(|&(to, mover)| mover.hardware.as_ref().is_none_or(|own| own == hardware && is_open(to)))
+        let is_reserved = |name| self.get(name).is_some_and(|gateway| gateway.standing == Standing::Reserved);
+        self.renames(registration, now_ms).find(|&(new_name, mover)| match &mover.hardware {
+            Some(moving) => moving == hardware && is_reserved(new_name),
+            None => true,
+        })
     }
 
+    /// Returns the new names of the machines of `registration`. That of a clone counts only until a day after it was
+    /// taken.
     pub fn renames(&self, registration: &Registration, now_ms: u64) -> impl Iterator<Item = (&GatewayName, &Mover)> {
         registration.renames.iter().filter_map(move |digest| {
             let token = self.tokens.get(digest).filter(|token| !token.is_revoked)?;
-            let (gateway, mover) = (token.spec.gateway.as_ref()?, token.spec.mover.as_ref()?);
+            let gateway = token.spec.gateway.as_ref()?;
+            let mover = token.spec.mover.as_ref()?;
             let is_recent = now_ms < token.last_used_ms.saturating_add(RENAME_RECENT_MS);
             (token.uses == 0 || mover.hardware.is_none() || is_recent).then_some((gateway, mover))
         })
     }
 
+    /// Returns the name's state, and notes that the record changes it.
     fn edit(&mut self, gateway: &GatewayName) -> &mut Gateway {
         self.effects.changed.push(gateway.clone());
         self.gateways.entry(gateway.clone()).or_default()
@@ -253,7 +264,9 @@ impl Members {
     }
 
     fn revoke_tokens(&mut self, is_meant: impl Fn(&TokenSpec) -> bool) {
-        self.tokens.values_mut().filter(|token| is_meant(&token.spec)).for_each(|token| token.is_revoked = true);
+        for token in self.tokens.values_mut().filter(|token| is_meant(&token.spec)) {
+            token.is_revoked = true;
+        }
     }
 
     fn start_move(&mut self, gateway: &GatewayName, mover: &Mover, token: Sha256Digest) {
@@ -261,7 +274,7 @@ impl Members {
         let profile = from.profile.clone();
         // Clones and pending gateways ask often. Any other machine asks only when the broker refuses it.
         let is_clone = mover.hardware.as_ref().is_some_and(|hardware| registration.is_clone(hardware));
-        if let Some(role) = from.role(&mover.gateway).filter(|_| !is_clone) {
+        if !is_clone && let Some(role) = from.role(&mover.gateway) {
             self.cleanups.insert(Cleanup::Withdraw { gateway: mover.gateway.clone(), role });
         }
         if let Some(registration) = self.registration_mut(&mover.key) {
@@ -280,7 +293,8 @@ impl Members {
             Some(hardware) => registration.machines.retain(|machine| machine.hardware != *hardware),
             None => {
                 let gateway = self.edit(&mover.gateway);
-                (gateway.standing, gateway.excluded_by) = (Standing::Retired, by.to_owned());
+                gateway.standing = Standing::Retired;
+                gateway.excluded_by = by.to_owned();
                 self.effects.excluded.push(mover.gateway.clone());
                 self.clean_up_name(&mover.gateway);
             }
@@ -303,10 +317,10 @@ impl Members {
     /// Whoever holds an ordinary token chooses the name, so the name alone must not bring groups or a document.
     fn needs_approval(&self, join: &Join) -> bool {
         let Permit::Token(digest) = &join.permit else { return false };
-        let is_prepared = join.is_assigned || self.get(&join.gateway).is_some_and(|own| !own.profile.is_empty());
-        self.tokens
-            .get(digest)
-            .is_some_and(|Token { spec, .. }| spec.needs_approval || is_prepared && spec.gateway.is_none())
+        let Some(Token { spec, .. }) = self.tokens.get(digest) else { return false };
+        let has_profile = self.get(&join.gateway).is_some_and(|gateway| !gateway.profile.is_empty());
+        let is_prepared = join.is_assigned || has_profile;
+        spec.needs_approval || (is_prepared && spec.gateway.is_none())
     }
 
     /// Returns the token with which the machine came into the fleet. A rename does not hide it.
@@ -324,25 +338,30 @@ impl Members {
         let needs_approval = self.needs_approval(&join);
         let Join { gateway: gateway_name, key, hardware, tag_secret, permit, cut, shard, .. } = join;
         let token = self.origin(&permit);
-        let (profile, joined_ms) = match permit {
+        let joined_ms = match permit {
             Permit::Token(digest) => {
-                let Some(token) = self.tokens.get_mut(&digest) else { return };
-                (token.uses, token.last_used_ms) = (token.uses.saturating_add(1), at_ms);
-                let (spec, by) = (token.spec.clone(), token.by.clone());
-                spec.mover.iter().for_each(|mover| self.finish_move(mover, &by));
+                let Some(spec) = self.use_token(&digest, at_ms) else { return };
                 let gateway = self.edit(&gateway_name);
+                // The name keeps its groups, and its labels win over those of the token.
                 let groups = [&gateway.profile.groups[..], &spec.profile.groups].concat();
-                let both = spec.profile.changed(Some(&groups), &gateway.profile.labels);
-                (Some(both).filter(|both| both.check().is_ok()), at_ms.max(gateway.since_ms.saturating_add(1)))
+                let merged = spec.profile.changed(Some(&groups), &gateway.profile.labels);
+                if merged.check().is_ok() {
+                    gateway.profile = merged;
+                }
+                at_ms.max(gateway.since_ms.saturating_add(1))
             }
             Permit::Receipt { profile, joined_ms, .. } => {
+                let gateway = self.edit(&gateway_name);
                 // Only a pending key can still have the name. It may join under another one.
-                let pending = self.edit(&gateway_name).registration.take();
+                let pending = gateway.registration.take();
+                if pending.is_some() || gateway.profile.is_empty() {
+                    gateway.profile = profile;
+                }
                 if let Some(Registration { key, .. }) = &pending {
                     self.names.remove(key);
                     self.pending_keys.remove(key);
                 }
-                ((pending.is_some() || self.edit(&gateway_name).profile.is_empty()).then_some(profile), joined_ms)
+                joined_ms
             }
         };
         self.pending_keys.insert(key.clone());
@@ -350,9 +369,7 @@ impl Members {
         let former_name =
             if hardware.is_empty() { None } else { self.machines.insert(hardware.clone(), gateway_name.clone()) };
         let gateway = self.edit(&gateway_name);
-        if let Some(profile) = profile {
-            gateway.profile = profile;
-        }
+
         if !gateway.has_joined() {
             gateway.shard = shard;
         }
@@ -373,8 +390,22 @@ impl Members {
         }
     }
 
+    /// Counts one use of a token, and finishes the rename that it is for.
+    fn use_token(&mut self, digest: &Sha256Digest, at_ms: u64) -> Option<TokenSpec> {
+        let token = self.tokens.get_mut(digest)?;
+        token.uses = token.uses.saturating_add(1);
+        token.last_used_ms = at_ms;
+        let Token { spec, by, .. } = token.clone();
+        if let Some(mover) = &spec.mover {
+            self.finish_move(mover, &by);
+        }
+        Some(spec)
+    }
+
     fn add_machine(&mut self, key: &PublicKey, hardware: String, first_seen_ms: u64) {
-        if let Some(registration) = self.registration_mut(key).filter(|own| own.lacks(&hardware)) {
+        if let Some(registration) = self.registration_mut(key)
+            && registration.lacks(&hardware)
+        {
             registration.machines.push(Machine { hardware, first_seen_ms });
         }
     }
@@ -389,10 +420,13 @@ impl Members {
         if !gateway.has_joined() {
             gateway.untagged_until = cut;
         }
-        (gateway.standing, gateway.claim) = (Standing::Joined, None);
+        gateway.standing = Standing::Joined;
+        gateway.claim = None;
         if let Some(registration) = &mut gateway.registration {
             gateway.since_ms = registration.joined_ms;
-            registration.machines.retain(|own| machine.is_none_or(|hardware| own.hardware == hardware));
+            if let Some(hardware) = machine {
+                registration.machines.retain(|machine| machine.hardware == hardware);
+            }
         }
     }
 
@@ -406,25 +440,32 @@ impl Members {
                 at_ms,
             );
         }
+        let came_with_token = |claim: &mut Box<Claim>| match claim.join.permit {
+            Permit::Receipt { token: origin, .. } => origin == Some(token),
+            Permit::Token(_) => false,
+        };
         for gateway in self.gateways.values_mut() {
-            gateway
-                .claim
-                .take_if(|claim| matches!(claim.join.permit, Permit::Receipt { token: Some(own), .. } if own == token));
+            gateway.claim.take_if(came_with_token);
         }
     }
 
     fn exclude(&mut self, Exclusion { gateway: name, kind, cut }: Exclusion, by: String, at_ms: u64) {
         self.take_key(&name, &cut);
         let gateway = self.edit(&name);
-        (gateway.since_ms, gateway.excluded_by) = (gateway.since_ms.max(at_ms), by.clone());
+        gateway.since_ms = gateway.since_ms.max(at_ms);
+        gateway.excluded_by = by.clone();
         match kind {
             ExclusionKind::Revoke => gateway.standing = Standing::Revoked,
             ExclusionKind::Replace(token) => {
                 gateway.standing = Standing::Reserved;
-                token.into_iter().for_each(|spec| self.add_token(*spec, by.clone(), at_ms));
+                if let Some(spec) = token {
+                    self.add_token(*spec, by, at_ms);
+                }
             }
             ExclusionKind::Remove => {
-                (gateway.standing, gateway.profile, gateway.token) = (Standing::Free, Default::default(), None);
+                gateway.standing = Standing::Free;
+                gateway.profile = Profile::default();
+                gateway.token = None;
                 self.clean_up_name(&name);
             }
         }
@@ -437,7 +478,11 @@ impl Members {
         if !gateway.has_joined() && gateway.standing != Standing::Revoked {
             gateway.untagged_until = Some(cut.clone());
         }
-        let mut roles: Vec<String> = gateway.untagged_until.iter().map(|_| name.to_string()).collect();
+        let mut roles = Vec::new();
+        if gateway.untagged_until.is_some() {
+            // A gateway that has not joined has its name as its role.
+            roles.push(name.to_string());
+        }
         if let Some(Registration { key, tag_secret, replaced, .. }) = gateway.registration.take() {
             if gateway.standing != Standing::Pending {
                 let until = Some(Arc::new(cut.clone()));

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::fleet::state::rollout::{GROUPS_MAX, GatewayName};
 use crate::topics::Cut;
+use tidegate_config::ValueError;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
 use tidegate_pulsar::names::Shard;
@@ -107,11 +108,24 @@ pub struct Generation {
     pub seed: SharedSecret,
 }
 
-/// What the cloud says about a gateway.
+/// The groups and labels that operators give to a gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ProfileError {
+    #[error("a gateway can have at most {GROUPS_MAX} groups and {LABELS_MAX} labels; use fewer")]
+    TooLarge,
+    #[error("invalid group: {0}")]
+    Group(#[from] ValueError),
+    #[error(
+        "invalid label; use a name of 1 to {LABEL_NAME_BYTES_MAX} letters, digits and -_./, and a value of at most \
+         {LABEL_VALUE_BYTES_MAX} bytes on one line"
+    )]
+    Label,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,7 +160,7 @@ pub struct Join {
     pub hardware: String,
     pub tag_secret: SharedSecret,
     pub permit: Permit,
-    /// The end of the events that a gateway on its own may have sent under the name. Unset if `join.required` is set.
+    /// The end of the events that were sent under the name before it joined. Unset if `join.required` is set.
     pub cut: Option<Cut>,
     /// Whether the rollout log has a document or a model for the name.
     #[serde(default)]
@@ -156,7 +170,7 @@ pub struct Join {
     pub shard: Shard,
 }
 
-/// Why a key may join.
+/// The proof with which a key may join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Permit {
@@ -237,12 +251,12 @@ impl Profile {
         changed
     }
 
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), ProfileError> {
         if self.groups.len() > GROUPS_MAX || self.labels.len() > LABELS_MAX {
-            return Err(format!("a gateway can have at most {GROUPS_MAX} groups and {LABELS_MAX} labels; use fewer"));
+            return Err(ProfileError::TooLarge);
         }
         for group in &self.groups {
-            tidegate_config::gateway_name(group).map_err(|why| format!("invalid group: {why}"))?;
+            tidegate_config::gateway_name(group)?;
         }
         let is_valid = |(name, value): (&String, &String)| {
             (1..=LABEL_NAME_BYTES_MAX).contains(&name.len())
@@ -250,13 +264,7 @@ impl Profile {
                 && value.len() <= LABEL_VALUE_BYTES_MAX
                 && !value.contains(char::is_control)
         };
-        match self.labels.iter().all(is_valid) {
-            true => Ok(()),
-            false => Err(format!(
-                "invalid label; use a name of 1 to {LABEL_NAME_BYTES_MAX} letters, digits and -_./, and a value of at \
-                 most {LABEL_VALUE_BYTES_MAX} bytes on one line"
-            )),
-        }
+        if self.labels.iter().all(is_valid) { Ok(()) } else { Err(ProfileError::Label) }
     }
 
     /// Returns the estimated memory use in bytes.

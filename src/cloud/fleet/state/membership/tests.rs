@@ -1,6 +1,6 @@
 //! Tests the fold over the keys topic, with records that have passed through their stored form.
 
-use super::record::{Profile, RecordError};
+use super::record::RecordError;
 use super::*;
 use crate::fleet::state::ControlState;
 use crate::fleet::state::reports::rejection::ReportRejection;
@@ -28,7 +28,8 @@ fn groups(names: &[&str]) -> Profile {
 }
 
 fn token(n: u8) -> TokenSpec {
-    let (digest, profile) = (Sha256Digest::of(&[n]), Profile::default());
+    let digest = Sha256Digest::of(&[n]);
+    let profile = Profile::default();
     TokenSpec { digest, profile, uses_max: None, expires_ms: None, needs_approval: false, gateway: None, mover: None }
 }
 
@@ -61,9 +62,11 @@ impl Log {
     }
 
     fn join_with(&mut self, gateway: &str, n: u8, permit: Permit) -> Result<(), JoinRefusal> {
-        let (gateway, tag_secret) = (GatewayName::from(gateway), SharedSecret::new([n; 32]));
+        let gateway = GatewayName::from(gateway);
+        let tag_secret = SharedSecret::new([n; 32]);
         let cut = (gateway.as_str() == ON_ITS_OWN).then(Cut::default);
-        let (hardware, is_assigned) = ("first".into(), gateway.as_str() == ASSIGNED);
+        let hardware = "first".into();
+        let is_assigned = gateway.as_str() == ASSIGNED;
         self.apply(Change::Joined(Join {
             gateway,
             key: key(n),
@@ -202,7 +205,8 @@ fn unknown_expired_revoked_or_misused_token_is_refused() {
 
 #[test]
 fn prepared_name_keeps_its_profile_and_needs_approval_or_its_own_token() {
-    let (mut log, labels) = (Log::new(), BTreeMap::from([("line".to_owned(), "2".to_owned())]));
+    let mut log = Log::new();
+    let labels = BTreeMap::from([("line".to_owned(), "2".to_owned())]);
     let secret = Some(vec!["secret".into()]);
     log.apply(Change::Described { gateway: PRESS.into(), groups: secret, labels: labels.clone() }).unwrap();
     assert_eq!([log.join(PRESS, 1, 0), log.join(ASSIGNED, 2, 0)], [Ok(()); 2]);
@@ -220,8 +224,9 @@ fn pending_gateways_are_limited_and_do_not_keep_others_out() {
     log.join(PRESS, 1, 1).unwrap();
     for n in 1..PENDING_MAX {
         let key = SecretKey::from_seed(&Sha256Digest::of(&n.to_be_bytes()).bytes()).unwrap().public().clone();
-        let (gateway, tag_secret, permit) =
-            (n.to_string().as_str().into(), SharedSecret::new([0; 32]), Permit::Token(token(1).digest));
+        let gateway = n.to_string().as_str().into();
+        let tag_secret = SharedSecret::new([0; 32]);
+        let permit = Permit::Token(token(1).digest);
         let join = Join {
             gateway,
             key,
@@ -429,7 +434,8 @@ fn record_of_a_newer_format_is_told_from_garbage() {
 fn name_keeps_the_shard_of_its_first_key() {
     let mut log = Log::new();
     log.join(PRESS, 17, 0).unwrap();
-    let (kind, cut) = (ExclusionKind::Replace(Some(token_for(1, PRESS).into())), Cut::default());
+    let kind = ExclusionKind::Replace(Some(token_for(1, PRESS).into()));
+    let cut = Cut::default();
     log.apply(Change::Excluded(Box::new(Exclusion { gateway: PRESS.into(), kind, cut }))).unwrap();
     log.join(PRESS, 40, 1).unwrap();
     let members = &log.0.members;

@@ -31,14 +31,15 @@ impl Answers {
         if id.len() > ID_BYTES_MAX {
             return;
         }
-        let own = self.gateways.entry(gateway.clone()).or_default();
-        (own.bytes, self.bytes) = (own.bytes + size(&part), self.bytes + size(&part));
-        own.parts.push_back((id, part));
-        while self.gateways.get(&gateway).is_some_and(|own| own.bytes > GATEWAY_BYTES_MAX) {
+        let answers = self.gateways.entry(gateway.clone()).or_default();
+        answers.bytes += size(&part);
+        self.bytes += size(&part);
+        answers.parts.push_back((id, part));
+        while self.gateways.get(&gateway).is_some_and(|answers| answers.bytes > GATEWAY_BYTES_MAX) {
             self.drop_oldest(&gateway);
         }
         while self.bytes > BYTES_MAX {
-            let Some((largest, _)) = self.gateways.iter().max_by_key(|(_, own)| own.bytes) else { break };
+            let Some((largest, _)) = self.gateways.iter().max_by_key(|(_, answers)| answers.bytes) else { break };
             self.drop_oldest(&largest.clone());
         }
     }
@@ -46,7 +47,8 @@ impl Answers {
     /// Returns the parts of the answer to `id` that follow each other from the newest part 0.
     pub fn get(&self, gateway: &GatewayName, id: &str) -> Vec<&AnswerPart> {
         let mut parts = Vec::new();
-        for (_, part) in self.gateways.get(gateway).into_iter().flat_map(|own| &own.parts).filter(|(of, _)| of == id) {
+        let Some(answers) = self.gateways.get(gateway) else { return parts };
+        for (_, part) in answers.parts.iter().filter(|(request, _)| request == id) {
             if part.index == 0 {
                 parts.clear();
             }
@@ -59,15 +61,17 @@ impl Answers {
 
     /// Returns all parts with their gateways and IDs, each gateway's oldest first.
     pub fn all(&self) -> Vec<(GatewayName, String, AnswerPart)> {
-        let parts = self.gateways.iter().flat_map(|(gateway, own)| own.parts.iter().map(move |part| (gateway, part)));
+        let parts =
+            self.gateways.iter().flat_map(|(gateway, answers)| answers.parts.iter().map(move |part| (gateway, part)));
         parts.map(|(gateway, (id, part))| (gateway.clone(), id.clone(), part.clone())).collect()
     }
 
     fn drop_oldest(&mut self, gateway: &GatewayName) {
-        let Some(own) = self.gateways.get_mut(gateway) else { return };
-        let freed = own.parts.pop_front().map_or(0, |(_, part)| size(&part));
-        (own.bytes, self.bytes) = (own.bytes - freed, self.bytes - freed);
-        if own.parts.is_empty() {
+        let Some(answers) = self.gateways.get_mut(gateway) else { return };
+        let freed = answers.parts.pop_front().map_or(0, |(_, part)| size(&part));
+        answers.bytes -= freed;
+        self.bytes -= freed;
+        if answers.parts.is_empty() {
             self.gateways.remove(gateway);
         }
     }
@@ -87,7 +91,8 @@ mod tests {
 
     #[test]
     fn a_repeated_answer_replaces_the_first_and_a_gap_ends_it() {
-        let (mut answers, gateway) = (Answers::default(), GatewayName::from("a"));
+        let mut answers = Answers::default();
+        let gateway = GatewayName::from("a");
         for (index, bytes) in [(0, 1), (1, 1), (0, 2), (1, 3), (1, 3), (3, 4)] {
             answers.add(gateway.clone(), "id".into(), part(index, bytes));
         }
@@ -97,7 +102,8 @@ mod tests {
 
     #[test]
     fn gateways_that_flood_do_not_push_out_the_answer_of_another() {
-        let (mut answers, quiet) = (Answers::default(), GatewayName::from("quiet"));
+        let mut answers = Answers::default();
+        let quiet = GatewayName::from("quiet");
         answers.add(quiet.clone(), "id".into(), part(0, 1000));
         for n in 0..4000 {
             answers.add(GatewayName::from(format!("loud-{}", n % 100)), n.to_string(), part(0, 40_000));

@@ -16,7 +16,7 @@ use crate::fleet::state::rollout::{self, GatewayName, Verdict, VerdictModel};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::shorten;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
-use tidegate_fleet::artifact::{Mode, Sha256Digest};
+use tidegate_fleet::artifact::{Mode, Sha256Digest, TrustStore};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::reason::ConfigFailureReason;
@@ -125,6 +125,7 @@ pub struct AssignmentResult {
 pub struct ReportedModel {
     pub name: ModelName,
     pub version: u64,
+    /// The assignment that the report is about, and the report's sequence number.
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
     /// Reason code, followed by details.
@@ -177,80 +178,24 @@ impl Fleet {
         }
         // Anyone who can write reports can invent gateways. A gateway with an assignment is admitted even if the table
         // is full, or its rollout would proceed without it. The log has at most `GATEWAYS_MAX` such gateways.
-        let is_full = self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX;
-        if is_full && log.assigned.is_none() && !self.gateways.contains_key(&gateway) {
+        if self.is_full() && log.assigned.is_none() && !self.gateways.contains_key(&gateway) {
             return Err(ReportRejection::Full);
         }
-        let seen = self.gateways.entry(gateway.clone()).or_insert_with(|| ReportedState::new(&report, received_ms));
-        self.bytes = self.bytes.saturating_sub(seen.counted_bytes);
-        if seen.incarnation != sanitize_name(report.incarnation.clone()) {
-            // The outbox was replaced, so the results of the previous incarnation no longer apply.
-            (seen.decided, seen.lost, seen.rejected, seen.model_results) = (None, None, None, Vec::new());
-        }
-        // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
-        // gateway.
-        seen.last_seen_ms = received_ms;
-        (seen.incarnation, seen.software) = (sanitize_name(report.incarnation), sanitize_name(report.software));
-        (seen.committed, seen.trial) = (report.committed, report.trial);
-        seen.lost_record &= seen.committed.sha256.is_none();
-        let since = seen.accepted.filter(|(before, _)| Some(*before) == report.accepted).map(|(_, since)| since);
-        seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(received_ms)));
-        report.progress.into_iter().for_each(|lane| seen.record_progress(lane));
-        seen.record_process(&report.process, &report.what, received_ms);
-        match report.what {
-            ReportBody::Present { uptime_s, lanes, models, health, .. } => {
-                seen.health = health.map(|health| Box::new(health.bounded()));
-                seen.clock_offset_ms =
-                    report.at_ms.filter(|_| self.is_live).map(|at| at.wrapping_sub(received_ms).cast_signed());
-                seen.present_ms = received_ms;
-                seen.models = models.into_iter().take(MODELS_MAX).collect();
-                seen.uptime_s = uptime_s;
-                let short = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
-                seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
-            }
-            ReportBody::Leaving | ReportBody::DuplicateIdentity | ReportBody::Answer { .. } => {}
-            ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
-                let at = (AssignmentNumber::new(epoch, number), seq);
-                let reason = format_reason(reason, detail);
-                seen.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
-            }
-            ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
-                // The first report from a new trial record. The gateway retries whatever its previous record had
-                // decided.
-                if seq == 1 && outcome != Outcome::Committed && seen.committed.sha256.is_none() && !seen.lost_record {
-                    (seen.lost_record, seen.decided) = (true, None);
-                }
-                if outcome == Outcome::Fallback && reason == ConfigFailureReason::SlotDamaged.code() {
-                    seen.lost = seen.lost.max(Some(AssignmentNumber::new(epoch, number)));
-                }
-                let result =
-                    AssignmentResult { epoch, number, outcome, reason: format_reason(reason, detail), received_ms };
-                // Repeated reports arrive in any order. For the same number, a failure wins.
-                let counts = |before: &AssignmentResult| {
-                    let (is, was) = (AssignmentNumber::new(epoch, number), before.at());
-                    before.number != number || was < is || (was == is && verdict(outcome) >= verdict(before.outcome))
-                };
-                // A result for another number must not replace the result that the rollout is waiting for.
-                if log.assigned == Some(number) && seen.decided.as_ref().is_none_or(counts) {
-                    seen.decided = Some(result);
-                }
-            }
-            ReportBody::Refused { reason, detail } => {
-                seen.rejected = Some(RejectedMessage { reason: format_reason(reason, detail), received_ms });
-            }
-        }
-        self.bytes += seen.fit_into(BYTES_MAX.saturating_sub(self.bytes));
+        let reported = self.gateways.entry(gateway.clone()).or_insert_with(|| ReportedState::new(&report, received_ms));
+        self.bytes = self.bytes.saturating_sub(reported.counted_bytes);
+        reported.record(report, received_ms, log.assigned, self.is_live);
+        self.bytes += reported.fit_into(BYTES_MAX.saturating_sub(self.bytes));
         self.fresh.insert(gateway);
         Ok(())
     }
 
     /// Adds the gateways of a snapshot, whose oldest report was from `since_ms`.
     pub fn restore(&mut self, gateways: Vec<(GatewayName, ReportedState)>, since_ms: Option<u64>) {
-        for (gateway, seen) in gateways {
+        for (gateway, reported) in gateways {
             self.forget(&gateway);
-            self.bytes += seen.counted_bytes;
+            self.bytes += reported.counted_bytes;
             self.fresh.insert(gateway.clone());
-            self.gateways.insert(gateway, seen);
+            self.gateways.insert(gateway, reported);
         }
         self.since_ms = self.since_ms.max(since_ms);
     }
@@ -258,13 +203,14 @@ impl Fleet {
     /// Removes and returns the gateways that have not reported for a long time, except those with an assigned
     /// configuration or model.
     pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&GatewayName) -> bool) -> Vec<GatewayName> {
-        let is_full = self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX;
-        let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
+        let patience = if self.is_full() { SILENT_MAX_FULL } else { SILENT_MAX };
         let patience_ms = millis(patience);
-        let is_silent = |seen: &ReportedState| now_ms.saturating_sub(seen.last_seen_ms) > patience_ms;
-        let gone = self.gateways.iter().filter(|(gateway, seen)| is_silent(seen) && !is_assigned(gateway));
+        let is_silent = |reported: &ReportedState| now_ms.saturating_sub(reported.last_seen_ms) > patience_ms;
+        let gone = self.gateways.iter().filter(|(gateway, reported)| is_silent(reported) && !is_assigned(gateway));
         let gone: Vec<GatewayName> = gone.map(|(gateway, _)| gateway.clone()).collect();
-        gone.iter().for_each(|gateway| self.forget(gateway));
+        for gateway in &gone {
+            self.forget(gateway);
+        }
         gone
     }
 
@@ -281,6 +227,15 @@ impl Fleet {
     /// Returns the time of the oldest report that was read. Earlier reports are no longer retained.
     pub fn since_ms(&self) -> Option<u64> {
         self.since_ms
+    }
+
+    /// Returns the number of gateways that are online. See [`ReportedState::is_present`].
+    pub fn count_present(&self, now_ms: u64, present_ms: u64) -> usize {
+        self.gateways.values().filter(|reported| reported.is_present(now_ms, present_ms)).count()
+    }
+
+    fn is_full(&self) -> bool {
+        self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX
     }
 
     pub fn len(&self) -> usize {
@@ -303,8 +258,8 @@ impl Fleet {
 
     /// Keeps a gateway online although one of its machines has stopped.
     pub fn ignore_stop(&mut self, gateway: &GatewayName) {
-        if let Some(seen) = self.gateways.get_mut(gateway) {
-            seen.stopped = false;
+        if let Some(reported) = self.gateways.get_mut(gateway) {
+            reported.stopped = false;
         }
     }
 
@@ -317,7 +272,8 @@ impl Fleet {
 
     /// Removes a gateway that is permanently gone.
     pub fn forget(&mut self, gateway: &GatewayName) {
-        self.bytes = self.bytes.saturating_sub(self.gateways.remove(gateway).map_or(0, |seen| seen.counted_bytes));
+        self.bytes =
+            self.bytes.saturating_sub(self.gateways.remove(gateway).map_or(0, |reported| reported.counted_bytes));
         self.fresh.remove(gateway);
     }
 }
@@ -332,6 +288,77 @@ impl ReportedState {
         Self { first_seen_ms, committed: report.committed, ..Self::default() }
     }
 
+    /// Returns whether the last heartbeat names another trust bundle than `trust` has.
+    pub fn lacks_bundle(&self, trust: &TrustStore) -> bool {
+        let Some(version) = self.health.as_ref().and_then(|health| health.bundle.as_deref()) else { return false };
+        trust.bundle_version().is_some_and(|current| current != version)
+    }
+
+    /// Records a report. `assigned` is the number of the gateway's assignment, and `is_live` is [`Fleet::is_live`].
+    fn record(&mut self, report: GatewayReport, received_ms: u64, assigned: Option<u64>, is_live: bool) {
+        let incarnation = sanitize_name(report.incarnation);
+        if self.incarnation != incarnation {
+            // The outbox was replaced, so the results of the previous incarnation no longer apply.
+            self.decided = None;
+            self.lost = None;
+            self.rejected = None;
+            self.model_results = Vec::new();
+        }
+        // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
+        // gateway.
+        self.last_seen_ms = received_ms;
+        self.incarnation = incarnation;
+        self.software = sanitize_name(report.software);
+        self.committed = report.committed;
+        self.trial = report.trial;
+        self.lost_record &= self.committed.sha256.is_none();
+        if self.accepted.map(|(number, _)| number) != report.accepted {
+            self.accepted = report.accepted.map(|number| (number, received_ms));
+        }
+        for lane in report.progress {
+            self.record_progress(lane);
+        }
+        self.record_process(&report.process, &report.what, received_ms);
+        match report.what {
+            ReportBody::Present { uptime_s, lanes, models, health, .. } => {
+                self.health = health.map(|health| Box::new(health.bounded()));
+                let sent_ms = report.at_ms.filter(|_| is_live);
+                self.clock_offset_ms = sent_ms.map(|sent_ms| sent_ms.wrapping_sub(received_ms).cast_signed());
+                self.present_ms = received_ms;
+                self.models = models.into_iter().take(MODELS_MAX).collect();
+                self.uptime_s = uptime_s;
+                let sanitized = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
+                self.lanes = lanes.into_iter().take(LANES_MAX).map(sanitized).collect();
+            }
+            ReportBody::Leaving | ReportBody::DuplicateIdentity | ReportBody::Answer { .. } => {}
+            ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
+                let at = (AssignmentNumber::new(epoch, number), seq);
+                let reason = format_reason(reason, detail);
+                self.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
+            }
+            ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
+                // The first report from a new trial record. The gateway retries whatever its previous record had
+                // decided.
+                if seq == 1 && outcome != Outcome::Committed && self.committed.sha256.is_none() && !self.lost_record {
+                    self.lost_record = true;
+                    self.decided = None;
+                }
+                if outcome == Outcome::Fallback && reason == ConfigFailureReason::SlotDamaged.code() {
+                    self.lost = self.lost.max(Some(AssignmentNumber::new(epoch, number)));
+                }
+                let reason = format_reason(reason, detail);
+                let result = AssignmentResult { epoch, number, outcome, reason, received_ms };
+                // A result for another number must not replace the result that the rollout is waiting for.
+                if assigned == Some(number) && self.decided.as_ref().is_none_or(|earlier| result.replaces(earlier)) {
+                    self.decided = Some(result);
+                }
+            }
+            ReportBody::Refused { reason, detail } => {
+                self.rejected = Some(RejectedMessage { reason: format_reason(reason, detail), received_ms });
+            }
+        }
+    }
+
     /// Records that `process` has reported, and when its next report is due.
     fn record_process(&mut self, process: &str, what: &ReportBody, received_ms: u64) {
         if let ReportBody::Present { next_s, .. } = *what {
@@ -344,7 +371,11 @@ impl ReportedState {
     /// Keeps only what rollouts need if the record is larger than `room`. Returns its size in bytes.
     fn fit_into(&mut self, room: usize) -> usize {
         if self.bytes() > room {
-            (self.lanes, self.models, self.model_results, self.health, self.progress) = Default::default();
+            self.lanes = Vec::new();
+            self.models = Vec::new();
+            self.model_results = Vec::new();
+            self.health = None;
+            self.progress = Vec::new();
         }
         self.counted_bytes = self.bytes();
         self.counted_bytes
@@ -367,25 +398,23 @@ impl ReportedState {
     /// Outdated reports are ignored. For each model only the newest assignment counts, because it covers all versions.
     /// For each version only the newest report counts.
     fn record_model_result(&mut self, result: ReportedModel) {
-        let is_past = |before: &ReportedModel| before.name == result.name && before.at.0 > result.at.0;
-        if self.model_results.iter().any(is_past) {
+        if self.model_results.iter().any(|known| known.name == result.name && known.number() > result.number()) {
             return;
         }
-        self.model_results.retain(|before| before.name != result.name || before.at.0 == result.at.0);
-        let is_same = |before: &&mut ReportedModel| before.name == result.name && before.version == result.version;
-        match self.model_results.iter_mut().find(is_same) {
-            Some(before) if before.at <= result.at => *before = result,
-            Some(_) => {}
-            None => {
-                if self.model_results.len() >= MODELS_MAX
-                    && let Some(oldest) =
-                        (0..self.model_results.len()).min_by_key(|n| self.model_results.get(*n).map(|told| told.at))
-                {
-                    self.model_results.remove(oldest);
-                }
-                self.model_results.push(result);
+        self.model_results.retain(|known| known.name != result.name || known.number() == result.number());
+        let is_same_version = |known: &&mut ReportedModel| known.name == result.name && known.version == result.version;
+        if let Some(known) = self.model_results.iter_mut().find(is_same_version) {
+            if known.at <= result.at {
+                *known = result;
             }
+            return;
         }
+        if self.model_results.len() >= MODELS_MAX
+            && let Some((oldest, _)) = self.model_results.iter().enumerate().min_by_key(|(_, known)| known.at)
+        {
+            self.model_results.remove(oldest);
+        }
+        self.model_results.push(result);
     }
 
     /// Estimates this record's memory use in bytes. The estimate is also an upper bound for its size in an API
@@ -399,8 +428,8 @@ impl ReportedState {
         // Includes the model's scores.
         let models: usize = self.models.iter().map(|model| model.name.as_str().len() + 6 * ITEM).sum();
         let results: usize =
-            self.model_results.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
-        let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
+            self.model_results.iter().map(|result| result.name.as_str().len() + result.reason.len() + 2 * ITEM).sum();
+        let reasons = self.decided.as_ref().map_or(0, |decided| decided.reason.len())
             + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
         let health = self.health.as_ref().map_or(0, |health| health.bytes());
         let of_lane = |lane: &LaneProgress| {
@@ -432,25 +461,31 @@ impl ReportedState {
             verdict,
             reason,
         };
-        let of_epoch = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
-        let decided = of_epoch.and_then(|decided| {
-            let verdict = verdict(decided.outcome)?;
-            let reason = if verdict == Verdict::Failure { decided.reason.clone() } else { String::new() };
-            Some(report(decided.number, verdict, reason))
-        });
-        let has_failed =
-            |number| matches!(of_epoch, Some(d) if d.number == number && verdict(d.outcome) == Some(Verdict::Failure));
-        let number = self.committed.number;
-        let runs = (number > 0 && self.committed.epoch == epoch && !has_failed(number))
-            .then(|| report(number, Verdict::Success, String::new()));
-        decided.into_iter().chain(runs)
+        let decided = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
+        let mut verdicts = Vec::new();
+        let mut failed_number = None;
+        if let Some(decided) = decided {
+            match verdict(decided.outcome) {
+                Some(Verdict::Success) => verdicts.push(report(decided.number, Verdict::Success, String::new())),
+                Some(Verdict::Failure) => {
+                    failed_number = Some(decided.number);
+                    verdicts.push(report(decided.number, Verdict::Failure, decided.reason.clone()));
+                }
+                None => {}
+            }
+        }
+        let running = self.committed.number;
+        if running > 0 && self.committed.epoch == epoch && failed_number != Some(running) {
+            verdicts.push(report(running, Verdict::Success, String::new()));
+        }
+        verdicts.into_iter()
     }
 
     /// Returns the success or failure of each model version deployed to the gateway.
     ///
     /// Updates that were signed under a different `epoch` are ignored.
     pub fn model_verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> {
-        let of_epoch = self.model_results.iter().filter(move |result| result.at.0.epoch == epoch);
+        let of_epoch = self.model_results.iter().filter(move |result| result.number().epoch == epoch);
         of_epoch.filter_map(move |result| {
             let (verdict, mode) = match result.outcome {
                 ModelOutcome::Fetched => return None,
@@ -460,7 +495,8 @@ impl ReportedState {
                 ModelOutcome::Reverted | ModelOutcome::Refused => (Verdict::Failure, None),
             };
             let model = Some(VerdictModel { name: result.name.clone(), version: result.version, mode });
-            let (number, reason) = (result.at.0.n, result.reason.clone());
+            let number = result.number().n;
+            let reason = result.reason.clone();
             Some(rollout::GatewayVerdict { gateway: gateway.clone(), number, model, verdict, reason })
         })
     }
@@ -472,7 +508,7 @@ impl ReportedState {
         [Some(self.committed), self.trial]
             .into_iter()
             .flatten()
-            .any(|has| has.assignment_number() == number && has.sha256 != target)
+            .any(|running| running.assignment_number() == number && running.sha256 != target)
     }
 
     /// Returns whether the gateway lost its stored configuration and then failed to apply the latest one.
@@ -499,6 +535,20 @@ impl AssignmentResult {
     pub fn at(&self) -> AssignmentNumber {
         AssignmentNumber::new(self.epoch, self.number)
     }
+
+    /// Repeated reports arrive in any order. For the same number, the later epoch wins, and then a failure.
+    fn replaces(&self, earlier: &Self) -> bool {
+        self.number != earlier.number
+            || self.at() > earlier.at()
+            || (self.at() == earlier.at() && verdict(self.outcome) >= verdict(earlier.outcome))
+    }
+}
+
+impl ReportedModel {
+    /// Returns the assignment that the report is about.
+    pub fn number(&self) -> AssignmentNumber {
+        self.at.0
+    }
 }
 
 fn verdict(outcome: Outcome) -> Option<Verdict> {
@@ -510,11 +560,8 @@ fn verdict(outcome: Outcome) -> Option<Verdict> {
 }
 
 fn format_reason(code: String, detail: String) -> String {
-    match (code.is_empty(), detail.is_empty()) {
-        (false, false) => sanitize(format!("{code}: {detail}")),
-        (true, _) => sanitize(detail),
-        (false, true) => sanitize(code),
-    }
+    let separator = if code.is_empty() || detail.is_empty() { "" } else { ": " };
+    sanitize(format!("{code}{separator}{detail}"))
 }
 
 /// Truncates untrusted text to [`TEXT_MAX`] bytes and replaces control characters with spaces.

@@ -28,20 +28,22 @@ struct Process {
 
 impl Processes {
     /// Records a report of the process whose hexadecimal ID is `id`. Its heartbeats come every `next_s` seconds.
-    pub fn record(&mut self, id: &str, what: &ReportBody, received_ms: u64, next_s: u64) {
+    pub fn record(&mut self, id: &str, body: &ReportBody, received_ms: u64, next_s: u64) {
         let Ok(id) = u64::from_str_radix(id, 16) else { return };
         self.0.retain(|process| process.is_running(received_ms));
         let position = self.0.iter().position(|process| process.id == id);
         let was_concurrent = position.is_some_and(|position| self.0.remove(position).is_concurrent);
         // The processes from here on have reported since this one's previous report.
         let mut first_rival = position.unwrap_or(self.0.len());
-        if matches!(what, ReportBody::DuplicateIdentity) && !was_concurrent {
+        if matches!(body, ReportBody::DuplicateIdentity) && !was_concurrent {
             // The gateway has met its copy at the broker, so there is no need to wait for the copy's next heartbeat.
             first_rival = first_rival.min(self.0.len().saturating_sub(1));
         }
         let is_concurrent = was_concurrent || first_rival < self.0.len();
-        self.0.iter_mut().skip(first_rival).for_each(|rival| rival.is_concurrent = true);
-        if !matches!(what, ReportBody::Leaving) {
+        for rival in self.0.iter_mut().skip(first_rival) {
+            rival.is_concurrent = true;
+        }
+        if !matches!(body, ReportBody::Leaving) {
             // Keep the oldest. Among many clones, they are the next to report again.
             self.0.truncate(PROCESSES_MAX - 1);
             let ends_ms = received_ms.saturating_add(2_000 * next_s + LATE_MAX_MS);
@@ -70,12 +72,12 @@ mod tests {
     fn play(reports: &str) -> Processes {
         let mut processes = Processes::default();
         for (second, word) in (0..).zip(reports.split(' ')) {
-            let what = match word.chars().last() {
+            let body = match word.chars().last() {
                 Some('!') => ReportBody::DuplicateIdentity,
                 Some('.') => ReportBody::Leaving,
                 _ => ReportBody::Refused { reason: String::new(), detail: String::new() },
             };
-            processes.record(word.trim_end_matches(['!', '.']), &what, second * 1000, 1800);
+            processes.record(word.trim_end_matches(['!', '.']), &body, second * 1000, 1800);
         }
         processes
     }

@@ -15,8 +15,8 @@ pub enum ReportRejection {
     #[error("the report's signature is invalid: it was forged or corrupted in transit")]
     Forged,
     #[error(
-        "the report is signed by key {key}, with which this gateway has not joined; if the gateway's disk was replaced, \
-         run \"tidegate gateways replace GATEWAY\" (otherwise someone may be impersonating the gateway)"
+        "the report is signed by key {key}, with which this gateway has not joined; if the gateway's disk was \
+         replaced, run \"tidegate gateways replace GATEWAY\" (otherwise someone may be impersonating the gateway)"
     )]
     KeyConflict { key: KeyId },
     #[error("the gateway or its key was revoked, replaced or removed; check the permissions of its role in the broker")]

@@ -145,7 +145,8 @@ fn model(seq: u64, number: u64, version: u64, outcome: ModelOutcome) -> ReportBo
 
 #[test]
 fn fleet_tracks_success_or_failure_per_model_of_gateways_newest_assignment() {
-    let (mut fleet, gateway) = (Fleet::default(), GatewayName::from("press-7"));
+    let mut fleet = Fleet::default();
+    let gateway = GatewayName::from("press-7");
     let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
     tell(model(1, 4, 1, ModelOutcome::Active));
     // The decision on the document does not affect the verdicts on its models.

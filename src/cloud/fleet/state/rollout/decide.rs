@@ -12,7 +12,7 @@ impl Rollouts {
     /// There is at most one event per rollout. The leader appends them to the log, and they take effect when they are
     /// read back.
     pub fn decide(&self, now_ms: UnixMs) -> Vec<EventKind> {
-        let one = |(id, rollout): (&RolloutId, &Rollout)| match rollout.stage {
+        let next_step = |(id, rollout): (&RolloutId, &Rollout)| match rollout.stage {
             Stage::Running => decide_one(id, rollout, now_ms),
             _ if draft_ends_ms(rollout) <= now_ms => Some(EventKind::Aborted {
                 rollout: id.clone(),
@@ -20,7 +20,7 @@ impl Rollouts {
             }),
             _ => None,
         };
-        self.active().filter_map(one).collect()
+        self.active().filter_map(next_step).collect()
     }
 }
 

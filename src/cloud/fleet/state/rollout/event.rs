@@ -252,48 +252,53 @@ pub enum InvalidEventError {
 impl EventKind {
     /// Checks the event against its limits. Every reader rejects an event that fails this check.
     pub fn check(&self) -> Result<(), InvalidEventError> {
-        let gateways = |gateways: &[GatewayName]| match gateways {
-            _ if gateways.len() > BATCH_MAX => Err(InvalidEventError::Batch(gateways.len())),
-            _ if gateways.iter().all(GatewayName::is_valid) => Ok(()),
-            _ => Err(InvalidEventError::Id),
-        };
-        let reason = |text: &str| if text.len() <= REASON_BYTES_MAX { Ok(()) } else { Err(InvalidEventError::Reason) };
-        let audience = |audience: &Audience| {
-            let is_id = |group: &String| !group.is_empty() && group.len() <= ID_BYTES_MAX;
-            match audience.groups.len() {
-                n if n > GROUPS_MAX => Err(InvalidEventError::Groups(n)),
-                _ if audience.groups.iter().all(is_id) => Ok(()),
-                _ => Err(InvalidEventError::Id),
-            }
-        };
         match self {
-            Self::Created { rollout, target, model, plan, reason: text, audience: of, .. } => {
+            Self::Created { rollout, target, model, plan, reason, audience, .. } => {
                 plan.check()?;
                 model::check(model.as_slice()).map_err(InvalidEventError::Model)?;
                 if model.is_some() && target.is_some() {
                     return Err(InvalidEventError::Both);
                 }
                 plan.gates.check(model.as_ref().map(|model| model.mode)).map_err(InvalidEventError::Gates)?;
-                reason(text)?;
-                audience(of)?;
+                check_reason(reason)?;
+                check_audience(audience)?;
                 if rollout.is_valid() { Ok(()) } else { Err(InvalidEventError::Id) }
             }
-            Self::Retired { audience: of, .. } => audience(of),
-            Self::Enrolled { gateways: n, .. }
-            | Self::Absent { gateways: n, .. }
-            | Self::Departed { gateways: n }
-            | Self::Labeled { gateways: n, .. }
-            | Self::Assigned { gateways: n, .. } => gateways(n),
-            Self::ModelAssigned { gateways: n, model, reason: text } => {
-                reason(text)?;
+            Self::Retired { audience, .. } => check_audience(audience),
+            Self::Enrolled { gateways, .. }
+            | Self::Absent { gateways, .. }
+            | Self::Departed { gateways }
+            | Self::Labeled { gateways, .. }
+            | Self::Assigned { gateways, .. } => check_gateways(gateways),
+            Self::ModelAssigned { gateways, model, reason } => {
+                check_reason(reason)?;
                 model::check(std::slice::from_ref(model)).map_err(InvalidEventError::Model)?;
-                gateways(n)
+                check_gateways(gateways)
             }
             Self::Reported { reports } if reports.len() > BATCH_MAX => Err(InvalidEventError::Batch(reports.len())),
-            Self::Reported { reports } => reports.iter().try_for_each(|r| reason(&r.reason)),
-            Self::Paused { reason: text, .. } | Self::Aborted { reason: text, .. } => reason(text),
+            Self::Reported { reports } => reports.iter().try_for_each(|report| check_reason(&report.reason)),
+            Self::Paused { reason, .. } | Self::Aborted { reason, .. } => check_reason(reason),
             Self::Begun { id } if id.is_empty() || id.len() > ID_BYTES_MAX => Err(InvalidEventError::Id),
             _ => Ok(()),
         }
     }
+}
+
+fn check_gateways(gateways: &[GatewayName]) -> Result<(), InvalidEventError> {
+    if gateways.len() > BATCH_MAX {
+        return Err(InvalidEventError::Batch(gateways.len()));
+    }
+    if gateways.iter().all(GatewayName::is_valid) { Ok(()) } else { Err(InvalidEventError::Id) }
+}
+
+fn check_reason(reason: &str) -> Result<(), InvalidEventError> {
+    if reason.len() <= REASON_BYTES_MAX { Ok(()) } else { Err(InvalidEventError::Reason) }
+}
+
+fn check_audience(audience: &Audience) -> Result<(), InvalidEventError> {
+    if audience.groups.len() > GROUPS_MAX {
+        return Err(InvalidEventError::Groups(audience.groups.len()));
+    }
+    let is_id = |group: &String| !group.is_empty() && group.len() <= ID_BYTES_MAX;
+    if audience.groups.iter().all(is_id) { Ok(()) } else { Err(InvalidEventError::Id) }
 }

@@ -5,14 +5,16 @@ use super::event::{InvalidEventError, RolloutId};
 /// The reason why an event had no effect. The event stays in the log, and every reader rejects it the same way.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventRejection {
-    #[error("controller {name} (election term {epoch}) is not the leader; the leader is {lead_name} (term {lead})")]
+    #[error(
+        "controller {name} (election term {epoch}) is not the leader; the leader is {leader_name} (term {leader_epoch})"
+    )]
     Fenced {
         /// The leadership term of the process that wrote the rejected event.
         epoch: u64,
         name: String,
         /// The current leader's term.
-        lead: u64,
-        lead_name: String,
+        leader_epoch: u64,
+        leader_name: String,
     },
     /// An operator wrote an event that only the leader is allowed to write, or the reverse.
     #[error(

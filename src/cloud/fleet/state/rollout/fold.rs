@@ -42,7 +42,8 @@ impl Rollouts {
     ///
     /// These are the gateways whose assignment changed, and those that reported on an older one.
     pub fn apply(&mut self, event: &Event) -> Result<Vec<GatewayName>, EventRejection> {
-        (self.index, self.at_ms) = (self.index.saturating_add(1), event.at_ms);
+        self.index = self.index.saturating_add(1);
+        self.at_ms = event.at_ms;
         event.what.check()?;
         self.check_author(event)?;
         let is_from_leader = self.is_from_leader(event);
@@ -52,7 +53,9 @@ impl Rollouts {
         let done = self.dispatch(event);
         if is_from_leader {
             let now_ms = self.leader_ms;
-            self.rollouts.values_mut().filter(|r| r.stage == Stage::Running).for_each(|r| r.on_leader_event(now_ms));
+            for rollout in self.rollouts.values_mut().filter(|rollout| rollout.stage == Stage::Running) {
+                rollout.on_leader_event(now_ms);
+            }
         }
         done
     }
@@ -68,29 +71,25 @@ impl Rollouts {
                 self.check_ready(rollout, Some(*wave))?;
                 self.start_wave(rollout, *wave)
             }
-            EventKind::Approved { rollout, wave } => self.change(rollout, |r| r.approve(*wave)),
-            EventKind::Passed { rollout, wave } => self.change(rollout, |r| r.pass(*wave)),
-            EventKind::Paused { rollout, reason } => self.change(rollout, |r| {
-                let is_new = r.stage.is_active() && r.paused.is_none();
-                if is_new {
-                    r.paused = Some(reason.clone());
-                }
-                is_new
-            }),
+            EventKind::Approved { rollout, wave } => self.change(rollout, |rollout| rollout.approve(*wave)),
+            EventKind::Passed { rollout, wave } => self.change(rollout, |rollout| rollout.pass(*wave)),
+            EventKind::Paused { rollout, reason } => self.change(rollout, |rollout| rollout.pause(reason)),
             EventKind::Resumed { rollout } => {
                 self.change(rollout, Rollout::resume)?;
                 Ok(self.expose(rollout))
             }
             EventKind::Retired { rollout, audience } => self.retire(rollout, audience),
-            EventKind::Soaking { rollout } => self.change(rollout, |r| r.needs_soak_start()),
+            EventKind::Soaking { rollout } => self.change(rollout, |rollout| rollout.needs_soak_start()),
             EventKind::Aborted { rollout, reason } => self.abort(rollout, reason),
             EventKind::Completed { rollout } => {
                 self.check_ready(rollout, None)?;
                 self.complete(rollout)
             }
             EventKind::Reported { reports } => Ok(self.report(reports)),
-            EventKind::Absent { rollout, gateways } => self.change(rollout, |r| {
-                gateways.iter().for_each(|gateway| r.mark_absent(gateway));
+            EventKind::Absent { rollout, gateways } => self.change(rollout, |rollout| {
+                for gateway in gateways {
+                    rollout.mark_absent(gateway);
+                }
                 true
             }),
             EventKind::Departed { gateways } => Ok(self.remove_gateways(gateways)),
@@ -110,8 +109,12 @@ impl Rollouts {
             (_, Begun { .. } | Reported { .. } | Enrolled { .. } | Labeled { .. } | Departed { .. }) => Ok(()),
             (Author::Controller { epoch, .. }, Claimed) if *epoch > self.epoch => Ok(()),
             (Author::Controller { epoch, name }, _) if *epoch != self.epoch || *name != self.leader => {
-                let (lead, lead_name) = (self.epoch, self.leader.clone());
-                Err(EventRejection::Fenced { epoch: *epoch, name: name.clone(), lead, lead_name })
+                Err(EventRejection::Fenced {
+                    epoch: *epoch,
+                    name: name.clone(),
+                    leader_epoch: self.epoch,
+                    leader_name: self.leader.clone(),
+                })
             }
             (
                 Author::Controller { .. },
@@ -157,35 +160,43 @@ impl Rollouts {
     fn claim(&mut self, event: &Event) -> Vec<GatewayName> {
         if let Author::Controller { epoch, name } = &event.by {
             let before_ms = std::mem::replace(&mut self.leader_ms, event.at_ms);
-            self.rollouts.values_mut().for_each(|r| r.on_leader_change(before_ms));
-            // There may have been no leader for a while, so restart the expiry period of all drafts.
-            let drafts = self.rollouts.values_mut().filter(|r| r.stage == Stage::Draft);
-            drafts.for_each(|r| r.created_ms = r.created_ms.max(event.at_ms));
-            (self.epoch, self.leader) = (*epoch, name.clone());
+            for rollout in self.rollouts.values_mut() {
+                rollout.on_leader_change(before_ms);
+                // There may have been no leader for a while, so restart the expiry period of all drafts.
+                if rollout.stage == Stage::Draft {
+                    rollout.created_ms = rollout.created_ms.max(event.at_ms);
+                }
+            }
+            self.epoch = *epoch;
+            self.leader = name.clone();
         }
         Vec::new()
     }
 
-    fn create(&mut self, what: &EventKind, at_ms: UnixMs) -> Result<Vec<GatewayName>, EventRejection> {
-        let EventKind::Created { rollout: id, target, layer, model, plan, reason, audience, rollback } = what else {
+    fn create(&mut self, event: &EventKind, at_ms: UnixMs) -> Result<Vec<GatewayName>, EventRejection> {
+        let EventKind::Created { rollout: id, target, layer, model, plan, reason, audience, rollback } = event else {
             return Ok(Vec::new());
         };
-        let brings = match model {
+        let delivers = match model {
             Some(model) => RolloutTarget::Model(Arc::new(model.clone())),
             None => RolloutTarget::Document(layer.clone(), *target),
         };
-        let mut new = Rollout::new(id.clone(), self.index, brings, plan.clone());
-        (new.reason, new.audience) = (reason.clone(), audience.clone());
+        let mut new = Rollout::new(id.clone(), self.index, delivers, plan.clone());
+        new.reason = reason.clone();
+        new.audience = audience.clone();
+        new.rollback = *rollback;
         // The leader may have been silent for days. Using only its last timestamp would expire the draft immediately.
-        (new.rollback, new.created_ms) = (*rollback, self.leader_ms.max(at_ms));
+        new.created_ms = self.leader_ms.max(at_ms);
         if let Some(known) = self.rollouts.get(id) {
-            let content = |r: &Rollout| (r.target.clone(), r.plan.clone(), r.audience.clone(), r.rollback);
+            let content = |rollout: &Rollout| {
+                (rollout.target.clone(), rollout.plan.clone(), rollout.audience.clone(), rollout.rollback)
+            };
             let is_same = content(known) == content(&new);
             return Err(if is_same { EventRejection::Stage(id.clone()) } else { EventRejection::Exists(id.clone()) });
         }
-        let drafts = || self.rollouts.iter().filter(|(_, r)| r.stage == Stage::Draft);
+        let drafts = || self.rollouts.iter().filter(|(_, rollout)| rollout.stage == Stage::Draft);
         if drafts().count() >= DRAFTS_MAX
-            && let Some(oldest) = drafts().min_by_key(|(_, r)| r.created).map(|(id, _)| id.clone())
+            && let Some(oldest) = drafts().min_by_key(|(_, rollout)| rollout.created).map(|(id, _)| id.clone())
         {
             self.abort(&oldest, "the limit of drafts was reached, and this was the oldest")?;
         }
@@ -198,23 +209,29 @@ impl Rollouts {
 
     /// Drops the oldest finished rollout. Those that serve late joiners go last, and only at [`STANDING_MAX`].
     fn drop_oldest(&mut self) {
-        let stands = |r: &Rollout| r.stage == Stage::Completed && !r.audience.is_empty();
+        let is_standing = |rollout: &Rollout| rollout.stage == Stage::Completed && !rollout.audience.is_empty();
         let replaces = |new: &Rollout, old: &Rollout| {
             let is_same = new.audience == old.audience && TargetSlot::of(new) == TargetSlot::of(old);
-            new.created > old.created && stands(new) && new.retired.is_empty() && is_same
+            new.created > old.created && is_standing(new) && new.retired.is_empty() && is_same
         };
-        let mut finished: Vec<_> = self.rollouts.iter().filter(|(_, r)| !r.stage.is_active()).collect();
-        finished.sort_by_key(|(_, r)| (stands(r), r.created));
-        let is_spare = |r: &Rollout| !stands(r) || r.retired.all || self.rollouts.values().any(|new| replaces(new, r));
+        let mut finished: Vec<_> = self.rollouts.iter().filter(|(_, rollout)| !rollout.stage.is_active()).collect();
+        finished.sort_by_key(|(_, rollout)| (is_standing(rollout), rollout.created));
+        let is_spare = |rollout: &Rollout| {
+            !is_standing(rollout) || rollout.retired.all || self.rollouts.values().any(|new| replaces(new, rollout))
+        };
         let last_resort = finished.first().filter(|_| self.rollouts.len() >= STANDING_MAX);
-        let oldest = finished.iter().find(|(_, r)| is_spare(r)).or(last_resort).map(|(id, _)| (*id).clone());
-        oldest.map(|id| self.rollouts.remove(&id));
+        let oldest =
+            finished.iter().find(|(_, rollout)| is_spare(rollout)).or(last_resort).map(|(id, _)| (*id).clone());
+        if let Some(id) = oldest {
+            self.rollouts.remove(&id);
+        }
     }
 
     /// Checks that another rollout may start. Rollbacks have a separate limit.
     pub fn check_capacity(&self, rollback: bool) -> Result<(), EventRejection> {
         let max = if rollback { ROLLBACKS_MAX } else { ACTIVE_MAX };
-        let running = self.rollouts.values().filter(|r| r.stage == Stage::Running && r.rollback == rollback);
+        let running =
+            self.rollouts.values().filter(|rollout| rollout.stage == Stage::Running && rollout.rollback == rollback);
         if running.count() < max { Ok(()) } else { Err(EventRejection::TooMany(max)) }
     }
 
@@ -248,19 +265,19 @@ impl Rollouts {
 
     /// Assigns a completed rollout's document or model to gateways that appeared after it finished.
     fn join_completed(&mut self, id: &RolloutId, gateways: &[GatewayName]) -> Vec<GatewayName> {
-        let standing = self.rollouts.get(id).map(|r| (r.created, r.target.clone()));
-        let Some((created, brings)) = standing else { return Vec::new() };
+        let standing = self.rollouts.get(id).map(|rollout| (rollout.created, rollout.target.clone()));
+        let Some((created, delivers)) = standing else { return Vec::new() };
         let mut changed = Vec::new();
         for name in gateways {
-            if !self.gateways.contains_key(name) && self.gateways.len() >= GATEWAYS_MAX {
+            if !self.has_room_for(name) {
                 continue;
             }
             let gateway = self.gateways.entry(name.clone()).or_default();
             if gateway.rollout.is_none()
-                && gateway.last_assigned(&brings) < created
-                && let Some(given) = brings.for_gateway(gateway)
+                && gateway.last_assigned(&delivers) < created
+                && let Some(target) = delivers.for_gateway(gateway)
             {
-                self.set(name, given, Some(id), Some(created));
+                self.set(name, target, Some(id), Some(created));
                 changed.push(name.clone());
             }
         }
@@ -311,15 +328,19 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
+    /// Assigns the rollout's target to the members that its wave now allows, and returns them.
     fn expose(&mut self, id: &RolloutId) -> Vec<GatewayName> {
         let Some(rollout) = self.rollouts.get_mut(id) else { return Vec::new() };
         let exposed = rollout.expose(self.index);
         rollout.update_soak();
-        let (brings, created) = (rollout.target.clone(), rollout.created);
+        let delivers = rollout.target.clone();
+        let created = rollout.created;
         for name in &exposed {
             // The gateway had capacity for the model at enrollment, and members get no other assignments.
-            let given = self.gateways.get(name).and_then(|gateway| brings.for_gateway(gateway));
-            given.into_iter().for_each(|given| self.set(name, given, Some(id), Some(created)));
+            let target = self.gateways.get(name).and_then(|gateway| delivers.for_gateway(gateway));
+            if let Some(target) = target {
+                self.set(name, target, Some(id), Some(created));
+            }
         }
         exposed
     }
@@ -330,15 +351,17 @@ impl Rollouts {
             return Err(EventRejection::Stage(id.clone()));
         }
         let (members, exposed) = rollout.end(Stage::Aborted { reason: reason.to_owned() });
-        let brings = rollout.target.clone();
+        let delivers = rollout.target.clone();
         self.release(&members);
         for name in &exposed {
             let Some(gateway) = self.gateways.get_mut(name) else { continue };
-            let base = match &brings {
+            let previous = match &delivers {
                 RolloutTarget::Document(..) => Some(gateway.revert_document()),
                 RolloutTarget::Model(model) => gateway.revert_model(&model.name),
             };
-            base.into_iter().for_each(|base| self.set(name, base, Some(id), None));
+            if let Some(previous) = previous {
+                self.set(name, previous, Some(id), None);
+            }
         }
         Ok(exposed)
     }
@@ -364,7 +387,8 @@ impl Rollouts {
     }
 
     fn report(&mut self, reports: &[GatewayVerdict]) -> Vec<GatewayName> {
-        let (mut again, mut counted) = (Vec::new(), BTreeSet::new());
+        let mut outdated = Vec::new();
+        let mut counted = BTreeSet::new();
         for report in reports {
             let Some(gateway) = self.gateways.get_mut(&report.gateway) else { continue };
             gateway.record(report);
@@ -374,18 +398,18 @@ impl Rollouts {
             } else if report.number == gateway.number {
                 self.outstanding.remove(&report.gateway);
             } else if report.number < gateway.number {
-                again.push(report.gateway.clone());
+                outdated.push(report.gateway.clone());
             }
             if let Some(rollout) = gateway.rollout.as_ref().and_then(|id| self.rollouts.get_mut(id)) {
                 rollout.report(report);
                 counted.extend(gateway.rollout.clone());
             }
         }
-        self.count_soaks(&counted);
-        again
+        self.update_soaks(&counted);
+        outdated
     }
 
-    fn count_soaks(&mut self, ids: &BTreeSet<RolloutId>) {
+    fn update_soaks(&mut self, ids: &BTreeSet<RolloutId>) {
         for id in ids {
             if let Some(rollout) = self.rollouts.get_mut(id) {
                 rollout.update_soak();
@@ -397,21 +421,20 @@ impl Rollouts {
         let mut counted = BTreeSet::new();
         for name in gateways {
             self.outstanding.remove(name);
-            let Some(id) = self.gateways.remove(name).and_then(|n| n.rollout) else { continue };
+            let Some(id) = self.gateways.remove(name).and_then(|gateway| gateway.rollout) else { continue };
             if let Some(rollout) = self.rollouts.get_mut(&id) {
                 rollout.remove_gateway(name);
                 counted.insert(id);
             }
         }
-        self.count_soaks(&counted);
+        self.update_soaks(&counted);
         Vec::new()
     }
 
     fn assign(&mut self, gateways: &[GatewayName], target: &Stack) -> Vec<GatewayName> {
         let mut changed = Vec::new();
         for name in gateways {
-            let has_capacity = self.gateways.len() < GATEWAYS_MAX || self.gateways.contains_key(name);
-            if has_capacity && self.gateways.entry(name.clone()).or_default().rollout.is_none() {
+            if self.has_room_for(name) && self.gateways.entry(name.clone()).or_default().rollout.is_none() {
                 self.set(name, GatewayTarget::Stack(target.clone()), None, Some(self.index));
                 changed.push(name.clone());
             }
@@ -421,7 +444,7 @@ impl Rollouts {
 
     fn label(&mut self, gateways: &[GatewayName], labels: &Labels) -> Vec<GatewayName> {
         for name in gateways {
-            if self.gateways.len() < GATEWAYS_MAX || self.gateways.contains_key(name) {
+            if self.has_room_for(name) {
                 self.gateways.entry(name.clone()).or_default().labels.clone_from(labels);
             }
         }
@@ -429,29 +452,35 @@ impl Rollouts {
     }
 
     fn assign_model(&mut self, gateways: &[GatewayName], model: &ModelAssignment) -> Vec<GatewayName> {
-        let (model, mut changed) = (Arc::new(model.clone()), Vec::new());
+        let model = Arc::new(model.clone());
+        let mut changed = Vec::new();
         for name in gateways {
-            if self.gateways.len() >= GATEWAYS_MAX && !self.gateways.contains_key(name) {
+            if !self.has_room_for(name) {
                 continue;
             }
             let gateway = self.gateways.entry(name.clone()).or_default();
             if gateway.rollout.is_none()
-                && let Some(given) = gateway.with(&model)
+                && let Some(target) = gateway.with(&model)
             {
                 let origin = gateway.origin.clone();
-                self.set(name, given, origin.as_ref(), Some(self.index));
+                self.set(name, target, origin.as_ref(), Some(self.index));
                 changed.push(name.clone());
             }
         }
         changed
     }
 
-    fn set(&mut self, name: &GatewayName, given: GatewayTarget, origin: Option<&RolloutId>, since: Option<u64>) {
+    fn has_room_for(&self, name: &GatewayName) -> bool {
+        self.gateways.len() < GATEWAYS_MAX || self.gateways.contains_key(name)
+    }
+
+    /// Assigns `target` under the number of the current event. See [`Gateway::assign`] for `since`.
+    fn set(&mut self, name: &GatewayName, target: GatewayTarget, origin: Option<&RolloutId>, since: Option<u64>) {
         if let Some(gateway) = self.gateways.get_mut(name) {
-            if !matches!(given, GatewayTarget::Model(..)) {
+            if !matches!(target, GatewayTarget::Model(..)) {
                 gateway.document_origin = origin.cloned();
             }
-            gateway.assign(self.index, self.at_ms, given, since);
+            gateway.assign(self.index, self.at_ms, target, since);
             gateway.origin = origin.cloned();
             self.outstanding.insert(name.clone());
         }

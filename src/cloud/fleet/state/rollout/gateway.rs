@@ -41,7 +41,8 @@ pub(super) struct Gateway {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Model {
-    history: TargetState<ModelSlots>,
+    #[serde(rename = "history")]
+    state: TargetState<ModelSlots>,
     /// Sort keys for listing a gateway's models in the order in which they were assigned.
     ///
     /// They are the sequence numbers of the last changes to the primary and the shadow version.
@@ -121,7 +122,8 @@ impl ModelSlots {
     /// `capacity` is the number of versions that still fit. It can shrink when other models are assigned.
     fn within(mut self, capacity: usize) -> Self {
         if self.all().count() > capacity {
-            (self.shadow, self.tracks_shadow) = (None, false);
+            self.shadow = None;
+            self.tracks_shadow = false;
         }
         self
     }
@@ -141,55 +143,55 @@ impl ModelSlots {
 
 /// Returns the versions that replace failed ones. A release has none, because the gateway reverts it by itself, and
 /// the one before a rollback is what the operator wanted to leave.
-fn fallback(name: &ModelName, history: &TargetState<ModelSlots>) -> ModelSlots {
-    if name.as_str() == release::NAME { ModelSlots::default() } else { history.fallback() }
+fn fallback(name: &ModelName, state: &TargetState<ModelSlots>) -> ModelSlots {
+    if name.as_str() == release::NAME { ModelSlots::default() } else { state.fallback() }
 }
 
 impl Gateway {
     /// Assigns a configuration document or model to the gateway.
     ///
     /// Everything else that the gateway runs stays the same, except that failed updates are rolled back. `since` is the
-    /// log index that `given` dates from: its rollout's creation, or now. `None` means that this reverts to an earlier
+    /// log index that `target` dates from: its rollout's creation, or now. `None` means that this reverts to an earlier
     /// document or model.
-    pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: GatewayTarget, since: Option<u64>) {
+    pub fn assign(&mut self, number: u64, at_ms: UnixMs, target: GatewayTarget, since: Option<u64>) {
         let until = self.number;
-        let document = match &given {
+        let document = match &target {
             GatewayTarget::Document(stack, _) | GatewayTarget::Stack(stack) => stack.clone(),
             GatewayTarget::Model(..) => self.standing_stack(),
         };
         self.document.switch_to(until, number, document);
-        match given {
+        match target {
             GatewayTarget::Stack(_) if since.is_none() => self.document_assigned.revert(),
             GatewayTarget::Document(_, layer) => {
-                let others = self.document_assigned.last.iter().filter(|(of, _)| layer.is_some() && *of != layer);
+                let others = self.document_assigned.last.iter().filter(|(set, _)| layer.is_some() && *set != layer);
                 let all = others.cloned().chain([(layer.clone(), number)]).collect();
                 self.document_assigned.record(all);
             }
             GatewayTarget::Stack(stack) => {
                 // A gateway that has left a group gets that group's layer again when it returns.
                 let layers = stack.layers().iter().map(|(layer, _)| layer.clone()).chain([Layer::Fleet]);
-                let all = self.document_assigned.last.iter().filter(|(of, _)| of.is_none()).cloned();
+                let all = self.document_assigned.last.iter().filter(|(set, _)| set.is_none()).cloned();
                 self.document_assigned.record(all.chain(layers.map(|layer| (Some(layer), number))).collect());
                 self.labels = stack.labels;
             }
-            GatewayTarget::Model(name, uses) => {
+            GatewayTarget::Model(name, slots) => {
                 let model = self.models.entry(name).or_default();
                 // A shadow version leaves the primary slot unchanged. A primary version also ends older shadow
                 // versions.
-                let with = |before: [u64; 2]| match uses.tracks_shadow {
-                    true => [before[0], number],
-                    false => [number, since.unwrap_or(number)],
+                let updated = |[primary, _]: [u64; 2]| {
+                    if slots.tracks_shadow { [primary, number] } else { [number, since.unwrap_or(number)] }
                 };
-                model.changed_at = with(model.changed_at);
+                model.changed_at = updated(model.changed_at);
                 match since {
-                    Some(_) => model.assigned_at.record(with(model.assigned_at.last)),
+                    Some(_) => model.assigned_at.record(updated(model.assigned_at.last)),
                     None => model.assigned_at.revert(),
                 }
-                model.history.switch_to(until, number, uses);
+                model.state.switch_to(until, number, slots);
             }
         }
         self.revert_failed_models(until, number);
-        (self.number, self.at_ms) = (number, at_ms);
+        self.number = number;
+        self.at_ms = at_ms;
     }
 
     /// Returns the assigned stack, or the one before it if it has failed.
@@ -208,31 +210,34 @@ impl Gateway {
     }
 
     fn revert_failed_models(&mut self, until: u64, number: u64) {
-        let mut uses: usize = self.models.values().map(|model| model.history.target.all().count()).sum();
-        for (name, Model { history, .. }) in
-            self.models.iter_mut().filter(|(_, model)| model.history.verdict == Some(Verdict::Failure))
-        {
-            uses -= history.target.all().count();
-            let base = fallback(name, history).within(MODELS_MAX.saturating_sub(uses));
-            uses += base.all().count();
-            history.switch_to(until, number, base);
+        let mut versions: usize = self.models.values().map(|model| model.state.target.all().count()).sum();
+        for (name, Model { state, .. }) in &mut self.models {
+            if state.verdict != Some(Verdict::Failure) {
+                continue;
+            }
+            versions -= state.target.all().count();
+            let reverted = fallback(name, state).within(MODELS_MAX.saturating_sub(versions));
+            versions += reverted.all().count();
+            state.switch_to(until, number, reverted);
         }
     }
 
+    /// Returns the target that assigns `model`, or `None` if the gateway has no room for it.
     pub fn with(&self, model: &Arc<ModelAssignment>) -> Option<GatewayTarget> {
-        let had = match self.models.get(&model.name).map(|had| &had.history) {
-            Some(course) if course.verdict == Some(Verdict::Failure) => course.fallback(),
-            Some(course) => course.target.clone(),
+        let current = match self.models.get(&model.name).map(|current| &current.state) {
+            Some(state) if state.verdict == Some(Verdict::Failure) => state.fallback(),
+            Some(state) => state.target.clone(),
             None => ModelSlots::default(),
         };
-        let uses = had.with(model);
-        (self.others(&model.name) + uses.all().count() <= MODELS_MAX)
-            .then(|| GatewayTarget::Model(model.name.clone(), uses))
+        let slots = current.with(model);
+        (self.other_versions(&model.name) + slots.all().count() <= MODELS_MAX)
+            .then(|| GatewayTarget::Model(model.name.clone(), slots))
     }
 
-    fn others(&self, name: &ModelName) -> usize {
+    /// Returns the number of versions of all models but `name`.
+    fn other_versions(&self, name: &ModelName) -> usize {
         let others = self.models.iter().filter(|(other, _)| *other != name);
-        others.map(|(_, model)| model.history.target.all().count()).sum()
+        others.map(|(_, model)| model.state.target.all().count()).sum()
     }
 
     /// Marks the current document as failed, even if the gateway reported success, and returns the document to roll
@@ -245,10 +250,10 @@ impl Gateway {
     /// Marks a model's current version as failed and returns the versions to roll back to, or `None` if the gateway
     /// lacks that model.
     pub fn revert_model(&mut self, name: &ModelName) -> Option<GatewayTarget> {
-        let capacity = MODELS_MAX.saturating_sub(self.others(name));
-        let history = &mut self.models.get_mut(name)?.history;
-        history.verdict = Some(Verdict::Failure);
-        Some(GatewayTarget::Model(name.clone(), fallback(name, history).in_place_of(&history.target).within(capacity)))
+        let capacity = MODELS_MAX.saturating_sub(self.other_versions(name));
+        let state = &mut self.models.get_mut(name)?.state;
+        state.verdict = Some(Verdict::Failure);
+        Some(GatewayTarget::Model(name.clone(), fallback(name, state).in_place_of(&state.target).within(capacity)))
     }
 
     /// Returns the sequence number of the last update to the layer or model of `target`, or 0 if there was none.
@@ -257,33 +262,39 @@ impl Gateway {
     pub fn last_assigned(&self, target: &RolloutTarget) -> u64 {
         match target {
             RolloutTarget::Document(layer, _) => {
-                let concerns = |of: &Option<Layer>| of.is_none() || layer.is_none() || of == layer;
-                self.document_assigned.last.iter().filter(|(of, _)| concerns(of)).map(|(_, at)| *at).max().unwrap_or(0)
+                let concerns = |set: &Option<Layer>| set.is_none() || layer.is_none() || set == layer;
+                self.document_assigned
+                    .last
+                    .iter()
+                    .filter(|(set, _)| concerns(set))
+                    .map(|(_, at)| *at)
+                    .max()
+                    .unwrap_or(0)
             }
             RolloutTarget::Model(model) => {
-                let of = self.models.get(&model.name).map_or([0; 2], |had| had.assigned_at.last);
-                of[usize::from(model.mode == Mode::Shadow)]
+                let [primary, shadow] = self.models.get(&model.name).map_or([0; 2], |current| current.assigned_at.last);
+                if model.mode == Mode::Shadow { shadow } else { primary }
             }
         }
     }
 
     /// Returns all of the gateway's model versions, in the order in which they were assigned.
     pub fn models(&self) -> Vec<ModelAssignment> {
-        let of = |model: &Model| {
-            let [used, beside] = model.changed_at;
-            let ModelSlots { primary: is_used, shadow: is_beside, .. } = &model.history.target;
-            let used = is_used.clone().map(|is_used| (used, is_used));
-            used.into_iter().chain(is_beside.clone().map(|is_beside| (beside, is_beside)))
-        };
-        let mut all: Vec<(u64, Arc<ModelAssignment>)> = self.models.values().flat_map(of).collect();
-        all.sort_by_key(|(given, _)| *given);
-        all.into_iter().map(|(_, model)| ModelAssignment::clone(&model)).collect()
+        let mut all = Vec::new();
+        for model in self.models.values() {
+            let [primary_at, shadow_at] = model.changed_at;
+            let slots = &model.state.target;
+            all.extend(slots.primary.as_ref().map(|version| (primary_at, version)));
+            all.extend(slots.shadow.as_ref().map(|version| (shadow_at, version)));
+        }
+        all.sort_by_key(|(number, _)| *number);
+        all.into_iter().map(|(_, model)| ModelAssignment::clone(model)).collect()
     }
 
     pub fn model_versions(&self, name: &ModelName) -> Vec<u64> {
-        let Some(Model { history, .. }) = self.models.get(name) else { return Vec::new() };
-        let fallback = history.fallback();
-        let targets = [&history.target, &fallback].into_iter().chain(history.last_good(None));
+        let Some(Model { state, .. }) = self.models.get(name) else { return Vec::new() };
+        let fallback = state.fallback();
+        let targets = [&state.target, &fallback].into_iter().chain(state.last_good(None));
         targets.flat_map(ModelSlots::all).map(|model| model.version).collect()
     }
 
@@ -291,10 +302,10 @@ impl Gateway {
     pub fn is_changed_by(&self, report: &GatewayVerdict) -> bool {
         match &report.model {
             None => self.document.is_changed_by(self.number, report, |_| true),
-            Some(said) => self
+            Some(reported) => self
                 .models
-                .get(&said.name)
-                .is_some_and(|model| model.history.is_changed_by(self.number, report, |uses| uses.matches(said))),
+                .get(&reported.name)
+                .is_some_and(|model| model.state.is_changed_by(self.number, report, |slots| slots.matches(reported))),
         }
     }
 
@@ -302,9 +313,9 @@ impl Gateway {
     pub fn record(&mut self, report: &GatewayVerdict) {
         match &report.model {
             None => self.document.record(self.number, report, |_| true),
-            Some(said) => {
-                if let Some(model) = self.models.get_mut(&said.name) {
-                    model.history.record(self.number, report, |uses| uses.matches(said));
+            Some(reported) => {
+                if let Some(model) = self.models.get_mut(&reported.name) {
+                    model.state.record(self.number, report, |slots| slots.matches(reported));
                 }
             }
         }

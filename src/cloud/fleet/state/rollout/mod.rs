@@ -59,10 +59,10 @@
 //! rollout changes one layer of the last stack that did not fail. The log does not know what a document says, so the
 //! labels for its variables are appended before it ([`EventKind::Labeled`]).
 //!
-//! **Models.** An assignment names the gateway's document and all its models. Each has its own history
+//! **Models.** An assignment names the gateway's document and all its models. Each has its own state
 //! ([`target_state`]): the current target, the gateway's verdict, and the last good target. Aborts, reports and late
 //! joins concern one of them and leave the others unchanged. A document is decided again under every number, a model
-//! only when it changes. A model verdict ([`VerdictModel`]) counts only for the version and mode in that history, and
+//! only when it changes. A model verdict ([`VerdictModel`]) counts only for the version and mode in that state, and
 //! accepting the assignment is not yet a success. [`Gates`] evaluate the gateways' measurements. The leader appends the
 //! results as [`EventKind::Reported`], so that thresholds and reverts work as for documents.
 //!

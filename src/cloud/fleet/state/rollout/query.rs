@@ -84,9 +84,11 @@ impl<'r> TargetSlot<'r> {
 
 impl Rollouts {
     pub fn assignment(&self, gateway: &GatewayName) -> Option<Assignment> {
-        let gateway = self.gateways.get(gateway).filter(|n| n.number != 0)?;
-        let (stack, models) = (gateway.document.target.clone(), gateway.models());
-        let (rollout, document_rollout) = (gateway.origin.clone(), gateway.document_origin.clone());
+        let gateway = self.gateways.get(gateway).filter(|gateway| gateway.number != 0)?;
+        let stack = gateway.document.target.clone();
+        let models = gateway.models();
+        let rollout = gateway.origin.clone();
+        let document_rollout = gateway.document_origin.clone();
         Some(Assignment {
             number: gateway.number,
             target: stack.digest(),
@@ -104,11 +106,15 @@ impl Rollouts {
     /// configuration, or if an active rollout is responsible for the gateway.
     pub fn kept_document(&self, gateway: &GatewayName, number: Option<u64>) -> Option<Stack> {
         let gateway = self.gateways.get(gateway).filter(|gateway| gateway.rollout.is_none())?;
-        let (document, has_failed) = (&gateway.document, gateway.document.verdict == Some(Verdict::Failure));
-        document
-            .last_good(number)
-            .filter(|kept| has_failed && !kept.layers().is_empty() && document.target != **kept)
-            .cloned()
+        let document = &gateway.document;
+        if document.verdict != Some(Verdict::Failure) {
+            return None;
+        }
+        let kept = document.last_good(number)?;
+        if kept.layers().is_empty() || document.target == *kept {
+            return None;
+        }
+        Some(kept.clone())
     }
 
     /// Returns whether the gateway has not yet reported success or failure for the configuration assigned to it.
@@ -119,17 +125,30 @@ impl Rollouts {
     /// Returns whether appending `report` would change the state. This keeps repeated reports out of the log.
     pub fn is_changed_by(&self, report: &GatewayVerdict) -> bool {
         let Some(gateway) = self.gateways.get(&report.gateway) else { return false };
-        let counts =
-            || gateway.rollout.as_ref().and_then(|id| self.rollouts.get(id)).is_some_and(|r| r.would_count(report));
+        let counts = || {
+            gateway
+                .rollout
+                .as_ref()
+                .and_then(|id| self.rollouts.get(id))
+                .is_some_and(|rollout| rollout.would_count(report))
+        };
         gateway.is_changed_by(report) || (gateway.number == report.number && counts())
     }
 
     /// Returns the parameters with which a rollout was created.
     pub fn created(&self, id: &RolloutId) -> Option<RolloutSpec<'_>> {
-        let Rollout { created, target: brings, plan, reason, audience, retired, rollback, .. } =
-            self.rollouts.get(id)?;
-        let (index, target, model, rollback) = (*created, brings.document(), brings.model(), *rollback);
-        Some(RolloutSpec { index, target, layer: brings.layer(), model, plan, reason, audience, retired, rollback })
+        let rollout = self.rollouts.get(id)?;
+        Some(RolloutSpec {
+            index: rollout.created,
+            target: rollout.target.document(),
+            layer: rollout.target.layer(),
+            model: rollout.target.model(),
+            plan: &rollout.plan,
+            reason: &rollout.reason,
+            audience: &rollout.audience,
+            retired: &rollout.retired,
+            rollback: rollout.rollback,
+        })
     }
 
     /// Returns the next rollout that a new gateway should join, based on its groups.
@@ -144,23 +163,29 @@ impl Rollouts {
             return None;
         }
         let mut newest = BTreeMap::<TargetSlot<'_>, (&RolloutId, &Rollout)>::new();
-        for (id, rollout) in self.rollouts.iter().filter(|(_, r)| r.accepts(groups)) {
+        for (id, rollout) in self.rollouts.iter().filter(|(_, rollout)| rollout.accepts(groups)) {
             let newer = newest.entry(TargetSlot::of(rollout)).or_insert((id, rollout));
             if newer.1.created < rollout.created {
                 *newer = (id, rollout);
             }
         }
-        let lacks = |r: &Rollout| match known {
-            Some(gateway) => gateway.last_assigned(&r.target) < r.created && r.target.for_gateway(gateway).is_some(),
-            None => true,
-        };
-        let is_ended = |kind: &TargetSlot<'_>, r: &Rollout| {
-            kind.wider().and_then(|used| newest.get(&used)).is_some_and(|(_, used)| used.created > r.created)
-        };
-        let lacking = newest.iter().filter(|(kind, (_, r))| lacks(r) && !is_ended(kind, r));
-        let lowest = lacking.clone().next().map(|(kind, _)| kind);
-        let lacking = lacking.filter(|(kind, _)| !matches!(kind, TargetSlot::Document(_)) || Some(*kind) == lowest);
-        lacking.min_by_key(|(_, (_, r))| (r.stage == Stage::Running, r.created)).map(|(_, (id, _))| *id)
+        let mut candidates = Vec::new();
+        for (slot, &(id, rollout)) in &newest {
+            let is_lacking = known.is_none_or(|gateway| {
+                gateway.last_assigned(&rollout.target) < rollout.created
+                    && rollout.target.for_gateway(gateway).is_some()
+            });
+            let wider = slot.wider().and_then(|wider| newest.get(&wider));
+            let is_ended = wider.is_some_and(|(_, wider)| wider.created > rollout.created);
+            // The slots of documents come first, from the lowest layer up.
+            let waits_for_lower_layer = matches!(slot, TargetSlot::Document(_)) && !candidates.is_empty();
+            if is_lacking && !is_ended && !waits_for_lower_layer {
+                candidates.push((id, rollout));
+            }
+        }
+        let (id, _) =
+            candidates.into_iter().min_by_key(|(_, rollout)| (rollout.stage == Stage::Running, rollout.created))?;
+        Some(id)
     }
 
     /// Returns the stack that `gateway` would get from a rollout of `document` in `layer`.
@@ -260,6 +285,6 @@ impl Rollouts {
     }
 
     pub(super) fn active(&self) -> impl Iterator<Item = (&RolloutId, &Rollout)> {
-        self.rollouts.iter().filter(|(_, r)| r.stage.is_active())
+        self.rollouts.iter().filter(|(_, rollout)| rollout.stage.is_active())
     }
 }

@@ -1,4 +1,4 @@
-//! The documents that one gateway runs together. [pure]
+//! Defines the stack of documents that one gateway runs together. [pure]
 
 use serde::{Deserialize, Serialize};
 
@@ -27,14 +27,14 @@ impl Stack {
     }
 
     pub fn get(&self, layer: &Layer) -> Option<TargetDigest> {
-        self.layers.iter().find(|(of, _)| of == layer).map(|(_, document)| *document)
+        self.layers.iter().find(|(other, _)| other == layer).map(|(_, document)| *document)
     }
 
     /// Sets or removes the document of `layer`. Without a layer, replaces the whole stack.
     #[must_use]
     pub fn with(mut self, layer: Option<&Layer>, document: Option<TargetDigest>) -> Self {
         let Some(layer) = layer else { return document.into() };
-        self.layers.retain(|(of, _)| of != layer);
+        self.layers.retain(|(other, _)| other != layer);
         self.layers.extend(document.map(|document| (layer.clone(), document)));
         self.layers.sort();
         self
@@ -43,7 +43,10 @@ impl Stack {
     /// Removes the layers of all groups but `groups`.
     #[must_use]
     pub fn within(mut self, groups: &[String]) -> Self {
-        self.layers.retain(|(layer, _)| !matches!(layer, Layer::Group(of) if !groups.iter().any(|is| **is == **of)));
+        self.layers.retain(|(layer, _)| match layer {
+            Layer::Group(group) => groups.iter().any(|name| **name == **group),
+            _ => true,
+        });
         self
     }
 

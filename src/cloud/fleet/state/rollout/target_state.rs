@@ -14,23 +14,36 @@ pub(super) struct TargetState<T> {
     pub since: u64,
     /// The success or failure that the gateway reported for the current document or model, if any.
     pub verdict: Option<Verdict>,
-    /// The last known good configuration or model, as (first sequence number, last sequence number, value).
-    good: (u64, u64, T),
-    /// An earlier configuration or model that the gateway never confirmed or rejected.
-    ///
-    /// The tuple has the same layout as `good`.
-    unknown: Option<(u64, u64, T)>,
+    /// The last target that has succeeded.
+    good: Earlier<T>,
+    /// An earlier target that the gateway never confirmed or rejected.
+    unknown: Option<Earlier<T>>,
+}
+
+/// An earlier target, after the first and the last assignment number that had it. Snapshots store it as a list.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Earlier<T>(u64, u64, T);
+
+impl<T> Earlier<T> {
+    fn target(&self) -> &T {
+        &self.2
+    }
+
+    fn was_assigned_in(&self, number: u64) -> bool {
+        let Self(first, last, _) = self;
+        (*first..=*last).contains(&number)
+    }
 }
 
 impl<T: Clone + Default> TargetState<T> {
     /// Returns the configuration or model to roll back to: the most recent earlier one that did not fail.
     pub fn fallback(&self) -> T {
-        self.unknown.as_ref().unwrap_or(&self.good).2.clone()
+        self.unknown.as_ref().unwrap_or(&self.good).target().clone()
     }
 
+    /// Returns the last target that has succeeded. With a `number`, it must be the target of that assignment.
     pub fn last_good(&self, number: Option<u64>) -> Option<&T> {
-        let (from, to, target) = &self.good;
-        number.is_none_or(|number| (*from..=*to).contains(&number)).then_some(target)
+        number.is_none_or(|number| self.good.was_assigned_in(number)).then_some(self.good.target())
     }
 
     /// Replaces the current configuration or model with `target`. The old one is kept for rollback unless it failed.
@@ -40,37 +53,43 @@ impl<T: Clone + Default> TargetState<T> {
     pub fn switch_to(&mut self, until: u64, since: u64, target: T) {
         let before = std::mem::replace(&mut self.target, target);
         match self.verdict.take() {
-            Some(Verdict::Success) => (self.good, self.unknown) = ((self.since, until, before), None),
-            None if self.since != 0 => self.unknown = Some((self.since, until, before)),
+            Some(Verdict::Success) => {
+                self.good = Earlier(self.since, until, before);
+                self.unknown = None;
+            }
+            None if self.since != 0 => self.unknown = Some(Earlier(self.since, until, before)),
             _ => {}
         }
         self.since = since;
     }
 
-    pub fn is_changed_by(&self, now: u64, report: &GatewayVerdict, concerns: impl Fn(&T) -> bool) -> bool {
+    /// Returns whether [`Self::record`] would change anything.
+    pub fn is_changed_by(&self, latest: u64, report: &GatewayVerdict, concerns: impl Fn(&T) -> bool) -> bool {
         match &self.unknown {
-            Some((from, to, target)) if (*from..=*to).contains(&report.number) && concerns(target) => true,
-            _ => self.is_current(now, report) && concerns(&self.target) && self.verdict < Some(report.verdict),
+            Some(earlier) if earlier.was_assigned_in(report.number) && concerns(earlier.target()) => true,
+            _ => self.is_current(latest, report) && concerns(&self.target) && self.verdict < Some(report.verdict),
         }
     }
 
     /// Records the success or failure that the gateway reported for its current or previous document or model.
-    pub fn record(&mut self, now: u64, report: &GatewayVerdict, concerns: impl Fn(&T) -> bool) {
-        if self.is_current(now, report) {
+    ///
+    /// `latest` is the number of its newest assignment, and `concerns` says whether the report is about a target.
+    pub fn record(&mut self, latest: u64, report: &GatewayVerdict, concerns: impl Fn(&T) -> bool) {
+        if self.is_current(latest, report) {
             if concerns(&self.target) {
                 self.verdict = self.verdict.max(Some(report.verdict));
             }
             return;
         }
-        let is_of = |(from, to, target): &mut (u64, u64, T)| (*from..=*to).contains(&report.number) && concerns(target);
-        if let Some(known) = self.unknown.take_if(is_of)
+        let is_meant = |earlier: &mut Earlier<T>| earlier.was_assigned_in(report.number) && concerns(earlier.target());
+        if let Some(known) = self.unknown.take_if(is_meant)
             && report.verdict == Verdict::Success
         {
             self.good = known;
         }
     }
 
-    fn is_current(&self, now: u64, report: &GatewayVerdict) -> bool {
-        (self.since..=now).contains(&report.number)
+    fn is_current(&self, latest: u64, report: &GatewayVerdict) -> bool {
+        (self.since..=latest).contains(&report.number)
     }
 }

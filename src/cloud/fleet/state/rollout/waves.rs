@@ -62,7 +62,7 @@ impl RolloutTarget {
     fn matches(&self, report: &GatewayVerdict) -> bool {
         match (self, &report.model) {
             (Self::Document(..), None) => true,
-            (Self::Model(model), Some(said)) => said.concerns(model),
+            (Self::Model(model), Some(reported)) => reported.concerns(model),
             _ => false,
         }
     }
@@ -77,11 +77,19 @@ struct Member {
     absent: bool,
 }
 
+impl Member {
+    /// Returns whether the rollout has sent its update, and waits for the result.
+    fn is_pending(&self) -> bool {
+        self.number != 0 && self.verdict.is_none() && !self.absent
+    }
+}
+
 /// Timer for the waiting period between two rollout waves. It runs only while enough gateways report success.
 ///
 /// Each leader adds time from its own clock, so clocks are never compared.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Soak {
+    /// Whether enough gateways have succeeded.
     enough: bool,
     /// Time already spent waiting between rollout waves under previous leaders, in milliseconds.
     before_ms: UnixMs,
@@ -210,7 +218,7 @@ impl Rollout {
 
     /// Returns the cumulative number of gateways that may be updated up to and including the current wave.
     fn allowed(&self) -> usize {
-        let share = self.plan.waves.get(self.wave).map_or(ALL_PPM, |w| w.share_ppm);
+        let share = self.plan.waves.get(self.wave).map_or(ALL_PPM, |wave| wave.share_ppm);
         share_of(share, self.member_count).max(1)
     }
 
@@ -245,7 +253,8 @@ impl Rollout {
     pub fn mark_absent(&mut self, gateway: &GatewayName) {
         let position = self.position(gateway);
         let Some(member) = self.members.get_mut(&position) else { return };
-        if member.number != 0 && member.verdict.is_none() && !std::mem::replace(&mut member.absent, true) {
+        if member.is_pending() {
+            member.absent = true;
             self.absent += 1;
         }
     }
@@ -297,7 +306,20 @@ impl Rollout {
     /// Marks the running `wave` as passed, so that the rollout does not wait for its results. Returns `false` if
     /// nothing changed.
     pub fn pass(&mut self, wave: usize) -> bool {
-        self.stage == Stage::Running && self.wave == wave && self.passed.replace(wave) != Some(wave)
+        if self.stage != Stage::Running || self.wave != wave || self.passed == Some(wave) {
+            return false;
+        }
+        self.passed = Some(wave);
+        true
+    }
+
+    /// Returns `false` if the rollout is paused already.
+    pub fn pause(&mut self, reason: &str) -> bool {
+        if self.paused.is_some() {
+            return false;
+        }
+        self.paused = Some(reason.to_owned());
+        true
     }
 
     pub fn resume(&mut self) -> bool {
@@ -306,7 +328,9 @@ impl Rollout {
     }
 
     pub fn start_wave(&mut self, wave: usize) {
-        (self.stage, self.wave, self.soak) = (Stage::Running, wave, Soak::default());
+        self.stage = Stage::Running;
+        self.wave = wave;
+        self.soak = Soak::default();
     }
 
     /// Resets the wait between rollout waves if too few gateways have reported success.
@@ -343,11 +367,9 @@ impl Rollout {
         self.soak.enough && self.soak.since_ms.is_none() && self.stage == Stage::Running
     }
 
+    /// Returns the number of successes that the current wave needs.
     fn needed(&self) -> usize {
-        let all = match self.plan.wait_for_all {
-            true => self.exposed.saturating_sub(self.absent + self.failed),
-            false => 0,
-        };
+        let all = if self.plan.wait_for_all { self.exposed.saturating_sub(self.absent + self.failed) } else { 0 };
         let share =
             share_of(self.plan.successes_share_min_ppm, self.exposed.saturating_sub(self.absent + self.accepted));
         share.max(all).max(1)
@@ -371,11 +393,13 @@ impl Rollout {
             return Some(0);
         }
         let left_ms = self.plan.waves.get(self.wave)?.soak_ms.saturating_sub(self.soak.before_ms);
-        match self.soak {
-            Soak { enough: false, .. } => None,
-            _ if left_ms == 0 => Some(0),
-            Soak { since_ms, .. } => Some(since_ms?.saturating_add(left_ms)),
+        if !self.soak.enough {
+            return None;
         }
+        if left_ms == 0 {
+            return Some(0);
+        }
+        Some(self.soak.since_ms?.saturating_add(left_ms))
     }
 
     /// Returns whether the rollout is running, within its failure limits, and not waiting for approval.
@@ -394,16 +418,17 @@ impl Rollout {
 
     /// Ends the rollout and releases its gateways. Returns (all gateways, gateways that were sent the update).
     pub fn end(&mut self, stage: Stage) -> (Vec<GatewayName>, Vec<GatewayName>) {
-        (self.stage, self.paused) = (stage, None);
+        self.stage = stage;
+        self.paused = None;
         self.waiting.clear();
         let members = std::mem::take(&mut self.members);
-        let exposed = members.iter().filter(|(_, m)| m.number != 0).map(|((_, gateway), _)| gateway.clone()).collect();
+        let exposed =
+            members.iter().filter(|(_, member)| member.number != 0).map(|((_, gateway), _)| gateway.clone()).collect();
         (members.into_keys().map(|(_, gateway)| gateway).collect(), exposed)
     }
 
     pub fn pending_gateways(&self) -> impl Iterator<Item = &GatewayName> {
-        let silent = |m: &Member| m.number != 0 && m.verdict.is_none() && !m.absent;
-        self.members.iter().filter(move |(_, m)| silent(m)).map(|((_, gateway), _)| gateway)
+        self.members.iter().filter(|(_, member)| member.is_pending()).map(|((_, gateway), _)| gateway)
     }
 
     pub fn progress(&self) -> Progress {

@@ -287,7 +287,8 @@ fn oldest_rollout_is_aborted_or_forgotten_when_too_many_exist() {
 
 /// Creates and starts a rollout to one gateway.
 fn run(state: &mut Rollouts, n: u8, rollback: bool) -> Result<usize, EventRejection> {
-    let (reason, audience) = (String::new(), Audience::default());
+    let reason = String::new();
+    let audience = Audience::default();
     let target = (!rollback).then(|| target(0, 1));
     let created = EventKind::Created {
         layer: None,
@@ -326,7 +327,8 @@ fn rollout_that_is_never_started_is_aborted_after_a_day() {
     let mut state = Rollouts::default();
     lead(&mut state, MINUTE, EventKind::Claimed).unwrap();
     let audience = Audience { all: true, groups: Vec::new() };
-    let (reason, plan) = (String::new(), RolloutPlan::default());
+    let reason = String::new();
+    let plan = RolloutPlan::default();
     let created = EventKind::Created {
         layer: None,
         rollout: rollout(0),
@@ -350,7 +352,8 @@ fn rollout_that_is_never_started_is_aborted_after_a_day() {
 fn unstarted_rollout_expires_only_after_full_day_even_if_leader_was_idle() {
     let week = 7 * DRAFT_MS_MAX;
     let created = |state: &mut Rollouts, at_ms| {
-        let (audience, plan) = (Audience { all: true, groups: Vec::new() }, RolloutPlan::default());
+        let audience = Audience { all: true, groups: Vec::new() };
+        let plan = RolloutPlan::default();
         let reason = String::new();
         let what = EventKind::Created {
             layer: None,
@@ -379,7 +382,8 @@ fn rollout_history_limit_does_not_evict_rollout_that_new_gateways_still_join() {
     let mut state = Rollouts::default();
     lead(&mut state, 0, EventKind::Claimed).unwrap();
     let audience = Audience { all: true, groups: Vec::new() };
-    let (reason, plan) = (String::new(), RolloutPlan::default());
+    let reason = String::new();
+    let plan = RolloutPlan::default();
     let created = EventKind::Created {
         layer: None,
         rollout: rollout(0),
@@ -422,7 +426,9 @@ fn rollout_abort_restores_last_good_target_not_a_failed_one() {
         state.assignment(&gateway(1)).unwrap().number
     };
     let push_and_abort = |state: &mut Rollouts, n: u8| {
-        let (reason, audience, plan) = (String::new(), Audience::default(), RolloutPlan::default());
+        let reason = String::new();
+        let audience = Audience::default();
+        let plan = RolloutPlan::default();
         let target = Some(target(0, 100 + n));
         let created = EventKind::Created {
             layer: None,

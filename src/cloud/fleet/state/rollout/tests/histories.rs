@@ -77,8 +77,12 @@ fn skew() -> impl Strategy<Value = i64> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (r, n, c) = (0..ROLLOUTS, 0..GATEWAYS, 0..2usize);
-    let (r2, n2, c2) = (r.clone(), n.clone(), c.clone());
+    let r = 0..ROLLOUTS;
+    let n = 0..GATEWAYS;
+    let c = 0..2usize;
+    let r2 = r.clone();
+    let n2 = n.clone();
+    let c2 = c.clone();
     let operators = prop_oneof![
         3 => (r.clone(), 0..5u8, plan()).prop_map(|(r, t, p)| Step::Create(r, t, p)),
         3 => (r.clone(), (0..2u8, 0..3u8, 0..3u8), plan()).prop_map(|(r, m, p)| Step::CreateModel(r, m, p)),
@@ -315,7 +319,8 @@ proptest! {
         count_case();
         let mut world = World::default();
         world.skews = skews;
-        world.create(0, Some(target(0, 1)), RolloutPlan { waves: vec![wave(500_000), wave(ALL_PPM)], ..RolloutPlan::default() });
+        let plan = RolloutPlan { waves: vec![wave(500_000), wave(ALL_PPM)], ..RolloutPlan::default() };
+        world.create(0, Some(target(0, 1)), plan);
         world.enrol(0, 0..4);
         world.operator(EventKind::Started { rollout: rollout(0) });
         world.claim(0);
@@ -325,12 +330,19 @@ proptest! {
         // One of the two gateways reports. An operator removes the other, so the wave has enough successes at a time
         // from the operator's clock.
         world.take_report(0, 0, true);
-        match resumed {
-            true => (0..4).map(gateway).filter(|n| world.truth.is_outstanding(n)).collect::<Vec<_>>().into_iter()
-                .for_each(|n| world.operator(EventKind::Departed { gateways: vec![n] })),
-            false => world.take_report(0, 0, true),
+        if resumed {
+            let outstanding: Vec<_> = (0..4).map(gateway).filter(|name| world.truth.is_outstanding(name)).collect();
+            for name in outstanding {
+                world.operator(EventKind::Departed { gateways: vec![name] });
+            }
+        } else {
+            world.take_report(0, 0, true);
         }
-        let tick = |world: &mut World, c| { world.read(c, usize::MAX); world.decide(c, false); world.read(c, usize::MAX); };
+        let tick = |world: &mut World, controller| {
+            world.read(controller, usize::MAX);
+            world.decide(controller, false);
+            world.read(controller, usize::MAX);
+        };
         tick(&mut world, 0);
         world.now += soak_ms * part / 100;
         tick(&mut world, 0);
@@ -349,7 +361,8 @@ proptest! {
 
     /// Rolls out a target that fails on every gateway.
     fn a_bad_push(
-        plan in plan(), gateways in 1..40u8, steps in prop::collection::vec(step(), 0..60), mode in prop::option::of(0..2u8),
+        plan in plan(), gateways in 1..40u8, steps in prop::collection::vec(step(), 0..60),
+        mode in prop::option::of(0..2u8),
     ) {
         count_case();
         let mut world = World::default();
@@ -362,8 +375,12 @@ proptest! {
         world.operator(EventKind::Started { rollout: rollout(0) });
         let most = (usize::from(gateways) * share as usize).div_ceil(ALL_PPM as usize).max(1);
         for step in &steps {
+            let is_operators_change = matches!(
+                step,
+                Step::Pass(0, _) | Step::Enrol(..) | Step::Depart(_) | Step::Create(..) | Step::CreateModel(..)
+            );
             // Skips steps that pass the wave manually or change the set of gateways.
-            if !matches!(step, Step::Pass(0, _) | Step::Enrol(..) | Step::Depart(_) | Step::Create(..) | Step::CreateModel(..)) {
+            if !is_operators_change {
                 play(&mut world, step);
             }
             prop_assert!(world.model.exposed(&rollout(0)) <= most);

@@ -36,9 +36,12 @@ fn run(
     model: Option<ModelAssignment>,
     gateways: &[GatewayName],
 ) -> Result<Vec<GatewayName>, EventRejection> {
-    let (reason, audience) = (String::new(), Audience { all: true, groups: Vec::new() });
+    let reason = String::new();
+    let audience = Audience { all: true, groups: Vec::new() };
     let target = model.is_none().then(|| target(0, n));
-    let (rollout, plan, rollback) = (rollout(n), at_once(), false);
+    let rollout = rollout(n);
+    let plan = at_once();
+    let rollback = false;
     operator(
         state,
         EventKind::Created { layer: None, rollout: rollout.clone(), target, model, plan, reason, audience, rollback },
@@ -82,7 +85,8 @@ fn press(version: u64, mode: Mode) -> (String, u64, Mode) {
 
 #[test]
 fn model_rollout_does_not_count_document_success_report_as_model_success() {
-    let (mut state, one) = (begun(), gateway(1));
+    let mut state = begun();
+    let one = gateway(1);
     give(&mut state, &one, model(0, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
     let shadow = model(0, 1, SHADOW);
@@ -110,7 +114,9 @@ fn model_rollout_does_not_count_document_success_report_as_model_success() {
 
 #[test]
 fn model_rollout_abort_reverts_only_that_model() {
-    let (mut state, one, two) = (begun(), gateway(1), gateway(2));
+    let mut state = begun();
+    let one = gateway(1);
+    let two = gateway(2);
     operator(&mut state, EventKind::Assigned { gateways: vec![one.clone()], target: Some(target(0, 9)).into() })
         .unwrap();
     give(&mut state, &one, model(0, 0, ACTIVE));
@@ -136,7 +142,8 @@ fn model_rollout_abort_reverts_only_that_model() {
 
 #[test]
 fn reverted_gateway_regains_its_previous_shadow_model() {
-    let (mut state, one) = (begun(), gateway(1));
+    let mut state = begun();
+    let one = gateway(1);
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(0, 1, SHADOW));
     says(&mut state, &one, Some(&model(0, 1, SHADOW)), Verdict::Success);
@@ -148,7 +155,8 @@ fn reverted_gateway_regains_its_previous_shadow_model() {
 
 #[test]
 fn failed_model_is_dropped_from_later_assignments() {
-    let (mut state, one) = (begun(), gateway(1));
+    let mut state = begun();
+    let one = gateway(1);
     give(&mut state, &one, model(0, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
     give(&mut state, &one, model(0, 1, ACTIVE));
@@ -165,7 +173,9 @@ fn failed_model_is_dropped_from_later_assignments() {
 
 #[test]
 fn new_gateway_joins_newest_completed_rollout_of_document_and_of_each_model() {
-    let (mut state, one, two) = (begun(), gateway(1), gateway(2));
+    let mut state = begun();
+    let one = gateway(1);
+    let two = gateway(2);
     let all = [
         (0, None),
         (1, Some(model(0, 0, ACTIVE))),
@@ -206,7 +216,8 @@ fn new_gateway_joins_newest_completed_rollout_of_document_and_of_each_model() {
 
 #[test]
 fn new_gateway_joins_last_completed_rollout_after_newer_one_is_aborted() {
-    let (one, two) = (gateway(1), gateway(2));
+    let one = gateway(1);
+    let two = gateway(2);
     for mode in [None, Some(ACTIVE), Some(SHADOW)] {
         let mut state = begun();
         let brings = |version| mode.map(|mode| model(0, version, mode));
@@ -229,7 +240,8 @@ fn new_gateway_joins_last_completed_rollout_after_newer_one_is_aborted() {
 
 #[test]
 fn model_rollout_skips_gateway_at_its_model_limit() {
-    let (mut state, one) = (begun(), gateway(1));
+    let mut state = begun();
+    let one = gateway(1);
     let named = |n: usize| ModelAssignment { name: ModelName::parse(&format!("m{n}")).unwrap(), ..model(0, 0, ACTIVE) };
     (0..MODELS_MAX).for_each(|n| give(&mut state, &one, named(n)));
     let void = run(&mut state, 0, Some(model(0, 0, ACTIVE)), std::slice::from_ref(&one));
@@ -244,7 +256,8 @@ fn model_rollout_skips_gateway_at_its_model_limit() {
 /// The revert target used two slots, and other models were added since.
 #[test]
 fn reverting_a_model_keeps_gateway_within_its_model_count_limit() {
-    let (mut state, one) = (begun(), gateway(1));
+    let mut state = begun();
+    let one = gateway(1);
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(0, 1, SHADOW));
     says(&mut state, &one, Some(&model(0, 1, SHADOW)), Verdict::Success);
@@ -269,8 +282,10 @@ fn reverting_a_model_keeps_gateway_within_its_model_count_limit() {
 fn rollout_creation_rejects_invalid_combinations_of_document_model_and_gates() {
     let mut state = begun();
     let mut create = |target, model, gates| {
-        let (rollout, reason, audience, plan) =
-            (rollout(0), String::new(), Audience::default(), RolloutPlan { gates, ..at_once() });
+        let rollout = rollout(0);
+        let reason = String::new();
+        let audience = Audience::default();
+        let plan = RolloutPlan { gates, ..at_once() };
         operator(
             &mut state,
             EventKind::Created { layer: None, rollout, target, model, plan, reason, audience, rollback: false },

@@ -68,7 +68,8 @@ impl ModelsHad {
         let had = self.0.get_mut(gateway).and_then(|models| models.get_mut(name)).expect("it was exposed");
         let last = had.last_mut().unwrap();
         last.said = Some(Verdict::Failure);
-        let (was_used, gone) = (last.uses.contains_key(&Mode::Active), last.about.clone());
+        let was_used = last.uses.contains_key(&Mode::Active);
+        let gone = last.about.clone();
         let (mut uses, mut about) = base(had);
         let is_used = uses.contains_key(&Mode::Active) || uses.contains_key(&Mode::Off);
         if (!is_used && (was_used || uses.is_empty()))

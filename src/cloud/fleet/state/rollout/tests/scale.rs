@@ -29,7 +29,8 @@ fn resident() -> u64 {
 #[test]
 fn rollout_scales_to_a_hundred_thousand_gateways() {
     let before = resident();
-    let (mut state, id) = (Rollouts::default(), RolloutId::from("autumn"));
+    let mut state = Rollouts::default();
+    let id = RolloutId::from("autumn");
     apply(&mut state, 0, EventKind::Claimed);
     apply(
         &mut state,
@@ -53,7 +54,10 @@ fn rollout_scales_to_a_hundred_thousand_gateways() {
     let progress = state.progress(&id).unwrap();
     assert_eq!((progress.members, progress.held), (MEMBERS_MAX, 1), "one more than fits");
     let mut now = 0;
-    let (mut exposing, mut reporting, mut slowest, mut reports) = (Vec::new(), Duration::ZERO, Duration::ZERO, 0_u32);
+    let mut exposing = Vec::new();
+    let mut reporting = Duration::ZERO;
+    let mut slowest = Duration::ZERO;
+    let mut reports = 0_u32;
     let (mut exposed, took) = apply(&mut state, now, EventKind::Started { rollout: id.clone() });
     exposing.push((exposed.len(), took));
     loop {
@@ -62,7 +66,9 @@ fn rollout_scales_to_a_hundred_thousand_gateways() {
             let report =
                 GatewayVerdict { gateway, number, model: None, verdict: Verdict::Success, reason: String::new() };
             let took = apply(&mut state, now, EventKind::Reported { reports: vec![report] }).1;
-            (reporting, slowest, reports) = (reporting + took, slowest.max(took), reports + 1);
+            reporting += took;
+            slowest = slowest.max(took);
+            reports += 1;
         }
         now += 600_000;
         let what = state.decide(now).remove(0);

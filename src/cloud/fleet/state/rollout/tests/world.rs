@@ -71,7 +71,8 @@ pub fn works(target: Option<TargetDigest>, gateway: &GatewayName) -> bool {
 
 pub fn target(failing: u8, variant: u8) -> TargetDigest {
     let mut bytes = [0; 32];
-    (bytes[0], bytes[1]) = (failing, variant);
+    bytes[0] = failing;
+    bytes[1] = variant;
     TargetDigest(bytes)
 }
 
@@ -282,7 +283,8 @@ impl World {
                 gateway.running = assignment.target;
             }
             let verdict = |works| if works { Verdict::Success } else { Verdict::Failure };
-            let (number, reason) = (assignment.number, "not-connected".to_owned());
+            let number = assignment.number;
+            let reason = "not-connected".to_owned();
             let report = GatewayVerdict { gateway: name.clone(), number, model: None, verdict: verdict(works), reason };
             gateway.last = vec![report.clone()];
             for model in &assignment.models {
@@ -304,7 +306,8 @@ impl World {
         let Some((epoch, author)) = claimed.clone() else { return };
         let (Some(model), Some(assigned)) = (state.model_of(name), state.assignment(name)) else { return };
         let model = Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None });
-        let (number, reason) = (assigned.number, "alarms".to_owned());
+        let number = assigned.number;
+        let reason = "alarms".to_owned();
         let report = GatewayVerdict { gateway: name.clone(), number, model, verdict: Verdict::Failure, reason };
         self.append(Author::Controller { epoch, name: author }, EventKind::Reported { reports: vec![report] });
     }

@@ -1,27 +1,41 @@
 //! Builds the API's JSON responses for models.
 
-use super::Models;
-use super::catalog::Version;
-use super::publish::PublishResult;
+use std::sync::Arc;
+
+use crate::fleet::models::catalog::Version;
+use crate::fleet::models::{CatalogTopic, Models};
+use crate::fleet::topics::{ControlTopics, Replica, Trust};
 use tidegate_api::Page;
 use tidegate_api::models::{ModelSummary, ModelView, PackView, PublishProgress, VersionView};
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::manifest::ModelName;
 
-impl Models {
+/// The service that answers questions about models.
+pub struct ModelViews {
+    pub(super) replica: Arc<Replica>,
+    trust: Arc<Trust>,
+    pub(super) catalog: Arc<CatalogTopic>,
+}
+
+impl ModelViews {
+    pub fn new(topics: &ControlTopics, models: &Models) -> Self {
+        Self { replica: topics.replica.clone(), trust: topics.trust.clone(), catalog: models.catalog.clone() }
+    }
+
     /// Returns a page with the newest version of each model after `after`, and the cursor for the next page.
-    pub(crate) fn list(&self, after: Option<&str>, limit: usize) -> Page<ModelSummary> {
-        let shared = self.lock();
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Page<ModelSummary> {
+        let shared = self.catalog.lock();
         let mut found = shared.catalog.models(after);
-        let summary = |(newest, versions)| ModelSummary { newest: self.view(newest), versions };
+        let summary = |(newest, versions)| ModelSummary { newest: self.version(newest), versions };
         let items: Vec<ModelSummary> = found.by_ref().take(limit).map(summary).collect();
-        let next = found.next().and(items.last()).map(|last| last.newest.name.to_string());
+        let has_more = found.next().is_some();
+        let next = if has_more { items.last().map(|last| last.newest.name.to_string()) } else { None };
         Page { items, next }
     }
 
     /// Returns a model's versions and publishing progress, or `None` if the model is unknown.
-    pub(crate) fn details(&self, name: &ModelName) -> Option<ModelView> {
-        let shared = self.lock();
+    pub fn details(&self, name: &ModelName) -> Option<ModelView> {
+        let shared = self.catalog.lock();
         let publishing = shared.publishing.get(name);
         let publishing = publishing.map(|progress| PublishProgress {
             version: progress.version,
@@ -32,18 +46,14 @@ impl Models {
         if versions.is_none() && publishing.is_none() {
             return None;
         }
-        let versions: Vec<VersionView> = versions.into_iter().flatten().map(|version| self.view(version)).collect();
+        let versions: Vec<VersionView> = versions.into_iter().flatten().map(|version| self.version(version)).collect();
         let highest = shared.catalog.highest(name);
         Some(ModelView { name: name.clone(), highest, publishing, versions })
     }
 
-    pub(crate) fn publish_response(&self, stored: &PublishResult) -> VersionView {
-        self.view(&stored.version)
-    }
-
-    fn view(&self, version: &Version) -> VersionView {
+    pub fn version(&self, version: &Version) -> VersionView {
         let Version { manifest, self_test_rows, digest, signer, by, at_ms, pack } = version;
-        let revoked = version.is_revoked(&self.0.control.trust());
+        let revoked = version.is_revoked(&self.trust.keys());
         VersionView {
             name: manifest.name.clone(),
             version: manifest.version,

@@ -1,11 +1,12 @@
 //! Reads `join.bundle_file`, again whenever it has changed.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tidegate_common::sys::file_watch::{FileWatcher, ReloadTrigger};
 use tidegate_common::sys::files;
-use tidegate_fleet::artifact::{BundleChain, TrustBundle};
+use tidegate_fleet::artifact::{BundleChain, Rejection, TrustBundle};
 use tidegate_fleet::join::{Fingerprint, JoinToken, MESSAGE_BYTES_MAX, SharedSecret, TokenKind};
 
 pub struct BundleFile {
@@ -21,8 +22,16 @@ pub struct SignedBundle {
     root: Fingerprint,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum BundleFileError {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error(transparent)]
+    Invalid(#[from] Rejection),
+}
+
 impl BundleFile {
-    pub fn open(path: &Path) -> Result<Self, String> {
+    pub fn open(path: &Path) -> Result<Self, BundleFileError> {
         let watcher = FileWatcher::new([path.to_owned()]);
         Ok(Self { path: path.to_owned(), state: Mutex::new((watcher, Arc::new(read(path)?))) })
     }
@@ -32,13 +41,16 @@ impl BundleFile {
         let (watcher, bundle) = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if watcher.is_due(ReloadTrigger::Interval) {
             let loaded = read(&self.path);
-            let is_news = watcher.record_result(loaded.as_ref().err().map(String::as_str));
+            let problem = loaded.as_ref().err().map(ToString::to_string);
+            let is_news = watcher.record_result(problem.as_deref());
             match loaded {
                 Ok(new) => {
                     tracing::info!(version = new.bundle.full_version(), "loaded the trust bundle");
                     *bundle = Arc::new(new);
                 }
-                Err(reason) if is_news => tracing::error!(reason, "cannot use join.bundle_file; keeping the last one"),
+                Err(_) if is_news => {
+                    tracing::error!(reason = problem, "cannot use join.bundle_file; keeping the last one")
+                }
                 Err(_) => {}
             }
         }
@@ -60,10 +72,10 @@ impl SignedBundle {
     }
 }
 
-fn read(path: &Path) -> Result<SignedBundle, String> {
-    let bytes = files::read_prefix(path, MESSAGE_BYTES_MAX as u64).map_err(|e| e.to_string())?;
-    let chain = BundleChain::decode(&String::from_utf8_lossy(&bytes)).map_err(|e| e.to_string())?;
-    let (bundle, root) = chain.newest().map_err(|e| e.to_string())?;
+fn read(path: &Path) -> Result<SignedBundle, BundleFileError> {
+    let bytes = files::read_prefix(path, MESSAGE_BYTES_MAX as u64)?;
+    let chain = BundleChain::decode(&String::from_utf8_lossy(&bytes))?;
+    let (bundle, root) = chain.newest()?;
     Ok(SignedBundle { chain, bundle, root: Fingerprint::of_key(&root) })
 }
 

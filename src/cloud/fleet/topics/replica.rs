@@ -1,0 +1,165 @@
+//! Holds this process's copy of the fleet's state, together with how far each topic has been read.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use super::error::RequestError;
+use super::log_snapshot::UnsavedEvents;
+use super::progress::{ReadProgress, ReaderId, Topic, TopicProgress, TopicState};
+use super::report_snapshot::UnsavedReports;
+use crate::fleet::state::ControlState;
+use crate::topics::{Cluster, LeaderLease, TopicError};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::duration::millis;
+use tidegate_config::CloudConfig;
+
+/// The replicated state, and the cluster that it comes from.
+pub struct Replica {
+    pub cluster: Cluster,
+    pub tenant: String,
+    pub clock: Clock,
+    /// Time after its last report for which a gateway counts as online, in milliseconds.
+    pub present_ms: u64,
+    shared: Mutex<SharedState>,
+}
+
+/// The state, and the values that must be read or changed together with it.
+#[derive(Default)]
+pub struct SharedState {
+    pub state: ControlState,
+    pub progress: ReadProgress,
+    pub is_leader: bool,
+    pub term: Option<LeaderTerm>,
+    /// By partition. A snapshot must name the very report and event that the state ends with.
+    pub(super) unsaved_reports: BTreeMap<usize, UnsavedReports>,
+    pub(super) unsaved_events: UnsavedEvents,
+}
+
+/// One term of this process as the leader, the one cloud process that drives rollouts.
+pub struct LeaderTerm {
+    /// Shows whether the broker still grants the leadership.
+    pub lease: LeaderLease,
+    /// The term's number in the rollout log. It increases with each new leader.
+    pub epoch: u64,
+    pub name: String,
+}
+
+impl Replica {
+    pub(super) fn new(config: &CloudConfig, clock: Clock) -> Result<Self, TopicError> {
+        Ok(Self {
+            cluster: Cluster::of(&config.pulsar)?,
+            tenant: config.pulsar.tenant.clone(),
+            clock,
+            present_ms: millis(config.control.present_for()),
+            shared: Mutex::default(),
+        })
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, SharedState> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn with<T>(&self, read: impl FnOnce(&ControlState) -> T) -> T {
+        read(&self.lock().state)
+    }
+
+    pub fn now_ms(&self) -> u64 {
+        self.clock.unix_ms_or_zero()
+    }
+
+    pub fn now(&self) -> Timestamp {
+        Timestamp::from_unix_ms(self.clock.unix_ms())
+    }
+
+    /// Returns whether a control topic is being read for the first time, and none has a problem.
+    pub fn is_starting(&self) -> bool {
+        let progress = &self.lock().progress;
+        !progress.is_all_read() && progress.problems().next().is_none()
+    }
+
+    pub fn topic_state(&self, topic: Topic) -> TopicState {
+        match self.lock().progress.of(topic) {
+            TopicProgress { is_read: true, .. } => TopicState::Read,
+            TopicProgress { problem: Some(problem), .. } => TopicState::Problem(problem),
+            _ => TopicState::Reading,
+        }
+    }
+
+    /// Fails until `topic` has been read to its end once.
+    pub fn require_read(&self, topic: Topic) -> Result<(), RequestError> {
+        let name = topic.name();
+        let text = match self.topic_state(topic) {
+            TopicState::Read => return Ok(()),
+            TopicState::Reading => format!("the cloud is starting, and still reads {name}"),
+            TopicState::Problem(problem) => format!("{name} cannot be read: {problem}"),
+        };
+        Err(RequestError::Unavailable(text))
+    }
+
+    /// Records that `reader` has reached the end of its topic.
+    pub fn caught_up(&self, reader: ReaderId) {
+        let mut shared = self.lock();
+        let Some(progress) = shared.progress.reader_mut(reader) else { return };
+        let was_read = progress.is_read;
+        let since = progress.since.unwrap_or_else(Instant::now);
+        *progress = TopicProgress { is_read: true, is_current: true, since: Some(since), problem: None };
+
+        let rollouts = &shared.state.rollouts;
+        let lacks_first_event = reader == ReaderId::Log && rollouts.index() > 0 && rollouts.log().is_none();
+        if lacks_first_event && shared.unsaved_events.has_unreadable_snapshot {
+            tracing::error!("the rollout log's snapshot is from a newer Tidegate version; upgrade this process");
+            shared.state.unknown_event = Some(0);
+        } else if lacks_first_event && !was_read {
+            tracing::warn!(
+                "the oldest events of the rollout log are missing, possibly deleted by the broker's retention; \
+                 gateways may reject new configurations as outdated, so check them with `tidegate gateways list`"
+            );
+        }
+    }
+
+    /// Records that `reader` has lost its topic.
+    pub fn set_problem(&self, reader: ReaderId, reason: String) {
+        let mut shared = self.lock();
+        let Some(progress) = shared.progress.reader_mut(reader) else { return };
+        progress.is_current = false;
+        // Log each distinct reason once, because the reader retries every few seconds.
+        if progress.problem.as_ref() != Some(&reason) {
+            tracing::warn!(reason, "cannot read a control topic; retrying");
+            progress.problem = Some(reason);
+        }
+    }
+}
+
+impl SharedState {
+    /// Returns whether both the broker and the rollout log confirm that this process is still the leader.
+    ///
+    /// A process that was suspended for a long time fails this check. Otherwise it could overwrite a gateway's
+    /// assignment with an outdated one.
+    pub fn may_send(&self) -> bool {
+        let Some(term) = &self.term else { return false };
+        self.is_leader && term.lease.is_certain() && self.state.rollouts.leader() == (term.epoch, term.name.as_str())
+    }
+
+    /// Makes this process the leader, which sends all outstanding assignments and processes all reports again.
+    pub fn step_up(&mut self, term: LeaderTerm) {
+        self.is_leader = true;
+        self.term = Some(term);
+        self.state.to_send = self.state.rollouts.outstanding().cloned().collect();
+        self.state.fleet.mark_all_fresh();
+    }
+
+    pub fn step_down(&mut self) {
+        self.is_leader = false;
+        self.term = None;
+        self.state.to_send.clear();
+    }
+
+    /// Empties the queue of assignments in a process that is not the leader. A new leader fills it anyway.
+    pub(super) fn discard_sends_unless_leader(&mut self) {
+        if !self.is_leader {
+            self.state.to_send.clear();
+        }
+    }
+}
