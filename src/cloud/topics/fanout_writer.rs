@@ -17,6 +17,7 @@ use super::writer::append;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::frame::Sender;
 use tidegate_pulsar::wire::lookup::{BrokerAddress, Lookup};
@@ -31,16 +32,30 @@ const BROKERS_MAX: usize = 1024;
 const DOWN_FOR: Duration = Duration::from_secs(1);
 
 /// Error from sending a message. The broker either did not store the message or did not confirm it.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// A failure specific to this topic. Other topics may still work.
-    #[error("{0}")]
-    Topic(String),
-    /// The connection to the topic's broker failed.
-    #[error("{0}")]
-    Link(String),
+    #[error(transparent)]
+    CannotConnect(TopicError),
+    #[error("the connection to {broker} was lost while {step}")]
+    ConnectionLost { broker: String, step: &'static str },
+    /// The broker has rejected a request for this topic.
+    #[error(transparent)]
+    Refused(TopicError),
+    #[error("{broker}: {step} took longer than {} s", RESPONSE_TIMEOUT.as_secs())]
+    Timeout { broker: String, step: &'static str },
+    #[error("the message has {bytes} bytes, the broker's limit is {max}")]
+    TooLarge { bytes: usize, max: usize },
+    #[error("the broker closed the inbox topic, which is moving to another broker")]
+    TopicMoved,
     #[error("discarded an unsent message to a gateway because the message is out of date")]
     Stale,
+}
+
+impl SendError {
+    /// Returns whether the connection to the topic's broker has failed. Any other error concerns only one topic.
+    pub fn is_connection_failure(&self) -> bool {
+        matches!(self, Self::CannotConnect(_) | Self::ConnectionLost { .. })
+    }
 }
 
 /// Sends messages to many topics. Clones share the broker connections, which run in `tasks`.
@@ -61,7 +76,7 @@ enum BrokerLink {
     #[default]
     New,
     Up(MultiplexedConnection),
-    Down(Instant, String),
+    Down(Instant, LinkError),
 }
 
 /// A send error, and whether the message may already have reached the broker.
@@ -115,7 +130,7 @@ impl FanoutWriter {
     ) -> Result<(), SendError> {
         match self.attempt(topic, message, &is_due).await {
             // The cached connection was dead and nothing was written, so retry once silently.
-            Err(SendFailure { error: SendError::Link(_), is_written: false }) => {
+            Err(SendFailure { error, is_written: false }) if error.is_connection_failure() => {
                 self.attempt(topic, message, &is_due).await.map_err(|failed| failed.error)
             }
             done => done.map_err(|failed| failed.error),
@@ -133,7 +148,7 @@ impl FanoutWriter {
         let answer = channel.request(request).await.map_err(|error| no_answer(&broker, "opening the inbox", &error))?;
         let last = last_sequence(&broker, topic, answer).map_err(|e| {
             opened.id = None;
-            SendError::Topic(error_text(e))
+            SendError::Refused(e.into())
         })?;
         let sequence = last.map_or(1, |last| last + 1);
         let sent = self.put(&channel, producer_id, sequence, message, is_due).await;
@@ -153,8 +168,7 @@ impl FanoutWriter {
     ) -> Result<(), SendFailure> {
         let bytes = message.payload.len();
         if bytes > channel.message_max {
-            let max = channel.message_max;
-            return Err(SendError::Topic(format!("the message has {bytes} bytes, the broker's limit is {max}")).into());
+            return Err(SendError::TooLarge { bytes, max: channel.message_max }.into());
         }
         let sender = Sender { producer_id, name: &self.0.name, publish_time_ms: self.0.clock.unix_ms_or_zero() };
         let mut frames = BytesMut::new();
@@ -167,11 +181,9 @@ impl FanoutWriter {
         let error = match answer {
             Ok(BaseCommand { send_receipt: Some(_), .. }) => return Ok(()),
             Ok(BaseCommand { send_error: Some(error), .. }) => {
-                SendError::Topic(error_text(refused(&channel.broker, "the message", error.error, error.message)))
+                SendError::Refused(refused(&channel.broker, "the message", error.error, error.message).into())
             }
-            Ok(_) => {
-                SendError::Topic("the broker closed the inbox topic, which is moving to another broker".to_owned())
-            }
+            Ok(_) => SendError::TopicMoved,
             Err(error) => error,
         };
         Err(SendFailure { error, is_written: true })
@@ -185,7 +197,7 @@ impl FanoutWriter {
             let answer = channel.request(|id| lookup.request(id)).await;
             let answer = answer.map_err(|error| no_answer(&channel.broker, "looking up the inbox", &error))?;
             if let Some(owner) =
-                lookup.handle_response(&channel.broker, answer).map_err(|e| SendError::Topic(error_text(e)))?
+                lookup.handle_response(&channel.broker, answer).map_err(|e| SendError::Refused(e.into()))?
             {
                 return Ok(owner);
             }
@@ -205,7 +217,9 @@ impl FanoutWriter {
         let mut link = link.lock().await;
         match &*link {
             BrokerLink::Up(channel) if channel.is_open() => return Ok(channel.clone()),
-            BrokerLink::Down(since, error) if since.elapsed() < DOWN_FOR => return Err(SendError::Link(error.clone())),
+            BrokerLink::Down(since, error) if since.elapsed() < DOWN_FOR => {
+                return Err(SendError::CannotConnect(error.clone().into()));
+            }
             _ => {}
         }
         match self.0.cluster.brokers().connect(address).await {
@@ -218,10 +232,9 @@ impl FanoutWriter {
                 *link = BrokerLink::Up(channel.clone());
                 Ok(channel)
             }
-            Err(e) => {
-                let error = error_text(e);
+            Err(error) => {
                 *link = BrokerLink::Down(Instant::now(), error.clone());
-                Err(SendError::Link(error))
+                Err(SendError::CannotConnect(error.into()))
             }
         }
     }
@@ -235,15 +248,10 @@ impl FanoutWriter {
     }
 }
 
-fn no_answer(broker: &str, step: &str, error: &ExchangeError) -> SendError {
+fn no_answer(broker: &str, step: &'static str, error: &ExchangeError) -> SendError {
+    let broker = broker.to_owned();
     match error {
-        ExchangeError::Timeout => {
-            SendError::Topic(format!("{broker}: {step} took longer than {} s", RESPONSE_TIMEOUT.as_secs()))
-        }
-        ExchangeError::ConnectionLost => SendError::Link(format!("the connection to {broker} was lost while {step}")),
+        ExchangeError::Timeout => SendError::Timeout { broker, step },
+        ExchangeError::ConnectionLost => SendError::ConnectionLost { broker, step },
     }
-}
-
-fn error_text(error: tidegate_pulsar::wire::LinkError) -> String {
-    TopicError::from(error).to_string()
 }

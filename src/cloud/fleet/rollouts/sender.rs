@@ -163,14 +163,14 @@ impl Sender {
         }
     }
 
-    fn handle_result(&mut self, gateway: GatewayName, sent: Result<(), SendError>) {
+    fn handle_result(&mut self, gateway: GatewayName, sent: Result<(), InboxError>) {
         self.in_flight.remove(&gateway);
         match sent {
             Ok(()) => {
                 self.metrics.assignments.get_or_create(&ResultLabel { result: "sent" }).inc();
                 self.retries.done(&gateway);
             }
-            Err(SendError::Stale) => {
+            Err(InboxError::Send(SendError::Stale)) => {
                 self.retries.done(&gateway);
                 let mut shared = self.replica.lock();
                 if shared.is_leader {
@@ -180,14 +180,14 @@ impl Sender {
             Err(error) => {
                 self.metrics.assignments.get_or_create(&ResultLabel { result: "failed" }).inc();
                 self.log_failure(&gateway, &error);
-                self.retries.failed(gateway, matches!(error, SendError::Topic(_)), Instant::now());
+                self.retries.failed(gateway, error.concerns_one_inbox(), Instant::now());
             }
         }
         self.metrics.waiting.set(i64::try_from(self.retries.len()).unwrap_or(i64::MAX));
     }
 
     /// Logs a failed write: immediately for a new reason, and once a minute for a repeated one.
-    fn log_failure(&mut self, gateway: &GatewayName, error: &SendError) {
+    fn log_failure(&mut self, gateway: &GatewayName, error: &InboxError) {
         let reason = error.to_string();
         if self.last_logged.as_ref().is_none_or(|(logged, at)| *logged != reason || at.elapsed() > LOG_INTERVAL) {
             tracing::warn!(
@@ -202,19 +202,40 @@ impl Sender {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum InboxError {
+    #[error("the process is shutting down")]
+    Stopping,
+    #[error(transparent)]
+    Message(#[from] MessageError),
+    #[error(transparent)]
+    Send(#[from] SendError),
+}
+
+impl InboxError {
+    /// Returns whether the writes to other inboxes may still succeed.
+    fn concerns_one_inbox(&self) -> bool {
+        match self {
+            Self::Stopping => false,
+            Self::Message(_) => true,
+            Self::Send(error) => !error.is_connection_failure(),
+        }
+    }
+}
+
 impl InboxWriter {
-    async fn send(self: Arc<Self>, gateway: GatewayName) -> (GatewayName, Result<(), SendError>) {
+    async fn send(self: Arc<Self>, gateway: GatewayName) -> (GatewayName, Result<(), InboxError>) {
         let sent = self.write(&gateway).await;
         (gateway, sent)
     }
 
-    async fn write(&self, gateway: &GatewayName) -> Result<(), SendError> {
+    async fn write(&self, gateway: &GatewayName) -> Result<(), InboxError> {
         let kib = |bytes: usize| u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX);
         // Reserve the maximum message size until the actual size is known.
         let reservation = self.memory.acquire_many(kib(MESSAGE_BYTES_MAX)).await;
-        let mut reservation = reservation.map_err(|_| SendError::Link("the process is shutting down".to_owned()))?;
+        let mut reservation = reservation.map_err(|_| InboxError::Stopping)?;
         let Some(assigned) = self.replica.with(|state| state.rollouts.assignment(gateway)) else { return Ok(()) };
-        let message = self.message(gateway, &assigned).await.map_err(|e| SendError::Topic(e.to_string()))?;
+        let message = self.message(gateway, &assigned).await?;
         let Some(message) = message else { return Ok(()) };
         let unused_kib = kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1);
         drop(reservation.split(unused_kib as usize));
@@ -226,7 +247,7 @@ impl InboxWriter {
             let current = shared.state.rollouts.assignment(gateway);
             shared.may_send() && current.is_some_and(|current| current.number == assigned.number)
         };
-        self.inboxes.send(&topic, &message, is_still_due).await
+        Ok(self.inboxes.send(&topic, &message, is_still_due).await?)
     }
 
     /// Builds the message with a gateway's assignment and documents. Returns `None` if `assigned` is outdated by then.
@@ -328,7 +349,10 @@ mod tests {
         let inboxes = FanoutWriter::new(&tasks, topics.replica.cluster.clone(), clock);
         let mut sender = Sender::new(&topics, inboxes, &metrics);
         topics.replica.lock().is_leader = true;
-        sender.handle_result(GatewayName::from("press-7"), Err(SendError::Link("the broker is away".to_owned())));
+        sender.handle_result(
+            GatewayName::from("press-7"),
+            Err(SendError::ConnectionLost { broker: "broker:6650".to_owned(), step: "opening the inbox" }.into()),
+        );
         assert_eq!(sender.metrics.waiting.get(), 1);
         topics.replica.lock().is_leader = false;
         assert_eq!((sender.next(), sender.metrics.waiting.get()), (None, 0));
