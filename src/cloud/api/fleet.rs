@@ -19,7 +19,7 @@ use tidegate_api::requests::{Answer, AnswerText, CommandRequest, GatewayActionRe
 use tidegate_api::rollouts::{CreatedRollout, RolloutActionRequest, RolloutActionResult, RolloutRequest};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::artifact::device_list::ListOwner;
-use tidegate_fleet::artifact::request::ANSWER_BYTES_MAX;
+use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart};
 
 pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     match request.method {
@@ -55,12 +55,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
         // Browsers cannot decompress zstd.
         ["gateways", gateway, "requests", id, "text"] => {
             require_loaded(control, Topic::Reports)?;
-            let parts = control.requests.answer_parts(gateway, id, 0);
-            let content =
-                || parts.iter().filter_map(|part| part.content()).flatten().take(ANSWER_BYTES_MAX).collect::<Vec<u8>>();
-            let text =
-                parts.last().filter(|part| part.is_last).map(|_| String::from_utf8_lossy(&content()).into_owned());
-            Ok(json(StatusCode::OK, &AnswerText { text, error: parts.iter().find_map(|part| part.error.clone()) }))
+            Ok(json(StatusCode::OK, &answer_text(&control.requests.answer_parts(gateway, id, 0))))
         }
         ["device-lists", owner] => {
             require_loaded(control, Topic::Documents)?;
@@ -95,6 +90,16 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
         }
         _ => Err(no_handler(request)),
     }
+}
+
+/// Joins the parts of an answer. It has no text until the last part has arrived.
+fn answer_text(parts: &[AnswerPart]) -> AnswerText {
+    let error = parts.iter().find_map(|part| part.error.clone());
+    if !parts.last().is_some_and(|part| part.is_last) {
+        return AnswerText { text: None, error };
+    }
+    let content: Vec<u8> = parts.iter().filter_map(AnswerPart::content).flatten().take(ANSWER_BYTES_MAX).collect();
+    AnswerText { text: Some(String::from_utf8_lossy(&content).into_owned()), error }
 }
 
 async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {

@@ -85,13 +85,13 @@ async fn cloud_sends_message_to_gateway_topic_after_idle_period_or_connection_cu
     let inboxes = FanoutWriter::new(&tasks, cluster, Clock::system());
     let topic = names::Shard::FIRST.commands_topic("quiet", "press-7");
     let send = async |text: &str| inboxes.send(&topic, &message(text), ALWAYS).await;
-    assert_eq!(send("first").await, Ok(()));
+    send("first").await.unwrap();
     // Span several keepalives: the broker closes a connection that does not answer its pings.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(send("second").await, Ok(()));
+    send("second").await.unwrap();
     // Cut the connection without notice.
     broker.proxy().cut();
-    assert_eq!(send("third").await, Ok(()));
+    send("third").await.unwrap();
     tasks.stop(Duration::from_secs(5)).await;
 }
 
