@@ -33,6 +33,7 @@ impl AheadCheck<'_> {
         let health = self.fleet.get(gateway).and_then(|reported| reported.health.as_ref());
         let lists = self.device_lists.unknown(gateway);
         let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
+        // A list of an earlier epoch does not block this cloud's lists, because any number of a later epoch is higher.
         self.has_unknown_assignment(gateway, now_ms)
             || versions.any(|list| list.epoch >= self.documents.trust().epoch())
     }
@@ -64,6 +65,7 @@ impl AheadCheck<'_> {
             && self.rollouts.assignment(gateway).is_none()
     }
 
+    /// Returns whether `gateway` has accepted an assignment that this cloud has not issued.
     fn has_unknown_assignment(&self, gateway: &GatewayName, now_ms: u64) -> bool {
         let Some(reported) = self.fleet.get(gateway) else { return false };
         // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
@@ -76,6 +78,7 @@ impl AheadCheck<'_> {
             return accepted > AssignmentNumber::new(epoch, self.rollouts.index());
         };
         let number = AssignmentNumber::new(epoch, assigned.number);
+        // After a restore, this cloud may have issued the same number again, for another document.
         let is_reused = reported.has_other_document(number, assigned.target.map(artifact));
         accepted > number || (is_reused && self.rollouts.is_outstanding(gateway))
     }

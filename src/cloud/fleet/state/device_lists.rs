@@ -1,4 +1,6 @@
 //! Compares the device lists in a gateway's last heartbeat with those that it should have. [pure]
+//!
+//! Each list has an *owner*, which is a group or a gateway. A gateway should have its own list and those of its groups.
 
 use super::documents::Documents;
 use super::membership::Members;
@@ -66,7 +68,7 @@ impl DeviceListCheck<'_> {
 }
 
 impl Shortfall {
-    /// Returns whether the lists that were sent for this shortfall also end the `later` one.
+    /// Returns whether the lists that were sent for this shortfall also fix the `later` one, so that none must be sent.
     pub fn covers(&self, later: &Self) -> bool {
         self.owners == later.owners
             && self.lacks_bundle == later.lacks_bundle

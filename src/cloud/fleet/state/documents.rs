@@ -66,9 +66,9 @@ pub enum EnvelopeLocation {
 #[derive(Default)]
 pub struct Documents {
     trust: TrustStore,
-    /// The revoked keys, as artifact keys. What they signed stays in the index after a restart, so that it can be
-    /// signed again. Uploads and gateways reject it.
-    former: TrustStore,
+    /// The revoked keys, trusted only for reading the topic. Their documents thus stay in the index after a restart,
+    /// and can be signed again. Uploads and gateways reject them.
+    revoked: TrustStore,
     known: BTreeMap<Sha256Digest, DocumentInfo>,
     /// The digests in `known`, oldest first.
     order: VecDeque<Sha256Digest>,
@@ -87,7 +87,10 @@ pub struct StoredList {
 }
 
 impl StoredList {
-    /// Returns whether `reported` has changes that this list may lack, and no new epoch has begun between them.
+    /// Returns whether a gateway's `reported` version has changes that this list may lack.
+    ///
+    /// That is so if it is another version with the same or a higher number, or differs from the earlier version with
+    /// its number. A version from an earlier epoch never conflicts.
     pub fn conflicts_with(&self, reported: ListVersion) -> bool {
         let differs =
             |earlier: &ListVersion| earlier.number() == reported.number() && earlier.digest != reported.digest;
@@ -121,7 +124,7 @@ impl Documents {
     /// Trusts the keys of `bundle` from now on.
     pub fn set_bundle(&mut self, bundle: &TrustBundle) {
         self.trust = TrustStore::of_bundle(bundle);
-        self.former = TrustStore::of_artifact_keys(bundle.revoked.clone());
+        self.revoked = TrustStore::of_artifact_keys(bundle.revoked.clone());
     }
 
     /// Verifies a signed configuration document or device list from the topic, and adds it to the index.
@@ -170,12 +173,13 @@ impl Documents {
         self.check_newer(DeviceList::verify(envelope.clone(), &self.trust)?, envelope)
     }
 
+    /// Verifies a message from the topic. Unlike an upload, it may be signed by a revoked key.
     fn verify_stored(&self, envelope: &Envelope, kind: PayloadKind) -> Result<VerifiedPayload, Rejection> {
         let current = self.trust.verify(envelope.clone(), kind);
-        current.or_else(|rejection| self.former.verify(envelope.clone(), kind).map_err(|_| rejection))
+        current.or_else(|rejection| self.revoked.verify(envelope.clone(), kind).map_err(|_| rejection))
     }
 
-    /// Checks that `list` may replace the stored one. A list of a revoked key keeps none out, whatever its numbers.
+    /// Checks that `list` is newer than the stored one, or the same. Any list may replace one whose signer is revoked.
     fn check_newer(&self, list: DeviceList, envelope: &Envelope) -> Result<DeviceList, Rejection> {
         let version = list.list_version().number();
         match self.device_lists.get(&list.owner).filter(|stored| !self.trust.is_revoked(stored.signer)) {
@@ -256,7 +260,9 @@ impl Documents {
         self.order.iter().rev().filter_map(|sha256| self.known.get(sha256))
     }
 
-    /// Returns the highest document version, or 0 if there are no documents. A revoked key cannot use the versions up.
+    /// Returns the highest document version, or 0 if there are no documents.
+    ///
+    /// Very high versions of a revoked key are ignored. Otherwise a thief could leave no higher version to use.
     pub fn version_max(&self) -> u64 {
         let counts =
             |known: &&DocumentInfo| known.version <= COUNTED_VERSION_MAX || !self.trust.is_revoked(known.signer);

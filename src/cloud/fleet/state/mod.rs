@@ -47,7 +47,7 @@ pub struct ControlState {
     pub keys: Keys,
     /// Number of records that were read from the keys topic.
     pub records: u64,
-    /// For each gateway that was revoked, replaced or removed, the number of the last such record.
+    /// For each gateway that was revoked, replaced or removed, the value of `records` at the last such record.
     pub excluded_at: BTreeMap<GatewayName, u64>,
     pub answers: Answers,
     /// Gateways whose device lists may differ from those of the cloud. Used only by the leader.
@@ -62,7 +62,7 @@ pub struct ControlState {
     /// are ignored.
     pub aborted_ms: UnixMs,
     /// Log position of an event written by a newer Tidegate version, if any. This process cannot interpret such an
-    /// event, so it must not act as the leader.
+    /// event, so it must not act as the leader. The position is 0 if the log's snapshot is what it cannot read.
     pub unknown_event: Option<u64>,
 }
 
@@ -123,7 +123,7 @@ impl ControlState {
                     self.fleet.forget(gateway);
                 }
             }
-            // The rollout's members are free for the layers and models that they lack.
+            // The members are now free to join other rollouts. The leader checks that for the gateways marked fresh.
             EventKind::Completed { .. } => self.fleet.mark_all_fresh(),
             EventKind::Aborted { .. } => {
                 self.fleet.mark_all_fresh();
@@ -178,7 +178,7 @@ impl ControlState {
             Change::Joined(_) | Change::Approved { .. } | Change::ClaimApproved { .. } | Change::KeyApproved { .. }
         );
         let effects = self.members.apply(record)?;
-        // An earlier assignment is in the inbox of the first shard.
+        // Until a gateway joins, its assignment goes to the first shard. In another shard, it must be sent again.
         let has_moved = |gateway: &&GatewayName| {
             is_admission && self.members.shard(gateway) != Shard::FIRST && self.rollouts.assignment(gateway).is_some()
         };
@@ -242,6 +242,7 @@ impl ControlState {
         report.progress.retain(LaneProgress::is_valid);
         self.progress.extend(report.progress.iter().map(|lane| (report.gateway.clone(), lane.clone())));
         self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })?;
+        // If one of several machines under this name stops, the others may still run.
         if self.members.is_shared(&gateway, received_ms) {
             self.fleet.ignore_stop(&gateway);
         }

@@ -23,7 +23,7 @@ pub const CHANGES_MAX: usize = 8;
 /// beyond this limit.
 const NAMED_MAX: usize = 20;
 
-/// One entry of the rollout recent: a change made by an operator, or an automatic decision of the rollout controller.
+/// One entry of the rollout log: a change made by an operator, or an automatic decision of the rollout controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
     /// Index of the event in the rollout log.
@@ -85,6 +85,7 @@ impl RecentChanges {
                 for report in reports.iter().filter(|report| report.model.is_none()) {
                     self.record_outcome(report, event.at_ms);
                 }
+                // Reports and labels are not listed as entries.
                 return;
             }
             (EventKind::Labeled { .. }, _) => return,
@@ -161,6 +162,7 @@ impl RecentChanges {
         self.lines.len() >= LINES_MAX
     }
 
+    /// Returns the gateway's recent assignments, newest first.
     pub fn changes(&self, gateway: &GatewayName) -> impl Iterator<Item = &Change> {
         self.gateways.get(gateway).into_iter().flat_map(|changes| changes.known.iter().rev())
     }
@@ -177,8 +179,9 @@ impl RecentChanges {
     pub fn previous(&self, gateway: &GatewayName) -> Vec<(Layer, Option<TargetDigest>)> {
         let changes: Vec<&Change> = self.changes(gateway).collect();
         let Some((now, earlier)) = changes.split_first() else { return Vec::new() };
+        // Before its first assignment, the gateway ran its local configuration. That counts only if no change between
+        // them was dropped.
         let is_complete = self.gateways.get(gateway).is_some_and(|changes| !changes.is_truncated);
-        // Before its first assignment, the gateway ran its local configuration.
         let local = Stack::default();
         let good = earlier.iter().filter(|change| change.is_good()).map(|change| &change.target);
         let mut found: Vec<(Layer, Option<TargetDigest>)> = Vec::new();

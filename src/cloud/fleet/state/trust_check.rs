@@ -27,12 +27,9 @@ impl TrustCheck<'_> {
     ///
     /// Configurations kept for rollback are checked too.
     pub fn untrusted_documents(&self) -> Vec<String> {
-        // Nothing has expired at that time.
-        self.rejection_warnings(
-            self.recent.gateway_documents(self.rollouts),
-            self.documents.trust(),
-            Timestamp::from_unix_ms(0),
-        )
+        // Only the signers matter here, so the check uses a time at which nothing has expired.
+        let before_any_expiry = Timestamp::from_unix_ms(0);
+        self.rejection_warnings(self.recent.gateway_documents(self.rollouts), self.documents.trust(), before_any_expiry)
     }
 
     /// Returns a warning for each revoked key that has signed a current device list.

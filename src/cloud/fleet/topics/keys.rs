@@ -1,4 +1,7 @@
 //! Appends records to the keys topic, and applies those that are read to the members and to the table of tag secrets.
+//!
+//! "This process's files" are its join secret and its key for broker tokens. They determine a *generation* of tag
+//! secrets, which the process records in the topic if it is new.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,6 +23,7 @@ use tidegate_pulsar::names;
 pub struct KeysTopic {
     replica: Arc<Replica>,
     writer: ReadBackWriter<Result<(), Refused>>,
+    /// The table of tag secrets, with which the store checks who has sent each batch.
     pub senders: Senders,
     /// The generation of tag secrets that this process's files give, or `None` if gateways cannot join.
     generation: Option<Generation>,
@@ -27,7 +31,7 @@ pub struct KeysTopic {
     lane_topics: Vec<String>,
     /// Notified when the topic has been read, or has a new record.
     pub changed: Notify,
-    /// Notified when the topic has been read, or lists work in the broker.
+    /// Notified when the topic has been read, or has cleanups that are still to be done.
     pub cleanups_due: Notify,
 }
 
@@ -111,6 +115,7 @@ impl KeysTopic {
         // The first generation ends no secret, so the lanes need not exist yet.
         let is_first = self.replica.with(|state| state.members.tag_generation().is_empty());
         let cut = if is_first { Cut::default() } else { self.cut().await? };
+        // No operator is the author of this record.
         Ok(self.offer("", Change::GenerationBegun { generation: generation.clone(), cut }).await?)
     }
 
@@ -139,7 +144,8 @@ impl KeysTopic {
             }
             Err(reason) => tracing::warn!(%reason, "skipping a message"),
         }
-        // An incomplete table would make genuine events look forged.
+        // After a record that this version cannot read, the table is incomplete. Calling it up to date would make
+        // genuine events look forged.
         if shared.state.newer_record.is_none() {
             self.senders.set_read_through(entry.position);
         }

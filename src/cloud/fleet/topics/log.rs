@@ -21,7 +21,7 @@ impl RolloutLog {
 
     /// Appends an event, and waits until it has been read back. The inner error says why it had no effect.
     ///
-    /// An empty log gets its first event before.
+    /// If the log is empty, [`EventKind::Begun`] is appended first.
     pub async fn append(&self, event: Event) -> Result<Result<(), EventRejection>, AppendError> {
         if self.replica.with(|state| state.rollouts.index()) == 0 {
             // If two processes race here, the log rejects the second of these events.

@@ -3,7 +3,8 @@
 //! A snapshot names its last event by a random ID. In a copy of the log, as after a migration, that event has another
 //! position. The log is then read from its start, and the snapshot replaces the state once the event has passed.
 //!
-//! Pulsar deletes the old events itself: the leader limits the log's size, to far more than follows a snapshot.
+//! Pulsar deletes the old events itself, because the leader limits the log's size. The limit is far above the size of
+//! the events between two snapshots.
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use tidegate_pulsar::provision::desired::Retention;
 const PART: &str = "tg_part";
 const PART_BYTES: usize = 512 << 10;
 
-/// A snapshot is due after this many bytes of events per gateway, which are about ten pushes, but at least the minimum.
+/// A snapshot is due after this many bytes of events per gateway (about ten pushes), but not before [`BYTES_MIN`].
 const BYTES_PER_GATEWAY: usize = 1 << 10;
 const BYTES_MIN: usize = 256 << 10;
 
@@ -63,7 +64,9 @@ pub struct LogSnapshot {
 #[derive(Default)]
 pub struct UnsavedEvents {
     bytes: usize,
+    /// The position and the ID of the newest event.
     last: Option<(EntryId, String)>,
+    /// Whether the newest snapshot could not be decoded, so that the log is read from its start.
     pub has_unreadable_snapshot: bool,
 }
 
@@ -157,7 +160,8 @@ async fn read_newest(replica: &Replica) -> Result<Option<Vec<u8>>, TopicError> {
     let topic = names::snapshots_topic(&replica.tenant);
     let Some(newest) = topics::newest(&replica.cluster, &topic).await? else { return Ok(None) };
     let mut joiner = PartJoiner::default();
-    for start in [Start::At(EntryId { entry: 0, ..newest }), Start::First] {
+    let last_ledger = Start::At(EntryId { entry: 0, ..newest });
+    for start in [last_ledger, Start::First] {
         if joiner.complete.is_none() {
             topics::read_from(&replica.cluster, &topic, start, |entry| joiner.push(entry)).await?;
         }
@@ -165,7 +169,7 @@ async fn read_newest(replica: &Replica) -> Result<Option<Vec<u8>>, TopicError> {
     Ok(joiner.complete)
 }
 
-/// Keeps the last snapshot of which all parts have followed each other.
+/// Joins the parts of snapshots, and keeps the last snapshot whose parts are complete and in order.
 #[derive(Default)]
 struct PartJoiner {
     /// The property that the next part must have.
@@ -243,6 +247,7 @@ fn limit_retention(pulsar: &Pulsar) -> Result<(), AdminError> {
     for (topic, megabytes) in [(names::rollouts_topic(tenant), LOG_MB), (names::snapshots_topic(tenant), SNAPSHOTS_MB)]
     {
         let path = format!("{}/retention", topic.replacen("://", "/", 1));
+        // For Pulsar, -1 minutes means no limit on the age.
         let body = serde_json::to_value(Retention { minutes: -1, megabytes }).ok();
         admin.change(&Change { verb: Verb::Post, path, body })?;
     }

@@ -1,4 +1,6 @@
 //! Reads all control topics into the replica, starting from the snapshots.
+//!
+//! Each reader has an `apply` function. It gets `Some` for each entry, and `None` whenever the reader has caught up.
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -20,6 +22,7 @@ pub async fn read(topics: ControlTopics, stop: CancellationToken) {
         if stop.is_cancelled() {
             return;
         }
+        // Empty the replica. The snapshots of the reports were made from the lost state, so they go too.
         let outdated = std::mem::take(&mut *topics.replica.lock());
         topics.reports.remove_snapshots(outdated.progress.reports.len());
     }
@@ -68,6 +71,7 @@ impl Session {
                 }
             }
             None => {
+                // The whole log is read, so the snapshot's last event will not come any more.
                 awaited = None;
                 self.changed.notify_one();
             }
@@ -84,6 +88,7 @@ impl Session {
         self.follow(ReaderId::Documents, None, apply).await;
     }
 
+    /// Reads all partitions of the reports, and adds a reader whenever there is a new partition.
     async fn read_reports(&self) {
         let mut partitions = FuturesUnordered::new();
         loop {
@@ -101,13 +106,15 @@ impl Session {
         let reader = ReaderId::Reports { partition };
         let mut snapshot = reports.load_snapshot(partition).await;
         let after = snapshot.as_ref().map(|snapshot| snapshot.last_report);
+        // The position of the newest report that the state includes.
         let mut newest = None;
         let handle = |event| match event {
             // The reports may just have expired, which is no reason to read the other topics again.
             TopicEvent::Rewound => snapshot = None,
+            // The broker has gone back behind that report, so it has lost some. Start over.
             TopicEvent::Message(entry) if Some(entry.position) < newest => self.stop.cancel(),
             event => self.handle(reader, event, |entry| {
-                // The reader has found the snapshot's last report by now.
+                // The reader passes nothing on before it has found the snapshot's last report. So the snapshot fits.
                 if let Some(snapshot) = snapshot.take() {
                     newest = Some(snapshot.last_report.position);
                     snapshot.restore(&mut replica.lock().state);

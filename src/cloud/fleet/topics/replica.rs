@@ -32,7 +32,8 @@ pub struct SharedState {
     pub progress: ReadProgress,
     pub is_leader: bool,
     pub term: Option<LeaderTerm>,
-    /// By partition. A snapshot must name the very report and event that the state ends with.
+    /// The reports since the last snapshot, by partition. This and `unsaved_events` share the state's lock, because a
+    /// snapshot must name the last message that its state includes.
     pub(super) unsaved_reports: BTreeMap<usize, UnsavedReports>,
     pub(super) unsaved_events: UnsavedEvents,
 }
@@ -110,6 +111,7 @@ impl Replica {
         let lacks_first_event = reader == ReaderId::Log && rollouts.index() > 0 && rollouts.log().is_none();
         if lacks_first_event && shared.unsaved_events.has_unreadable_snapshot {
             tracing::error!("the rollout log's snapshot is from a newer Tidegate version; upgrade this process");
+            // The state lacks the events that only the snapshot has, so this process must not lead.
             shared.state.unknown_event = Some(0);
         } else if lacks_first_event && !was_read {
             tracing::warn!(

@@ -21,8 +21,8 @@ use tidegate_common::sys::{files, quarantine};
 use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::request::AnswerPart;
 
-/// A snapshot is due after as many reports as a partition has gateways, but at least this many. Saving then costs about
-/// a tenth of what verifying them has.
+/// A snapshot is due after as many reports as a partition has gateways, but at least this many. Saving it then costs
+/// about a tenth as much as verifying those reports.
 const REPORTS_MIN: usize = 1000;
 
 /// The body is the output of [`encode`].
@@ -39,10 +39,13 @@ pub struct UnsavedReports {
 pub struct Snapshot {
     /// The last report that it covers.
     pub last_report: Bookmark,
-    /// The ID and length of the rollout log, and the number of records in the keys topic, at that time.
+    /// The ID of the rollout log when the snapshot was taken, if it had one.
     log: Option<String>,
+    /// The number of events in the rollout log at that time.
     log_index: u64,
+    /// The number of records in the keys topic at that time.
     records: u64,
+    /// Time of the oldest report that had been read, in Unix milliseconds.
     since_ms: Option<u64>,
     gateways: Vec<Gateway>,
     answers: Vec<(GatewayName, String, AnswerPart)>,
@@ -66,7 +69,7 @@ impl Snapshot {
         if has_misjudged || !shared.progress.of(Topic::Reports).is_read {
             return None;
         }
-        // If there are shards, the first partition has none of the gateways that have joined them.
+        // In a fleet with several shards, new gateways never report to partition 0, so it is not counted.
         let gateways_per_partition = shared.state.fleet.len() / (shared.progress.reports.len() - 1).max(1);
         if unsaved.count < REPORTS_MIN.max(gateways_per_partition) {
             return None;

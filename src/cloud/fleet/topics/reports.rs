@@ -127,6 +127,7 @@ impl ReportsTopic {
         self.replica.with(|state| snapshot.fits(state)).then_some(snapshot)
     }
 
+    /// Removes the snapshot files of the first `partitions` partitions, as far as it can.
     pub(super) fn remove_snapshots(&self, partitions: usize) {
         for partition in 0..partitions {
             let _ = files::remove_if_exists(&self.snapshot_path(partition));

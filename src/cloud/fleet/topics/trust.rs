@@ -16,7 +16,7 @@ pub struct Trust {
     replica: Arc<Replica>,
     bundle_file: Option<Arc<BundleFile>>,
     key_file: Option<PathBuf>,
-    /// The controller key, which is read again with a bundle that does not list it. Lock it after the replica.
+    /// The controller key. Its file is read again if a new bundle does not list it. Lock it after the replica.
     key: Mutex<Option<Arc<SecretKey>>>,
 }
 
@@ -95,7 +95,7 @@ impl Trust {
         if current.as_deref().is_none_or(is_listed) {
             return;
         }
-        // `check_controller_key` reports a file that does not help.
+        // If the file has no listed key either, the old key stays, and `check_controller_key` reports it.
         if let Some(file) = &self.key_file
             && let Ok(key) = read_controller_key(file)
             && is_listed(&key)

@@ -1,6 +1,8 @@
 //! Decides whether a record of the keys topic takes effect. [pure]
+//!
+//! The parent module defines *receipt*, *claim* and *mover*.
 
-use super::record::{Change, Cleanup, ExclusionKind, Join, Permit, Profile, TokenSpec};
+use super::record::{Change, Cleanup, ExclusionKind, Join, Mover, Permit, Profile, TokenSpec};
 use super::{GATEWAYS_MAX, Members, PENDING_MAX, Registration, Standing, TOKENS_MAX, TokenState};
 use crate::fleet::state::rollout::GatewayName;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
@@ -88,6 +90,7 @@ impl Members {
         let is_registered = self.get(name).is_some_and(|gateway| gateway.registration.is_some());
         let is_available = match permit {
             Permit::Token(digest) => match self.valid_token(digest, name, at_ms)?.gateway {
+                // A token for this very name may also take it while it is reserved or revoked.
                 Some(_) => !is_registered && !self.is_being_removed(name),
                 None => self.is_free(name),
             },
@@ -115,6 +118,7 @@ impl Members {
                     _ => Err(Refused::revoked()),
                 };
             }
+            // Of two keys that claim the name, the one that joined later wins.
             if gateway.claim.as_ref().is_some_and(|rival| rival.join.key != *key && rival.joined_ms >= joined_ms) {
                 return Ok(false);
             }
@@ -175,16 +179,22 @@ impl Members {
         if self.tokens.len() >= TOKENS_MAX && self.tokens().all(|token| token.state(at_ms) == TokenState::Valid) {
             return Err(Refused::other(format!("there are {TOKENS_MAX} valid join tokens; revoke some")));
         }
-        let Some(mover) = &spec.mover else { return Ok(()) };
+        match &spec.mover {
+            Some(mover) => self.check_rename(mover, spec.gateway.as_ref(), at_ms),
+            None => Ok(()),
+        }
+    }
+
+    fn check_rename(&self, mover: &Mover, new_name: Option<&GatewayName>, at_ms: u64) -> Result<(), Refused> {
         let registration = self.check_machine(&mover.key, mover.hardware.as_deref())?;
         let from = &mover.gateway;
         let mut renames = self.renames(registration, at_ms);
-        let text = if spec.gateway.as_ref() == Some(from) {
+        let text = if new_name == Some(from) {
             format!("{from} cannot take its own name; name another gateway")
-        } else if mover.hardware.is_none() && registration.machines.len() > 1 {
+        } else if mover.is_whole_gateway() && registration.machines.len() > 1 {
             format!("{from} has several machines; give each its own name first (\"tidegate gateways show {from}\")")
         } else if let Some((to, _)) =
-            renames.find(|(_, other)| other.hardware.is_none() || other.hardware == mover.hardware)
+            renames.find(|(_, other)| other.is_whole_gateway() || other.hardware == mover.hardware)
         {
             format!("this machine was already given the name {to}; revoke that name's join token to undo it")
         } else {
@@ -193,6 +203,7 @@ impl Members {
         Err(Refused::other(text))
     }
 
+    /// Returns the registration of `key`. Fails if its name is retired, or if it does not list `hardware`.
     fn check_machine(&self, key: &PublicKey, hardware: Option<&str>) -> Result<&Registration, Refused> {
         let known = self.of_key(key).filter(|(_, gateway, _)| gateway.standing != Standing::Retired);
         let Some((name, _, registration)) = known else {

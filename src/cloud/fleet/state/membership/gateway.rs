@@ -10,6 +10,7 @@ use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::names::{self, Shard};
 
+/// The state of one name.
 #[derive(Clone, Debug, Default)]
 pub struct Gateway {
     pub standing: Standing,
@@ -19,16 +20,19 @@ pub struct Gateway {
     /// Set while the gateway is pending, joined or retired.
     pub registration: Option<Registration>,
     pub claim: Option<Box<Claim>>,
-    /// When the name last changed hands, in Unix milliseconds. Only a later receipt can claim it. A pending key does
-    /// not count.
+    /// When a key last got or lost the name, in Unix milliseconds. A key gets it only once it is approved. Only a
+    /// receipt with a later time can claim the name.
     pub since_ms: u64,
     /// The operator who last took the name from its key.
     pub excluded_by: String,
     pub(super) shard: Shard,
+    /// The tag secrets that have ended. Each stays valid for the events before its cut.
     pub(super) former_keys: Vec<SenderKey>,
+    /// The end of the events that the gateway sent on its own, without tags. `None` if there is no such cut.
     pub(super) untagged_until: Option<Cut>,
 }
 
+/// The key that has a name, and the machines that use it.
 #[derive(Clone, Debug)]
 pub struct Registration {
     pub key: PublicKey,
@@ -45,13 +49,16 @@ pub struct Registration {
     pub(super) renames: Vec<Sha256Digest>,
 }
 
-/// A receipt for a name that is not free. It comes from a replacement that a restored cloud has forgotten, or from a
-/// thief of `join.secret_file`. Only an operator can tell which.
+/// A request to join with a receipt, for a name that is not free.
+///
+/// A receipt is a gateway's sealed copy of its registration. This one comes from a replacement that a restored cloud
+/// has forgotten, or from a thief of `join.secret_file`. Only an operator can tell which.
 #[derive(Clone, Debug)]
 pub struct Claim {
     pub join: Join,
     /// Unix milliseconds.
     pub first_seen_ms: u64,
+    /// The time of the join according to the receipt, in Unix milliseconds.
     pub(super) joined_ms: u64,
 }
 
@@ -65,6 +72,7 @@ pub struct Machine {
 #[derive(Clone, Debug)]
 pub struct Token {
     pub spec: TokenSpec,
+    /// The operator who created the token.
     pub by: String,
     /// Unix milliseconds.
     pub created_ms: u64,
@@ -99,9 +107,18 @@ impl Gateway {
         self.standing == Standing::Pending || self.claim.is_some()
     }
 
-    /// Returns whether a receipt is only a [`Claim`] to this name.
+    /// Returns whether the name is taken, so that a receipt for it only becomes a [`Claim`].
     pub(super) fn is_held(&self) -> bool {
         !matches!(self.standing, Standing::Free | Standing::Pending)
+    }
+
+    /// Adds the groups and labels of a join token, unless the result is invalid. The name's own labels win.
+    pub(super) fn add_token_profile(&mut self, of_token: &Profile) {
+        let groups = [&self.profile.groups[..], &of_token.groups].concat();
+        let merged = of_token.changed(Some(&groups), &self.profile.labels);
+        if merged.check().is_ok() {
+            self.profile = merged;
+        }
     }
 
     pub fn clones(&self) -> usize {
@@ -116,7 +133,9 @@ impl Gateway {
 
     /// Returns who may send events under this name, or `None` if it is treated like an unknown name.
     pub fn sender(&self, is_join_required: bool) -> Option<Sender> {
-        if !self.has_joined() && (is_join_required || self.standing != Standing::Revoked) {
+        // Unless joining is required, an unknown name may deliver. A revoked name must not, even if it never joined.
+        let needs_blocking = self.standing == Standing::Revoked && !is_join_required;
+        if !self.has_joined() && !needs_blocking {
             return None;
         }
         let mut keys = self.former_keys.clone();
@@ -135,7 +154,7 @@ impl Registration {
         self.machines.iter().find(|machine| machine.hardware == hardware)
     }
 
-    /// Returns whether `hardware` belongs in the list and is missing. An empty ID counts only beside another one.
+    /// Returns whether `hardware` should be added to `machines`. A machine without an ID is never listed first.
     pub fn lacks(&self, hardware: &str) -> bool {
         if hardware.is_empty() && self.machines.is_empty() {
             return false;

@@ -5,6 +5,8 @@
 //! - at once, if both have changed, as after a theft. The broker then refuses the old tokens, and a gateway takes a new
 //!   token only after its new secret.
 //! - otherwise when its gateway says that it uses the new one.
+//!
+//! A secret ends at a *cut*, the end of all lanes at that moment. It stays valid for the events before the cut.
 
 use std::sync::Arc;
 
@@ -55,6 +57,7 @@ impl Members {
         }
         if let Some(last) = self.generations.len().checked_sub(1) {
             if self.generations[last].join_secret != generation.join_secret {
+                // The thief of a server may have seen the join tokens too.
                 self.revoke_tokens(|_| true);
             }
             self.replace_tag_secrets(last, &generation, &Arc::new(cut));
@@ -62,6 +65,7 @@ impl Members {
         self.generations.push(generation);
     }
 
+    /// Gives every registered key its secret of the `new` generation. `last` is the index of the generation before.
     fn replace_tag_secrets(&mut self, last: usize, new: &Generation, cut: &Arc<Cut>) {
         for (name, gateway) in &mut self.gateways {
             // A claim has an old secret. It comes again if its receipt is still valid.
@@ -69,6 +73,7 @@ impl Members {
             let Some(registration) = &mut gateway.registration else { continue };
             let secret = new.seed.derive(&registration.key.to_string());
             let old = std::mem::replace(&mut registration.tag_secret, secret);
+            // A pending key has never received its secret.
             if gateway.standing != Standing::Pending {
                 registration.replaced.push((last, old));
             }
@@ -78,6 +83,7 @@ impl Members {
         }
     }
 
+    /// Ends the earlier secrets of `key`, whose gateway now uses that of the generation with the ID `generation`.
     pub(super) fn end_replaced_tag_secrets(&mut self, key: &PublicKey, generation: &str, cut: Cut) {
         if generation != self.tag_generation() {
             return;

@@ -12,6 +12,13 @@
 //! checks each record again. Two processes can therefore neither register a name twice nor overuse a token, and a
 //! refused record changes nothing.
 //!
+//! - A *cut* is the end of all lanes at one moment. A secret that ends at a cut stays valid for the events before it.
+//! - A *receipt* is a gateway's sealed copy of its registration. It lets the gateway join again after the cloud was
+//!   restored from an older backup.
+//! - A *claim* is a receipt for a name that is not free. It waits for an operator's approval.
+//! - A *mover* is a machine that an operator has renamed. The move starts with a token for the new name, and finishes
+//!   when the machine joins with it. The mover is either one of several machines that share a key, or a whole gateway.
+//!
 //! Architecture invariant: the fold never forgets a tag secret, and only an operator's approval of that very key ends
 //! a revocation.
 
@@ -71,6 +78,7 @@ pub struct Members {
     generations: Vec<Generation>,
     /// The number of names that have joined each shard.
     shards: BTreeMap<Shard, usize>,
+    /// The effects of the record that is being applied.
     effects: Effects,
 }
 
@@ -83,6 +91,7 @@ pub struct Effects {
 }
 
 impl Members {
+    /// Applies the next record of the keys topic.
     pub fn apply(&mut self, Record { at_ms, by, change, .. }: Record) -> Result<Effects, Refused> {
         self.check(&change, at_ms)?;
         match change {
@@ -94,12 +103,12 @@ impl Members {
             Change::Approved { key, machine, cut } => self.approve(&key, machine.as_deref(), cut),
             Change::ClaimApproved { gateway: name, cut, .. } => {
                 if let Some(claim) = self.edit(&name).claim.take() {
-                    self.take_key(&name, &cut);
+                    self.revoke_key(&name, &cut);
                     self.register(Join { cut: None, ..claim.join }, at_ms);
                 }
             }
             Change::KeyApproved { join, cut } => {
-                self.take_key(&join.gateway, &cut);
+                self.revoke_key(&join.gateway, &cut);
                 self.revoked_keys.remove(&join.key);
                 self.register(*join, at_ms);
             }
@@ -155,8 +164,8 @@ impl Members {
         self.shards.last_key_value().map_or(Shard::FIRST, |(shard, _)| *shard)
     }
 
-    /// Returns the emptier of two random shards up to `last`. Always taking the emptiest would send all gateways that
-    /// join at the same time to one namespace.
+    /// Returns the emptier of two random shards from 1 to `last`, or shard 0 if there is no other. Always taking the
+    /// emptiest would send all gateways that join at the same time to one namespace.
     pub fn choose_shard(&self, last: Shard, random: u64) -> Shard {
         let shard = |bits: u64| Shard(bits.checked_rem(last.0.into()).map_or(0, |index| index as u16 + 1));
         std::cmp::min_by_key(shard(random >> 32), shard(random & 0xffff_ffff), |shard| self.shards.get(shard))
@@ -174,7 +183,8 @@ impl Members {
         Some((name, gateway, gateway.registration.as_ref()?))
     }
 
-    /// Returns the gateway that the machine of `registration` was before, if that is still joined with this machine.
+    /// Returns the gateway under whose name the first machine of `registration` ran before. Returns `None` unless that
+    /// gateway is still joined, and still lists the machine.
     pub fn former_gateway<'m>(&'m self, registration: &'m Registration) -> Option<(&'m GatewayName, &'m Registration)> {
         let name = registration.former_name.as_ref()?;
         let former = self.get(name).filter(|gateway| gateway.standing == Standing::Joined)?.registration.as_ref()?;
@@ -211,8 +221,7 @@ impl Members {
         &self.cleanups
     }
 
-    /// Returns the new name of the machine `hardware`, if an operator has given it one. Once a clone has taken its
-    /// name, the old key on that hardware is a new clone.
+    /// Returns the new name of the machine `hardware`, if an operator has given it one.
     pub fn rename_of(
         &self,
         registration: &Registration,
@@ -220,21 +229,23 @@ impl Members {
         now_ms: u64,
     ) -> Option<(&GatewayName, &Mover)> {
         let is_reserved = |name| self.get(name).is_some_and(|gateway| gateway.standing == Standing::Reserved);
-        self.renames(registration, now_ms).find(|&(new_name, mover)| match &mover.hardware {
-            Some(moving) => moving == hardware && is_reserved(new_name),
-            None => true,
+        self.renames(registration, now_ms).find(|&(new_name, mover)| {
+            // Once the machine has joined under its new name, the old key on that hardware counts as a new clone.
+            mover.is_whole_gateway() || (mover.hardware.as_deref() == Some(hardware) && is_reserved(new_name))
         })
     }
 
-    /// Returns the new names of the machines of `registration`. That of a clone counts only until a day after it was
-    /// taken.
+    /// Returns the new names that operators have given to the machines of `registration`.
+    ///
+    /// The rename of a whole gateway stays listed. That of one machine ends a day after it has joined under the name.
     pub fn renames(&self, registration: &Registration, now_ms: u64) -> impl Iterator<Item = (&GatewayName, &Mover)> {
         registration.renames.iter().filter_map(move |digest| {
             let token = self.tokens.get(digest).filter(|token| !token.is_revoked)?;
-            let gateway = token.spec.gateway.as_ref()?;
+            let new_name = token.spec.gateway.as_ref()?;
             let mover = token.spec.mover.as_ref()?;
+            let is_unused = token.uses == 0;
             let is_recent = now_ms < token.last_used_ms.saturating_add(RENAME_RECENT_MS);
-            (token.uses == 0 || mover.hardware.is_none() || is_recent).then_some((gateway, mover))
+            (is_unused || is_recent || mover.is_whole_gateway()).then_some((new_name, mover))
         })
     }
 
@@ -269,10 +280,12 @@ impl Members {
         }
     }
 
-    fn start_move(&mut self, gateway: &GatewayName, mover: &Mover, token: Sha256Digest) {
+    /// Reserves `new_name` for the mover. A name that has neither joined nor a profile gets the mover's profile.
+    fn start_move(&mut self, new_name: &GatewayName, mover: &Mover, token: Sha256Digest) {
         let Some((_, from, registration)) = self.of_key(&mover.key) else { return };
         let profile = from.profile.clone();
-        // Clones and pending gateways ask often. Any other machine asks only when the broker refuses it.
+        // The machine learns its new name when it next asks for credentials. Clones and pending gateways ask often. Any
+        // other machine asks only when the broker refuses it, so its permissions are withdrawn.
         let is_clone = mover.hardware.as_ref().is_some_and(|hardware| registration.is_clone(hardware));
         if !is_clone && let Some(role) = from.role(&mover.gateway) {
             self.cleanups.insert(Cleanup::Withdraw { gateway: mover.gateway.clone(), role });
@@ -280,27 +293,28 @@ impl Members {
         if let Some(registration) = self.registration_mut(&mover.key) {
             registration.renames.push(token);
         }
-        let to = self.edit(gateway);
+        let to = self.edit(new_name);
         if to.profile.is_empty() && !to.has_joined() {
             to.profile = profile;
         }
         to.standing = Standing::Reserved;
     }
 
+    /// Takes the mover out of its old gateway. If the whole gateway has moved, its old name is retired.
     fn finish_move(&mut self, mover: &Mover, by: &str) {
         let Some(registration) = self.registration_mut(&mover.key) else { return };
-        match &mover.hardware {
-            Some(hardware) => registration.machines.retain(|machine| machine.hardware != *hardware),
-            None => {
-                let gateway = self.edit(&mover.gateway);
-                gateway.standing = Standing::Retired;
-                gateway.excluded_by = by.to_owned();
-                self.effects.excluded.push(mover.gateway.clone());
-                self.clean_up_name(&mover.gateway);
-            }
+        if let Some(hardware) = &mover.hardware {
+            registration.machines.retain(|machine| machine.hardware != *hardware);
+            return;
         }
+        let gateway = self.edit(&mover.gateway);
+        gateway.standing = Standing::Retired;
+        gateway.excluded_by = by.to_owned();
+        self.effects.excluded.push(mover.gateway.clone());
+        self.clean_up_name(&mover.gateway);
     }
 
+    /// Registers a new key, or stores its receipt as a claim if the name is not free.
     fn join(&mut self, join: Join, at_ms: u64) {
         if self.names.contains_key(&join.key) {
             return;
@@ -314,7 +328,9 @@ impl Members {
         }
     }
 
-    /// Whoever holds an ordinary token chooses the name, so the name alone must not bring groups or a document.
+    /// Returns whether the key must wait for an operator.
+    ///
+    /// The holder of a token without a name chooses the name. That choice alone must not bring groups or a document.
     fn needs_approval(&self, join: &Join) -> bool {
         let Permit::Token(digest) = &join.permit else { return false };
         let Some(Token { spec, .. }) = self.tokens.get(digest) else { return false };
@@ -323,7 +339,7 @@ impl Members {
         spec.needs_approval || (is_prepared && spec.gateway.is_none())
     }
 
-    /// Returns the token with which the machine came into the fleet. A rename does not hide it.
+    /// Returns the token with which the machine first came into the fleet. A mover keeps that of its old gateway.
     fn origin(&self, permit: &Permit) -> Option<Sha256Digest> {
         match permit {
             Permit::Token(digest) => match &self.tokens.get(digest)?.spec.mover {
@@ -334,7 +350,9 @@ impl Members {
         }
     }
 
+    /// Registers the key as pending, and approves it at once unless it must wait for an operator.
     fn register(&mut self, join: Join, at_ms: u64) {
+        // This comes first, because the permit gives the name a profile.
         let needs_approval = self.needs_approval(&join);
         let Join { gateway: gateway_name, key, hardware, tag_secret, permit, cut, shard, .. } = join;
         let token = self.origin(&permit);
@@ -342,25 +360,13 @@ impl Members {
             Permit::Token(digest) => {
                 let Some(spec) = self.use_token(&digest, at_ms) else { return };
                 let gateway = self.edit(&gateway_name);
-                // The name keeps its groups, and its labels win over those of the token.
-                let groups = [&gateway.profile.groups[..], &spec.profile.groups].concat();
-                let merged = spec.profile.changed(Some(&groups), &gateway.profile.labels);
-                if merged.check().is_ok() {
-                    gateway.profile = merged;
-                }
-                at_ms.max(gateway.since_ms.saturating_add(1))
+                gateway.add_token_profile(&spec.profile);
+                // A receipt counts only if it is later than `since_ms`, and the writer's clock may be behind.
+                let earliest_ms = gateway.since_ms.saturating_add(1);
+                at_ms.max(earliest_ms)
             }
             Permit::Receipt { profile, joined_ms, .. } => {
-                let gateway = self.edit(&gateway_name);
-                // Only a pending key can still have the name. It may join under another one.
-                let pending = gateway.registration.take();
-                if pending.is_some() || gateway.profile.is_empty() {
-                    gateway.profile = profile;
-                }
-                if let Some(Registration { key, .. }) = &pending {
-                    self.names.remove(key);
-                    self.pending_keys.remove(key);
-                }
+                self.accept_receipt(&gateway_name, profile);
                 joined_ms
             }
         };
@@ -390,6 +396,20 @@ impl Members {
         }
     }
 
+    /// Frees the name for the key of a receipt. The receipt's `profile` replaces an empty one, or a pending key's.
+    fn accept_receipt(&mut self, name: &GatewayName, profile: Profile) {
+        let gateway = self.edit(name);
+        // Only a pending key can still have the name. That key is not revoked, so it may join under another name.
+        let pending = gateway.registration.take();
+        if pending.is_some() || gateway.profile.is_empty() {
+            gateway.profile = profile;
+        }
+        if let Some(Registration { key, .. }) = &pending {
+            self.names.remove(key);
+            self.pending_keys.remove(key);
+        }
+    }
+
     /// Counts one use of a token, and finishes the rename that it is for.
     fn use_token(&mut self, digest: &Sha256Digest, at_ms: u64) -> Option<TokenSpec> {
         let token = self.tokens.get_mut(digest)?;
@@ -410,6 +430,7 @@ impl Members {
         }
     }
 
+    /// Lets `key` in. `machine` becomes the gateway's only machine, and `cut` ends the events that it sent on its own.
     fn approve(&mut self, key: &PublicKey, machine: Option<&str>, cut: Option<Cut>) {
         let Some(name) = self.names.get(key).cloned() else { return };
         self.pending_keys.remove(key);
@@ -430,6 +451,7 @@ impl Members {
         }
     }
 
+    /// Revokes a leaked token, with all gateways and claims that came with it.
     fn revoke_gateways(&mut self, token: Sha256Digest, cut: &Cut, by: &str, at_ms: u64) {
         self.leaked_tokens.insert(token);
         self.revoke_tokens(|spec| spec.digest == token);
@@ -450,7 +472,7 @@ impl Members {
     }
 
     fn exclude(&mut self, Exclusion { gateway: name, kind, cut }: Exclusion, by: String, at_ms: u64) {
-        self.take_key(&name, &cut);
+        self.revoke_key(&name, &cut);
         let gateway = self.edit(&name);
         gateway.since_ms = gateway.since_ms.max(at_ms);
         gateway.excluded_by = by.clone();
@@ -472,18 +494,21 @@ impl Members {
     }
 
     /// Ends the name's current key at `cut`, with its permissions and the tokens that lead to or from the name.
-    fn take_key(&mut self, name: &GatewayName, cut: &Cut) {
+    fn revoke_key(&mut self, name: &GatewayName, cut: &Cut) {
         let gateway = self.edit(name);
         gateway.claim = None;
-        if !gateway.has_joined() && gateway.standing != Standing::Revoked {
+        // A gateway that has not joined may deliver on its own, without tags. That ends at the cut too.
+        let may_deliver_untagged = !gateway.has_joined() && gateway.standing != Standing::Revoked;
+        if may_deliver_untagged {
             gateway.untagged_until = Some(cut.clone());
         }
         let mut roles = Vec::new();
         if gateway.untagged_until.is_some() {
-            // A gateway that has not joined has its name as its role.
+            // A gateway on its own has its name as its role in the broker.
             roles.push(name.to_string());
         }
         if let Some(Registration { key, tag_secret, replaced, .. }) = gateway.registration.take() {
+            // A pending key has received neither a tag secret nor permissions.
             if gateway.standing != Standing::Pending {
                 let until = Some(Arc::new(cut.clone()));
                 let secrets = replaced.into_iter().map(|(_, secret)| secret).chain([tag_secret]);
@@ -495,8 +520,8 @@ impl Members {
             self.revoked_keys.insert(key);
         }
         self.cleanups.extend(roles.into_iter().map(|role| Cleanup::Withdraw { gateway: name.clone(), role }));
-        let is_from = |spec: &TokenSpec| spec.mover.as_ref().is_some_and(|mover| mover.gateway == *name);
-        self.revoke_tokens(|spec| spec.gateway.as_ref() == Some(name) || is_from(spec));
+        let moves_away = |spec: &TokenSpec| spec.mover.as_ref().is_some_and(|mover| mover.gateway == *name);
+        self.revoke_tokens(|spec| spec.gateway.as_ref() == Some(name) || moves_away(spec));
         self.effects.excluded.push(name.clone());
     }
 

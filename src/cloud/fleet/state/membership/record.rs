@@ -1,4 +1,7 @@
 //! Defines the records of the keys topic. [pure]
+//!
+//! A `cut` is the end of all lanes when the record was written. A key or a secret that ends at a cut stays valid for
+//! the events before it. The parent module defines *receipt*, *claim* and *mover*.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +77,7 @@ pub enum Change {
         join: Box<Join>,
         cut: Cut,
     },
-    /// Reserves the token's name for its mover.
+    /// Starts a rename: reserves the token's name for the machine in its `mover`.
     Renamed(TokenSpec),
     /// Replaces the groups if they are given, and sets labels. An empty value deletes a label.
     Described {
@@ -139,12 +142,14 @@ pub struct TokenSpec {
     pub needs_approval: bool,
     /// The only name that the token is valid for. That name keeps its own profile.
     pub gateway: Option<GatewayName>,
+    /// Set if the token renames a machine that has joined already.
     pub mover: Option<Mover>,
 }
 
-/// A machine that gets a token's secret from the cloud, to join again under the token's name.
+/// A machine that an operator has renamed. It gets a token's secret from the cloud, and joins under the token's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mover {
+    /// The old name.
     pub gateway: GatewayName,
     pub key: PublicKey,
     /// One of several machines, or `None` for the whole gateway, whose name is then retired.
@@ -165,7 +170,7 @@ pub struct Join {
     /// Whether the rollout log has a document or a model for the name.
     #[serde(default)]
     pub is_assigned: bool,
-    /// Counts only for the first key that joins under the name.
+    /// The shard for the name. It is ignored if the name has joined before.
     #[serde(default)]
     pub shard: Shard,
 }
@@ -175,7 +180,8 @@ pub struct Join {
 #[serde(rename_all = "kebab-case")]
 pub enum Permit {
     Token(Sha256Digest),
-    /// The key had joined before the cloud was restored from a backup.
+    /// The key had joined before the cloud was restored from a backup. An operator's approval of an unknown key also
+    /// takes this form.
     Receipt {
         profile: Profile,
         joined_ms: u64,
@@ -208,7 +214,11 @@ pub enum ExclusionKind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cleanup {
-    Withdraw { gateway: GatewayName, role: String },
+    /// Withdraws the role's permissions in the broker.
+    Withdraw {
+        gateway: GatewayName,
+        role: String,
+    },
     LeaveRollouts(GatewayName),
     DeleteTopics(GatewayName),
 }
@@ -271,6 +281,12 @@ impl Profile {
     pub fn bytes(&self) -> usize {
         let texts = self.groups.iter().chain(self.labels.keys()).chain(self.labels.values());
         texts.map(|text| text.len() + size_of::<String>()).sum()
+    }
+}
+
+impl Mover {
+    pub(super) fn is_whole_gateway(&self) -> bool {
+        self.hardware.is_none()
     }
 }
 

@@ -1,4 +1,6 @@
 //! Keeps the newest answers of gateways until operators fetch them. Every process reads them from the reports. [pure]
+//!
+//! An *answer* is a gateway's reply to a request, such as one for its logs. It arrives in parts, numbered from 0.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -44,7 +46,8 @@ impl Answers {
         }
     }
 
-    /// Returns the parts of the answer to `id` that follow each other from the newest part 0.
+    /// Returns the parts of the answer to the request `id`, up to the first missing one. If the gateway has answered
+    /// again, only the newest answer counts.
     pub fn get(&self, gateway: &GatewayName, id: &str) -> Vec<&AnswerPart> {
         let mut parts = Vec::new();
         let Some(answers) = self.gateways.get(gateway) else { return parts };

@@ -1,4 +1,7 @@
 //! Tracks the state that each gateway last reported. [pure]
+//!
+//! An *update* is an assignment, and its *serial number* is the assignment's number. A gateway is *fresh* while the
+//! leader has yet to look at it, usually because it has just reported.
 
 pub mod answers;
 pub mod keys;
@@ -104,6 +107,7 @@ pub struct ReportedState {
     pub model_results: Vec<ReportedModel>,
     /// The latest progress of the newest runs, oldest first, for a sink that has not stored it before a restart.
     pub progress: Vec<LaneProgress>,
+    /// The size with which this record is counted in the fleet's total.
     counted_bytes: usize,
 }
 
@@ -143,6 +147,7 @@ pub struct RejectedMessage {
     pub received_ms: u64,
 }
 
+/// The facts from the rollout log against which a report is checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogContext {
     /// Serial number of the latest update that the cloud issued for the gateway, if any.
@@ -311,7 +316,9 @@ impl ReportedState {
         self.software = sanitize_name(report.software);
         self.committed = report.committed;
         self.trial = report.trial;
-        self.lost_record &= self.committed.sha256.is_none();
+        if self.committed.sha256.is_some() {
+            self.lost_record = false;
+        }
         if self.accepted.map(|(number, _)| number) != report.accepted {
             self.accepted = report.accepted.map(|number| (number, received_ms));
         }
@@ -337,9 +344,10 @@ impl ReportedState {
                 self.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
             }
             ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
-                // The first report from a new trial record. The gateway retries whatever its previous record had
-                // decided.
-                if seq == 1 && outcome != Outcome::Committed && self.committed.sha256.is_none() && !self.lost_record {
+                // The trial record on the gateway's disk numbers these reports from 1. With a new record, the gateway
+                // tries its assignment again, so the earlier result no longer applies.
+                let has_empty_record = seq == 1 && outcome != Outcome::Committed && self.committed.sha256.is_none();
+                if has_empty_record && !self.lost_record {
                     self.lost_record = true;
                     self.decided = None;
                 }
@@ -381,14 +389,16 @@ impl ReportedState {
         self.counted_bytes
     }
 
+    /// Stores a lane's progress in place of that of the same run. A new run displaces the oldest at the limits.
     fn record_progress(&mut self, mut progress: LaneProgress) {
-        let newest = |progress: &LaneProgress| progress.runs.last().map(|run| run.id.clone());
+        let newest_run = |progress: &LaneProgress| progress.runs.last().map(|run| run.id.clone());
         let of_lane: Vec<_> = (0..self.progress.len()).filter(|at| self.progress[*at].lane == progress.lane).collect();
-        if let Some(same_run) = of_lane.iter().find(|at| newest(&self.progress[**at]) == newest(&progress)) {
+        if let Some(same_run) = of_lane.iter().find(|at| newest_run(&self.progress[**at]) == newest_run(&progress)) {
             progress.complete_from(self.progress.remove(*same_run));
         } else if of_lane.len() >= RUNS_KEPT || self.progress.len() >= RUNS_KEPT * LANES_MAX {
             self.progress.remove(of_lane.first().copied().unwrap_or(0));
         }
+        // Spare capacity would add up over a large fleet.
         self.progress.reserve_exact(1);
         self.progress.push(progress);
     }
@@ -536,6 +546,8 @@ impl AssignmentResult {
         AssignmentNumber::new(self.epoch, self.number)
     }
 
+    /// Returns whether this result takes the place of `earlier`.
+    ///
     /// Repeated reports arrive in any order. For the same number, the later epoch wins, and then a failure.
     fn replaces(&self, earlier: &Self) -> bool {
         self.number != earlier.number

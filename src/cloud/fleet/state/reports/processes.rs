@@ -33,10 +33,10 @@ impl Processes {
         self.0.retain(|process| process.is_running(received_ms));
         let position = self.0.iter().position(|process| process.id == id);
         let was_concurrent = position.is_some_and(|position| self.0.remove(position).is_concurrent);
-        // The processes from here on have reported since this one's previous report.
+        // A rival is a process that has reported since this one's previous report. The rivals are at the list's end.
         let mut first_rival = position.unwrap_or(self.0.len());
         if matches!(body, ReportBody::DuplicateIdentity) && !was_concurrent {
-            // The gateway has met its copy at the broker, so there is no need to wait for the copy's next heartbeat.
+            // The gateway has met its copy at the broker, so the process that reported last is a rival too.
             first_rival = first_rival.min(self.0.len().saturating_sub(1));
         }
         let is_concurrent = was_concurrent || first_rival < self.0.len();
@@ -46,7 +46,8 @@ impl Processes {
         if !matches!(body, ReportBody::Leaving) {
             // Keep the oldest. Among many clones, they are the next to report again.
             self.0.truncate(PROCESSES_MAX - 1);
-            let ends_ms = received_ms.saturating_add(2_000 * next_s + LATE_MAX_MS);
+            let two_heartbeats_ms = 2_000 * next_s;
+            let ends_ms = received_ms.saturating_add(two_heartbeats_ms + LATE_MAX_MS);
             self.0.push(Process { id, ends_ms, is_concurrent });
         }
     }

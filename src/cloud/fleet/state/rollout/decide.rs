@@ -14,6 +14,7 @@ impl Rollouts {
     pub fn decide(&self, now_ms: UnixMs) -> Vec<EventKind> {
         let next_step = |(id, rollout): (&RolloutId, &Rollout)| match rollout.stage {
             Stage::Running => decide_one(id, rollout, now_ms),
+            // An active rollout that is not running is a draft.
             _ if draft_ends_ms(rollout) <= now_ms => Some(EventKind::Aborted {
                 rollout: id.clone(),
                 reason: "the draft was not started within a day".to_owned(),

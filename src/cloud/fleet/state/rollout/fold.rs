@@ -1,4 +1,7 @@
 //! Computes the rollout state by applying the log's events in order. [pure]
+//!
+//! The parent module explains waves, soaks and leadership. The handler of each event returns the gateways that need to
+//! be sent their assignment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +29,9 @@ pub struct Rollouts {
     pub(super) index: u64,
     /// The ID recorded in the first event of the rollout log, or `None` if that event is missing.
     pub(super) log: Option<String>,
+    /// Time of the latest event, on its author's clock.
     at_ms: UnixMs,
+    /// The term of the current leader, or 0 before the first.
     pub(super) epoch: u64,
     pub(super) leader: String,
     /// Time of the leader's latest event, on the leader's clock.
@@ -47,10 +52,12 @@ impl Rollouts {
         event.what.check()?;
         self.check_author(event)?;
         let is_from_leader = self.is_from_leader(event);
+        // `claim` sets the time itself, because it still needs that of the previous leader.
         if is_from_leader && !matches!(event.what, EventKind::Claimed) {
             self.leader_ms = self.leader_ms.max(event.at_ms);
         }
         let done = self.dispatch(event);
+        // Any event of the leader starts the soaks that are due, even if `dispatch` has rejected it.
         if is_from_leader {
             let now_ms = self.leader_ms;
             for rollout in self.rollouts.values_mut().filter(|rollout| rollout.stage == Stage::Running) {
@@ -79,6 +86,7 @@ impl Rollouts {
                 Ok(self.expose(rollout))
             }
             EventKind::Retired { rollout, audience } => self.retire(rollout, audience),
+            // This only checks that the soak is due. `apply` starts it.
             EventKind::Soaking { rollout } => self.change(rollout, |rollout| rollout.needs_soak_start()),
             EventKind::Aborted { rollout, reason } => self.abort(rollout, reason),
             EventKind::Completed { rollout } => {
@@ -207,7 +215,10 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
-    /// Drops the oldest finished rollout. Those that serve late joiners go last, and only at [`STANDING_MAX`].
+    /// Drops the oldest finished rollout that is no longer needed.
+    ///
+    /// A completed rollout with an audience is *standing*: gateways that appear later get its target. It is needed
+    /// until it is retired or replaced. At [`STANDING_MAX`], even a needed one is dropped.
     fn drop_oldest(&mut self) {
         let is_standing = |rollout: &Rollout| rollout.stage == Stage::Completed && !rollout.audience.is_empty();
         let replaces = |new: &Rollout, old: &Rollout| {
@@ -216,12 +227,12 @@ impl Rollouts {
         };
         let mut finished: Vec<_> = self.rollouts.iter().filter(|(_, rollout)| !rollout.stage.is_active()).collect();
         finished.sort_by_key(|(_, rollout)| (is_standing(rollout), rollout.created));
-        let is_spare = |rollout: &Rollout| {
+        let is_unneeded = |rollout: &Rollout| {
             !is_standing(rollout) || rollout.retired.all || self.rollouts.values().any(|new| replaces(new, rollout))
         };
         let last_resort = finished.first().filter(|_| self.rollouts.len() >= STANDING_MAX);
         let oldest =
-            finished.iter().find(|(_, rollout)| is_spare(rollout)).or(last_resort).map(|(id, _)| (*id).clone());
+            finished.iter().find(|(_, rollout)| is_unneeded(rollout)).or(last_resort).map(|(id, _)| (*id).clone());
         if let Some(id) = oldest {
             self.rollouts.remove(&id);
         }
@@ -251,6 +262,7 @@ impl Rollouts {
             }
             let gateway = self.gateways.entry(name.clone()).or_default();
             match &gateway.rollout {
+                // The gateway has no room for another model.
                 None if rollout.target.for_gateway(gateway).is_none() => rollout.skipped += 1,
                 None => {
                     gateway.rollout = Some(id.clone());
@@ -378,6 +390,7 @@ impl Rollouts {
         if rollout.retire(audience) { Ok(Vec::new()) } else { Err(EventRejection::Stage(id.clone())) }
     }
 
+    /// Lets the members of an ended rollout join other rollouts.
     fn release(&mut self, members: &[GatewayName]) {
         for name in members {
             if let Some(gateway) = self.gateways.get_mut(name) {
@@ -386,9 +399,10 @@ impl Rollouts {
         }
     }
 
+    /// Records verdicts. Returns the gateways that have reported on an outdated assignment.
     fn report(&mut self, reports: &[GatewayVerdict]) -> Vec<GatewayName> {
         let mut outdated = Vec::new();
-        let mut counted = BTreeSet::new();
+        let mut affected = BTreeSet::new();
         for report in reports {
             let Some(gateway) = self.gateways.get_mut(&report.gateway) else { continue };
             gateway.record(report);
@@ -402,10 +416,10 @@ impl Rollouts {
             }
             if let Some(rollout) = gateway.rollout.as_ref().and_then(|id| self.rollouts.get_mut(id)) {
                 rollout.report(report);
-                counted.extend(gateway.rollout.clone());
+                affected.extend(gateway.rollout.clone());
             }
         }
-        self.update_soaks(&counted);
+        self.update_soaks(&affected);
         outdated
     }
 
@@ -418,16 +432,16 @@ impl Rollouts {
     }
 
     fn remove_gateways(&mut self, gateways: &[GatewayName]) -> Vec<GatewayName> {
-        let mut counted = BTreeSet::new();
+        let mut affected = BTreeSet::new();
         for name in gateways {
             self.outstanding.remove(name);
             let Some(id) = self.gateways.remove(name).and_then(|gateway| gateway.rollout) else { continue };
             if let Some(rollout) = self.rollouts.get_mut(&id) {
                 rollout.remove_gateway(name);
-                counted.insert(id);
+                affected.insert(id);
             }
         }
-        self.update_soaks(&counted);
+        self.update_soaks(&affected);
         Vec::new()
     }
 

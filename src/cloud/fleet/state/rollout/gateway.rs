@@ -1,4 +1,7 @@
 //! Holds one gateway's assignment and previous targets, as derived from the rollout log. [pure]
+//!
+//! A *target* is what the gateway should run: its stack of documents, or the versions of one model. Each update of a
+//! target is a new assignment, whose sequence number is the log index of its event.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +32,7 @@ pub(super) struct Gateway {
     ///
     /// The gateway must confirm the document again after every update.
     pub document: TargetState<Stack>,
-    /// Sequence number of the last update that set each layer. One without a layer has set all of them.
+    /// Sequence number of the last update that set each layer. The layer `None` stands for an update of all layers.
     document_assigned: LastAssigned<Vec<(Option<Layer>, u64)>>,
     /// The labels for the next document that a rollout assigns.
     pub labels: Labels,
@@ -45,10 +48,9 @@ struct Model {
     state: TargetState<ModelSlots>,
     /// Sort keys for listing a gateway's models in the order in which they were assigned.
     ///
-    /// They are the sequence numbers of the last changes to the primary and the shadow version.
+    /// They are the sequence numbers of the last changes, as `[primary, shadow]`.
     changed_at: [u64; 2],
-    /// Sequence numbers of the last updates to the primary and the shadow version. Updates that were rolled back do not
-    /// count.
+    /// Like `changed_at`, but updates that were rolled back do not count.
     assigned_at: LastAssigned<[u64; 2]>,
 }
 
@@ -92,6 +94,23 @@ pub(super) enum GatewayTarget {
     Model(ModelName, ModelSlots),
 }
 
+impl Model {
+    /// Assigns `slots` under `number`. See [`Gateway::assign`] for `since`.
+    fn assign(&mut self, previous_number: u64, number: u64, slots: ModelSlots, since: Option<u64>) {
+        // A shadow version leaves the primary slot unchanged. A primary version also ends the shadow versions from
+        // before `since`.
+        let updated = |[primary, _]: [u64; 2]| {
+            if slots.tracks_shadow { [primary, number] } else { [number, since.unwrap_or(number)] }
+        };
+        self.changed_at = updated(self.changed_at);
+        match since {
+            Some(_) => self.assigned_at.record(updated(self.assigned_at.last)),
+            None => self.assigned_at.revert(),
+        }
+        self.state.switch_to(previous_number, number, slots);
+    }
+}
+
 impl ModelSlots {
     /// Returns the model's versions after assigning `model`. A new primary version also removes the shadow version.
     fn with(&self, model: &Arc<ModelAssignment>) -> Self {
@@ -108,8 +127,9 @@ impl ModelSlots {
     ///
     /// Adds an entry that turns the model off if needed, because gateways keep running models that are merely omitted.
     fn in_place_of(self, now: &Self) -> Self {
-        let is_used = now.primary.as_ref().is_some_and(|used| used.mode == Mode::Active);
-        if self.primary.is_some() || (self.shadow.is_some() && !is_used) {
+        let is_active_now = now.primary.as_ref().is_some_and(|used| used.mode == Mode::Active);
+        let replaces_all = self.primary.is_some() || (self.shadow.is_some() && !is_active_now);
+        if replaces_all {
             return self;
         }
         let Some(gone) = now.subject() else { return self };
@@ -128,6 +148,7 @@ impl ModelSlots {
         self
     }
 
+    /// Returns the version that the gateway's verdicts are about.
     fn subject(&self) -> Option<&Arc<ModelAssignment>> {
         if self.tracks_shadow { self.shadow.as_ref() } else { self.primary.as_ref() }
     }
@@ -141,8 +162,10 @@ impl ModelSlots {
     }
 }
 
-/// Returns the versions that replace failed ones. A release has none, because the gateway reverts it by itself, and
-/// the one before a rollback is what the operator wanted to leave.
+/// Returns the versions that replace failed ones.
+///
+/// A release of Tidegate travels as a model, but has no fallback. The gateway reverts a failed release by itself. And
+/// if a rollback fails, the previous release is the one that the operator wanted to leave.
 fn fallback(name: &ModelName, state: &TargetState<ModelSlots>) -> ModelSlots {
     if name.as_str() == release::NAME { ModelSlots::default() } else { state.fallback() }
 }
@@ -154,44 +177,46 @@ impl Gateway {
     /// log index that `target` dates from: its rollout's creation, or now. `None` means that this reverts to an earlier
     /// document or model.
     pub fn assign(&mut self, number: u64, at_ms: UnixMs, target: GatewayTarget, since: Option<u64>) {
-        let until = self.number;
+        let previous_number = self.number;
         let document = match &target {
             GatewayTarget::Document(stack, _) | GatewayTarget::Stack(stack) => stack.clone(),
             GatewayTarget::Model(..) => self.standing_stack(),
         };
-        self.document.switch_to(until, number, document);
+        // Every assignment asks for a new verdict on the document, even if only a model changes.
+        self.document.switch_to(previous_number, number, document);
+        let is_revert = since.is_none();
         match target {
-            GatewayTarget::Stack(_) if since.is_none() => self.document_assigned.revert(),
-            GatewayTarget::Document(_, layer) => {
-                let others = self.document_assigned.last.iter().filter(|(set, _)| layer.is_some() && *set != layer);
-                let all = others.cloned().chain([(layer.clone(), number)]).collect();
-                self.document_assigned.record(all);
-            }
+            GatewayTarget::Stack(_) if is_revert => self.document_assigned.revert(),
+            GatewayTarget::Document(_, layer) => self.record_layer(layer.as_ref(), number),
             GatewayTarget::Stack(stack) => {
-                // A gateway that has left a group gets that group's layer again when it returns.
-                let layers = stack.layers().iter().map(|(layer, _)| layer.clone()).chain([Layer::Fleet]);
-                let all = self.document_assigned.last.iter().filter(|(set, _)| set.is_none()).cloned();
-                self.document_assigned.record(all.chain(layers.map(|layer| (Some(layer), number))).collect());
+                self.record_stack(&stack, number);
                 self.labels = stack.labels;
             }
             GatewayTarget::Model(name, slots) => {
-                let model = self.models.entry(name).or_default();
-                // A shadow version leaves the primary slot unchanged. A primary version also ends older shadow
-                // versions.
-                let updated = |[primary, _]: [u64; 2]| {
-                    if slots.tracks_shadow { [primary, number] } else { [number, since.unwrap_or(number)] }
-                };
-                model.changed_at = updated(model.changed_at);
-                match since {
-                    Some(_) => model.assigned_at.record(updated(model.assigned_at.last)),
-                    None => model.assigned_at.revert(),
-                }
-                model.state.switch_to(until, number, slots);
+                self.models.entry(name).or_default().assign(previous_number, number, slots, since);
             }
         }
-        self.revert_failed_models(until, number);
+        self.revert_failed_models(previous_number, number);
         self.number = number;
         self.at_ms = at_ms;
+    }
+
+    /// Records that the assignment `number` has set `layer`, or all layers if it is `None`.
+    fn record_layer(&mut self, layer: Option<&Layer>, number: u64) {
+        let mut layers = self.document_assigned.last.clone();
+        layers.retain(|(other, _)| layer.is_some() && other.as_ref() != layer);
+        layers.push((layer.cloned(), number));
+        self.document_assigned.record(layers);
+    }
+
+    /// Records that the assignment `number` has set the fleet layer and the layers of `stack`.
+    ///
+    /// Other single layers are forgotten, so that a gateway that returns to a group gets that group's layer again.
+    fn record_stack(&mut self, stack: &Stack, number: u64) {
+        let layers = stack.layers().iter().map(|(layer, _)| layer.clone()).chain([Layer::Fleet]);
+        let of_all_layers = self.document_assigned.last.iter().filter(|(layer, _)| layer.is_none()).cloned();
+        let assigned = of_all_layers.chain(layers.map(|layer| (Some(layer), number))).collect();
+        self.document_assigned.record(assigned);
     }
 
     /// Returns the assigned stack, or the one before it if it has failed.
@@ -209,7 +234,7 @@ impl Gateway {
         stack
     }
 
-    fn revert_failed_models(&mut self, until: u64, number: u64) {
+    fn revert_failed_models(&mut self, previous_number: u64, number: u64) {
         let mut versions: usize = self.models.values().map(|model| model.state.target.all().count()).sum();
         for (name, Model { state, .. }) in &mut self.models {
             if state.verdict != Some(Verdict::Failure) {
@@ -218,7 +243,7 @@ impl Gateway {
             versions -= state.target.all().count();
             let reverted = fallback(name, state).within(MODELS_MAX.saturating_sub(versions));
             versions += reverted.all().count();
-            state.switch_to(until, number, reverted);
+            state.switch_to(previous_number, number, reverted);
         }
     }
 
@@ -291,6 +316,7 @@ impl Gateway {
         all.into_iter().map(|(_, model)| ModelAssignment::clone(model)).collect()
     }
 
+    /// Returns the versions of a model that the gateway is assigned, or may fall back to.
     pub fn model_versions(&self, name: &ModelName) -> Vec<u64> {
         let Some(Model { state, .. }) = self.models.get(name) else { return Vec::new() };
         let fallback = state.fallback();

@@ -129,6 +129,7 @@ pub const DRAFT_MS_MAX: UnixMs = 24 * 3_600_000;
 /// Maximum number of rollouts kept in memory, more than can be active. Beyond it the oldest finished one is dropped,
 /// except for those that still serve late joiners.
 pub const ROLLOUTS_MAX: usize = 64;
+
 /// Maximum number of rollouts in memory, including those that serve late joiners. Each group's layer needs one.
 pub const STANDING_MAX: usize = 1024;
 

@@ -72,7 +72,7 @@ impl<'r> TargetSlot<'r> {
         }
     }
 
-    /// Returns the slot in which a newer rollout ends those in this slot.
+    /// Returns the slot that includes this one. A newer rollout in that slot supersedes the rollouts in this one.
     fn wider(self) -> Option<Self> {
         match self {
             Self::Shadow(name) => Some(Self::Primary(name)),
@@ -162,13 +162,7 @@ impl Rollouts {
         if known.is_some_and(|gateway| gateway.rollout.is_some()) {
             return None;
         }
-        let mut newest = BTreeMap::<TargetSlot<'_>, (&RolloutId, &Rollout)>::new();
-        for (id, rollout) in self.rollouts.iter().filter(|(_, rollout)| rollout.accepts(groups)) {
-            let newer = newest.entry(TargetSlot::of(rollout)).or_insert((id, rollout));
-            if newer.1.created < rollout.created {
-                *newer = (id, rollout);
-            }
-        }
+        let newest = self.newest_per_slot(groups);
         let mut candidates = Vec::new();
         for (slot, &(id, rollout)) in &newest {
             let is_lacking = known.is_none_or(|gateway| {
@@ -176,16 +170,28 @@ impl Rollouts {
                     && rollout.target.for_gateway(gateway).is_some()
             });
             let wider = slot.wider().and_then(|wider| newest.get(&wider));
-            let is_ended = wider.is_some_and(|(_, wider)| wider.created > rollout.created);
+            let is_superseded = wider.is_some_and(|(_, wider)| wider.created > rollout.created);
             // The slots of documents come first, from the lowest layer up.
             let waits_for_lower_layer = matches!(slot, TargetSlot::Document(_)) && !candidates.is_empty();
-            if is_lacking && !is_ended && !waits_for_lower_layer {
+            if is_lacking && !is_superseded && !waits_for_lower_layer {
                 candidates.push((id, rollout));
             }
         }
         let (id, _) =
             candidates.into_iter().min_by_key(|(_, rollout)| (rollout.stage == Stage::Running, rollout.created))?;
         Some(id)
+    }
+
+    /// Returns, for each slot, the newest rollout that accepts new gateways in `groups`.
+    fn newest_per_slot(&self, groups: &[String]) -> BTreeMap<TargetSlot<'_>, (&RolloutId, &Rollout)> {
+        let mut newest = BTreeMap::<TargetSlot<'_>, (&RolloutId, &Rollout)>::new();
+        for (id, rollout) in self.rollouts.iter().filter(|(_, rollout)| rollout.accepts(groups)) {
+            let newer = newest.entry(TargetSlot::of(rollout)).or_insert((id, rollout));
+            if newer.1.created < rollout.created {
+                *newer = (id, rollout);
+            }
+        }
+        newest
     }
 
     /// Returns the stack that `gateway` would get from a rollout of `document` in `layer`.
@@ -229,7 +235,7 @@ impl Rollouts {
     /// Returns the current position in the rollout log.
     ///
     /// No update sent to a gateway has a higher sequence number. The position counts all events read, including
-    /// rejected ones, plus any numbers that an operator has skipped.
+    /// rejected ones.
     pub fn index(&self) -> u64 {
         self.index
     }

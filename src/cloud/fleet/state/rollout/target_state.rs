@@ -16,11 +16,12 @@ pub(super) struct TargetState<T> {
     pub verdict: Option<Verdict>,
     /// The last target that has succeeded.
     good: Earlier<T>,
-    /// An earlier target that the gateway never confirmed or rejected.
+    /// A target after `good` that was replaced before the gateway gave a verdict. A late success makes it `good`.
     unknown: Option<Earlier<T>>,
 }
 
-/// An earlier target, after the first and the last assignment number that had it. Snapshots store it as a list.
+/// An earlier target as `(first, last, target)`: the assignments with the numbers `first..=last` had it. It is a tuple
+/// because snapshots store it as a list.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Earlier<T>(u64, u64, T);
 
@@ -57,6 +58,7 @@ impl<T: Clone + Default> TargetState<T> {
                 self.good = Earlier(self.since, until, before);
                 self.unknown = None;
             }
+            // Before the first assignment, there is no target to keep.
             None if self.since != 0 => self.unknown = Some(Earlier(self.since, until, before)),
             _ => {}
         }
@@ -89,6 +91,7 @@ impl<T: Clone + Default> TargetState<T> {
         }
     }
 
+    /// Returns whether `report` is about one of the assignments that had the current target.
     fn is_current(&self, latest: u64, report: &GatewayVerdict) -> bool {
         (self.since..=latest).contains(&report.number)
     }

@@ -1,4 +1,8 @@
 //! Tracks one rollout: the order of its members, the counters of its waves, and the soak. [pure]
+//!
+//! A *member* is a gateway in the rollout. It waits until a wave *exposes* it, which assigns it the rollout's target.
+//! An exposed member is pending, succeeded, failed or *absent* (offline, so that the rollout does not wait for it).
+//! The *soak* is the time for which enough members must stay successful before the next wave starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,6 +17,9 @@ use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::plan::share_of;
+
+/// The end time of a soak that needs no more waiting. It is in the past on every clock.
+const ALREADY_SOAKED_MS: UnixMs = 0;
 
 /// Sort key that determines the order in which a rollout updates gateways.
 ///
@@ -70,17 +77,20 @@ impl RolloutTarget {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Member {
-    /// Sequence number of the update that this rollout sent to the gateway, or 0 if the gateway's wave has not started
-    /// yet.
+    /// The number of the assignment that exposed the member, or 0 while it waits.
     number: u64,
     verdict: Option<Verdict>,
     absent: bool,
 }
 
 impl Member {
+    fn is_exposed(&self) -> bool {
+        self.number != 0
+    }
+
     /// Returns whether the rollout has sent its update, and waits for the result.
     fn is_pending(&self) -> bool {
-        self.number != 0 && self.verdict.is_none() && !self.absent
+        self.is_exposed() && self.verdict.is_none() && !self.absent
     }
 }
 
@@ -105,6 +115,7 @@ pub(super) struct Rollout {
     pub target: RolloutTarget,
     pub plan: RolloutPlan,
     pub reason: String,
+    /// The gateways that are added automatically when they appear.
     pub audience: Audience,
     /// Gateway groups whose new members are no longer added to this rollout automatically.
     pub retired: Audience,
@@ -114,23 +125,32 @@ pub(super) struct Rollout {
     /// If the creator's clock and the leader's clock differ, the later time is used.
     pub created_ms: UnixMs,
     pub stage: Stage,
+    /// The reason for the pause, while the rollout is paused.
     pub paused: Option<String>,
+    /// Index of the current wave in the plan.
     pub wave: usize,
+    /// The waves whose start an operator has approved.
     approved: BTreeSet<usize>,
+    /// The last wave that an operator has let pass without its successes and its soak.
     passed: Option<usize>,
+    /// Emptied when the rollout ends. The counters below remain.
     #[serde(with = "pairs")]
     members: BTreeMap<QueuePosition, Member>,
+    /// The members that are not exposed yet.
     waiting: BTreeSet<QueuePosition>,
     member_count: usize,
+    /// Number of gateways that could not become members, because they were in another rollout or a limit was reached.
     pub skipped: usize,
+    /// Number of gateways exposed in all waves so far. `succeeded`, `failed` and `absent` are separate parts of it.
     exposed: usize,
     succeeded: usize,
     failed: usize,
-    /// Number of gateway failures that no longer count toward the limits, because an operator resumed the rollout after
-    /// them.
-    accepted: usize,
+    /// The part of `failed` that an operator has forgiven by resuming the rollout. It does not count toward the limits.
+    #[serde(rename = "accepted")]
+    forgiven: usize,
     absent: usize,
     soak: Soak,
+    /// The first [`FAILURES_KEPT`] failures, with their reasons.
     failures: Vec<(GatewayName, String)>,
 }
 
@@ -158,7 +178,7 @@ impl Rollout {
             exposed: 0,
             succeeded: 0,
             failed: 0,
-            accepted: 0,
+            forgiven: 0,
             absent: 0,
             soak: Soak::default(),
             failures: Vec::new(),
@@ -180,7 +200,7 @@ impl Rollout {
     pub fn would_count(&self, report: &GatewayVerdict) -> bool {
         self.members.get(&self.position(&report.gateway)).is_some_and(|member| {
             self.target.matches(report)
-                && member.number != 0
+                && member.is_exposed()
                 && member.number == report.number
                 && (member.absent || member.verdict < Some(report.verdict))
         })
@@ -189,11 +209,12 @@ impl Rollout {
     /// Adds a gateway to the rollout and queues it for the update. Does nothing if the gateway is already included.
     pub fn enroll(&mut self, gateway: &GatewayName) {
         let position = self.position(gateway);
-        let member = Member { number: 0, verdict: None, absent: false };
-        if self.members.insert(position.clone(), member).is_none() {
-            self.waiting.insert(position);
-            self.member_count += 1;
+        if self.members.contains_key(&position) {
+            return;
         }
+        self.members.insert(position.clone(), Member { number: 0, verdict: None, absent: false });
+        self.waiting.insert(position);
+        self.member_count += 1;
     }
 
     /// Takes the gateways for the current wave from the queue and returns them.
@@ -227,12 +248,13 @@ impl Rollout {
     pub fn report(&mut self, report: &GatewayVerdict) {
         let position = self.position(&report.gateway);
         let Some(member) = self.members.get_mut(&position) else { return };
-        if member.number == 0 || member.number != report.number || !self.target.matches(report) {
+        if !member.is_exposed() || member.number != report.number || !self.target.matches(report) {
             return;
         }
         if std::mem::take(&mut member.absent) {
             self.absent -= 1;
         }
+        // A failure replaces a success, but not the reverse.
         if member.verdict >= Some(report.verdict) {
             return;
         }
@@ -265,7 +287,7 @@ impl Rollout {
         let Some(member) = self.members.remove(&position) else { return };
         self.waiting.remove(&position);
         self.member_count -= 1;
-        if member.number != 0 && member.verdict != Some(Verdict::Failure) {
+        if member.is_exposed() && member.verdict != Some(Verdict::Failure) {
             self.exposed -= 1;
             self.succeeded -= usize::from(member.verdict == Some(Verdict::Success));
             self.absent -= usize::from(member.absent);
@@ -293,6 +315,7 @@ impl Rollout {
         let groups =
             from.groups.iter().filter(|group| !self.retired.groups.contains(group)).cloned().collect::<Vec<_>>();
         self.retired.groups.extend(groups);
+        // The list must stay bounded, so too many groups retire the rollout for all.
         if self.retired.groups.len() > GROUPS_MAX {
             self.retired = Audience { all: true, groups: Vec::new() };
         }
@@ -322,8 +345,9 @@ impl Rollout {
         true
     }
 
+    /// Ends the pause, and forgives the failures so far. Returns `false` if the rollout was not paused.
     pub fn resume(&mut self) -> bool {
-        self.accepted = self.failed;
+        self.forgiven = self.failed;
         self.paused.take().is_some()
     }
 
@@ -345,6 +369,7 @@ impl Rollout {
         self.soak.enough = enough;
     }
 
+    /// Starts the soak's timer at `at_ms` if it is due.
     pub fn on_leader_event(&mut self, at_ms: UnixMs) {
         if self.soak.enough && self.soak.since_ms.is_none() {
             self.soak.since_ms = Some(at_ms);
@@ -369,35 +394,47 @@ impl Rollout {
 
     /// Returns the number of successes that the current wave needs.
     fn needed(&self) -> usize {
-        let all = if self.plan.wait_for_all { self.exposed.saturating_sub(self.absent + self.failed) } else { 0 };
-        let share =
-            share_of(self.plan.successes_share_min_ppm, self.exposed.saturating_sub(self.absent + self.accepted));
-        share.max(all).max(1)
+        let counted = self.exposed.saturating_sub(self.absent + self.forgiven);
+        let by_share = share_of(self.plan.successes_share_min_ppm, counted).max(1);
+        if self.plan.wait_for_all { by_share.max(self.possible_successes()) } else { by_share }
+    }
+
+    /// Returns the number of exposed gateways that have succeeded or are pending.
+    fn possible_successes(&self) -> usize {
+        self.exposed.saturating_sub(self.failed + self.absent)
+    }
+
+    fn unforgiven_failures(&self) -> usize {
+        self.failed.saturating_sub(self.forgiven)
     }
 
     /// Returns whether failures exceed the plan's limits, or leave too few gateways to reach the required successes.
     pub fn is_past_threshold(&self) -> bool {
-        let failed = self.failed - self.accepted.min(self.failed);
-        if failed > 0 && self.exposed.saturating_sub(self.failed + self.absent) < self.needed() {
-            return true;
-        }
-        let share = u64::try_from(failed).unwrap_or(u64::MAX).saturating_mul(ALL_PPM.into());
-        let exposed = u64::try_from(self.exposed).unwrap_or(u64::MAX);
-        failed > usize::try_from(self.plan.failures_max).unwrap_or(usize::MAX)
-            || share > exposed.saturating_mul(self.plan.failures_share_max_ppm.into())
+        let has_too_few_left = self.unforgiven_failures() > 0 && self.possible_successes() < self.needed();
+        has_too_few_left || self.exceeds_failure_limits()
     }
 
-    /// Returns when the wave's observation period ends on the leader's clock, or `None` if it has not started.
+    /// Returns whether more gateways have failed than the plan allows, by number or by share.
+    pub fn exceeds_failure_limits(&self) -> bool {
+        let failed = u64::try_from(self.unforgiven_failures()).unwrap_or(u64::MAX);
+        let exposed = u64::try_from(self.exposed).unwrap_or(u64::MAX);
+        // Compares `failed / exposed` with the limit, without a division.
+        let exceeds_share =
+            failed.saturating_mul(ALL_PPM.into()) > exposed.saturating_mul(self.plan.failures_share_max_ppm.into());
+        exceeds_share || self.unforgiven_failures() > usize::try_from(self.plan.failures_max).unwrap_or(usize::MAX)
+    }
+
+    /// Returns when the wave's soak ends on the leader's clock, or `None` if it has not started.
     pub fn soaked_at_ms(&self) -> Option<UnixMs> {
         if self.passed == Some(self.wave) {
-            return Some(0);
+            return Some(ALREADY_SOAKED_MS);
         }
         let left_ms = self.plan.waves.get(self.wave)?.soak_ms.saturating_sub(self.soak.before_ms);
         if !self.soak.enough {
             return None;
         }
         if left_ms == 0 {
-            return Some(0);
+            return Some(ALREADY_SOAKED_MS);
         }
         Some(self.soak.since_ms?.saturating_add(left_ms))
     }
@@ -423,7 +460,7 @@ impl Rollout {
         self.waiting.clear();
         let members = std::mem::take(&mut self.members);
         let exposed =
-            members.iter().filter(|(_, member)| member.number != 0).map(|((_, gateway), _)| gateway.clone()).collect();
+            members.iter().filter(|(_, member)| member.is_exposed()).map(|((_, gateway), _)| gateway.clone()).collect();
         (members.into_keys().map(|(_, gateway)| gateway).collect(), exposed)
     }
 
