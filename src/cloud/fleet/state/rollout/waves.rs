@@ -240,7 +240,10 @@ impl Rollout {
     /// Returns the cumulative number of gateways that may be updated up to and including the current wave.
     fn allowed(&self) -> usize {
         let share = self.plan.waves.get(self.wave).map_or(ALL_PPM, |wave| wave.share_ppm);
-        share_of(share, self.member_count).max(1)
+        // Unlike `member_count`, this includes the failed gateways that were removed. They stay in `exposed`, and would
+        // otherwise take the places of waiting members.
+        let total = self.exposed + self.waiting.len();
+        share_of(share, total).max(1)
     }
 
     /// Counts the success or failure that a gateway reported. Ignores results for other assignments, documents or
@@ -281,7 +284,7 @@ impl Rollout {
         }
     }
 
-    /// Removes a gateway from the rollout. If it failed, that failure stays counted.
+    /// Removes a gateway from the rollout. If it failed, it stays counted as exposed and as failed.
     pub fn remove_gateway(&mut self, gateway: &GatewayName) {
         let position = self.position(gateway);
         let Some(member) = self.members.remove(&position) else { return };

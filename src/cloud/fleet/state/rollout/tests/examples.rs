@@ -153,6 +153,25 @@ fn rollout_can_pause_on_failures_until_operator_accepts_them() {
 }
 
 #[test]
+fn last_wave_exposes_all_members_after_failed_gateway_is_removed() {
+    let wave = |share_ppm| Wave { share_ppm, soak_ms: 0, approval: false };
+    let plan = RolloutPlan {
+        waves: vec![wave(500_000), wave(1_000_000)],
+        failures_share_max_ppm: 500_000,
+        successes_share_min_ppm: 500_000,
+        ..RolloutPlan::default()
+    };
+    let mut state = draft(10, plan);
+    assert_eq!(start(&mut state), 5);
+    let failed = state.outstanding().next().unwrap().clone();
+    report(&mut state, 0, 1, Verdict::Failure);
+    report(&mut state, 0, 4, Verdict::Success);
+    operator(&mut state, EventKind::Departed { gateways: vec![failed] }).unwrap();
+    assert_eq!(lead(&mut state, 0, EventKind::Advanced { rollout: rollout(0), wave: 1 }), Ok(5));
+    assert_eq!((progress(&state).members, progress(&state).failed), (9, 1));
+}
+
+#[test]
 fn rollout_wave_waits_for_required_approval() {
     let mut plan = RolloutPlan::default();
     plan.waves[1].approval = true;
