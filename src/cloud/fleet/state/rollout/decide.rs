@@ -31,14 +31,8 @@ fn draft_ends_ms(draft: &Rollout) -> UnixMs {
 
 fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<EventKind> {
     if rollout.is_past_threshold() {
-        let progress = rollout.progress();
-        let plan = &rollout.plan;
-        let share = f64::from(plan.failures_share_max_ppm) / f64::from(ALL_PPM) * 100.0;
-        let reason = format!(
-            "{} of {} exposed gateways failed; the limits are {} gateways and {share} %",
-            progress.failed, progress.exposed, plan.failures_max
-        );
-        return match plan.on_failure {
+        let reason = stop_reason(rollout);
+        return match rollout.plan.on_failure {
             OnFailure::Abort => Some(EventKind::Aborted { rollout: id.clone(), reason }),
             OnFailure::Pause if rollout.paused.is_none() => Some(EventKind::Paused { rollout: id.clone(), reason }),
             OnFailure::Pause => None,
@@ -54,4 +48,15 @@ fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<Event
         Some((wave, _)) => EventKind::Advanced { rollout: id.clone(), wave },
         None => EventKind::Completed { rollout: id.clone() },
     })
+}
+
+/// Tells the operator why a rollout is past its threshold.
+fn stop_reason(rollout: &Rollout) -> String {
+    let progress = rollout.progress();
+    let failures = format!("{} of {} exposed gateways failed", progress.failed, progress.exposed);
+    if !rollout.exceeds_failure_limits() {
+        return format!("{failures}; too few are left, because {} must succeed", progress.needed);
+    }
+    let share = f64::from(rollout.plan.failures_share_max_ppm) / f64::from(ALL_PPM) * 100.0;
+    format!("{failures}; the limits are {} gateways and {share} %", rollout.plan.failures_max)
 }

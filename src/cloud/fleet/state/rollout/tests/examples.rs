@@ -132,6 +132,18 @@ fn rollout_aborts_and_reverts_its_gateways_when_failures_exceed_threshold() {
 }
 
 #[test]
+fn abort_within_failure_limits_names_the_needed_successes() {
+    let all = Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false };
+    let plan = RolloutPlan { waves: vec![all], failures_share_max_ppm: 500_000, ..RolloutPlan::default() };
+    let mut state = draft(10, plan);
+    start(&mut state);
+    report(&mut state, 0, 2, Verdict::Failure);
+    let decided = state.decide(0);
+    let [EventKind::Aborted { reason, .. }] = &decided[..] else { panic!("{decided:?}") };
+    assert_eq!(reason, "2 of 10 exposed gateways failed; too few are left, because 9 must succeed");
+}
+
+#[test]
 fn rollout_can_pause_on_failures_until_operator_accepts_them() {
     let all = Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false };
     let plan = RolloutPlan {
