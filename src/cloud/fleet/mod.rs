@@ -104,6 +104,7 @@ impl Control {
     ) -> Result<Self, SetupError> {
         let controller_key = config.control.controller_key.as_deref().map(topics::read_controller_key).transpose()?;
         if let Some(path) = &config.control.policy {
+            // Fail at the start if the policy is invalid. Each check reads the file again.
             document_checks::read_policy(path).map_err(|error| SetupError::Policy(error.into()))?;
         }
         let secrets = JoinSecrets::read(config)?.map(Arc::new);

@@ -13,7 +13,7 @@ use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_common::sys::random;
 use tidegate_fleet::join::{JoinReply, JoinRequest, SharedSecret};
 
-/// The keys that have asked this process in vain.
+/// The keys that this process has refused, and that an operator may still approve.
 pub struct KeyApprovals {
     replica: Arc<Replica>,
     keys: Arc<KeysTopic>,
@@ -47,6 +47,7 @@ impl KeyApprovals {
         let mut keys = self.unregistered_keys();
         self.replica.with(|state| keys.retain(|unknown| !state.members.is_revoked(&unknown.key)));
         let mut items: Vec<UnknownKeyView> = keys.into_iter().map(view).collect();
+        // Keys from machines that the fleet knows come first.
         items.sort_by_key(|item| item.hardware_of.is_none());
         UnknownKeyList { items, dropped }
     }
@@ -59,6 +60,7 @@ impl KeyApprovals {
                 those that have";
             return Err(RequestError::NotFound(text.to_owned()));
         };
+        // The cut is the current end of the lanes. Later events need a tag of the new key.
         let cut = self.keys.cut().await?;
         let shard = self.permissions.choose_shard().await?;
         let join = Join {
@@ -66,6 +68,7 @@ impl KeyApprovals {
             key,
             hardware,
             tag_secret: SharedSecret::new(random::bytes()),
+            // The key has no valid token, so it joins as if it had shown a receipt that was made just now.
             permit: Permit::Receipt { profile: Default::default(), joined_ms: self.replica.now_ms(), token: None },
             cut: self.keys.may_have_untagged_events(gateway).then(|| cut.clone()),
             is_assigned: false,

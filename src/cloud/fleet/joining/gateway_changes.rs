@@ -1,4 +1,9 @@
 //! Handles the operators' requests about which machine has which name.
+//!
+//! - A *claim* is a key's request for a name that is not free, as after a restore of the cloud. It needs approval.
+//! - A *mover* is a machine that takes another name. The cloud hands it a join token for that name.
+//! - To *exclude* is to take a name from its key. Revoking, replacing and removing all do that.
+//! - A *cut* is the current end of all lanes. The events that an excluded key has sent before it stay valid.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,6 +127,7 @@ impl GatewayChanges {
         Ok(warnings)
     }
 
+    /// Approves a pending gateway, or keeps only one of its machines. With a new name, renames the machine instead.
     async fn approve_machine(
         &self,
         name: &GatewayName,
@@ -176,6 +182,9 @@ impl GatewayChanges {
         Ok(change)
     }
 
+    /// Takes the name `gateway` from its key, and reserves it for a successor.
+    ///
+    /// The successor is the gateway `request.with`, or else the machine that joins with the returned token.
     pub async fn replace(
         &self,
         gateway: &GatewayName,
@@ -191,6 +200,7 @@ impl GatewayChanges {
                     self.renumber_above(gateway, &other, by).await?;
                     self.exclude(gateway, ExclusionKind::Replace(Some(spec.into())), by).await
                 }
+                // An earlier request has already made this change.
                 None => Ok(gateway_change(gateway, self.permissions.wait_for_cleanup().await)),
             };
         }
@@ -233,6 +243,8 @@ impl GatewayChanges {
     }
 
     /// Returns the token with which a machine of `from` takes the name `to`, or `None` if it has one already.
+    ///
+    /// `hardware` selects one of several machines. `None` renames the whole gateway.
     fn move_token(
         &self,
         from: &GatewayName,

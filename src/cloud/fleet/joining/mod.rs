@@ -3,6 +3,9 @@
 //! A request goes through three steps: register the key, grant the permissions, create the token. Each step first
 //! looks whether it is done, so the gateway's next request completes one that a crash has interrupted.
 //!
+//! The credentials include a *receipt*, the gateway's sealed copy of its registration. The gateway shows it in each
+//! later request, so that a cloud which was restored from an older backup can register the key again.
+//!
 //! Operators decide who may join with `tokens`, `approval` and `gateway_changes`.
 
 mod admission;
@@ -41,6 +44,9 @@ use tidegate_fleet::join::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRe
 /// Time after which a gateway renews again if its permissions could not be checked. It renews earlier by itself if a
 /// broker denies it.
 const GRANT_RETRY: Duration = Duration::from_secs(6 * 3600);
+
+/// Maximum number of records that one request adds for a registered key: a new machine, and a forgotten approval.
+const RECORDS_MAX: usize = 2;
 
 /// Time for which the gateway of a standalone waits while its cloud reads the topics, and the interval of its checks.
 const START_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -152,7 +158,8 @@ impl Joining {
         if !secrets.seal.is_fresh(&request.challenge, self.replica.now_ms()) {
             return Err(InvalidRequestError::OutdatedChallenge.into());
         }
-        // The thief of a former CA's key could have passed the request on, to read the new tag secret.
+        // A gateway that still trusts a former CA may be talking to a thief of that CA's key. The thief could relay
+        // the request, and read the new tag secret in the reply.
         let cas = &secrets.bundle_file.current().bundle.cas;
         let is_listed = |fingerprint| cas.iter().any(|ca| ca.fingerprint() == fingerprint);
         if from.is_some() && !request.cas.iter().copied().all(is_listed) {
@@ -165,6 +172,7 @@ impl Joining {
         }
         let receipt = request.receipt.as_ref().and_then(|text| secrets.seal.open_receipt(text, &request.key));
         let admit = || self.replica.with(|state| admit(state, &request, receipt.as_ref(), self.replica.now_ms()));
+        // This first decision only selects the rate limit, before the request causes any work in the broker.
         let client = match admit() {
             Ok(None) => Client::Registered(request.key.id()),
             Ok(Some(_)) | Err(Refused { reason: JoinRefusal::NameTaken, .. }) => Client::Invited(from),
@@ -195,7 +203,9 @@ impl Joining {
         limits.charge(client, self.started.elapsed()).map_err(JoinError::TooMany)
     }
 
+    /// Appends `join` to the keys topic. The inner error says why the record had no effect.
     async fn register(&self, mut join: Join, from: IpAddr) -> Result<Result<(), Refused>, JoinError> {
+        // The cut marks the current end of the lanes. Events before it stay valid without a tag.
         if self.keys.may_have_untagged_events(&join.gateway) {
             join.cut = Some(self.keys.cut().await.map_err(unavailable)?);
         }
@@ -241,11 +251,12 @@ impl Joining {
                 Verdict::of(&secrets.seal, secrets.token_lifetime, state, request, shown, self.replica.now_ms())
             })
         };
-        // A request can show a new machine and an approval.
-        for _ in 0..2 {
+        for _ in 0..RECORDS_MAX {
             let Verdict::Record(change) = verdict() else { break };
             self.keys.offer("", change).await.map_err(unavailable)?;
         }
+
+        // The gateway can work without the next two steps. If one fails, an early renewal repeats it.
         let mut renew_max = Duration::MAX;
         if let Err(error) = self.end_replaced_tag_secrets(request).await {
             if self.log.should_log(&error.to_string()) {
@@ -254,20 +265,15 @@ impl Joining {
             renew_max = GRANT_RETRY;
         }
         if let Verdict::Credentials { receipt, role, .. } = verdict()
-            && let Err(GrantFailure { reason, is_own_cluster }) =
-                self.permissions.grant(&receipt.gateway, &role, is_new).await
+            && let Err(failure) = self.permissions.grant(&receipt.gateway, &role, is_new).await
         {
-            let reason = format!("cannot grant permissions in the broker: {reason}");
-            // A gateway that delivers must not lose its token because the admin API is down.
-            if is_own_cluster && shown.is_none() {
-                return Err(JoinError::Unavailable(reason));
-            }
-            if self.log.should_log(&reason) {
-                tracing::warn!(reason, "gave a gateway its token without checking all of its permissions");
-            }
+            let is_renewal = shown.is_some();
+            self.tolerate_grant_failure(failure, is_renewal)?;
             renew_max = GRANT_RETRY;
         }
-        // Read before the secret, so that a change in between makes the gateway ask again.
+
+        // Read the generation before the tag secret. If both change in between, the gateway gets an outdated
+        // generation and asks again.
         let tag_generation = self.replica.with(|state| state.members.tag_generation());
         // The key may have been revoked meanwhile.
         let (receipt, role, is_clone, renew_in) = match verdict() {
@@ -275,12 +281,7 @@ impl Joining {
             Verdict::Record(_) => return Err(unavailable("an operator changed the gateway during its request")),
             Verdict::Credentials { receipt, role, is_clone, renew_in } => (receipt, role, is_clone, renew_in),
         };
-        let token = match &secrets.broker_tokens {
-            Some(tokens) => {
-                Some(tokens.create(&role, secrets.token_lifetime, self.replica.now_ms()).await.map_err(unavailable)?)
-            }
-            None => None,
-        };
+        let token = self.broker_token(secrets, &role).await?;
         let shard = self.replica.with(|state| state.members.shard(&receipt.gateway));
         let gateways = self.replica.with(|state| state.members.registered());
         Ok(JoinReply::Granted(Credentials {
@@ -295,10 +296,33 @@ impl Joining {
             is_clone,
         }))
     }
+
+    /// Logs a failed grant, or fails if a gateway that joins would have no permissions in the cloud's own cluster.
+    ///
+    /// A renewal goes on, because a gateway that delivers must not lose its token while the admin API is down.
+    fn tolerate_grant_failure(&self, failure: GrantFailure, is_renewal: bool) -> Result<(), JoinError> {
+        let reason = format!("cannot grant permissions in the broker: {}", failure.reason);
+        if failure.is_own_cluster && !is_renewal {
+            return Err(JoinError::Unavailable(reason));
+        }
+        if self.log.should_log(&reason) {
+            tracing::warn!(reason, "gave a gateway its token without checking all of its permissions");
+        }
+        Ok(())
+    }
+
+    /// Creates a token for `role`, or returns `None` if the cloud creates no broker tokens.
+    async fn broker_token(&self, secrets: &JoinSecrets, role: &str) -> Result<Option<String>, JoinError> {
+        let Some(tokens) = &secrets.broker_tokens else { return Ok(None) };
+        let token = tokens.create(role, secrets.token_lifetime, self.replica.now_ms()).await.map_err(unavailable)?;
+        Ok(Some(token))
+    }
 }
 
-/// Returns the time in which a fleet reconnects at 500 to 1,000 gateways per second. It doubles in steps, like the
-/// waits of a gateway, so that it rarely changes.
+/// Returns the time over which a fleet spreads its reconnects, so that 500 to 1,000 gateways connect per second.
+///
+/// The time doubles in steps, so that it rarely changes. Up to 800 gateways get 0 and need no spreading, up to 1,600
+/// get 1,600 ms, up to 3,200 get 3,200 ms, and so on.
 fn retry_min_ms(gateways: usize) -> u64 {
     const STEP: u64 = 800;
     let steps = (gateways as u64).div_ceil(STEP).next_power_of_two();

@@ -27,8 +27,11 @@ use tidegate_pulsar::provision::{ProvisionError, access};
 /// Time for which an operator's request waits for the broker. The work then goes on in the background.
 const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Number of gateways whose permissions are read at the same time. A change takes all turns, because Pulsar keeps the
-/// permissions of a namespace in one record. Only a grant that changes nothing but a later shard takes one.
+/// Number of *turns*, the permits for calls to one cluster's admin API.
+///
+/// A call that reads permissions takes one turn. A change takes all of them and so runs alone, because Pulsar keeps the
+/// permissions of a namespace in one record. The exception is a grant that changes only the gateway's own topics, in a
+/// shard other than the first. It takes one turn.
 const TURNS: u32 = 8;
 
 /// Time for which the number of shards is remembered.
@@ -52,7 +55,9 @@ pub struct Permissions {
     clusters: Vec<ClusterAdmin>,
     /// Whether the cloud creates broker tokens, and so grants permissions itself.
     is_granting: bool,
+    /// Allows one round of [`Self::clean_up`] at a time.
     cleaning: Mutex<()>,
+    /// The highest shard that exists, and when it was read.
     last_shard: Mutex<Option<(Instant, Shard)>>,
     /// The reason why the last round of work has failed.
     problem: std::sync::Mutex<Option<String>>,
@@ -64,7 +69,7 @@ struct ClusterAdmin {
     turns: Arc<Semaphore>,
     /// The roles that this process has granted. A concurrent withdrawal can leave any part of their permissions.
     granted: Mutex<BTreeSet<String>>,
-    /// Whether the last grant changed no shared permission.
+    /// Whether a wildcard role seems to have the permissions that all gateways share: the last grant changed none.
     has_wildcard: AtomicBool,
 }
 
@@ -161,7 +166,7 @@ impl Permissions {
         Ok(self.replica.with(|state| state.members.choose_shard(last, random::bits())))
     }
 
-    /// Returns the last shard of the cloud's own cluster. Permissions that are granted by hand are in the first.
+    /// Returns the last shard of the cloud's own cluster. If permissions are granted by hand, only the first is used.
     async fn last_shard(&self) -> Result<Shard, PermissionError> {
         if !self.is_granting {
             return Ok(Shard::FIRST);
@@ -173,6 +178,7 @@ impl Permissions {
             return Ok(last);
         }
         let cluster = &self.clusters[0];
+        // The call takes no turn, so it never waits for a change. If it fails, the outdated answer is used.
         let last = match (cluster.call(cluster.turn(0).await?, access::last_shard).await, *cached) {
             (Ok(last), _) | (Err(_), Some((_, last))) => last,
             (Err(error), None) => return Err(error),
@@ -203,6 +209,7 @@ impl Permissions {
         std::iter::once(first).chain(others).collect()
     }
 
+    /// Grants the permissions in one cluster. A key that is not new usually has them, so a dry run checks that first.
     async fn grant_at(
         &self,
         cluster: &ClusterAdmin,
@@ -225,7 +232,7 @@ impl Permissions {
 
         let changes_only_shard = shard != Shard::FIRST && cluster.has_wildcard.load(Relaxed);
         let turn = cluster.turn(if changes_only_shard { 1 } else { TURNS }).await?;
-        // This comes before the check, so that a revocation after the check finds the role.
+        // Record the role before `is_stale` is checked. A revocation after the check then finds it, and withdraws it.
         cluster.granted.lock().await.insert(role.to_owned());
         if !self.is_stale(gateway, role) {
             let done = cluster.call(turn, grant(false)).await?;
@@ -261,6 +268,7 @@ impl Permissions {
                 continue;
             }
             let turn = cluster.turn(TURNS).await?;
+            // Another process may have finished the work meanwhile.
             if !self.replica.with(|state| state.members.cleanups().contains(&cleanup)) {
                 return Ok(None);
             }
@@ -274,6 +282,7 @@ impl Permissions {
                     cluster.call(turn, move |config| access::delete_topics(config, (shard, name.as_str()))).await
                 }
                 Cleanup::LeaveRollouts(name) => {
+                    // This work is in the rollout log, so it needs no turn and is done once for all clusters.
                     drop(turn);
                     self.replica.require_read(Topic::Log)?;
                     let by =
@@ -314,7 +323,7 @@ impl Permissions {
 
     async fn withdraw_stale_roles_at(&self, cluster: &ClusterAdmin) -> Result<(), PermissionError> {
         let roles = cluster.call(cluster.turn(1).await?, access::roles).await?;
-        // A role is granted only after its record was stored.
+        // A role is granted only after its key's record is stored. After catching up, no new role looks stale.
         self.keys.catch_up().await?;
         let granted = cluster.granted.lock().await.clone();
         for role in roles.union(&granted) {
@@ -364,7 +373,10 @@ impl ClusterAdmin {
     }
 }
 
-/// Withdraws `role`. A gateway that has not joined chooses its name, which may be that of a role with other duties.
+/// Withdraws the permissions of `role`.
+///
+/// The role of a gateway that has not joined is its name, which it chooses itself. That may be the name of a role with
+/// other duties, so such a role is withdrawn only if its permissions are those of a gateway.
 fn withdraw(config: &CloudConfig, (shard, gateway): access::Gateway<'_>, role: &str) -> Result<(), ProvisionError> {
     if role != gateway {
         access::revoke(config, (shard, gateway), role)?;

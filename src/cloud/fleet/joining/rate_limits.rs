@@ -23,10 +23,11 @@ const RENEWALS: Rate = Rate { per_second: 2, burst: 20 };
 const JOINS: Rate = Rate { per_second: 20, burst: 500 };
 const REFUSALS: Rate = Rate { per_second: 1, burst: 20 };
 
+/// The sender of a request, by what it has proved.
 #[derive(Clone, Copy, Debug)]
 pub enum Client {
     Registered(KeyId),
-    /// Has a valid token or receipt.
+    /// A new key with a valid join token, or with the receipt of an earlier registration.
     Invited(IpAddr),
     Stranger(IpAddr),
 }

@@ -77,11 +77,12 @@ impl JoinTokens {
     /// Revokes a token, and `with_gateways` also every gateway that came with it.
     pub async fn revoke(&self, id: &str, with_gateways: bool, by: &str) -> Result<TokenRevocation, RequestError> {
         self.keys.catch_up().await?;
-        // A restored cloud knows a later token only from the receipts of its gateways.
-        let named = self.replica.with(|state| {
+        // A cloud that was restored from a backup lacks the tokens that were created since. It still finds their
+        // digests at the gateways that joined with them.
+        let used = self.replica.with(|state| {
             state.members.after(None).filter_map(|(_, gateway)| gateway.token).find(|token| token_id(token) == id)
         });
-        let token = match named {
+        let token = match used {
             Some(digest) => digest,
             None => self.token(id)?.spec.digest,
         };
@@ -91,6 +92,7 @@ impl JoinTokens {
             self.keys.change(by, Change::TokenRevoked(token)).await?;
             return Ok(TokenRevocation { gateways, warnings: Vec::new() });
         }
+        // The cut is the current end of the lanes. The gateways' events before it stay valid.
         self.keys.change(by, Change::GatewaysRevoked { token, cut: self.keys.cut().await? }).await?;
         Ok(TokenRevocation { gateways, warnings: self.permissions.wait_for_cleanup().await })
     }

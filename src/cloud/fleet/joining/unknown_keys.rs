@@ -14,7 +14,7 @@ use tidegate_fleet::join::{JoinRefusal, JoinReply, JoinRequest};
 /// Maximum length of the list. Beyond it, the address with the most entries loses its oldest one.
 const KEYS_MAX: usize = 1_000;
 
-/// Only `key` and `from` are proved.
+/// A refused request. Only `key` and `from` are proved, and the sender may have made up `gateway` and `hardware`.
 #[derive(Clone, Debug)]
 pub struct UnknownKey {
     pub key: PublicKey,
@@ -34,7 +34,9 @@ pub struct UnknownKeys {
 }
 
 impl UnknownKeys {
-    /// Adds the key of `request` if `reply` refuses it. An approval does not help against a limit.
+    /// Adds the key of `request` if `reply` refuses it.
+    ///
+    /// The reason `Other` is left out. It means that a limit is reached, and an approval would not help.
     pub fn note(&mut self, request: &JoinRequest, reply: &JoinReply, from: IpAddr, now_ms: u64) {
         if matches!(reply, JoinReply::Refused { reason, .. } if *reason != JoinRefusal::Other) {
             let JoinRequest { key, gateway, hardware, .. } = request.clone();

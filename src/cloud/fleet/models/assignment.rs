@@ -96,7 +96,7 @@ impl ModelAssignments {
         let is_free = |gateway: &GatewayName| self.replica.with(|state| state.rollouts.rollout_of(gateway).is_none());
         let has_model = |gateway: &GatewayName| self.replica.with(|state| is_assigned(state, gateway, &model));
         let has_failed = |gateway: &GatewayName| self.replica.with(|state| has_failed(state, gateway, &model));
-        let (had, lacking): (Vec<GatewayName>, Vec<GatewayName>) =
+        let (already_assigned, lacking): (Vec<GatewayName>, Vec<GatewayName>) =
             selected.into_iter().partition(|gateway| has_model(gateway) && !has_failed(gateway));
         let (free, busy): (Vec<GatewayName>, Vec<GatewayName>) = lacking.into_iter().partition(is_free);
         for gateways in free.chunks(BATCH_MAX) {
@@ -118,10 +118,10 @@ impl ModelAssignments {
                 first_names(&skipped)
             ));
         }
-        if given.is_empty() && had.is_empty() {
+        if given.is_empty() && already_assigned.is_empty() {
             return Err(RequestError::Conflict(warnings.join("\n")));
         }
-        let gateways: Vec<GatewayName> = had.into_iter().chain(given).collect();
+        let gateways: Vec<GatewayName> = already_assigned.into_iter().chain(given).collect();
         warnings.extend(self.unknown_gateways_warning(&gateways));
         Ok(AssignResult { gateways, warnings })
     }

@@ -2,8 +2,10 @@
 //! catalog. [pure]
 //!
 //! A version is appended only after its whole pack is stored, so every listed version can be fetched. Topic order
-//! resolves conflicts: a version is ignored unless its number is higher than all earlier ones. A number above
-//! [`COUNTED_VERSION_MAX`] must only be free, so that the thief of a key cannot use the numbers up.
+//! resolves conflicts: a version is ignored unless its number is higher than all earlier ones.
+//!
+//! A number above [`COUNTED_VERSION_MAX`] is an exception: it only has to be unused, and later versions may be lower.
+//! Otherwise the thief of a key could publish the highest possible number, and so block all further versions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -103,7 +105,7 @@ pub enum CatalogRejection {
 
 #[derive(Debug, Default)]
 struct Model {
-    /// New versions must be above this number. The one after it is free.
+    /// New versions must be above this number. `highest + 1` is always unused.
     highest: u64,
     versions: VecDeque<Version>,
 }
@@ -137,6 +139,7 @@ impl Catalog {
             model.versions.pop_front();
         }
         model.versions.push_back(Version { manifest, self_test_rows, digest, signer, by, at_ms, pack });
+        // Skip the numbers above `COUNTED_VERSION_MAX` that are taken.
         while model.has(model.highest + 1) {
             model.highest += 1;
         }

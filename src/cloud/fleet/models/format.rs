@@ -74,6 +74,7 @@ fn onnx(file: impl Read + Seek, size: u64) -> Result<(), FormatError> {
             return Ok(());
         }
         let tag = varint(&mut reader, &mut at)?;
+        // The pair is the wire type and the field number. The result is the number of bytes left in the field.
         let skipped = match (tag & 7, tag >> 3) {
             (_, 0) => return Err(OnnxDefect::NotProtobuf.into()),
             (VARINT, field) => {

@@ -1,4 +1,7 @@
 //! Publishes a model file from the local disk: writes its pack and adds the version to the catalog.
+//!
+//! A *pack* is the topic of one version: a header, then the chunks of the file that it cannot reuse from earlier
+//! versions.
 
 use std::fs::File;
 use std::io::{self, BufReader, Seek as _};
@@ -240,6 +243,7 @@ impl Publisher {
                 return Err(PublishError::Message { bytes: size, max: writer.message_max() });
             }
             let message = OutgoingMessage { key: name.to_string(), properties: Vec::new(), payload: payload.into() };
+            // The first argument is the publish time. See `PartialPack::base_ms`.
             writer.write(base_ms.saturating_add(u64::from(position)), &message).await?;
             position += 1;
             sent += size as u64;
@@ -284,6 +288,7 @@ impl Publisher {
             return Err(cannot_resume(mismatch));
         }
         let mut partial = resume.finish();
+        // Without a complete stored header, the new layout applies. The stored parts must be the start of its header.
         if partial.layout.is_none() {
             let head = layout.head(signed);
             if !partial.parts.iter().zip(&head).all(|(stored, new)| stored == new) {

@@ -2,6 +2,9 @@
 //!
 //! The pack header describes the layout, so resuming needs only the file and the topic. Existing pieces are verified
 //! against the file's chunks, and the remaining ones follow from the same layout.
+//!
+//! A *pack* is the topic of one model version. Its first messages, the *heads*, carry the header in parts. The others,
+//! the *pieces*, carry chunks of the file.
 
 use std::collections::BTreeSet;
 
@@ -22,6 +25,7 @@ pub struct PackResumer<'p> {
     /// The versions of this model that are completely stored in Pulsar.
     published: &'p BTreeSet<u64>,
     head: PackHeaderReader,
+    /// The length of the whole pack according to its first message. Every later message must state the same.
     message_count: Option<u32>,
     stored: PartialPack,
 }
@@ -34,6 +38,9 @@ pub struct PartialPack {
     /// Total size of the stored messages, in bytes.
     pub bytes: u64,
     /// Publish time of the first message, or `None` if the topic is empty.
+    ///
+    /// Message N of a pack gets the publish time `base_ms + N`. The times therefore rise with the position, even if a
+    /// process with another clock resumes the pack.
     pub base_ms: Option<u64>,
     /// Layout of the model file, parsed from the header messages. `None` if the header is incomplete.
     pub layout: Option<PackLayout>,
@@ -122,6 +129,7 @@ impl<'p> PackResumer<'p> {
         Ok(())
     }
 
+    /// Returns the layout that a stored header describes. Fails unless the header belongs to this manifest and file.
     fn layout_of(&self, head: &PackHeader, message_count: u32) -> Result<PackLayout, ResumeError> {
         let stored = SignedManifest::verify(&head.manifest, self.trust)?;
         if stored.digest() != self.signed.digest() || head.index.check_manifest(self.signed.manifest()).is_err() {

@@ -1,6 +1,8 @@
 //! Deletes the packs of versions that have left the catalog, unless a gateway or a later version still needs them.
 //!
 //! The programs of releases stay, because a gateway that returns after a year finds its patch among them.
+//!
+//! A *pack* is the topic with the chunks of one version. A later version may refer to chunks in earlier packs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

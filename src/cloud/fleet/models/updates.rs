@@ -43,6 +43,9 @@ pub const PARTS: &str = "tg_parts";
 /// file through Pulsar.
 pub const URL: &str = "tg_url";
 
+/// Stands for the name of an update whose message is too damaged to have one.
+const UNNAMED: &str = "";
+
 /// Number of messages that the broker may prefetch, each up to 5 MiB.
 const PERMITS: u32 = 8;
 
@@ -170,7 +173,7 @@ impl UpdateSession {
                     self.handle_message(message, at).await;
                 }
             }
-            Err(error) => self.reject("", &UpdateError::Unreadable(error)).await,
+            Err(error) => self.reject(UNNAMED, &UpdateError::Unreadable(error)).await,
         }
         self.assembler.done(at);
     }
@@ -183,7 +186,7 @@ impl UpdateSession {
         let properties = &message.metadata.properties;
         let property = |name: &str| properties.iter().find(|pair| pair.key == name).map(|pair| pair.value.as_str());
         match UpdatePart::of(property) {
-            Err(error) => self.reject("", &error.into()).await,
+            Err(error) => self.reject(UNNAMED, &error.into()).await,
             Ok(part) => {
                 let update = part.update.clone();
                 let handled = Box::pin(self.handle_part(&part, at, property(URL), &message.data)).await;
@@ -354,6 +357,7 @@ impl UpdateSession {
         let mut backoff = Backoff::default();
         while let Err(e) = self.results.write(message.clone()).await {
             if self.stop.is_cancelled() {
+                // Returning would acknowledge the update. `run` drops this future instead.
                 return std::future::pending().await;
             }
             tracing::warn!(reason = %e, "cannot report the result of a model update to the results topic; retrying");

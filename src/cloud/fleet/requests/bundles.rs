@@ -18,8 +18,10 @@ use crate::fleet::topics::{ControlTopics, Replica, SignedBundle, Topic, Trust};
 /// Interval at which the file and the gateways are checked.
 const TICK: Duration = Duration::from_secs(1);
 
+/// The schedule for a gateway that lacks the bundle.
 struct Attempt {
     again_at: Instant,
+    /// The wait that follows the send at `again_at`.
     delay: Duration,
 }
 

@@ -175,6 +175,8 @@ impl GatewayRequests {
         let topic = shard.commands_topic(&self.replica.tenant, gateway);
         let hash = gateway.bytes().fold(0_usize, |hash, byte| hash.wrapping_mul(31).wrapping_add(usize::from(byte)));
         let _guard = self.locks[hash % QUEUE_LOCKS].lock().await;
-        self.writer.send(&topic, &message, || true).await.map_err(RequestError::unavailable)
+        // Unlike an assignment, a command is not outdated by a later one.
+        let is_still_due = || true;
+        self.writer.send(&topic, &message, is_still_due).await.map_err(RequestError::unavailable)
     }
 }

@@ -3,6 +3,8 @@
 //! A list has no rollout and no trial: a blocked device must be out at once, and must never come back with a revert.
 //! It must not come back with a restore either. A gateway therefore keeps a list that this cloud does not know, until a
 //! new epoch begins.
+//!
+//! A list's *owner* is the gateway or group that it is signed for. A *shortfall* is what one gateway lacks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,9 +23,12 @@ use tidegate_fleet::artifact::{Action, DeviceList, Envelope, Rejection};
 
 const TICK: Duration = Duration::from_millis(250);
 
+/// The schedule for a gateway that may lack lists.
 struct Attempt {
+    /// The last shortfall that was sent, or `None` before the first send.
     sent: Option<Shortfall>,
     again_at: Instant,
+    /// The time between the last send and `again_at`.
     delay: Duration,
 }
 
@@ -90,6 +95,7 @@ impl DeviceLists {
         }
         let state = &shared.state;
         let mut due = Vec::new();
+        // A gateway leaves `attempts` once it is offline or lacks nothing. Its next report brings it back.
         attempts.retain(|gateway, attempt| {
             if now < attempt.again_at && !changed.contains(gateway) {
                 return true;

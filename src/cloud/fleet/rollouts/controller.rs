@@ -70,6 +70,7 @@ struct ControllerMemory {
     /// When the reader of the reports last caught up, or `None` while it is behind.
     reports_since: Option<Instant>,
     absent_checked_at: Option<Instant>,
+    /// When the controller last looked for gateways that are ahead. See [`Self::log_ahead`].
     ahead_checked_at: Option<Instant>,
     has_logged_ahead: bool,
 }
@@ -131,6 +132,7 @@ impl Controller {
             tokio::time::sleep(TICK).await;
         }
         self.require_known_events()?;
+        // Each term has its own name.
         let name = format!("{}.{}", self.name, &random::hex16()[..4]);
         let epoch = self.replica.with(|state| state.rollouts.leader().0) + 1;
         let leader = CurrentLeader { epoch, name, started: Instant::now(), started_ms: self.replica.now_ms() };
@@ -140,7 +142,7 @@ impl Controller {
         Ok(leader)
     }
 
-    /// A process that reads the control topics again from their start must not decide on the part that it has read.
+    /// Returns whether this process may decide. It may not while it reads the log again from its start.
     fn is_leading(&self) -> bool {
         let shared = self.replica.lock();
         shared.is_leader && shared.progress.log.is_read
@@ -183,6 +185,7 @@ impl Controller {
         memory: &mut ControllerMemory,
         now_ms: UnixMs,
     ) -> Vec<EventKind> {
+        // `watched` counts from the first time that the reader caught up, and `current_since` from the last time.
         let current_since = *memory.reports_since.get_or_insert_with(Instant::now);
         let watched = reports.since.unwrap_or(current_since).elapsed();
         let has_watched_enough =
@@ -204,7 +207,8 @@ impl Controller {
 }
 
 impl ControllerMemory {
-    /// Logs a warning when the first gateway is found to be ahead of this cloud.
+    /// Logs a warning when the first gateway is found to be *ahead*: it has accepted an assignment that this cloud's
+    /// log does not have, as after a restore.
     fn log_ahead(&mut self, state: &ControlState, now_ms: UnixMs) {
         if self.ahead_checked_at.is_some_and(|at| at.elapsed() < ABSENT_TICK) {
             return;

@@ -1,4 +1,6 @@
 //! Checks a document by itself when it is uploaded, and the result on every target before a rollout starts.
+//!
+//! A *target* is a gateway of the rollout. Its *stack* is its documents, one per layer, which it merges and runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -125,6 +127,7 @@ impl DocumentChecks {
         for digest in digests {
             documents.insert(digest, self.verified_document(digest).await?);
         }
+        // The policy may have changed since the upload.
         if let Some(new) = update.document.and_then(|digest| documents.get(&digest)) {
             self.check_alone(new.text.clone()).await?;
         }

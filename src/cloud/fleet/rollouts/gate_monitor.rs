@@ -17,6 +17,7 @@ pub struct GateMonitor(BTreeMap<GatewayName, BacklogBaseline>);
 
 #[derive(Clone, Copy, Debug)]
 struct BacklogBaseline {
+    /// The number of the assignment that is being measured.
     number: u64,
     /// Time of the gateway's last heartbeat before backlog monitoring started, in Unix milliseconds.
     before_ms: u64,
@@ -68,13 +69,14 @@ impl GateMonitor {
             *baseline = new;
         }
         let backlog: u64 = reported.lanes.iter().fold(0, |sum, lane| sum.saturating_add(lane.bytes));
-        if baseline.backlog.is_none() && reported.present_ms != baseline.before_ms {
+        let has_new_heartbeat = reported.present_ms != baseline.before_ms;
+        if baseline.backlog.is_none() && has_new_heartbeat {
             baseline.backlog = Some(backlog);
         }
-        let has_baseline = gates.backlog_growth_max_bytes.is_none() || baseline.backlog.is_some();
+        let awaits_baseline = gates.backlog_growth_max_bytes.is_some() && baseline.backlog.is_none();
         let backlog_growth = baseline.backlog.map_or(0, |before| backlog.saturating_sub(before));
         match gates.evaluate(&Measurements { backlog_growth, ..measurements(reported, model) }) {
-            GateResult::Passed if !has_baseline => GateResult::Pending,
+            GateResult::Passed if awaits_baseline => GateResult::Pending,
             result => result,
         }
     }

@@ -80,7 +80,8 @@ impl RolloutRequests {
             && let Err(RequestError::Conflict(cause) | RequestError::Invalid(cause)) = &started
         {
             // The start failed because of a concurrent change. Abort the draft, so that it does not keep its gateways
-            // busy.
+            // busy. A request for a rollout that was running before does not get here: enrolling skips busy gateways
+            // without an error, and a repeated start succeeds.
             let reason = sanitize(format!("not started: {cause}"));
             let _ = self.log.append_as_operator(by, EventKind::Aborted { rollout: id, reason }).await;
         }
@@ -124,6 +125,7 @@ impl RolloutRequests {
         }
         match self.log.append_as_operator(by, created_event(request)).await? {
             Ok(()) => Ok(true),
+            // A concurrent request has created the same rollout.
             Err(EventRejection::Stage(_)) => Ok(false),
             Err(rejection) => Err(rejection.into()),
         }
@@ -174,12 +176,11 @@ impl RolloutRequests {
         self.wait_for(|state| state.rollouts.progress(&rollout).is_some()).await;
         let Some(before) = self.progress(&rollout) else { return Err(EventRejection::Unknown(rollout).into()) };
         let event = event_of_action(rollout.clone(), action, request, &before)?;
-        let is_too_late = !before.stage.is_active() && !matches!(event, EventKind::Retired { .. });
-        let may_be_repeated_late = matches!(event, EventKind::Started { .. } | EventKind::Aborted { .. });
-        if has_taken_effect(&event, &before) && (!is_too_late || may_be_repeated_late) {
+        if is_repetition(&event, &before) {
             return Ok(());
         }
-        if is_too_late {
+        // A completed rollout still serves gateways that join later, so it can still be retired.
+        if !before.stage.is_active() && !matches!(event, EventKind::Retired { .. }) {
             let stage = if before.stage == Stage::Completed { "completed" } else { "aborted" };
             let text = format!("rollout {id} is {stage} and cannot be changed; create a new one");
             return Err(RequestError::Conflict(text));
@@ -330,13 +331,18 @@ fn event_of_action(
     })
 }
 
-/// Returns whether the rollout is already where `event` would bring it.
-fn has_taken_effect(event: &EventKind, progress: &Progress) -> bool {
+/// Returns whether the rollout is already where `event` would bring it, so that the request succeeds without a change.
+fn is_repetition(event: &EventKind, progress: &Progress) -> bool {
+    let is_aborted = matches!(progress.stage, Stage::Aborted { .. });
     match event {
         EventKind::Started { .. } => progress.stage != Stage::Draft,
+        // To retire a rollout is to stop giving it to gateways that join later. An abort does that too.
+        EventKind::Aborted { .. } | EventKind::Retired { .. } => is_aborted,
+        // The other actions fail once the rollout has ended.
+        _ if !progress.stage.is_active() => false,
         EventKind::Paused { .. } => progress.paused.is_some(),
         EventKind::Resumed { .. } => progress.paused.is_none(),
-        EventKind::Aborted { .. } | EventKind::Retired { .. } => matches!(progress.stage, Stage::Aborted { .. }),
+        // A draft is also at wave 0, but has not begun it.
         EventKind::Approved { wave, .. } => *wave <= progress.wave && progress.exposed > 0,
         EventKind::Passed { wave, .. } => *wave < progress.wave,
         _ => false,

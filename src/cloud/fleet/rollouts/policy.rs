@@ -73,7 +73,7 @@ impl DocumentPolicy {
         Ok(policy)
     }
 
-    /// Returns the reasons reason the policy denies `document`. An empty list means that it passes.
+    /// Returns the reasons why the policy denies `document`. An empty list means that it passes.
     pub fn reasons(&self, document: &OverlaidConfig) -> Result<Vec<String>, PolicyError> {
         let input = Value::from_json_str(&policy_input(document).to_string())
             .map_err(|e| PolicyError::Failed { name: self.name.clone(), reason: e.to_string() })?;

@@ -170,6 +170,7 @@ impl Sender {
                 self.metrics.assignments.get_or_create(&ResultLabel { result: "sent" }).inc();
                 self.retries.done(&gateway);
             }
+            // The assignment or the leader changed before the write. This is no failure.
             Err(InboxError::Send(SendError::Stale)) => {
                 self.retries.done(&gateway);
                 let mut shared = self.replica.lock();
@@ -237,6 +238,7 @@ impl InboxWriter {
         let Some(assigned) = self.replica.with(|state| state.rollouts.assignment(gateway)) else { return Ok(()) };
         let message = self.message(gateway, &assigned).await?;
         let Some(message) = message else { return Ok(()) };
+        // Release the part of the reservation that the message does not need. `kib` rounds up, hence the 1.
         let unused_kib = kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1);
         drop(reservation.split(unused_kib as usize));
 

@@ -43,6 +43,7 @@ fn models_view(assigned: Option<&Assignment>, reported: Option<&ReportedState>) 
 
 fn running_view(state: &ControlState, gateway: &GatewayName, running: &RunningConfig) -> RunningView {
     let digest = running.sha256.map(target);
+    // A gateway reports one digest for all its layers. Its recent assignments tell which documents that stands for.
     let known = state.recent.changes(gateway).map(|change| &change.target).find(|stack| stack.digest() == digest);
     let document = match known {
         Some(stack) => named_stack(state, stack),

@@ -1,4 +1,6 @@
 //! Lists what gateways use, or may get with a rollback or by joining. `tidegate keys rotate` keeps all of it valid.
+//!
+//! The catalog stores releases as two models: `release::NAME` has the releases, and `release::FILES` their programs.
 
 use std::collections::BTreeSet;
 
@@ -38,6 +40,7 @@ impl ModelViews {
             let numbers = self.replica.with(|state| numbers_in_use(state, name));
             let state = self.catalog.lock();
             let mut versions = state.catalog.versions(name).into_iter().flatten();
+            // The newest version comes first, and always counts.
             found.extend(versions.next().cloned());
             found.extend(versions.filter(|version| numbers.contains(&version.manifest.version)).cloned());
         }

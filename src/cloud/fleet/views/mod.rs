@@ -63,6 +63,7 @@ impl Views {
             let assigned = state.rollouts.assigned_after(after.as_ref());
             let listed = state.members.after(after.as_ref()).filter(|(_, gateway)| gateway.is_listed());
             let known = merge(reporting, merge(assigned, listed.map(|(name, _)| name)));
+            // One name beyond the limit shows whether there is another page.
             let mut names: Vec<_> =
                 known.filter(|name| filter.matches(state, name, now_ms, present_ms)).take(limit + 1).collect();
             let count = page_length(state, &names, limit);

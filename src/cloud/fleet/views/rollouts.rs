@@ -12,7 +12,9 @@ use tidegate_fleet::artifact::ModelAssignment;
 /// Maximum number of pending gateways listed by name in a rollout's view.
 const WAITING_SHOWN: usize = 50;
 
-/// Returns a rollout with at most `shown` of the gateways that it waits for. With none, it has no problems either.
+/// Returns a rollout with at most `shown` of the gateways that it waits for.
+///
+/// If `shown` is 0, as in the list of all rollouts, the view also leaves out the problems.
 pub fn rollout_view(
     state: &ControlState,
     id: &RolloutId,

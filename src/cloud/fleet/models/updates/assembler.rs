@@ -83,7 +83,9 @@ pub enum Step {
 #[derive(Debug)]
 struct OpenUpdate {
     parts: u32,
+    /// The index of the part that must come next.
     next: u32,
+    /// The entry that holds part 0.
     first: EntryId,
     last_part_ms: u64,
 }

@@ -23,7 +23,8 @@ pub struct AbsenceThresholds {
 pub fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind> {
     let was_away = |gateway: &GatewayName, at_ms: UnixMs| match state.fleet.get(gateway) {
         Some(reported) => reported.last_seen_ms < at_ms && !reported.is_present(at_ms, times.present_ms),
-        // Older reports may have expired, but the leader at that time has already judged the gateway.
+        // No report is known. That proves an absence only if all reports since the assignment were read. An older
+        // assignment was already judged by the leader of that time.
         None => times.known_ms <= at_ms,
     };
     let is_gone = |gateway: &&GatewayName| {

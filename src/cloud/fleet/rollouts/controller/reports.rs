@@ -1,4 +1,7 @@
 //! Turns the gateways' new reports into log events, and queues the assignments that must be sent again.
+//!
+//! A *verdict* is a gateway's success or failure with a document or a model. A *stack* is a gateway's documents, one
+//! per layer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -33,7 +36,9 @@ pub struct ReportProcessor {
     resends: BTreeMap<GatewayName, ResendState>,
     rejections: BTreeMap<GatewayName, RejectionTracker>,
     gates: GateMonitor,
-    /// The gateways that were enrolled in a rollout once, each with the time of its first report.
+    /// The enrollments that were already tried, so that one without effect is not repeated at every report.
+    ///
+    /// The number is the time of the gateway's first report. It changes if the gateway is removed and returns.
     tried: BTreeSet<(GatewayName, RolloutId, u64)>,
 }
 
@@ -47,16 +52,21 @@ struct MissingAssignments {
 
 /// Tracks a gateway's rejections of an update, to decide when the gateway counts as failed.
 struct RejectionTracker {
+    /// The number of the rejected assignment.
     number: u64,
     /// Time of a rejection that predates the gateway's current update and is therefore ignored, in Unix milliseconds.
     old_ms: Option<u64>,
     /// Time of the gateway's first rejection of this update, in Unix milliseconds and as a local `Instant`.
-    last: Option<(u64, Instant)>,
+    first: Option<(u64, Instant)>,
 }
 
+/// The timer for sending an assignment again to a gateway that lacks it.
 struct ResendState {
+    /// The number of the assignment.
     number: u64,
+    /// The start of the current delay.
     at: Instant,
+    /// The delay that applies if the gateway had the assignment and lost it.
     lost_delay: Duration,
 }
 
@@ -78,8 +88,8 @@ impl ReportProcessor {
             state.lists_to_check.insert(gateway.clone());
             verdicts.extend(document_verdicts(state, &gateway, reported));
             verdicts.extend(self.model_verdicts(state, &gateway, reported));
-            let is_in_line = self.follow_layers(state, &gateway, reported, &mut missing);
-            if is_in_line
+            let has_right_layers = self.follow_layers(state, &gateway, reported, &mut missing);
+            if has_right_layers
                 && is_current
                 && let Some(stack) = lost_document(state, &gateway, reported)
             {
@@ -145,7 +155,8 @@ impl ReportProcessor {
         timeout: Duration,
     ) -> Vec<GatewayVerdict> {
         let number = AssignmentNumber::new(state.documents.trust().epoch(), assignment.number);
-        // A gateway with a higher number also lacks this assignment, and rejects it as outdated.
+        // Only an equal number shows that the gateway has this assignment. With a higher one, it rejects this one as
+        // outdated.
         if !state.rollouts.is_outstanding(gateway) || reported.number() == number {
             self.rejections.remove(gateway);
             return Vec::new();
@@ -220,16 +231,17 @@ impl MissingAssignments {
 impl RejectionTracker {
     fn new(assignment: &Assignment, received_ms: u64) -> Self {
         let old_ms = (received_ms < assignment.at_ms).then_some(received_ms);
-        Self { number: assignment.number, old_ms, last: None }
+        Self { number: assignment.number, old_ms, first: None }
     }
 
+    /// Records the gateway's latest rejection, and returns whether the gateway now counts as failed.
     fn is_final(&mut self, received_ms: u64, timeout: Duration) -> bool {
         if self.old_ms == Some(received_ms) {
             return false;
         }
-        let (last_ms, since) = *self.last.get_or_insert((received_ms, Instant::now()));
-        let again = last_ms != received_ms && since.elapsed() >= SECOND_REJECTION_AFTER;
-        again || since.elapsed() >= timeout
+        let (first_ms, since) = *self.first.get_or_insert((received_ms, Instant::now()));
+        let has_rejected_again = first_ms != received_ms && since.elapsed() >= SECOND_REJECTION_AFTER;
+        has_rejected_again || since.elapsed() >= timeout
     }
 }
 
