@@ -335,6 +335,8 @@ fn event_of_action(
 fn is_repetition(event: &EventKind, progress: &Progress) -> bool {
     let is_aborted = matches!(progress.stage, Stage::Aborted { .. });
     match event {
+        // A draft that was aborted has never started, and so has exposed no gateway.
+        EventKind::Started { .. } if is_aborted => progress.exposed > 0,
         EventKind::Started { .. } => progress.stage != Stage::Draft,
         // To retire a rollout is to stop giving it to gateways that join later. An abort does that too.
         EventKind::Aborted { .. } | EventKind::Retired { .. } => is_aborted,
@@ -346,5 +348,19 @@ fn is_repetition(event: &EventKind, progress: &Progress) -> bool {
         EventKind::Approved { wave, .. } => *wave <= progress.wave && progress.exposed > 0,
         EventKind::Passed { wave, .. } => *wave < progress.wave,
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_of_aborted_draft_is_no_repetition() {
+        let start = EventKind::Started { rollout: RolloutId::from("r") };
+        let aborted =
+            |exposed| Progress { stage: Stage::Aborted { reason: String::new() }, exposed, ..Progress::default() };
+        assert!(!is_repetition(&start, &aborted(0)));
+        assert!(is_repetition(&start, &aborted(1)));
     }
 }
