@@ -9,6 +9,7 @@ use crate::shared::log::Log;
 use crate::syntax::table::{Key, Section};
 use crate::{cloud, edge};
 
+/// The form in which a section's header is written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Header {
     /// A single table, such as `[http]`.
@@ -72,6 +73,7 @@ pub fn cloud() -> String {
     out
 }
 
+/// Returns the comment at the top of the file for the command `tidegate MODE`.
 fn head(side: &str, mode: &str) -> String {
     format!(
         "\
@@ -95,6 +97,7 @@ fn section<S: Section>(out: &mut String, header: Header) {
     keys::<S>(out, header, &S::keys());
 }
 
+/// Writes the comment and the header of the section `S`, and then `keys`.
 fn keys<S: Section>(out: &mut String, header: Header, keys: &[Key]) {
     out.push('\n');
     if let Some((first, rest)) = S::DOC.split_first() {
@@ -133,6 +136,7 @@ fn write_key(out: &mut String, key: &Key, header: Header) {
         comment(out, &facts.join(" "));
     }
     let value = key.example.or(key.default.as_deref()).unwrap_or("\"\"");
+    // A key is commented out, unless its table would be invalid without it.
     let mark = if key.required && header != Header::ArrayInComment { "" } else { "#" };
     // Writing to a string cannot fail.
     let _ = writeln!(out, "{mark}{} = {value}", key.name);

@@ -1,7 +1,7 @@
 //! Tidegate's configuration: sections, defaults, units, and validation with file and line numbers.
 //!
 //! Each key is declared once, in a `section!`. The structs, the parser, the environment variables and the files
-//! `config/*.toml` are all derived from these declarations. A room imports only from the rooms before it:
+//! `config/*.toml` are all derived from these declarations. A module imports only from those before it:
 //!
 //! 1. `syntax` reads TOML and variables into typed values, and knows no key.
 //! 2. `shared` has the sections and rules that both files have.

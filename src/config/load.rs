@@ -17,6 +17,7 @@ use crate::{cloud, edge};
 /// All that a gateway's local configuration is read from, except for the variables.
 #[derive(Clone)]
 pub(crate) struct EdgeSource {
+    /// The text of the local file. This is not a pushed document, although one can be laid over it.
     pub(crate) document: Document,
     membership: Option<Membership>,
 }
@@ -118,7 +119,8 @@ impl EdgeConfig {
         env: &Env,
     ) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         self.complete(&mut reader, env);
-        // In `tidegate standalone`, the cloud's variables have both forms.
+        // The cloud's variables are not reported as unknown. In `tidegate standalone`, they may also start with
+        // `TIDEGATE_CLOUD_`.
         let variables = cloud::variables().into_iter().flat_map(|name| [with_cloud_prefix(&name), name]).collect();
         reader.finish(self, &OtherMode { file: "cloud.toml", sections: &cloud::SECTIONS, variables })
     }
@@ -127,12 +129,13 @@ impl EdgeConfig {
 impl Joined {
     /// Checks that a gateway can start with these settings.
     pub fn check(&self) -> Result<(), JoinedError> {
+        // Read an empty local file, so that every problem comes from these settings. Errors name the membership file.
         let source = EdgeSource {
             document: Document::new(FILES[0], String::new()),
             membership: Some(Membership { settings: self.clone(), data_dir: PathBuf::from(".") }),
         };
         let (_, warnings) = source.read(&Env::empty())?;
-        // The reader gives this location only to warnings about values from joining.
+        // The reader only warns of an invalid value from joining. No other warning has the location `Default` here.
         match warnings.into_iter().find(|Warning(problem)| problem.location == SourceLocation::Default) {
             Some(Warning(problem)) => Err(JoinedError::InvalidValue(problem)),
             None => Ok(()),

@@ -78,6 +78,7 @@ fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
         } else if !edge::SECTIONS.contains(&section) {
             cloud_signs += 1;
         } else if section == "lane" {
+            // Both files have lanes, but with different keys.
             if any_table_has(value.get_ref(), &["types", "mqtt", "priority", "on_full", "max_bytes"]) {
                 edge_signs += 1;
             }

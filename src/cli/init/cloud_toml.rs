@@ -4,6 +4,7 @@ use super::staging::Place;
 use super::{BUNDLE_FILE, InitArgs, OPERATORS_FILE, SERVICE_DIR};
 use tidegate_config::{CONFIG_DIR, cloud};
 
+/// The names under which a Pulsar cluster's token, CA certificates and token key are copied to `SERVICE_DIR`.
 pub const PULSAR_TOKEN: &str = "pulsar.token";
 pub const PULSAR_CA: &str = "pulsar-ca.pem";
 pub const PULSAR_KEY: &str = "pulsar.key";
@@ -20,6 +21,7 @@ const EXAMPLE: &str = r#"
 /// Returns whether `text` sets the same keys as the installed example. Its comments differ between releases.
 pub fn is_example(text: &str) -> bool {
     let Ok(mut keys) = text.parse::<toml::Table>() else { return false };
+    // The example has the header of every section, even if all of its keys are commented out.
     keys.retain(|_, section| section.as_table().is_none_or(|section| !section.is_empty()));
     EXAMPLE.parse::<toml::Table>().is_ok_and(|example| example == keys)
 }
@@ -32,6 +34,7 @@ pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> S
         Some(pulsar) => cluster_keys(pulsar),
         None => embedded_broker_keys(args),
     };
+    // The key of `[join]` that says how gateways get their tokens for a Pulsar cluster.
     let issuer = match &args.token_command {
         Some(program) => format!("token_command = [{}]\n", quoted(&program.to_string_lossy())),
         None if args.token_key_file.is_some() => file_key("token_key_file", PULSAR_KEY),

@@ -1,4 +1,8 @@
 //! `tidegate init`: sets up a server for production, with its keys, its trust bundle and its `cloud.toml`.
+//!
+//! The files are written to a hidden directory, and moved into place only when every step has succeeded (`staging`).
+//! The keys of the running process go to `SERVICE_DIR`. The signing keys of operators go to `OFFLINE_DIR`, except for
+//! the spare root key, which is only printed.
 
 mod cloud_toml;
 mod pulsar;
@@ -115,7 +119,8 @@ fn host(text: &str) -> Result<String, HostError> {
         return Ok(ip.to_string());
     }
     // The name goes into the trust bundle's addresses, and into the certificate.
-    let fits_address = split_address(&format!("{text}:1")).is_some();
+    let with_any_port = format!("{text}:1");
+    let fits_address = split_address(&with_any_port).is_some();
     let fits_certificate = rustls_pki_types::DnsName::try_from(text).is_ok();
     if fits_address && fits_certificate { Ok(text.to_ascii_lowercase()) } else { Err(HostError) }
 }
@@ -125,10 +130,12 @@ impl InitArgs {
         self.name.contains(':')
     }
 
+    /// Returns the `host:port` under which other machines reach `port`.
     fn address(&self, port: u16) -> String {
         if self.is_ipv6() { format!("[{}]:{port}", self.name) } else { format!("{}:{port}", self.name) }
     }
 
+    /// Returns the address that listens on `port` on all interfaces.
     fn listen(&self, port: u16) -> SocketAddr {
         if self.is_ipv6() { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
     }
@@ -167,6 +174,7 @@ struct SigningKeys {
 pub fn run(args: &InitArgs) -> Result<(), CliError> {
     let place = Place::of(args.dir.as_deref(), Path::new("/"))?;
     let secrets = create(args, &place, &Clock::system())?;
+    // This directory exists only if systemd runs.
     let starts_service = place.is_installed() && Path::new("/run/systemd/system").is_dir();
     print(&summary(args, &place, &secrets, starts_service));
     if starts_service {
@@ -213,7 +221,8 @@ fn create_service_keys(args: &InitArgs, dir: &Path, now: DateTime<Utc>) -> Resul
     let mut hosts = vec![args.name.clone(), loopback.to_owned()];
     hosts.dedup();
     let authority = CertificateAuthority::create(dir, now)?;
-    authority.sign(&CertificateFiles::named(dir, "server"), server_params(&hosts)?, DAYS_DEFAULT, false, now)?;
+    let overwrites = false;
+    authority.sign(&CertificateFiles::named(dir, "server"), server_params(&hosts)?, DAYS_DEFAULT, overwrites, now)?;
     replace(&dir.join("join.secret"), &random::bytes::<32>(), 0o600)?;
     if args.pulsar.is_none() {
         replace(&dir.join("broker.secret"), &random::bytes::<32>(), 0o600)?;
@@ -224,7 +233,7 @@ fn create_service_keys(args: &InitArgs, dir: &Path, now: DateTime<Utc>) -> Resul
 
 /// Writes `text` as `cloud.toml`, and loads it.
 fn create_config(dir: &Path, text: &str) -> Result<CloudConfig, CliError> {
-    // The configuration loads only if these files exist.
+    // The configuration loads only if these files exist. They get their content later.
     for (file, mode) in [(OPERATORS_FILE, 0o640), (BUNDLE_FILE, 0o644), (ADMIN_TOKEN, 0o600)] {
         replace(&dir.join(file), b"", mode)?;
     }
@@ -273,7 +282,7 @@ fn check_ports(args: &InitArgs, place: &Place) -> Result<(), CliError> {
     let mut seen = BTreeSet::new();
     for (port, option) in ports {
         let is_duplicate = !seen.insert(port);
-        // The service may be running with the example, on the default port of the API.
+        // The installed service may already run with the example configuration, and then holds `API_PORT` itself.
         let is_taken = place.is_installed()
             && port != API_PORT
             && TcpListener::bind(args.listen(port)).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse);
@@ -297,6 +306,7 @@ fn start_service() -> Result<(), CliError> {
     Ok(())
 }
 
+/// Returns the text that `init` prints: what it has created, the next steps, and the secrets.
 fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, starts_service: bool) -> String {
     let config = place.dir.join(CONFIG_FILE).display().to_string();
     let offline = place.dir.join(OFFLINE_DIR).display().to_string();

@@ -22,8 +22,8 @@ const TEST_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Copies the cluster's files to where the service can read them, and returns `[pulsar]` with the original paths.
 pub fn copy_files(args: &InitArgs, service: &Address, to: &Path) -> Result<cloud::Pulsar, CliError> {
-    let source = cloud::Pulsar { tenant: args.tenant.clone(), ..cloud::Pulsar::default() };
-    let pulsar = args.of_pulsar.section(service, &source)?;
+    let defaults = cloud::Pulsar { tenant: args.tenant.clone(), ..cloud::Pulsar::default() };
+    let pulsar = args.of_pulsar.section(service, &defaults)?;
     if pulsar.token_file.is_some() && args.token_key_file.is_none() && args.token_command.is_none() {
         return Err(CliError::usage(
             "gateways need tokens for this cluster too; pass its token key with --token-key-file, or a program that \
@@ -76,13 +76,14 @@ fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> R
             "{service} rejects a token signed with --token-key-file ({message}); pass the key that signs its tokens, \
              as raw bytes or PEM, or use --token-command"
         ))),
-        // The message names the keys of a gateway, for which this command has options.
+        // The error names keys of `edge.toml`. Name the options of this command instead.
         Err(error) => Err(CliError::temporary(
             error.to_string().replace("uplink.pulsar", "--pulsar").replace("uplink.ca_file", "--ca-file"),
         )),
     }
 }
 
+/// Returns a token signed with the key in `key_file`. The broker accepts it only if that is its own token key.
 fn test_token(key_file: &Path, clock: &Clock) -> Result<String, CliError> {
     let expires = Duration::from_millis(clock.unix_ms_or_zero()) + TEST_TOKEN_LIFETIME;
     let token = SigningKey::read(key_file).and_then(|key| key.sign("tidegate-init", Some(expires)));

@@ -1,7 +1,8 @@
 //! Prepares a server's files in a hidden directory, and moves them into place together.
 //!
-//! `cloud.toml` is prepared last and moved last. As long as it is in the hidden directory, every other entry that is
-//! missing there has been moved, and can be taken back: after an error, or by the next run after a power cut.
+//! The *commit* moves the entries one by one, and `cloud.toml` last. So a `cloud.toml` in the hidden directory means
+//! that no commit has finished. An entry that is missing beside it was moved by an interrupted commit, and is moved
+//! back. That happens at once after an error, or in the next run after a power cut.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -15,7 +16,7 @@ use tidegate_common::sys::files;
 
 pub const STAGING_DIR: &str = ".init";
 
-/// Everything but `cloud.toml`.
+/// The files and directories that the commit moves before `cloud.toml`.
 const ENTRIES: [&str; 5] = [OFFLINE_DIR, SERVICE_DIR, OPERATORS_FILE, ADMIN_TOKEN, BUNDLE_FILE];
 
 /// The directory of a server's configuration.
@@ -40,7 +41,7 @@ impl Place {
         {
             return Ok(Self { dir: dir.to_owned(), service: None });
         }
-        // The installer and the package give this directory to the service's user.
+        // The installer and the package give `tls` to the service's user, so its owner is the service's account.
         match fs::symlink_metadata(installed.join("tls")) {
             Ok(tls) => Ok(Self { dir: installed, service: Some(Account { user: tls.uid(), group: tls.gid() }) }),
             Err(e) if e.kind() == io::ErrorKind::NotFound && given.is_some() => {
@@ -61,10 +62,11 @@ impl Place {
     }
 }
 
-/// Removes everything that was prepared when it is dropped without a commit.
+/// The hidden directory. Dropping it without a commit removes everything that was prepared.
 pub struct Staging<'p> {
     place: &'p Place,
     dir: PathBuf,
+    /// Keeps a second `tidegate init` out of the directory.
     _lock: File,
 }
 
@@ -74,7 +76,9 @@ impl<'p> Staging<'p> {
         let failed = |e: io::Error| CliError::cannot_write(&place.dir, &e);
         let lock = files::create_data_dir(&place.dir).and_then(|()| files::lock_dir(&place.dir)).map_err(failed)?;
         let staging = Self { place, dir: place.dir.join(STAGING_DIR), _lock: lock };
+        // Clean up after an earlier run that was interrupted.
         staging.discard().map_err(failed)?;
+        // Only the installer's unchanged `cloud.toml` may be replaced.
         let is_example = |file: &Path| fs::read_to_string(file).is_ok_and(|text| cloud_toml::is_example(&text));
         let mut paths = [CONFIG_FILE].into_iter().chain(ENTRIES).map(|name| place.dir.join(name));
         if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok() && !is_example(path)) {
@@ -88,7 +92,7 @@ impl<'p> Staging<'p> {
         Ok(staging)
     }
 
-    /// New files get the owner of their directory.
+    /// Creates the directories with their final owners, because new files get the owner of their directory.
     fn create_dirs(&self) -> io::Result<()> {
         let service_dir = self.dir.join(SERVICE_DIR);
         for dir in [&self.dir, &service_dir, &self.dir.join(OFFLINE_DIR)] {
@@ -128,7 +132,8 @@ impl<'p> Staging<'p> {
 
     /// Takes back the entries of an unfinished commit, and deletes the hidden directory.
     fn discard(&self) -> io::Result<()> {
-        // Another user could otherwise make this command take back, and delete, the keys of a finished server.
+        // Ignore a hidden directory that another user has made. It could fake an unfinished commit, and so make this
+        // command delete the keys of a finished server.
         let belongs_to_user =
             |found: fs::Metadata| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
         if !self.dir.symlink_metadata().is_ok_and(belongs_to_user) {

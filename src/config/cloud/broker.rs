@@ -50,7 +50,9 @@ section! {
 }
 
 impl Pulsar {
-    /// Returns `false` if only `service` is set. The default of `admin` may then belong to an unrelated server, which
+    /// Returns whether `admin` can be trusted to belong to the cluster of `service`.
+    ///
+    /// It cannot if `service` was changed and `admin` still has its default. An unrelated server may listen there, and
     /// must not see the token.
     pub fn has_admin(&self) -> bool {
         let unset = Self::default();
@@ -85,8 +87,9 @@ section! {
         superusers: Vec<String> = vec!["admin".into()], key(List(Text(256), 64));
         /// Role of clients without a token, if `secret_file` is set. If not set, such clients are refused.
         anonymous_role: Option<String> = None, key(Optional(Text(256))).example("\"anonymous\"");
-        /// Service URL to which lookups send the clients that use its scheme. If not set, clients keep using the
-        /// address that they connected to, which also works behind a proxy or NAT.
+        /// Service URL that the broker gives to clients in answer to a lookup. It applies only to clients that use the
+        /// same scheme. If not set, clients keep using the address that they connected to, which also works behind a
+        /// proxy or NAT.
         advertise: Option<String> = None,
             key(Optional(SERVICE_URL)).example("\"pulsar+ssl://server.plant.example:6651\"");
         /// Whether the first producer or consumer creates a missing topic. A namespace's own policy takes precedence.
@@ -94,8 +97,8 @@ section! {
         /// Maximum size of all messages on disk. Near this limit, the oldest acknowledged messages are deleted before
         /// their retention time ends. At the limit, producers are refused until consumers catch up.
         disk_max: u64 = 50 * GIB, key(Size(MIB, 1024 * TIB));
-        /// Idle time after which the broker pings a client. It closes the connection after twice this time. For a
-        /// gateway, the time starts once its own ping is overdue (`uplink.keep_alive`).
+        /// Idle time after which the broker pings a client. It closes the connection after twice this time. A gateway
+        /// sends pings itself, so for a gateway the idle time starts only after its `uplink.keep_alive`.
         keep_alive: Duration = 30 * SECOND, key(Time(SECOND, 3600 * SECOND));
     }
 }

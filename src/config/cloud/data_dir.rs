@@ -27,7 +27,9 @@ impl Cloud {
     }
 }
 
-/// Puts the directories that are not set into the data directory, and reports what an earlier build has left elsewhere.
+/// Gives the directories that are not set their default place in the data directory.
+///
+/// Earlier builds had other defaults, in the working directory. Data that is still there is reported as an error.
 pub(super) fn resolve(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) {
     reader.explain_unknown_key("models.dir", "is now cloud.data_dir; move it below [cloud] as data_dir");
     let data_key = KeyPath::of::<Cloud>("data_dir");

@@ -1,4 +1,7 @@
 //! Defines the keys of `cloud.toml` for history and alerts, and the rules between them.
+//!
+//! History is derived from the event files of a sink. If no configured sink keeps all events in local files, a files
+//! sink is added for that purpose. It is called the *copy*.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,9 +18,9 @@ use crate::syntax::value_types::{FilePath, Flag, Float, OneOf, Optional, Size, T
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Name of the sink that history adds for itself if no other one keeps all events in local files.
+/// Name of the sink that is the copy.
 pub const COPY: &str = "history";
-/// Time for which that sink keeps events.
+/// Time for which the copy keeps events.
 const COPY_KEPT_FOR: Duration = Duration::from_secs(7 * 86_400);
 
 section! {
@@ -38,7 +41,7 @@ section! {
     }
 }
 
-/// What an `[[alert]]` watches.
+/// The condition that an `[[alert]]` watches. [`AlertRule::describe`] puts each one into words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When {
     Value,
@@ -99,7 +102,8 @@ section! {
         below: Option<f64> = None, key(Optional(Float)).example("0.5");
         /// The alert fires for this state, such as "true" or "OFF".
         equals: Option<String> = None, key(Optional(Text(64))).example("\"jammed\"");
-        /// How long the condition must hold. An "alarm" fires at once, and ends after this time without another.
+        /// How long the condition must hold. An "alarm" fires at once, and resolves after this time without a further
+        /// alarm.
         r#for: Option<Duration> = None, key(Optional(Time(Duration::ZERO, 30 * DAY)))
             .default_note("\"0s\" for a value, \"1h\" for a silent device, otherwise \"5min\"").example("\"2min\"");
         /// The label `severity` of its alerts.
@@ -111,6 +115,8 @@ section! {
 }
 
 impl AlertRule {
+    /// Returns the value of `when`. It defaults to the condition of the default rule with this name, or else to
+    /// [`When::Value`].
     pub fn condition(&self) -> When {
         let default = DEFAULT_RULES.iter().find(|default| default.name == self.name);
         self.when.unwrap_or(default.map_or(When::Value, |default| default.when))
@@ -141,7 +147,8 @@ impl AlertRule {
             When::DiskFull => "the disk will be full within two weeks, or old events cannot be deleted".to_owned(),
             When::NotStoring => "events are not being stored".to_owned(),
         };
-        if !self.duration().is_zero() && !matches!(self.condition(), When::Alarm | When::DiskFull) {
+        let shows_duration = !matches!(self.condition(), When::Alarm | When::DiskFull);
+        if shows_duration && !self.duration().is_zero() {
             text += &format!(" for {}", format_duration(self.duration()));
         }
         for (key, pattern) in [("device", &self.device), ("gateway", &self.gateway)] {
@@ -213,6 +220,7 @@ impl CloudConfig {
         let mut rules: Vec<AlertRule> = self.alerts.iter().filter(|rule| rule.enabled).cloned().collect();
         for DefaultRule { name, severity, .. } in DEFAULT_RULES {
             if !self.alerts.iter().any(|rule| rule.name == name) {
+                // `when` stays unset, because `condition` finds it by the name.
                 rules.push(AlertRule { name: name.to_owned(), severity, ..AlertRule::default() });
             }
         }

@@ -43,6 +43,7 @@ pub struct CloudConfig {
     pub history: History,
     /// The `[[alert]]` tables. See [`CloudConfig::alert_rules`].
     pub alerts: Vec<AlertRule>,
+    /// The `[[notify]]` tables.
     pub receivers: Vec<Receiver>,
     pub control: Control,
     pub join: Join,
@@ -105,6 +106,7 @@ impl CloudConfig {
         data_dir::resolve(self, reader);
         broker::resolve_embedded(self, reader, env);
         rules::check(self, reader);
+        // This may add a sink for history. It comes last, because the rules are about the sinks in the file.
         history::add_copy(self, reader);
     }
 
@@ -120,6 +122,7 @@ impl CloudConfig {
     /// Returns one line for each setting that differs from its default. Secrets are hidden.
     pub fn effective(&self) -> Vec<String> {
         let default = Self::default();
+        // `complete` has replaced "embedded" with the broker's URLs. Show the section as it was written.
         let embedded = Pulsar { service: EMBEDDED.into(), admin: default.pulsar.admin.clone(), ..self.pulsar.clone() };
         let mut lines = changes(&self.cloud, &default.cloud);
         lines.extend(changes(if self.is_embedded { &embedded } else { &self.pulsar }, &default.pulsar));

@@ -59,10 +59,11 @@ section! {
         /// recorded as unverified.
         operators_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/operators.toml\"");
         /// How long a rollout waits for an offline gateway before continuing without it, measured from the gateway's
-        /// last report. This applies to a gateway that was already offline when its wave started, and it rejoins the
-        /// rollout when it is back. A gateway that goes offline after receiving the change is always waited for,
-        /// because the change may be the cause. A gateway counts as online for three minutes after a report, or for
-        /// this time if it is shorter, but always for twice its announced report interval.
+        /// last report. This applies only to a gateway that was already offline when its wave started. Such a gateway
+        /// rejoins the rollout when it is back. A rollout always waits for a gateway that goes offline after receiving
+        /// the change, because the change may be the cause.
+        /// After a report, a gateway counts as online for three minutes, or for this time if it is shorter. It always
+        /// counts as online for at least twice its announced report interval.
         absent_after: Duration = Duration::from_secs(900), key(Time(Duration::from_secs(1), 30 * DAY));
     }
 }
@@ -85,8 +86,8 @@ section! {
         /// by a root key, and reread when it changes. If not set, no gateway can join.
         bundle_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/bundle.json\"");
         /// File with at least 32 random bytes, the same for all cloud processes. With it, a cloud that was restored
-        /// from a backup recognizes the gateways that joined later. A new one replaces all tag secrets. Required with
-        /// `bundle_file`.
+        /// from a backup recognizes the gateways that joined after that backup. Changing the bytes replaces the secrets
+        /// with which gateways tag their batches. Required with `bundle_file`.
         secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/join.secret\"");
         /// Whether only joined gateways may deliver events. Everything else is then dead-lettered,
         /// including the events of gateways on their own and of your own producers.

@@ -38,6 +38,7 @@ impl Sink {
     /// Returns the sink's lines for `tidegate doctor config`: where it stores events, and then its other settings that
     /// differ from their defaults.
     pub(super) fn describe(&self) -> Vec<String> {
+        // The first line shows the name and the place. Copying them into `defaults` keeps them out of the other lines.
         let name = self.name().to_owned();
         let (place, settings) = match self {
             Self::Files(sink) => {
@@ -205,6 +206,7 @@ pub(crate) fn clickhouse_keys() -> Vec<Key> {
     sink_keys::<ClickHouseSink>(SinkKind::ClickHouse, vec![" Type of the sink."])
 }
 
+/// Returns the keys of `S` after the key `kind`, which no `section!` declares. `doc` is the comment of `kind`.
 fn sink_keys<S: Section>(kind: SinkKind, doc: Vec<&'static str>) -> Vec<Key> {
     let kind = Key::new("kind", doc, &key(SINK_KINDS).required(), Some(&kind));
     std::iter::once(kind).chain(S::keys()).collect()
@@ -212,6 +214,7 @@ fn sink_keys<S: Section>(kind: SinkKind, doc: Vec<&'static str>) -> Vec<Key> {
 
 /// Checks each sink, and that no two sinks share a directory or table, where they would overwrite each other's data.
 pub(super) fn check(sinks: &[Sink], reader: &mut ConfigReader<'_>) {
+    // All kinds share the section name `sink`, so `FilesSink` stands for any sink in errors and key paths.
     if reader.has_error_in::<FilesSink>() {
         return;
     }

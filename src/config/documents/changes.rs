@@ -1,4 +1,6 @@
 //! Compares a new configuration with the running one and determines which changes apply without a restart. [pure]
+//!
+//! Such a change is called *live*. [`EdgeConfig::with_changes_of`] decides which keys are live.
 
 use crate::edge::{EdgeConfig, Http, Mqtt, Outbox};
 use crate::shared::log::Log;
@@ -50,17 +52,21 @@ impl Changes {
         }
         collect_restart_changes(&live.trace, &new.trace, &mut needs_restart);
         collect_restart_changes(&live.log, &new.log, &mut needs_restart);
+
+        // `running` and `live` differ only in live keys. Of those in `[mqtt]`, `unmapped` counts as a mapping, and all
+        // others count as limits.
         let has_other_unmapped_policy = running.mqtt.unmapped != live.mqtt.unmapped;
+        let has_other_mqtt_limits = running.mqtt != Mqtt { unmapped: running.mqtt.unmapped, ..live.mqtt.clone() };
+        // Bridges connect through the uplink's proxy.
+        let has_other_bridge_proxy = !new.bridges.is_empty() && running.uplink.proxy_rule() != new.uplink.proxy_rule();
         Self {
             lanes,
             mappings: lanes || running.mappings != new.mappings || has_other_unmapped_policy,
-            bridges: running.bridges != new.bridges
-                || (!new.bridges.is_empty() && running.uplink.proxy_rule() != new.uplink.proxy_rule()),
+            bridges: running.bridges != new.bridges || has_other_bridge_proxy,
             modbus: running.modbus != new.modbus,
             inferences: running.inferences != new.inferences,
             uplink: running.uplink != new.uplink || running.joined != new.joined,
-            limits: running.http != live.http
-                || running.mqtt != Mqtt { unmapped: running.mqtt.unmapped, ..live.mqtt.clone() },
+            limits: running.http != live.http || has_other_mqtt_limits,
             identity: running.identity != live.identity,
             budget: running.outbox != live.outbox,
             downlink: running.downlink != new.downlink,
@@ -69,7 +75,7 @@ impl Changes {
         }
     }
 
-    /// Marks all reloadable settings as changed, so that they are applied again.
+    /// Marks all live settings as changed. They must be applied again if an earlier change was only partly applied.
     ///
     /// `[identity]` is left out, because applying it disconnects clients.
     pub fn mark_all_live(&mut self) {
@@ -153,6 +159,7 @@ impl EdgeConfig {
     }
 }
 
+/// Adds one line to `lines` for each key in which `new` differs from `running`.
 fn collect_restart_changes<S: Section + PartialEq>(running: &S, new: &S, lines: &mut Vec<String>) {
     if running == new {
         return;

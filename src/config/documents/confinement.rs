@@ -1,6 +1,13 @@
 //! Confines a pushed document to the files that the local configuration names, and keeps the gateway's secrets from
 //! servers that the document chooses. [pure]
 //!
+//! The *overlaid* configuration is the local one with the document laid over it. A `Reference` is a file, secret or
+//! server that one of its keys names. There are two rules:
+//!
+//! - A key may name a file only if the same key names it locally, or if it is in `downlink.allowed_files`.
+//! - A secret of the gateway goes to the servers in the same TOML table. Each of them must get that secret in the local
+//!   configuration too, or be in `downlink.allowed_servers`.
+//!
 //! The rules depend on value types (`ValueType::resources`), not on key names, so they also cover keys that are added
 //! later.
 
@@ -9,13 +16,13 @@ use crate::syntax::reader::{KeyPath, Reference};
 use crate::syntax::urls::matches_server;
 use crate::syntax::value_types::{Resource, quoted};
 
-/// A key of the overlaid configuration that goes beyond the local one.
+/// A key of the overlaid configuration that breaks one of the two rules.
 pub(super) struct Violation {
     pub(super) key: KeyPath,
     pub(super) text: String,
 }
 
-/// Compares what the `overlaid` configuration refers to with the `local` one, and the exceptions in `downlink`.
+/// Returns the references in `overlaid` that neither the `local` references nor the exceptions in `downlink` allow.
 pub(super) fn violations(overlaid: &[Reference], local: &[Reference], downlink: &Downlink) -> Vec<Violation> {
     let mut found = Vec::new();
     for reference in overlaid {
@@ -49,12 +56,15 @@ pub(super) fn violations(overlaid: &[Reference], local: &[Reference], downlink: 
 
 /// Returns whether the `local` configuration sends `secret` to `url`.
 ///
-/// A file that it does not use as this secret, such as a replacement from `allowed_files`, may go to all local servers
-/// of the secret's section.
+/// The local configuration may not use the secret at all, as with a new token file from `allowed_files`. Such a secret
+/// may go to every local server of its section.
 fn is_sent_locally(secret: &Reference, url: &str, local: &[Reference]) -> bool {
-    let uses: Vec<&Reference> = local.iter().filter(|known| known.is_like(secret)).collect();
+    let local_uses: Vec<&Reference> = local.iter().filter(|known| known.is_like(secret)).collect();
     let mut servers = local.iter().filter(|known| known.key.section == secret.key.section && known.is_server(url));
-    servers.any(|server| uses.is_empty() || uses.iter().any(|known| known.key.is_beside(server.key)))
+    if local_uses.is_empty() {
+        return servers.next().is_some();
+    }
+    servers.any(|server| local_uses.iter().any(|known| known.key.is_beside(server.key)))
 }
 
 /// Returns the line to add. It is short, because a report to the cloud keeps only 256 bytes of the errors.

@@ -1,4 +1,9 @@
 //! Compares two configurations or two pushed documents key by key, independent of file layout. [pure]
+//!
+//! Each side is flattened into a list of entries, one per key, and the two lists are compared. The tables of an array
+//! such as `[[lane]]` are paired by their names, so moving one changes only the order.
+//!
+//! The module also lists the values of one configuration: as text in [`values`], and as JSON in [`policy_input`].
 
 use std::fmt;
 
@@ -10,7 +15,7 @@ use crate::edge::{Bridge, EdgeConfig, Inference, Lane, MATCHES_NOTHING, Mapping,
 use crate::syntax::table::{KeyValues, Section};
 
 /// Placeholder shown in a diff for a key that a pushed configuration does not set.
-const NOT_NAMED: &str = "(not in the document)";
+const NOT_IN_DOCUMENT: &str = "(not in the document)";
 
 /// Placeholder shown for an unset key or a missing table.
 const NOT_SET: &str = "(not set)";
@@ -39,7 +44,7 @@ pub fn configurations(old: &EdgeConfig, new: &EdgeConfig) -> Vec<Change> {
 
 /// Returns the differences between two pushed documents, including keys that only one of them sets.
 pub fn documents(old: &OverlaidConfig, new: &OverlaidConfig) -> Vec<Change> {
-    compare(&named(old), &named(new), NOT_NAMED)
+    compare(&document_entries(old), &document_entries(new), NOT_IN_DOCUMENT)
 }
 
 /// Returns each key of `config` that has a value, with that value in TOML syntax and secrets hidden.
@@ -84,6 +89,7 @@ impl Entry {
         self.section == other.section && self.table == other.table && self.key == other.key
     }
 
+    /// Returns whether both entries are in the same table of an array. Always `false` outside of arrays.
     fn is_in_same_table(&self, other: &Self) -> bool {
         self.table.is_some() && self.section == other.section && self.table == other.table
     }
@@ -98,24 +104,24 @@ const ORDER: &str = "in this order";
 ///
 /// `[[model]]` is skipped because pushed documents cannot set it and its program arguments may be sensitive.
 fn entries(config: &EdgeConfig) -> Vec<Entry> {
-    let mut all = plain(&config.gateway);
-    all.extend(plain(&config.http));
-    all.extend(plain(&config.mqtt));
-    all.extend(plain(&config.tls));
-    all.extend(plain(&config.identity));
-    all.extend(tables(&config.mappings, |mapping: &Mapping| &mapping.topic));
-    all.extend(tables(&config.bridges, |bridge: &Bridge| &bridge.name));
-    all.extend(tables(&config.modbus, |device: &Modbus| &device.name));
-    all.extend(tables(&config.inferences, |inference: &Inference| &inference.model));
-    all.extend(plain(&config.commands));
-    all.extend(plain(&config.state));
-    all.extend(plain(&config.outbox));
-    all.extend(tables(&config.lanes, |lane: &Lane| &lane.name));
-    all.extend(plain(&config.uplink));
-    all.extend(plain(&config.downlink));
-    all.extend(plain(&config.models));
-    all.extend(plain(&config.trace));
-    all.extend(plain(&config.log));
+    let mut all = section_entries(&config.gateway);
+    all.extend(section_entries(&config.http));
+    all.extend(section_entries(&config.mqtt));
+    all.extend(section_entries(&config.tls));
+    all.extend(section_entries(&config.identity));
+    all.extend(array_entries(&config.mappings, |mapping: &Mapping| &mapping.topic));
+    all.extend(array_entries(&config.bridges, |bridge: &Bridge| &bridge.name));
+    all.extend(array_entries(&config.modbus, |device: &Modbus| &device.name));
+    all.extend(array_entries(&config.inferences, |inference: &Inference| &inference.model));
+    all.extend(section_entries(&config.commands));
+    all.extend(section_entries(&config.state));
+    all.extend(section_entries(&config.outbox));
+    all.extend(array_entries(&config.lanes, |lane: &Lane| &lane.name));
+    all.extend(section_entries(&config.uplink));
+    all.extend(section_entries(&config.downlink));
+    all.extend(section_entries(&config.models));
+    all.extend(section_entries(&config.trace));
+    all.extend(section_entries(&config.log));
     // Hide the placeholder `types` that is added internally to lanes that only have MQTT topics.
     let nothing = format!("[{MATCHES_NOTHING:?}]");
     all.retain(|entry| entry.key != "types" || entry.shown.as_ref() != Some(&nothing));
@@ -123,24 +129,27 @@ fn entries(config: &EdgeConfig) -> Vec<Entry> {
 }
 
 /// Returns the entries for the keys that `document` itself sets.
-fn named(document: &OverlaidConfig) -> Vec<Entry> {
-    let is_named = |entry: &Entry| match entry.table {
+fn document_entries(document: &OverlaidConfig) -> Vec<Entry> {
+    let is_in_document = |entry: &Entry| match entry.table {
         Some(_) => document.sets.contains(entry.section),
         None => document.sets.contains(&format!("{}.{}", entry.section, entry.key)),
     };
-    let header = plain(&document.header).into_iter().filter(|entry| entry.shown.is_some());
-    header.chain(entries(&document.config).into_iter().filter(is_named)).collect()
+    let header = section_entries(&document.header).into_iter().filter(|entry| entry.shown.is_some());
+    header.chain(entries(&document.config).into_iter().filter(is_in_document)).collect()
 }
 
-fn plain<S: Section + Default>(section: &S) -> Vec<Entry> {
-    table(section, None)
+/// Returns the entries of a single table, such as `[http]`.
+fn section_entries<S: Section + Default>(section: &S) -> Vec<Entry> {
+    table_entries(section, None)
 }
 
-fn table<S: Section + Default>(section: &S, name: Option<&str>) -> Vec<Entry> {
+/// Returns one entry for each key of `section`. `name` tells the tables of an array apart.
+fn table_entries<S: Section + Default>(section: &S, name: Option<&str>) -> Vec<Entry> {
     entries_of(S::NAME, name, section.values(), &section.compared(), &S::default().compared())
 }
 
-/// The part of [`table`] that is compiled only once. The three lists have the same order.
+/// Does the work of [`table_entries`] without generics, so that it is compiled only once. `values`, `compared` and
+/// `defaults` have one item per key, in the same order.
 fn entries_of(
     section: &'static str,
     table: Option<&str>,
@@ -158,7 +167,7 @@ fn entries_of(
 }
 
 /// Returns the entries of an array of tables, and one for their order.
-fn tables<S: Section + Default>(tables: &[S], name_of: fn(&S) -> &String) -> Vec<Entry> {
+fn array_entries<S: Section + Default>(tables: &[S], name_of: fn(&S) -> &String) -> Vec<Entry> {
     let mut labels: Vec<String> = Vec::new();
     let mut entries = Vec::new();
     for (index, section) in tables.iter().enumerate() {
@@ -166,12 +175,13 @@ fn tables<S: Section + Default>(tables: &[S], name_of: fn(&S) -> &String) -> Vec
         // Two mappings may have the same topic, so number the repeats.
         let repeats = tables[..index].iter().filter(|earlier| name_of(earlier) == name).count();
         let label = if repeats == 0 { name.clone() } else { format!("{name} #{}", repeats + 1) };
-        entries.extend(table(section, Some(&label)));
+        entries.extend(table_entries(section, Some(&label)));
         labels.push(label);
     }
     let order = if labels.is_empty() { None } else { Some(labels.join(", ")) };
     entries.push(Entry {
         section: S::NAME,
+        // The entry belongs to the array, but to none of its tables, whose names are never empty.
         table: Some(String::new()),
         key: ORDER,
         shown: order.clone(),
@@ -190,9 +200,10 @@ fn compare(old: &[Entry], new: &[Entry], missing: &str) -> Vec<Change> {
         let before = old.iter().find(|other| other.is_same_key(entry));
         let after = new.iter().find(|other| other.is_same_key(entry));
         let has_table = |side: &[Entry]| side.iter().any(|other| other.is_in_same_table(entry));
+        let is_table_added_or_removed = has_table(old) != has_table(new);
         if entry.key == ORDER {
-            changes.extend(order(before, after));
-        } else if has_table(old) == has_table(new) {
+            changes.extend(order_change(before, after));
+        } else if !is_table_added_or_removed {
             changes.extend(value_change(entry.name(), before, after, missing));
         } else if !reported_tables.iter().any(|reported| reported.is_in_same_table(entry)) {
             // A table that was added or removed is a single change.
@@ -216,6 +227,7 @@ fn value_change(key: String, before: Option<&Entry>, after: Option<&Entry>, miss
     let old = show(before);
     let mut new = show(after);
     if old == new {
+        // The values differ, but look the same because they are hidden.
         new = "(another secret)".to_owned();
     }
     Some(Change { key, old, new })
@@ -223,7 +235,7 @@ fn value_change(key: String, before: Option<&Entry>, after: Option<&Entry>, miss
 
 /// Reports a change in the relative order of the tables present on both sides. Order matters because the first matching
 /// lane or mapping wins.
-fn order(before: Option<&Entry>, after: Option<&Entry>) -> Option<Change> {
+fn order_change(before: Option<&Entry>, after: Option<&Entry>) -> Option<Change> {
     let section = after?.section;
     let old = before?.shown.clone()?;
     let new = after?.shown.clone()?;

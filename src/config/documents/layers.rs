@@ -1,8 +1,13 @@
 //! Merges the documents that a gateway is assigned into one, and fills in their variables. [pure]
 //!
 //! Each document is one [`Layer`]. A later layer replaces single keys of an earlier one, and arrays of tables such as
-//! `[[lane]]` as a whole, just as the result does with the local configuration. The cloud chooses the documents and the
-//! labels, so the signed `[document]` section limits both: see [`Scope`].
+//! `[[lane]]` as a whole. The merged document is later laid over the local configuration in the same way.
+//!
+//! A *variable* is written `${NAME}` in a string. It stands for the gateway's *label* of that name, a value that an
+//! operator sets in the cloud.
+//!
+//! The cloud chooses a gateway's documents and labels, but cannot change a signed document. The signer therefore limits
+//! both choices in the `[document]` section: see [`Scope`].
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -239,11 +244,13 @@ impl LayerDocument {
 
     /// Returns whether `problem` may go away once the needed layers and the labels are known.
     fn may_resolve(&self, problem: &Problem) -> bool {
+        // A key such as `mapping.lane` may name a lane that a needed layer defines.
         let names_a_lane = problem.key.ends_with("lane") && problem.key != "lane";
         if names_a_lane && !self.scope.needs.is_empty() {
             return true;
         }
         let SourceLocation::At { line, .. } = problem.location else { return false };
+        // A value with a variable cannot be judged before it is filled in.
         self.text.lines().nth(line.saturating_sub(1)).is_some_and(|line| line.contains("${"))
     }
 
@@ -278,10 +285,12 @@ impl LayerDocument {
         format!("{} layer, version {}", self.scope.layer, self.header.version.unwrap_or_default())
     }
 
-    /// Returns the label of the layer that has set `key`, if this document, or a result of [`merge`], sets it.
+    /// Returns the [`Self::label`] of the layer that has set `key`, or `None` if this document does not set it.
+    ///
+    /// A result of [`merge`] names those layers in its first lines. Any other document is the source of all its keys.
     pub fn source_of(&self, key: &str) -> Option<String> {
         let section = key.split(['.', ' ', '[']).next().unwrap_or_default();
-        // An array of tables has one source as a whole.
+        // A single table has one source per key. An array of tables has one source as a whole.
         let mut marked_key = section;
         if let Value::Table(table) = self.settings.get(section)? {
             let (_, name) = key.split_once('.')?;
@@ -313,6 +322,7 @@ fn declared_variables(file: &str, section: &Value) -> Result<BTreeMap<String, Al
     Ok(variables)
 }
 
+/// Returns the layer that `group` or `gateways` selects. Without either, it is the fleet layer.
 fn layer_of(header: &Header) -> Result<Layer, ValueError> {
     match &header.group {
         None if header.gateways.is_empty() => Ok(Layer::Fleet),
@@ -344,18 +354,20 @@ pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Re
         return Err(MergeError::Layers);
     }
     let mut merged = Table::new();
+    // The layer that has set each key last.
     let mut sources = BTreeMap::new();
     for document in documents {
         let out_of_scope = |cause| MergeError::Scope { document: document.label(), cause };
         document.scope.check(gateway, &layers, labels).map_err(out_of_scope)?;
         if documents.len() == 1 && !document.text.contains("${") {
-            // Errors can then name the lines of the operator's file.
+            // There is nothing to merge or fill in. With the original text, errors name the operator's own lines.
             return Ok(document.text.clone());
         }
         for (section, value) in &document.settings {
             let mut value = value.clone();
             substitute(&mut value, labels).map_err(out_of_scope)?;
             match (merged.entry(section).or_insert_with(|| Table::new().into()), value) {
+                // A single table is merged key by key.
                 (Value::Table(below), Value::Table(table)) => {
                     for key in table.keys() {
                         if let Some(alternative) = overlay::alternative_to(section, key) {
@@ -365,6 +377,7 @@ pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Re
                     }
                     below.extend(table);
                 }
+                // An array of tables is replaced as a whole.
                 (below, value) => {
                     *below = value;
                     sources.insert(section.clone(), document.label());
@@ -383,6 +396,7 @@ pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Re
 
 /// Reads a result of [`merge`], in which `${` no longer starts a variable.
 pub fn parse_merged(text: &str) -> Option<LayerDocument> {
+    // Escape each `${`, or `parse` would reject it as an undeclared variable. The settings come from the original text.
     let document = LayerDocument::parse("document", &text.replace("${", "$${")).ok()?;
     let mut settings: Table = text.parse().ok()?;
     settings.remove(Header::NAME);

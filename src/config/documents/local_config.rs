@@ -43,7 +43,7 @@ impl LocalConfig {
         Ok(Self { source, env, config, warnings })
     }
 
-    /// Returns the same file and variables with the current settings from joining. Blocks on disk I/O.
+    /// Rereads the settings from joining, and combines them with the same file and variables. Blocks on disk I/O.
     pub fn refreshed(&self) -> Result<Self, ConfigErrors> {
         Self::read(self.source.clone(), self.env.clone())
     }
@@ -56,10 +56,12 @@ impl LocalConfig {
     /// Returns where the local value of `key`, such as `uplink.linger`, is from: "variable", "local file", "joining" or
     /// "default".
     pub fn source_of(&self, key: &str) -> &'static str {
+        // A key in an array of tables has the form `lane alarms.types`.
         let (section, name) = key.split_once(['.', ' ']).unwrap_or((key, ""));
         let root = self.source.document.parse().unwrap_or_default();
         let is_in_file = root.get(section).is_some_and(|value| match value.get_ref().as_table() {
             Some(table) => table.contains_key(name),
+            // An array of tables comes from the file as a whole.
             None => true,
         });
         let is_joined_name = key == "gateway.id" && self.source.joined().is_some();
@@ -76,6 +78,7 @@ impl LocalConfig {
         }
     }
 
+    /// Returns the names that the gateway could ask for when it joins.
     pub fn names(&self) -> LocalNames {
         self.source.local_names(&self.env)
     }

@@ -145,6 +145,7 @@ impl Header {
         let env = Env::empty();
         let mut reader = ConfigReader::new(&document, &root, &env);
         let header = reader.section();
+        // `root` has only this section, so none can belong in another file.
         let nothing_else = OtherMode { file: "", sections: &[], variables: Vec::new() };
         reader.finish(header, &nothing_else).map(|(header, _)| header)
     }
@@ -179,28 +180,32 @@ pub(crate) fn read(
         problems.extend_from_slice(errors.problems());
         Header::default()
     });
+
+    // Read the local configuration alone and with the document, to compare the files and servers that they name.
     let local_root = source.document.parse().map_err(ConfigErrors::new)?;
     let mut local_reader = source.reader(&local_root, env);
     let local = EdgeConfig::read_keys(&mut local_reader, source.joined());
     let mut reader = source.reader(&root, env).with_problems(problems, warnings);
     let config = EdgeConfig::read_keys(&mut reader, source.joined());
     let violations = confinement::violations(reader.references(), local_reader.references(), &local.downlink);
-    // Do not even open a forbidden file: the error would tell the cloud whether it exists.
-    let is_refused = file_checks == FileChecks::Local && !violations.is_empty();
+    let has_violations = !violations.is_empty();
     for Violation { key, text } in violations {
         match file_checks {
             FileChecks::Local => reader.error(key, text),
+            // The real local configuration is unknown here, and may allow it.
             FileChecks::Remote => reader.warn(key, format!("{UNLESS_RESOLVED}: {text}")),
         }
     }
-    let reader = reader.with_file_checks(if is_refused { FileChecks::Remote } else { file_checks });
+
+    // After a violation, open no file: the error about a forbidden one would tell the cloud whether it exists.
+    let reader = reader.with_file_checks(if has_violations { FileChecks::Remote } else { file_checks });
     let (config, warnings) = config.validate(reader, env)?;
     Ok(OverlaidConfig { config, header, sets, warnings })
 }
 
 /// The TOML of the local file, while the keys of a pushed document are laid over it.
 struct MergedTables<'d> {
-    /// The text of both, for the places of problems.
+    /// The texts of the local file and the pushed document, to find the line of a problem.
     document: &'d Document,
     env: &'d Env,
     root: DeTable<'d>,
@@ -210,8 +215,10 @@ struct MergedTables<'d> {
     warnings: Vec<Warning>,
 }
 
+/// The name of a section or key, with its position in the text.
 type Name<'d> = Spanned<toml::de::DeString<'d>>;
 
+/// Lays the pushed part of `document` over its local part. Keys that may not be pushed become problems.
 fn merge<'d>(document: &'d Document, env: &'d Env) -> Result<MergedTables<'d>, ConfigErrors> {
     let root = document.parse().map_err(ConfigErrors::new)?;
     let pushed = document.parse_pushed().map_err(ConfigErrors::new)?.unwrap_or_default();

@@ -132,6 +132,7 @@ fn is_own_listener(url: &str, listener: SocketAddr) -> bool {
         return false;
     }
     let ip = listener.ip();
+    // A listener on all interfaces is also reached through a loopback address.
     let takes_loopback = ip.is_unspecified() || ip.is_loopback();
     host.trim_matches(['[', ']']).parse() == Ok(ip) || (takes_loopback && is_loopback(url))
 }

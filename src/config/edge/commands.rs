@@ -42,8 +42,9 @@ pub(super) fn check(commands: &Commands, reader: &mut ConfigReader<'_>) {
             reader.error(KeyPath::of::<Commands>(key), text);
         }
     }
-    let inside = commands.config_topic.strip_prefix(commands.topic.as_str());
-    if inside.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
+    let after_command_topic = commands.config_topic.strip_prefix(commands.topic.as_str());
+    let overlaps = after_command_topic.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    if overlaps {
         let text =
             format!("is below commands.topic, {:?}, where each level is a command; choose another", commands.topic);
         reader.error(KeyPath::of::<Commands>("config_topic"), text);

@@ -32,8 +32,8 @@ section! {
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
         /// How long the cloud may be unreachable before the gateway tries older broker settings. Applies only while a
         /// pushed configuration is running. The gateway tries the previous configuration's settings, then this file's,
-        /// each for `trial_timeout`. If that fails, the wait doubles, up to one day. The connection for control
-        /// messages keeps the settings with which it finds the gateway's assignment.
+        /// each for `trial_timeout`. If that fails, the wait doubles, up to one day. If the gateway finds its
+        /// assignment with one of these settings, its connection for control messages keeps using them.
         lost_after: Duration = Duration::from_secs(3600),
             key(Time(Duration::from_secs(5), Duration::from_secs(86_400)));
         /// Program and arguments of a health check that must exit with code 0 before a pushed configuration is kept.
@@ -42,17 +42,20 @@ section! {
         health_command: Vec<String> = Vec::new(),
             key(List(Text(4096), 64)).example("[\"/usr/local/bin/plant-check\", \"--quick\"]");
     }
+    // These fields are not keys. Joining fills them from the trust bundle.
     joined {
         /// The public keys of the trust bundle, by role.
         root_keys: Vec<String>;
         artifact_keys: Vec<String>;
         controller_keys: Vec<String>;
         release_keys: Vec<String>;
-        /// The IDs of the keys that it revokes.
+        /// The IDs of the keys that the trust bundle revokes.
         revoked: Vec<String>;
-        /// The digests of the manifests that it keeps valid.
+        /// The digests of the manifests of models and releases that stay valid although their key was rotated.
         kept_manifests: Vec<String>;
+        /// The generation of version numbers that the trust bundle has started.
         epoch: u64;
+        /// The version of the trust bundle, once there is one.
         bundle_version: Option<String>;
     }
 }

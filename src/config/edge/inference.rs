@@ -127,6 +127,7 @@ impl ValueType for Pointer {
 
     fn parse_text(&self, text: &str) -> Result<String, ValueError> {
         let levels = text.matches('/').count();
+        // A `~` may occur only in the escapes `~0` and `~1`.
         let has_valid_escapes = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
         let is_short_line = text.len() <= ATTRIBUTE_BYTES_MAX && !text.chars().any(char::is_control);
         if !text.starts_with('/') || !has_valid_escapes || !is_short_line {
@@ -148,6 +149,7 @@ pub(crate) fn check(all: &[Inference], reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Inference>() || all.is_empty() {
         return;
     }
+    // A configuration for another machine may run on another build, so the feature matters only for this machine.
     if cfg!(not(feature = "inference")) && reader.checks_files() {
         let text = "this build of tidegate has no inference; remove the section, or use a build with the feature \
                     \"inference\" (cargo build --release --features inference)";

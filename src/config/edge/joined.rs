@@ -1,7 +1,9 @@
 //! The settings that a gateway got by joining a fleet. They fill the keys that the local configuration leaves unset.
 //!
-//! They are the member `settings` of the membership file in the data directory, which `tidegate_membership` writes. The
-//! service owns that directory, and root's commands read it too. So no link is followed, and no setting is a path.
+//! `tidegate_membership` saves them in the membership file in the data directory, as its field `settings`.
+//!
+//! The service's user can write to that directory, and commands that run as root read it. The service must not be able
+//! to lead root to other files. So no symbolic link is followed, and no setting is a path.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,28 +37,35 @@ pub struct Joined {
     pub gateway: String,
     /// The gateway key in PEM format.
     pub key: String,
-    /// Whether the gateway may deliver: it has joined, or goes on as it did on its own. If not, it only buffers.
+    /// Whether the gateway may deliver events. If not, it only buffers them. It may once it has joined. A gateway that
+    /// used to run on its own also may while it has no request to join open.
     pub is_admitted: bool,
-    /// The secrets that tag batches in hexadecimal, by the gateway's current and former names.
+    /// The secrets with which the gateway tags its batches, in hexadecimal. There is one for its current name, and one
+    /// for each former name under which events may still be buffered.
     pub tag_secrets: BTreeMap<String, String>,
     /// Changes whenever the cloud replaces all tag secrets.
     pub tag_generation: String,
+    /// This field and the next three are the values for the keys of `[uplink]` with the same names. Empty means unset.
     pub pulsar: Vec<String>,
     pub tenant: String,
     pub cluster: String,
     pub standby: Vec<String>,
+    /// The group of gateways whose Pulsar namespace has this gateway's inbox and commands.
     pub shard: u16,
     /// The time in milliseconds over which the gateway spreads its reconnects, or 0.
     pub retry_min_ms: u64,
+    /// Whether the gateway logs in to the broker with the token in [`TOKEN_FILE`].
     pub has_token: bool,
+    /// The public keys of the trust bundle, by role.
     pub root_keys: Vec<String>,
     pub artifact_keys: Vec<String>,
     pub controller_keys: Vec<String>,
     pub release_keys: Vec<String>,
     /// The IDs of the keys that the trust bundle revokes.
     pub revoked: Vec<String>,
-    /// The digests of the manifests that it keeps valid.
+    /// The digests of the manifests of models and releases that stay valid although their key was rotated.
     pub kept_manifests: Vec<String>,
+    /// The generation of version numbers that the trust bundle has started.
     pub epoch: u64,
     /// The version of the trust bundle, once there is one.
     pub bundle_version: Option<String>,
@@ -89,10 +98,13 @@ impl Joined {
         Some(settings)
     }
 
-    /// Returns whether `other` has the same name and key, and keeps the tag secrets of former names valid. A running
-    /// gateway cannot change them, because the outbox renames events only at its start.
+    /// Returns whether a gateway that runs with these settings can switch to `other` without a restart.
+    ///
+    /// The name and the key must be the same, and the tag secrets of former names must stay valid. Otherwise buffered
+    /// events may need another name, and the outbox renames events only at its start.
     pub fn has_identity_of(&self, other: &Self) -> bool {
-        let loses_former_names = self.tag_secrets.len() > 1 && self.tag_generation != other.tag_generation;
+        let has_former_names = self.tag_secrets.len() > 1;
+        let loses_former_names = has_former_names && self.tag_generation != other.tag_generation;
         self.gateway == other.gateway && self.key == other.key && !loses_former_names
     }
 
@@ -133,7 +145,7 @@ impl Joined {
         let mut replaced = Vec::new();
         if self.has_token {
             values.insert(uplink("token_file"), file(TOKEN_FILE));
-            // The broker accepts a joined gateway's name only with the role in its own token.
+            // Ignore any local token: the broker accepts a joined gateway only with the role in the token from joining.
             replaced = vec![uplink("token"), uplink("token_file")];
         }
         Fallbacks { values, replaced }
@@ -149,7 +161,8 @@ impl fmt::Debug for Joined {
 
 /// Reads the first intact copy of the membership file. Returns `None` if neither exists.
 ///
-/// The error is [`FormatError::Damaged`] only if no copy has another fault, because such a copy may be intact.
+/// If both copies fail, [`FormatError::Damaged`] gives way to any other error. A copy that merely cannot be read now
+/// may still be intact.
 pub fn read_file<T: DeserializeOwned>(data_dir: &Path) -> Result<Option<T>, ReadError> {
     let mut failure = None;
     for name in FILES {

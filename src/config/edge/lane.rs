@@ -114,7 +114,8 @@ pub(super) fn check(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
     }
     check_unique_names::<Lane>(lanes.iter().map(|lane| lane.name.as_str()), reader);
     for (index, lane) in lanes.iter().enumerate() {
-        if lane.types != [MATCHES_NOTHING] {
+        let takes_only_mqtt = lane.types == [MATCHES_NOTHING];
+        if !takes_only_mqtt {
             check_reachable(lane, &lanes[..index], reader);
         }
         if lane.priority == 1 && lane.linger.is_some_and(|linger| !linger.is_zero()) {
@@ -133,6 +134,7 @@ pub(super) fn check(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
 /// them.
 fn check_reachable(lane: &Lane, earlier: &[Lane], reader: &mut ConfigReader<'_>) {
     let patterns = patterns(lane);
+    // Each pattern that can never match, with the name of the earlier lane that takes its events.
     let mut shadowed = Vec::new();
     for pattern in &patterns {
         if let Some(taker) = covering_lane(earlier, pattern) {
@@ -158,6 +160,7 @@ fn covering_lane<'l>(lanes: &'l [Lane], pattern: &str) -> Option<&'l str> {
     Some(&lane.name)
 }
 
+/// Returns the lane's type patterns. An empty `types` list stands for `*`.
 fn patterns(lane: &Lane) -> Vec<&str> {
     if lane.types.is_empty() { vec!["*"] } else { lane.types.iter().map(String::as_str).collect() }
 }

@@ -23,6 +23,7 @@ impl Listener {
 /// Returns the listeners in file order.
 fn listeners(config: &EdgeConfig) -> Vec<Listener> {
     let EdgeConfig { http, mqtt, .. } = config;
+    // Each row has the key, its address if the listener is on, and the `tls_key`.
     let all = [
         (KeyPath::of::<Http>("listen"), Some(http.listen), Some("http.tls_listen")),
         (KeyPath::of::<Http>("tls_listen"), http.tls_listen, None),

@@ -88,7 +88,9 @@ pub struct EdgeConfig {
     pub lanes: Vec<Lane>,
     pub uplink: Uplink,
     pub downlink: Downlink,
+    /// The `[models]` section, with the limits for all models.
     pub models: Models,
+    /// The `[[model]]` tables, with the hooks of single models.
     pub model: Vec<Model>,
     pub trace: Trace,
     pub log: Log,
@@ -162,13 +164,21 @@ impl EdgeConfig {
         }
         uplink::proxy::apply_variables(&mut self.uplink, reader, env);
         uplink::profile::apply(&mut self.uplink, reader);
+
+        // The problems so far concern single keys. Those from here on concern the rules between keys.
         let first_rule_problem = reader.problem_count();
         self.check(reader);
-        if self.joined.as_ref().is_some_and(|joined| !joined.is_admitted) {
+
+        // These two steps follow the check, because it must see the addresses and the `[[mapping]]` tables as written.
+        let awaits_admission = self.joined.as_ref().is_some_and(|joined| !joined.is_admitted);
+        if awaits_admission {
+            // Without addresses, the gateway only buffers its events.
             self.uplink.pulsar.clear();
             self.uplink.standby.clear();
         }
         self.mappings = mapping::presets::expand_all(&self.mappings, reader);
+
+        // A pushed document can be checked without its gateway, whose local configuration may satisfy a broken rule.
         if !reader.checks_files() {
             reader.downgrade_to_warnings(first_rule_problem, depends_on_local_configuration);
         }
@@ -196,8 +206,10 @@ impl EdgeConfig {
         listeners::first_exposed(self).is_some()
     }
 
-    /// Returns the topic filters whose messages no subscriber receives: `identity.deny_subscribe`, and the topics of a
-    /// preset on which a device would take another device's message for one from its server.
+    /// Returns the topic filters whose messages no subscriber receives.
+    ///
+    /// These are `identity.deny_subscribe` and the two-way topics of presets. All devices both publish and subscribe to
+    /// a two-way topic, so they would mistake each other's messages for messages from their server.
     pub fn hidden_topics(&self) -> Vec<String> {
         let mut filters = self.identity.deny_subscribe.clone();
         filters.extend(mapping::presets::two_way_topics(&self.mappings));
@@ -236,7 +248,8 @@ impl EdgeConfig {
 
 /// Returns whether a gateway's local configuration might resolve a `problem` of a document.
 ///
-/// A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
+/// A document replaces arrays of tables as a whole, so their errors do not depend on the local file. The exception is
+/// the lane that a mapping names: a document without lanes uses the local ones.
 fn depends_on_local_configuration(reader: &ConfigReader<'_>, problem: &Problem) -> bool {
     match problem.key.split_once('.') {
         Some((Mapping::NAME, "lane")) => !reader.has_section::<Lane>(),

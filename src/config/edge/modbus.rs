@@ -1,4 +1,7 @@
 //! The `[[modbus]]` section of `edge.toml`, and its rules.
+//!
+//! A Modbus device has four [`Table`]s of numbered addresses. Two hold 16-bit *registers*, and two hold single bits.
+//! Each [`Value`] says where one quantity is stored, and how to decode it.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -22,9 +25,12 @@ pub const REGISTERS_MAX: u16 = 125;
 /// Maximum number of coils or discrete inputs in one read (Modbus Application Protocol 1.1b3, §6.1).
 const BITS_MAX: u16 = 2000;
 
+/// Maximum number of values of one device.
 const VALUES_MAX: usize = 2000;
 const NAME_BYTES_MAX: usize = 128;
+/// Maximum length of a unit of measure.
 const UNIT_BYTES_MAX: usize = 24;
+/// Maximum number of codes in `no_value`.
 const CODES_MAX: usize = 8;
 const PORT_DEFAULT: u16 = 502;
 
@@ -275,11 +281,14 @@ pub struct Value {
     pub table: Option<Table>,
     pub r#type: Option<DataType>,
     pub order: Option<ByteOrder>,
+    /// The single bit of the register that is the value, where 0 is the least significant one.
     pub bit: Option<u8>,
+    /// The half of the register that holds a `u8` or `i8`.
     pub byte: Option<Byte>,
     /// Length of a string, in registers.
     pub length: Option<u16>,
-    /// The raw contents with which the device says that it has no value. A negative one is in two's complement.
+    /// The *codes*: raw contents with which the device says that it has no value. A negative one is in two's
+    /// complement.
     pub no_value: Option<Vec<i64>>,
     /// Address of the scale factor: a signed power of ten in the same table, as in SunSpec.
     pub scale_register: Option<u16>,
@@ -287,7 +296,7 @@ pub struct Value {
     pub offset: Option<f64>,
     /// Unit of measure of the scaled value.
     pub unit: Option<String>,
-    /// In the unit of the scaled value.
+    /// With `on_change`, the largest change that does not cause an event, in the unit of the scaled value.
     pub deadband: Option<f64>,
 }
 
@@ -369,6 +378,7 @@ impl Value {
         let is_integer = is_number && !matches!(data_type, DataType::F32 | DataType::F64);
         let is_byte = matches!(data_type, DataType::U8 | DataType::I8);
         let codes = self.no_value.as_deref().unwrap_or_default();
+        // A string can be wider than any number. The limit keeps the shifts below from overflowing.
         let bits = self.bits().clamp(8, 64);
         // A code may be written signed or unsigned.
         let code_range = -(1_i128 << (bits - 1))..(1_i128 << bits);
@@ -482,6 +492,7 @@ impl ValueType for ValueTable {
             let fault = "the unit of a value is its unit of measure, such as \"W\"";
             return Err(vec![ValueError::new(fault, "write the unit identifier beside url").within(unit.span())]);
         }
+        // The table gets an empty span, so an error has a place of its own only if it concerns a part of the table.
         let parsed =
             Value::deserialize(ValueDeserializer::from(Spanned::new(0..0, value.clone()))).map_err(|cause| {
                 let error = ValueError::without_remedy(cause.message());
@@ -532,12 +543,12 @@ pub(crate) fn check(devices: &[Modbus], reader: &mut ConfigReader<'_>) {
         if device.unit == 0 && !matches!(device.url, Endpoint::Tcp(_)) {
             reader.error(key("unit"), "is 0, the broadcast address of RTU, which no device answers; write 1 to 247");
         }
-        let differs = |other: &&Modbus| other.url == device.url && other.serial != device.serial;
+        let has_conflicting_serial = |other: &&Modbus| other.url == device.url && other.serial != device.serial;
         if !matches!(device.url, Endpoint::Serial(_)) {
             if reader.is_set(key("serial")) {
                 reader.warn(key("serial"), "has no effect without a serial port; remove it");
             }
-        } else if let Some(Modbus { name, .. }) = devices[..index].iter().find(differs) {
+        } else if let Some(Modbus { name, .. }) = devices[..index].iter().find(has_conflicting_serial) {
             reader.error(key("url"), format!("is also the port of {name:?}; give both the same value for serial"));
         }
     }

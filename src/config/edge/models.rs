@@ -22,6 +22,7 @@ pub(crate) const MODEL_NAME: NameRule = NameRule {
         } else if name == "lock" {
             Some("is reserved for the lock file in the models directory")
         } else {
+            // The name becomes part of topic names of this form.
             partition_mark(&format!("pack-{name}-1"))
         }
     },

@@ -14,9 +14,9 @@ section! {
         max_bytes: u64 = 2 * GIB, key(Size(16 * MIB, 64 * TIB));
         /// When an event is acknowledged to its sender.
         /// "disk": after fdatasync has returned. Acknowledged events survive a power cut.
-        /// "os": once the operating system has the data. Events survive kill -9 but not a power cut. Because the real
-        /// loss is then unknown, up to 200,000 events are reported as lost for each lane that received events since
-        /// startup.
+        /// "os": once the operating system has the data. Events survive kill -9 but not a power cut. After a power
+        /// cut the real loss is unknown, so up to 200,000 events are reported as lost for each lane that received
+        /// events since startup.
         durability: Durability = Durability::Disk,
             key(OneOf(&[("disk", Durability::Disk), ("os", Durability::Os)]));
         /// Maximum size of one event as stored on disk. The broker accepts messages of up to 5 MiB by default. If

@@ -14,6 +14,7 @@ pub(crate) fn check<S: Section>(
     ca_file: Option<&Path>,
     reader: &mut ConfigReader<'_>,
 ) {
+    // A configuration for another machine may run on another build, so the feature matters only for this machine.
     if cfg!(not(feature = "otlp")) && otlp.is_some() && reader.checks_files() {
         let text = "this build of tidegate sends no spans; remove the key, or use a build with the feature \"otlp\" \
                     (cargo build --release --features otlp)";

@@ -27,9 +27,10 @@ const EXCERPT_MAX: usize = 120;
 /// words.
 const WORD_MAX: usize = 40;
 
-/// The text of a configuration file and, optionally, of a pushed document that overlays it.
+/// The text of a local configuration file and, optionally, of a pushed document that overlays it.
 #[derive(Clone, Debug)]
 pub(crate) struct Document {
+    /// The local file.
     base: Source,
     /// The configuration pushed from the cloud, if any.
     ///
@@ -92,6 +93,7 @@ impl Document {
     pub(crate) fn expand_config_dir(&self, path: &str) -> Option<String> {
         let rest = path.strip_prefix(CONFIG_DIR).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
         let dir = self.base.name.as_deref()?.rsplit_once('/').map_or(".", |(dir, _)| dir);
+        // The directory of a file such as `/edge.toml` has lost its only slash above.
         if dir.is_empty() && rest.is_empty() {
             return Some("/".to_owned());
         }
@@ -217,10 +219,11 @@ fn reason<'m>(message: &'m str, span: &Range<usize>) -> &'m str {
 /// Returns whether `line` might contain a secret. Such lines are not quoted in errors, which end up in terminals and
 /// logs.
 fn may_hold_a_secret(line: &str) -> bool {
-    let lower = line.to_ascii_lowercase();
-    let named = ["token", "secret", "password"].iter().any(|word| lower.replace("token_file", "").contains(word));
+    // The key `token_file` holds only a path.
+    let lower = line.to_ascii_lowercase().replace("token_file", "");
+    let names_a_secret = ["token", "secret", "password"].iter().any(|word| lower.contains(word));
     let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '+' | '=');
-    named || line.split(|c| !is_word(c)).any(|word| word.len() > WORD_MAX)
+    names_a_secret || line.split(|c| !is_word(c)).any(|word| word.len() > WORD_MAX)
 }
 
 /// Formats the error and remedy for a file that cannot be read.

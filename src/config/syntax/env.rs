@@ -48,7 +48,8 @@ pub struct EnvFileError {
 pub struct Env {
     variables: BTreeMap<String, OsString>,
     host_name: Option<String>,
-    /// The gateway's variables, if this is the environment of the cloud side of `tidegate standalone`.
+    /// Empty, unless this is the environment of the cloud side of `tidegate standalone`. It then has the names of the
+    /// variables that belong to the gateway in the same process.
     gateway_variables: Vec<String>,
 }
 
@@ -86,7 +87,8 @@ impl Env {
         }
     }
 
-    /// Leaves `gateway_variables` to the gateway. See [`Self::for_standalone_cloud`].
+    /// Makes this the environment of a cloud that shares its process with a gateway. See
+    /// [`Self::for_standalone_cloud`].
     pub(crate) fn beside_gateway(self, gateway_variables: Vec<String>) -> Self {
         Self { gateway_variables, ..self }
     }
@@ -95,7 +97,7 @@ impl Env {
         !self.gateway_variables.is_empty()
     }
 
-    /// Returns the name that the variable `name` has in this environment. See [`Self::for_standalone_cloud`].
+    /// Returns the variable to read for `name`. If `name` belongs to the gateway, the cloud reads `TIDEGATE_CLOUD_…`.
     pub(crate) fn effective_name(&self, name: String) -> String {
         if self.gateway_variables.contains(&name) { with_cloud_prefix(&name) } else { name }
     }

@@ -31,7 +31,9 @@ pub(crate) const GATEWAY_ID: NameRule = NameRule {
     reserved: |name| partition_mark(&format!("inbox-{name}")),
 };
 
-/// Explains why `topic`, which is made from a name, cannot be created, if it looks like a partition.
+/// Returns an error text if `topic` looks like a partition of another topic.
+///
+/// Callers pass the topic name that they would build, because a prefix or suffix can complete `-partition-`.
 pub(crate) fn partition_mark(topic: &str) -> Option<&'static str> {
     topic.contains("-partition-").then_some("would put -partition- into a topic's name, which the broker reserves")
 }

@@ -1,4 +1,9 @@
 //! Reads configuration sections from a TOML document and the environment, collecting all errors and warnings.
+//!
+//! A [`ConfigReader`] reads one configuration, and uses a [`TableReader`] for each table. An error does not stop them:
+//! the key gets its default, so that one run finds all errors. In this file, `problems` are the errors.
+//!
+//! A key's value comes from its environment variable, or else from the file, or else from joining ([`Fallbacks`]).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +22,7 @@ use super::value_types::{Resource, ValueType};
 /// Maximum number of tables in an array such as `[[lane]]` or `[[sink]]`, because each one needs memory and
 /// connections.
 const TABLES_MAX: usize = 32;
-/// The same for `[[alert]]` and `[[modbus]]`, whose tables cost little.
+/// Maximum number of `[[alert]]` or `[[modbus]]` tables, which cost little.
 const SMALL_TABLES_MAX: usize = 1000;
 
 /// Maximum number of unknown keys reported per table, which bounds the work for a wrong file.
@@ -70,7 +75,7 @@ pub(crate) struct OtherMode {
 pub(crate) struct Reference {
     pub(crate) key: KeyPath,
     pub(crate) resource: Resource,
-    /// Whether the value comes from the document, and no environment variable overrides it.
+    /// Whether the value comes from a pushed document, and no environment variable overrides it.
     pub(crate) is_pushed: bool,
 }
 
@@ -79,7 +84,7 @@ pub(crate) struct Reference {
 pub(crate) struct Fallbacks {
     /// The values for keys that are otherwise unset, in the syntax of variables.
     pub(crate) values: BTreeMap<KeyPath, String>,
-    /// Keys that count as unset, whatever the file and the environment say.
+    /// Keys whose values in the file and the environment are ignored. They get their entry in `values`, if any.
     pub(crate) replaced: Vec<KeyPath>,
 }
 
@@ -96,6 +101,7 @@ pub(crate) enum FileChecks {
 #[derive(Debug)]
 pub(crate) struct ConfigReader<'d> {
     document: &'d Document,
+    /// The parsed TOML. Its positions refer to the text in `document`.
     root: &'d DeTable<'d>,
     env: &'d Env,
     fallbacks: Fallbacks,
@@ -111,6 +117,7 @@ pub(crate) struct ConfigReader<'d> {
     /// The sections and variables that were asked for. All others are unknown.
     sections: Vec<&'static str>,
     variables: Vec<String>,
+    /// The files, secrets and servers that the keys name. They limit what a pushed document may set.
     references: Vec<Reference>,
 }
 
@@ -166,7 +173,7 @@ impl<'d> ConfigReader<'d> {
         }
     }
 
-    /// Returns whether the files that the configuration names are on this machine.
+    /// Returns whether the configuration is for this machine, so that the files that it names can be checked.
     pub(crate) fn checks_files(&self) -> bool {
         self.files != FileChecks::Remote
     }
@@ -302,8 +309,8 @@ impl<'d> ConfigReader<'d> {
 
     /// Reports unknown sections and variables, then returns `config` with the warnings, or all errors if there are any.
     pub(crate) fn finish<C>(mut self, config: C, other: &OtherMode) -> Result<(C, Vec<Warning>), ConfigErrors> {
-        self.unknown_sections(other);
-        self.unknown_variables(other);
+        self.report_unknown_sections(other);
+        self.report_unknown_variables(other);
         if !self.problems.is_empty() {
             let is_only_about_files = self.unusable_files == self.problems.len();
             let errors = ConfigErrors::new(self.problems);
@@ -313,6 +320,7 @@ impl<'d> ConfigReader<'d> {
         Ok((config, self.warnings))
     }
 
+    /// Returns the place of the key, or else of its table, or else the file as a whole.
     fn location_of(&self, path: KeyPath) -> SourceLocation {
         self.locations
             .get(&path)
@@ -325,7 +333,7 @@ impl<'d> ConfigReader<'d> {
         self.problems.push(Problem { location, key, text });
     }
 
-    fn unknown_sections(&mut self, other: &OtherMode) {
+    fn report_unknown_sections(&mut self, other: &OtherMode) {
         let unknown = self.root.iter().filter(|(key, _)| !self.sections.contains(&key.get_ref().as_ref()));
         for (key, value) in unknown.take(UNKNOWN_MAX) {
             let name: &str = key.get_ref();
@@ -343,7 +351,7 @@ impl<'d> ConfigReader<'d> {
         }
     }
 
-    fn unknown_variables(&mut self, other: &OtherMode) {
+    fn report_unknown_variables(&mut self, other: &OtherMode) {
         for name in self.env.names() {
             if self.variables.iter().chain(&other.variables).any(|known| known == name) {
                 continue;
@@ -368,8 +376,11 @@ impl<'d> ConfigReader<'d> {
 pub(crate) struct TableReader<'r, 'd> {
     reader: &'r mut ConfigReader<'d>,
     section: &'static str,
+    /// The table's position, if it is in an array of tables.
     index: Option<usize>,
+    /// `None` if the file does not have the section. Variables and joining can still set its keys.
     table: Option<&'d DeTable<'d>>,
+    /// The keys that were asked for. All others are unknown.
     known: Vec<&'static str>,
 }
 
@@ -381,10 +392,10 @@ impl<'d> TableReader<'_, 'd> {
         // Parse both, so that an error in the file is reported even if a variable overrides the key.
         let from_file = self.table_value(key, spec);
         let from_env = self.env_value(key, spec);
-        let is_replaced = self.reader.fallbacks.replaced.contains(&self.path(key));
-        let is_overridden = from_env.is_some() || is_replaced;
+        let is_replaced_by_joining = self.reader.fallbacks.replaced.contains(&self.path(key));
+        let is_overridden = from_env.is_some() || is_replaced_by_joining;
         let value = match from_env.or(from_file) {
-            Some(value) if !is_replaced => value,
+            Some(value) if !is_replaced_by_joining => value,
             _ => self.fallback_value(key, spec)?,
         };
         let is_pushed = !is_overridden && self.is_pushed(key);
@@ -435,6 +446,7 @@ impl<'d> TableReader<'_, 'd> {
             }
             return None;
         };
+        // A string that starts with `$CONFIG_DIR` is parsed with that directory filled in.
         let expanded = value.get_ref().as_str().and_then(|text| self.reader.document.expand_config_dir(text));
         let expanded = expanded.map(|text| DeValue::String(text.into()));
         let parsed = spec.kind.parse_toml(expanded.as_ref().unwrap_or(value.get_ref()));

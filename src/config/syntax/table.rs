@@ -115,7 +115,7 @@ pub(crate) fn changes<S: Section>(now: &S, before: &S) -> Vec<String> {
     changed_values(S::NAME, now.values(), before.values())
 }
 
-/// The part of [`changes`] that is compiled only once.
+/// Does the work of [`changes`] without generics, so that it is compiled only once.
 fn changed_values(section: &str, now: KeyValues, before: KeyValues) -> Vec<String> {
     let mut lines = Vec::new();
     for ((key, value), (_, old_value)) in now.into_iter().zip(before) {
@@ -132,6 +132,8 @@ fn changed_values(section: &str, now: KeyValues, before: KeyValues) -> Vec<Strin
 
 /// Defines a section's struct and implements `Default` and [`Section`] for it. The fields under `joined` are not
 /// keys: only joining fills them.
+///
+/// Each key is written as `name: Type = default, spec;`, for example `priority: u32 = 5, key(Count(1, 9));`.
 macro_rules! section {
     (
         $(#[doc = $doc:literal])*

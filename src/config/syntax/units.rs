@@ -87,6 +87,7 @@ fn suggest_size(number: &str, unit: &str) -> String {
         return format!("\"{number}{name}\"");
     }
     let lower = unit.to_ascii_lowercase();
+    // Reduce a unit such as "mb", "Mi" or "Mbits" to its prefix, "M".
     let prefix = lower.trim_end_matches("its").trim_end_matches("it").trim_end_matches(['b', 'i']).to_ascii_uppercase();
     if !matches!(prefix.as_str(), "K" | "M" | "G" | "T") {
         return "B, kB, MB, GB, TB or KiB, MiB, GiB, TiB".to_owned();
@@ -193,6 +194,7 @@ pub fn format_duration(time: Duration) -> String {
 /// Returns the shortest text that gives `value` as a whole number of one of the `units`.
 fn shortest<'a>(value: u64, units: impl Iterator<Item = &'a (&'a str, u64)>) -> Option<String> {
     units
+        // Zero is a multiple of every unit, but is written only in the smallest.
         .filter(|(_, factor)| value.is_multiple_of(*factor) && (value > 0 || *factor == 1))
         .map(|(name, factor)| format!("{}{name}", value / factor))
         .min_by_key(String::len)

@@ -26,7 +26,8 @@ const SERVICE_TLS_PORT: u16 = 6651;
 const ADMIN_PORT: u16 = 8080;
 const ADMIN_TLS_PORT: u16 = 8443;
 
-const TOKEN: &str = "the token as token_file";
+/// The hint for servers that take a token. See `ServerUrl::credentials`.
+const GIVE_TOKEN: &str = "the token as token_file";
 
 /// MQTT's default ports (IANA).
 const MQTT_PORT: u16 = 1883;
@@ -37,7 +38,7 @@ pub(crate) struct ServerUrl {
     expected: &'static str,
     plain: Scheme,
     tls: Scheme,
-    /// Hint shown if the URL contains a password. It names the configuration keys to use instead.
+    /// The end of the remedy for a URL with credentials: "write SCHEME://host:port and give …".
     credentials: &'static str,
     confused_with: Option<Confusion>,
 }
@@ -73,7 +74,7 @@ pub(crate) const SERVICE_URL: ServerUrl = ServerUrl {
     expected: "a service URL such as \"pulsar://127.0.0.1:6650\"",
     plain: Scheme { name: "pulsar", default_port: SERVICE_PORT },
     tls: Scheme { name: "pulsar+ssl", default_port: SERVICE_TLS_PORT },
-    credentials: TOKEN,
+    credentials: GIVE_TOKEN,
     confused_with: Some(Confusion { schemes: ["http", "https"], description: "the address of an admin interface" }),
 };
 
@@ -81,7 +82,7 @@ pub(crate) const ADMIN_URL: ServerUrl = ServerUrl {
     expected: "an admin URL such as \"http://127.0.0.1:8080\"",
     plain: Scheme { name: "http", default_port: ADMIN_PORT },
     tls: Scheme { name: "https", default_port: ADMIN_TLS_PORT },
-    credentials: TOKEN,
+    credentials: GIVE_TOKEN,
     confused_with: Some(Confusion { schemes: ["pulsar", "pulsar+ssl"], description: "a service URL" }),
 };
 
@@ -89,7 +90,7 @@ pub(crate) const COLLECTOR_URL: ServerUrl = ServerUrl {
     expected: "a collector's address such as \"http://127.0.0.1:4318\"",
     plain: Scheme { name: "http", default_port: OTLP_PORT },
     tls: Scheme { name: "https", default_port: OTLP_PORT },
-    credentials: TOKEN,
+    credentials: GIVE_TOKEN,
     confused_with: None,
 };
 
@@ -241,7 +242,8 @@ impl ValueType for DirectHost {
     fn parse_text(&self, text: &str) -> Result<String, ValueError> {
         let is_plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.*:/".contains(&b));
         // An IPv6 address has at least two colons.
-        if text.is_empty() || !is_plain || text.matches(':').count() == 1 || text.contains("//") {
+        let has_port = text.matches(':').count() == 1;
+        if text.is_empty() || !is_plain || has_port || text.contains("//") {
             return Err(self.invalid(text, "is not a host"));
         }
         Ok(text.to_owned())
@@ -304,7 +306,7 @@ impl ValueType for WebhookUrl {
         if server.contains('@') {
             return Err(ValueError::new("contains credentials", "give them as token_file"));
         }
-        // An error quotes only the server, not the path.
+        // This call only validates. Its error quotes the server, and not the secret path.
         authority(server, server, 443)?;
         Ok(Secret::new(text))
     }
@@ -334,6 +336,7 @@ impl ValueType for BucketUrl {
         if !["http", "https"].contains(&scheme) {
             return Err(wrong_scheme(text, scheme, "write http:// or https://".to_owned()));
         }
+        // This call only validates. The result keeps the host as written, without a default port.
         authority(text, host, if scheme == "http" { 80 } else { 443 })?;
         if !path.split('/').all(is_plain) {
             return Err(self.invalid(text, "names no bucket after the host"));
@@ -453,7 +456,7 @@ impl ValueType for PostgresUrl {
     }
 }
 
-/// Returns whether the part of `url` before an `@` has more than a user name.
+/// Returns whether `url` has a login of the form `user:password@`.
 fn has_password(url: &str) -> bool {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'))
@@ -484,6 +487,8 @@ pub(crate) fn host(url: &str) -> &str {
 }
 
 /// Splits a URL into its scheme and the rest. Fails if the URL contains a user name or password.
+///
+/// The other arguments are only for the remedy: "write `usual_scheme`://host:port and give `credentials`".
 fn split_scheme<'t>(text: &'t str, usual_scheme: &str, credentials: &str) -> Result<(&'t str, &'t str), ValueError> {
     if text.contains('@') {
         let remedy = format!("write {usual_scheme}://host:port and give {credentials}");

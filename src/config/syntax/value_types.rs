@@ -227,6 +227,7 @@ impl<T: Copy + PartialOrd + Display + FromStr> ValueType for Count<T> {
         let DeValue::Integer(number) = value else {
             return Err(wrong_type(value, &self.expected()));
         };
+        // TOML also has hexadecimal, octal and binary integers, but `parse_text` reads only decimal ones.
         let decimal = match i128::from_str_radix(number.as_str(), number.radix()) {
             Ok(parsed) => parsed.to_string(),
             Err(_) => number.to_string(),
@@ -353,6 +354,7 @@ impl ValueType for TokenFile {
     }
 
     fn parse_text(&self, text: &str) -> Result<PathBuf, ValueError> {
+        // Every JSON Web Token starts with "eyJ", which is the start of a JSON object in base64.
         if !text.contains('/') && (text.starts_with("eyJ") || text.len() > TOKEN_FILE_NAME_MAX) {
             return Err(ValueError::new("looks like the token itself", "write the path of a file that holds it"));
         }

@@ -16,11 +16,12 @@ impl Level {
 /// matches one or more levels, as few as possible. Parsed once, and matched without allocating.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
+    /// The levels before a trailing `#`.
     levels: Box<[Level]>,
     /// Index of the `{name...}` wildcard, which matches one or more topic levels, if the filter has one.
-    several: Option<usize>,
+    multi_level: Option<usize>,
     /// Whether the filter ends with `#`, which matches the parent level and everything below it.
-    rest: bool,
+    ends_with_hash: bool,
 }
 
 /// A topic that a [`Filter`] has matched.
@@ -28,7 +29,7 @@ pub struct Filter {
 pub struct Match<'a> {
     filter: &'a Filter,
     pub topic: &'a str,
-    /// Number of topic levels matched by the `{name...}` wildcard, minus one.
+    /// Number of topic levels that `{name...}` has matched beyond its first. All later levels are shifted by as many.
     extra: usize,
 }
 
@@ -36,9 +37,9 @@ impl Filter {
     /// Parses `filter`, which must already have passed configuration validation.
     pub fn new(filter: &str) -> Self {
         let mut levels: Vec<&str> = filter.split('/').collect();
-        let rest = levels.pop_if(|last| *last == "#").is_some();
-        let several = levels.iter().position(|level| is_several(level));
-        Self { levels: levels.into_iter().map(Level::new).collect(), several, rest }
+        let ends_with_hash = levels.pop_if(|last| *last == "#").is_some();
+        let multi_level = levels.iter().position(|level| is_several(level));
+        Self { levels: levels.into_iter().map(Level::new).collect(), multi_level, ends_with_hash }
     }
 
     /// Returns `true` if `topic` matches. A leading wildcard also matches a topic that starts with `$`.
@@ -48,7 +49,8 @@ impl Filter {
 
     /// Matches `topic` against the filter. The result gives access to the text that each wildcard matched.
     pub fn find<'a>(&'a self, topic: &'a str) -> Option<Match<'a>> {
-        let (head, tail) = self.levels.split_at(self.several.map_or(0, |position| position + 1));
+        // The head ends with `{name...}`, which takes one level here. Without that wildcard, the head is empty.
+        let (head, tail) = self.levels.split_at(self.multi_level.map_or(0, |position| position + 1));
         let mut given = topic.split('/');
         if !consume(head, &mut given) {
             return None;
@@ -57,10 +59,10 @@ impl Filter {
         let mut extra = 0;
         loop {
             let mut after = given.clone();
-            if consume(tail, &mut after) && (self.rest || after.next().is_none()) {
+            if consume(tail, &mut after) && (self.ends_with_hash || after.next().is_none()) {
                 return Some(Match { filter: self, topic, extra });
             }
-            if self.several.is_none() || given.next().is_none() {
+            if self.multi_level.is_none() || given.next().is_none() {
                 return None;
             }
             extra += 1;
@@ -81,7 +83,8 @@ impl<'a> Match<'a> {
     /// Returns the part of the topic that matched the filter level at the zero-based `position`.
     pub fn level(&self, position: usize) -> &'a str {
         let text = self.starting_at(position);
-        let extra = if self.filter.several == Some(position) { self.extra } else { 0 };
+        let extra = if self.filter.multi_level == Some(position) { self.extra } else { 0 };
+        // The match covers `extra + 1` levels, so it ends at the slash after them, or with the topic.
         text.match_indices('/').nth(extra).map_or(text, |(end, _)| &text[..end])
     }
 
@@ -90,8 +93,9 @@ impl<'a> Match<'a> {
         self.starting_at(self.filter.levels.len())
     }
 
+    /// Returns the end of the topic, from the part that matched the filter level at `position`.
     fn starting_at(&self, position: usize) -> &'a str {
-        let extra = if self.filter.several.is_some_and(|several| several < position) { self.extra } else { 0 };
+        let extra = if self.filter.multi_level.is_some_and(|wildcard| wildcard < position) { self.extra } else { 0 };
         self.topic.splitn(position + extra + 1, '/').nth(position + extra).unwrap_or_default()
     }
 }
@@ -102,6 +106,7 @@ pub(crate) fn name_of(level: &str) -> Option<&str> {
     Some(name.strip_suffix("...").unwrap_or(name))
 }
 
+/// Returns whether `level` is a `{name...}` wildcard.
 pub(crate) fn is_several(level: &str) -> bool {
     level.starts_with('{') && level.ends_with("...}")
 }

@@ -39,9 +39,9 @@ section! {
         /// Template for the event subject. Events with the same subject stay in order. If not set, the subject is the
         /// {device} level of the topic, or else the name of the sending device, or else the topic.
         subject: Option<String> = None, key(Optional(Text(1024))).example("\"{plant}.{device}\"");
-        /// Whether `subject` is checked against the sender's name and `speaks_for`. A subject that the sender may not
-        /// use gets its name in front, as in "hub/press-7". If false, every device that may publish to the topic can
-        /// speak as any subject that the mapping yields.
+        /// Whether `subject` is checked against the sender's name and its `speaks_for` list in the devices file. Any
+        /// other subject gets the sender's name in front, as in "hub/press-7". If false, every device that may publish
+        /// to the topic can speak as any subject that the mapping yields.
         verify_subject: bool = true, key(Flag);
         /// Whether the levels that the topic's # matches are URL-encoded properties, such as "a=1&b=2". They become
         /// attributes of the event.

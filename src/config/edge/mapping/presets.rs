@@ -1,6 +1,8 @@
 //! Expands `[[mapping]] preset = "…"` into the ordinary mappings that the files in `presets/` list. [pure]
 //!
 //! In those files, `{base}` stands for the base topic, and the key `base_topic` gives its default.
+//!
+//! An *upstream* mapping sends its messages to the cloud. A *local* one delivers them only to local subscribers.
 
 use super::filter::name_of;
 use super::template::check_template;
@@ -14,6 +16,7 @@ macro_rules! presets {
     ($($name:literal),*) => {
         /// Names of the built-in MQTT mapping presets that `mapping.preset` accepts.
         pub(crate) const NAMES: &[(&str, &str)] = &[$(($name, $name)),*];
+        /// The name and the text of each preset's file.
         pub(crate) const FILES: &[(&str, &str)] =
             &[$(($name, include_str!(concat!("presets/", $name, ".toml")))),*];
     };
@@ -48,6 +51,7 @@ pub(crate) fn two_way_topics(mappings: &[Mapping]) -> Vec<String> {
     for mapping in mappings.iter().filter(|mapping| mapping.preset == Some("thingsboard")) {
         // Each use of the preset has one mapping for the first of these topics, which reveals its base topic.
         let Some(base) = mapping.topic.strip_suffix(THINGSBOARD_TWO_WAY[0]) else { continue };
+        // The base is empty or ends with a slash. Its named levels become `+`, as in an ordinary MQTT filter.
         let levels: Vec<&str> =
             base.split('/').map(|level| if name_of(level).is_some() { "+" } else { level }).collect();
         filters.extend(THINGSBOARD_TWO_WAY.map(|topic| levels.join("/") + topic));
@@ -65,6 +69,8 @@ pub(crate) fn expand_all(tables: &[Mapping], reader: &ConfigReader<'_>) -> Vec<M
 ///
 /// Keys set in the table override those of the preset's upstream mappings. The table's `type` or `subject` template
 /// applies only to mappings whose topic has every level that this template uses.
+///
+/// `index` is the table's position among the `[[mapping]]` tables.
 pub(crate) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -> Vec<Mapping> {
     let Some(mut mappings) = table.preset.and_then(|name| read(name, table.base_topic.as_deref())) else {
         return vec![table.clone()];
@@ -99,9 +105,11 @@ pub(crate) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -
 pub(crate) fn in_matching_order(mappings: Vec<Mapping>) -> Vec<Mapping> {
     let last_preset = mappings.iter().rposition(|mapping| mapping.preset.is_some());
     let mut ordered = Vec::new();
+    // The preset mappings that begin with a wildcard, and wait for their place.
     let mut deferred = Vec::new();
     for (index, mapping) in mappings.into_iter().enumerate() {
-        if !mapping.topic.starts_with(['+', '#', '{']) {
+        let begins_with_wildcard = mapping.topic.starts_with(['+', '#', '{']);
+        if !begins_with_wildcard {
             ordered.push(mapping);
         } else if mapping.preset.is_some() {
             deferred.push(mapping);
@@ -140,13 +148,15 @@ fn read(name: &'static str, base_topic: Option<&str>) -> Option<Vec<Mapping>> {
 
 /// Formats a mapping for the output of `tidegate doctor config`.
 ///
-/// Mappings from a preset include their settings, which are not visible in the configuration file.
+/// Mappings from a preset include their settings, which are not visible in the configuration file. `only_lane` is
+/// the name of the gateway's lane, if it has just one.
 pub(crate) fn describe(mapping: &Mapping, only_lane: Option<&str>) -> String {
     let topic = &mapping.topic;
     let destination = if mapping.upstream { "upstream" } else { "local" };
     let Some(preset) = mapping.preset else { return format!("mapping {topic}: {destination}") };
     let mut line = format!("preset {preset}: {topic}: {destination}");
     if mapping.upstream {
+        // Spell out the lane and the subject that apply if the mapping sets none.
         let shown = Mapping {
             lane: mapping.lane.clone().or_else(|| only_lane.map(str::to_owned)),
             subject: mapping.subject.clone().or_else(|| Some("{device}".to_owned())),

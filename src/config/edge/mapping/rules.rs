@@ -1,4 +1,6 @@
 //! The rules for `[[mapping]]` tables.
+//!
+//! A *table* is one `[[mapping]]` as written. It *expands* to the mappings of its preset, or else to itself.
 
 use super::filter::Filter;
 use super::filter::level_named;
@@ -9,6 +11,7 @@ use crate::syntax::reader::{ConfigReader, KeyPath};
 use crate::syntax::value_error::ValueError;
 
 pub(crate) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
+    // An invalid lane may have lost its name, and mappings that use it would get misleading errors.
     if reader.has_error_in::<Lane>() {
         return;
     }
@@ -22,8 +25,9 @@ pub(crate) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
             let text = format!("there is no lane {name:?}; write [[lane]] name = {name:?}, or name another");
             reader.error(key("lane"), text);
         }
-        if reader.is_set(key("preset")) && table.preset.is_none() && !reader.is_set(key("topic")) {
-            // The preset is unknown, which was reported when it was read.
+        let has_unknown_preset = reader.is_set(key("preset")) && table.preset.is_none();
+        if has_unknown_preset && !reader.is_set(key("topic")) {
+            // That was reported when the key was read, and the table has no topics to check.
             continue;
         }
         let expanded = presets::expand(table, index, reader);
@@ -66,15 +70,17 @@ fn check_template_fits(template: &str, table: &Mapping, expanded: &[Mapping]) ->
 
 /// Warns if a mapping's subject can differ from the sender's name, because such a subject is stored with a prefix.
 ///
-/// `tidegate doctor config` judges the subject `{device}`, which depends on the devices file.
+/// The subject `{device}` is left to `tidegate doctor config`, because it depends on the devices file.
 fn warn_of_foreign_subject(mapping: &Mapping, index: usize, reader: &mut ConfigReader<'_>) {
     let key = |name| KeyPath::in_table::<Mapping>(index, name);
     let Some(subject) = mapping.subject.as_deref() else { return };
     if !mapping.upstream || mapping.preset.is_some() {
         return;
     }
+    // `{sender}` and `{user}` are the sender's name, unless the topic has a level of that name.
     let is_sender = |name| subject == format!("{{{name}}}") && level_named(&mapping.topic, name).is_none();
-    if subject == "{device}" || is_sender("sender") || is_sender("user") || reader.is_set(key("verify_subject")) {
+    let has_operator_decided = reader.is_set(key("verify_subject"));
+    if subject == "{device}" || is_sender("sender") || is_sender("user") || has_operator_decided {
         return;
     }
     let text = format!(

@@ -1,6 +1,6 @@
 //! Says which fields in the messages of a preset are series, and their units. [pure]
 //!
-//! `presets/series.toml` has the rules.
+//! A *series* is one quantity of one device, such as its temperature. `presets/series.toml` has the rules.
 
 use std::sync::LazyLock;
 
@@ -8,23 +8,27 @@ use serde::Deserialize;
 
 use tidegate_common::event::pattern::matches;
 
-/// How the data of some event types becomes series. All lists hold patterns in which `*` matches any characters.
+/// How the data of some event types becomes series. In a pattern, `*` matches any characters.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SeriesRule {
+    /// Patterns for the event types that the rule applies to.
     types: Vec<String>,
     /// Whether the data has no series.
     pub ignore: bool,
-    /// The start of the type that is left out of names. The rest names data that is a single value.
+    /// The prefix to remove from the event type, such as `tasmota.`. If the data is a single value without fields, the
+    /// shortened type is the name of its series.
     pub type_prefix: String,
-    /// Whether that rest also starts the name of each field.
+    /// Whether the shortened type is also put in front of the name of each field.
     pub named_by_type: bool,
-    /// The only fields that are series, if any are listed.
+    /// Patterns for the fields that are series. An empty list stands for all fields.
     keep: Vec<String>,
+    /// Patterns for the fields that are not series, even if `keep` matches them.
     skip: Vec<String>,
-    /// Starts of field names that are left out.
+    /// Prefixes to remove from a field's name to get the name of its series.
     strip: Vec<String>,
-    /// Pairs of a series and its unit. The first match counts. `$NAME` is the value of the field NAME.
+    /// Pairs of a pattern for series and their unit. The first match counts. The unit `$NAME` stands for the value of
+    /// the field NAME.
     units: Vec<(String, String)>,
 }
 

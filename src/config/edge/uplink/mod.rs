@@ -31,7 +31,7 @@ pub(super) const LINGER: Time = Time(Duration::ZERO, Duration::from_secs(600));
 /// Valid range of the times between reports. A gateway checks once a minute, and the cloud waits for at most two hours.
 const REPORT_INTERVAL: Time = Time(Duration::from_secs(60), Duration::from_secs(3600));
 
-/// Bounds of [`Uplink::retry_min`].
+/// The smallest and the largest value of [`Uplink::retry_min`].
 const RETRY_MIN_MIN: Duration = Duration::from_millis(800);
 pub const RETRY_MIN_MAX: Duration = Duration::from_secs(300);
 
@@ -80,8 +80,8 @@ section! {
         /// PEM file with the private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.key\"");
         /// HTTP proxy for the connections to the broker, to bridged MQTT brokers and to the trace collector. "off"
-        /// ignores the variables. For a login (Basic authentication), write `http://USER@host:port` and set
-        /// `proxy_password_file`.
+        /// ignores environment variables such as HTTPS_PROXY. For a login (Basic authentication), write
+        /// `http://USER@host:port` and set `proxy_password_file`.
         /// A pushed document cannot set the proxy or its login. See docs/how-to/proxy.md.
         proxy: Option<Proxy> = None,
             key(OrOff(ProxyUrl)).default_note("the variable HTTPS_PROXY")
@@ -128,7 +128,7 @@ section! {
         /// disk and takes a new name. Keep it above twice the brokers' `keepAliveIntervalSeconds`.
         busy_timeout: Duration = Duration::from_secs(90),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
-        /// Maximum delay between connection attempts. Below it, the delay is at most a tenth of the outage so far.
+        /// Maximum delay between connection attempts. The delay is also at most a tenth of the outage so far.
         retry_max: Duration = Duration::from_secs(300),
             key(Time(Duration::from_millis(10), Duration::from_secs(3600)));
         /// Idle time after which the gateway pings the broker. Keep it below the time after which your carrier or
@@ -136,8 +136,9 @@ section! {
         keep_alive: Duration = Duration::from_secs(60),
             key(Time(Duration::from_secs(1), Duration::from_secs(1800)));
     }
+    // This field is not a key. Joining fills it.
     joined {
-        /// The time over which the cloud wants its gateways to spread their reconnects, or 0.
+        /// The cloud's value for [`Uplink::retry_min`], or 0 if it has given none.
         retry_min_ms: u64;
     }
 }
@@ -163,8 +164,8 @@ impl Uplink {
     /// for a satellite link, and the next address is still tried soon.
     pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Returns the time over which the first attempt to reconnect is spread, and the shortest delay between attempts.
-    /// The cloud sets about 1 s per 1,000 gateways.
+    /// Returns the shortest delay between attempts to reconnect. The first attempt comes at a random moment within this
+    /// time, so that a fleet does not reconnect all at once. The cloud sets about 1 s per 1,000 gateways.
     pub fn retry_min(&self) -> Duration {
         Duration::from_millis(self.retry_min_ms).clamp(RETRY_MIN_MIN, RETRY_MIN_MAX)
     }

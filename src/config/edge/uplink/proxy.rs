@@ -15,7 +15,8 @@ impl Uplink {
         ProxyRule::new(self.complete_proxy())
     }
 
-    /// Returns the rule for Pulsar. `uplink.proxy`, unlike a variable, applies to a broker at a loopback address too.
+    /// Returns the rule for Pulsar. A proxy from the key `uplink.proxy` applies even to a broker at a loopback address.
+    /// A proxy from an environment variable does not.
     pub fn pulsar_proxy_rule(&self) -> ProxyRule {
         ProxyRule::new(self.complete_proxy().map(|proxy| Proxy { takes_loopback: proxy.source == PROXY_KEY, ..proxy }))
     }
@@ -48,7 +49,7 @@ pub(crate) fn apply_variables(uplink: &mut Uplink, reader: &mut ConfigReader<'_>
     }
 }
 
-/// Warns of a proxy password that cannot be used, and of bridges to the local network that pass the proxy.
+/// Warns of a proxy password that cannot be used, and of bridges that reach the local network through the proxy.
 pub(crate) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let uplink = &config.uplink;
     let key = KeyPath::of::<Uplink>("proxy_password_file");
@@ -65,6 +66,7 @@ pub(crate) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let rule = uplink.proxy_rule();
     for (index, bridge) in config.bridges.iter().enumerate() {
         let host = host(&bridge.url);
+        // A private address, a name without a domain, or an mDNS name suggests the local network.
         let is_local = host.parse::<Ipv4Addr>().is_ok_and(|address| address.is_private())
             || !host.contains(['.', ':'])
             || host.ends_with(".local");

@@ -5,7 +5,8 @@ use crate::shared::rules::{Credentials, PULSAR_SCHEMES, first_duplicate};
 use crate::syntax::reader::{ConfigReader, KeyPath};
 
 pub(crate) fn check(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
-    // The files from joining are not opened: the gateway repairs them, and root must not follow its links.
+    // Check only files that the configuration itself names, and not those from joining. The gateway repairs those
+    // itself. They are also in its data directory, where a command that runs as root must not follow symbolic links.
     let is_set = |key| reader.is_set(KeyPath::of::<Uplink>(key));
     let standby_urls = uplink.standby.iter().map(|standby| &standby.url);
     Credentials {
