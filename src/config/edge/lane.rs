@@ -131,7 +131,7 @@ pub(super) fn check(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
 }
 
 /// Warns if `earlier` lanes take all events of one of the lane's patterns. It is an error if they do so for all of
-/// them.
+/// them, and the lane has no `mqtt` filters either.
 fn check_reachable(lane: &Lane, earlier: &[Lane], reader: &mut ConfigReader<'_>) {
     let patterns = patterns(lane);
     // Each pattern that can never match, with the name of the earlier lane that takes its events.
@@ -143,7 +143,8 @@ fn check_reachable(lane: &Lane, earlier: &[Lane], reader: &mut ConfigReader<'_>)
     }
     let Some(&(pattern, taker)) = shadowed.first() else { return };
     let key = KeyPath::in_table::<Lane>(earlier.len(), if lane.types.is_empty() { "name" } else { "types" });
-    if shadowed.len() < patterns.len() {
+    let can_receive_events = shadowed.len() < patterns.len() || !lane.mqtt.is_empty();
+    if can_receive_events {
         reader.warn(key, format!("{pattern:?} can never match: the earlier lane {taker:?} matches all of its events"));
         return;
     }

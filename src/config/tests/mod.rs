@@ -4,6 +4,7 @@ mod confinement;
 mod data_dir;
 mod inference;
 mod joined;
+mod lanes;
 mod modbus;
 mod presets;
 mod profile;
@@ -501,24 +502,6 @@ fn bad_uplink_token_or_ca_settings_cause_config_warnings_or_errors() {
     assert!(
         warnings[0].ends_with("is not used: no address is pulsar+ssl://; write pulsar+ssl:// to use TLS"),
         "{warnings:?}"
-    );
-}
-
-#[test]
-fn unreachable_lane_type_pattern_is_reported() {
-    let lane = |name: &str, types: &str| format!("[[lane]]\nname = \"{name}\"\ntypes = [{types}]\n");
-    let rest = "[[lane]]\nname = \"rest\"\n";
-    let (_, warnings) = edge(&(lane("a", "\"*.x\"") + &lane("b", "\"y.x\", \"z\"") + rest)).unwrap();
-    assert_eq!(
-        warnings,
-        ["edge.toml:6:9: lane.types: \"y.x\" can never match: the earlier lane \"a\" matches all of its events"]
-    );
-    let errors =
-        edge(&(lane("a", "\"x\"") + &lane("b", "\"y\"") + &lane("c", "\"y\", \"x\"") + rest)).unwrap_err().messages();
-    assert_eq!(
-        errors,
-        ["edge.toml:9:9: lane.types: can never match: the earlier lane \"b\" matches its events, together with \
-             other lanes; move this [[lane]] before that one"]
     );
 }
 
