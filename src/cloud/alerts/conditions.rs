@@ -1,5 +1,8 @@
 //! Checks the rules that no single reading can trigger: those about gateways, silent devices, gaps in the audit, and
 //! the cloud's own storage.
+//!
+//! A check returns [`Findings`]. The engine resolves each alert of the rule that they lack, unless they mark its
+//! gateway as unknown. A check that returns `None` changes no alert.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -155,9 +158,9 @@ impl Conditions {
                 add_finding(&mut findings, rule, sink_key(rule, &status.sink), &summary);
             }
         }
-        // After a restart, an alert must stay until the sink has tried to delete again. Its gateway is empty.
+        // After a restart, an alert must stay until the sink has tried to delete again.
         if self.monitors.iter().any(LaneMonitor::is_retention_pending) {
-            findings.unknown_gateways.insert(String::new());
+            findings.mark_sinks_unknown();
         }
         findings
     }
@@ -237,7 +240,7 @@ fn add_finding(findings: &mut Findings, rule: &AlertRule, key: Key, summary: &st
     }
 }
 
-/// Remembers which disks of the files sinks are filling up, because a forecast lists all stored files.
+/// A cache of the files sinks whose disks are filling up. A forecast is slow, because it lists all stored files.
 #[derive(Clone)]
 struct DiskForecasts {
     sinks: Vec<FilesSink>,

@@ -4,6 +4,8 @@
 //! Pending ─► Firing ─► Resolved
 //!    └────────────────────▲
 //! ```
+//! An alert is *open* while it is pending or firing. A silence holds back only the notification that it fires.
+//!
 //! After a crash, history passes the last readings again. A resolved alert is therefore kept for a while, so that the
 //! engine can ignore the readings from before its end.
 
@@ -55,6 +57,13 @@ pub struct Findings {
     pub active: BTreeMap<Key, String>,
     /// The gateways whose condition cannot be known now. Their firing alerts stay as they are.
     pub unknown_gateways: BTreeSet<String>,
+}
+
+impl Findings {
+    /// Lets the firing alerts about sinks stay as they are. Their keys have an empty gateway.
+    pub fn mark_sinks_unknown(&mut self) {
+        self.unknown_gateways.insert(String::new());
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -126,6 +135,7 @@ impl Engine {
         if self.silences.len() != silences_before {
             self.needs_saving = true;
         }
+        // A resolved alert is forgotten once the readings from before its end are too old to raise it again.
         self.alerts.retain(|_, alert| is_open(alert) || now_ms - alert.last_ms <= READING_AGE_MS_MAX);
     }
 
@@ -171,6 +181,7 @@ impl Engine {
         Some(self.silences.remove(index))
     }
 
+    /// Takes over a saved alert, and resolves it if no rule can raise it any more.
     fn restore_alert(&mut self, alert: Alert, rules: &[AlertRule], now_ms: i64) {
         let key = alert.key.clone();
         let rule = rules.iter().find(|rule| rule::could_raise(rule, &key));
@@ -196,9 +207,10 @@ impl Engine {
         if !self.has_matched_a_reading(rule) {
             self.matched_rules.insert(rule.name.clone());
         }
-        // The lookup is a database query, and most series never need it.
         let series_key = SeriesKey { gateway: &key.gateway, device: &key.device, series: &key.series };
+        // The time of the last value in history. The lookup is a database query, and most series never need it.
         let stored_ms = LazyCell::new(|| last_value_ms(series_key).unwrap_or(i64::MIN));
+        // This starts at the age limit, so one comparison skips both old samples and those out of order.
         let mut latest_ms = now_ms - READING_AGE_MS_MAX;
         let mut has_open_alert = self.has_open_alert(key);
         for sample in &series.samples {
@@ -228,6 +240,7 @@ impl Engine {
             (When::Value, State::Pending) if complete_ms - alert.since_ms >= duration_ms => self.fire(&alert.key),
             // An alarm ends when the model has raised no other for the rule's time.
             (When::Alarm, State::Firing) if complete_ms - alert.last_ms >= duration_ms => {
+                // The end lies after the last alarm, so that `raise` ignores that alarm if history passes it again.
                 self.resolve(&alert.key, alert.last_ms + 1);
             }
             // This sends the notification if a silence has held it back until now.

@@ -156,7 +156,9 @@ impl Alerts {
         for (rule, findings) in results {
             engine.reconcile(rule, findings, now_ms);
         }
-        engine.advance(&self.rules, now_ms, history.progress().complete_ms.unwrap_or(0));
+        // Until history has caught up once, 0 keeps the waiting times of values and alarms from running out.
+        let complete_ms = history.progress().complete_ms.unwrap_or(0);
+        engine.advance(&self.rules, now_ms, complete_ms);
         let needs_saving = engine.needs_saving;
         drop(engine);
 

@@ -70,6 +70,7 @@ impl NotificationQueue {
         self.first + self.log.len() as u64
     }
 
+    /// Returns the receiver's cursor within the log. The saved one may name a notification that was dropped.
     fn cursor(&self, receiver: &str) -> u64 {
         match self.cursors.get(receiver) {
             Some(&cursor) => cursor.clamp(self.first, self.end()),

@@ -16,7 +16,7 @@ use tidegate_config::history::Receiver;
 const TIMEOUT: Duration = Duration::from_secs(8);
 const CONTENT_TOO_LARGE: u16 = 413;
 
-/// The messages follow the receiver's name, so "it" is the receiver.
+/// A failure to post. Each text is shown after the receiver's name, so its "it" is the receiver.
 #[derive(Debug, thiserror::Error)]
 pub enum PostError {
     #[error("{0}; check its ca_file")]

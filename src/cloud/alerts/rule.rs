@@ -55,6 +55,8 @@ pub fn could_raise(rule: &AlertRule, key: &Key) -> bool {
         && rule.series.as_ref().is_none_or(|pattern| matches(pattern, &key.series))
 }
 
+/// Applies a rule to a sample of a series that it watches. For alarms, each sample is the score of one alarm, and
+/// therefore a violation.
 pub fn judge(rule: &AlertRule, sample: &Sample) -> Verdict {
     let is_comparable = sample.number.is_some() || (sample.state.is_some() && rule.equals.is_some());
     if !is_comparable {

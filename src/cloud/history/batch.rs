@@ -1,4 +1,6 @@
 //! Collects the readings of many events in memory, grouped by gateway, device and series. [pure]
+//!
+//! A device's clock may be wrong. A reading whose time is not *plausible* gets the time of its arrival instead.
 
 use std::collections::BTreeMap;
 
@@ -50,6 +52,7 @@ pub struct SeriesBatch {
     pub unit_ms: Option<i64>,
     /// In the order of arrival.
     pub samples: Vec<Sample>,
+    /// The position in `samples` of the one with the latest time.
     newest_index: usize,
     newest_text: String,
 }
@@ -134,7 +137,7 @@ impl SeriesBatch {
         &self.newest_text
     }
 
-    /// Merges the samples from `from_ms` on into `buckets`, whose keys are slots of the length `step_ms`.
+    /// Merges the samples from `from_ms` on into `buckets`, whose keys are times divided by `step_ms`.
     pub fn summarize(&self, step_ms: i64, from_ms: i64, buckets: &mut BTreeMap<i64, Bucket>) {
         for sample in &self.samples {
             if sample.at_ms >= from_ms

@@ -2,6 +2,9 @@
 //!
 //! A chart comes from the buckets in the database. If the range is so short that these give too few points, the chart
 //! *zooms*: it reads the stored events again, and summarizes them in smaller steps.
+//!
+//! A *bucket* summarizes one step of time, and its *slot* is its start divided by the step's length. A *level* is one
+//! of the step lengths that the database keeps. A point of the chart merges one or more buckets.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -148,6 +151,7 @@ fn choose_range(selection: &Selection, values: Option<TimeSpan>, now_ms: i64) ->
     let ends_now = selection.from_ms.is_some() || now_ms - last_ms < DEFAULT_SPAN_MS_MAX;
     let latest_shown_ms = if ends_now { now_ms.max(last_ms) } else { last_ms };
 
+    // The end is exclusive.
     let to_ms = selection.to_ms.unwrap_or(latest_shown_ms + 1);
     let default_span_ms = (to_ms - first_ms).clamp(DEFAULT_SPAN_MS_MIN, DEFAULT_SPAN_MS_MAX);
     let from_ms = selection.from_ms.unwrap_or(to_ms - default_span_ms);
@@ -163,6 +167,7 @@ fn choose_level(database: &Database, series_id: i64, from_ms: i64, wanted_step_m
         None => from_ms,
     };
     for (level, coarser) in [(Level::MINUTES, Level::QUARTER_HOURS), (Level::QUARTER_HOURS, Level::HOURS)] {
+        // A step of up to twice the wanted length still gives half of the wanted points.
         let is_coarser_fine_enough = coarser.step_ms <= 2 * wanted_step_ms;
         if is_coarser_fine_enough {
             continue;

@@ -1,6 +1,9 @@
 //! Reads the events that the sink commits, and adds their readings to the database.
 //!
 //! The position in each file is saved in the same transaction as the readings, so each event counts once.
+//!
+//! A stored file is a sequence of zstd *frames*, one for each commit of the sink. An *extent* is a run of frames that
+//! history has read, with the times of their events. The end of a file's last extent is the position in that file.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -82,7 +85,9 @@ struct Follower<'f> {
     stop: &'f dyn StopSignal,
     /// The sink's open files at the last poll.
     open_files: Vec<StoredFile>,
+    /// When all stored files were last listed.
     listed_at: Option<Instant>,
+    /// When expired values were last deleted.
     trimmed_at: Option<Instant>,
     committed_at: Instant,
 }
@@ -139,6 +144,7 @@ impl<'f> Follower<'f> {
         Ok(())
     }
 
+    /// Returns the open files that have changed. After the sink has begun a new file, and now and then, returns all.
     fn files_that_may_have_grown(&mut self, open_files: &[StoredFile]) -> Result<Vec<StoredFile>, HistoryError> {
         let keys = |files: &[StoredFile]| files.iter().map(StoredFile::key).collect::<Vec<_>>();
         let has_rotated = keys(open_files) != keys(&self.open_files);
@@ -223,6 +229,7 @@ impl<'f> Follower<'f> {
             match has_read_frame {
                 Ok(true) => extent.end = frames.position(),
                 Ok(false) => extent.end = file.bytes,
+                // A damaged frame and a failed read are treated alike: history never reads these bytes again.
                 Err(HistoryError::Files(error)) => {
                     tracing::warn!(file = file.key(), %error, "history skips the unreadable rest of a stored file");
                     // The rest may have events of any time, so no export may skip it.

@@ -5,6 +5,9 @@
 //! files of a sink ─► follower ─► series ─► batch ─┬─► database ─► query, chart
 //!                                                 └─► alerts
 //! ```
+//! The *follower* is the thread that reads the sink's files. An *extent* is a range of a file that it has read, with
+//! the times of the events in it.
+//!
 //! Architecture invariant: history only reads what a sink has committed. No sink knows of it, or waits for it.
 
 use std::path::PathBuf;

@@ -1,5 +1,7 @@
 //! Splits an event into *readings*, each of which is one value of one series. History, alerts and exports all use
 //! these readings, so they agree on the names. docs/reference/history.md has the rules for users. [pure]
+//!
+//! A [`SeriesRule`] comes with a preset. It says how the series of one type of event are named, and their units.
 
 use serde_json::value::RawValue;
 
@@ -63,6 +65,7 @@ pub fn for_each_reading(event: &StoredEvent<'_>, time: Timestamp, visit: &mut dy
         return;
     }
 
+    // The first format that fits names the series. `walk.name` is the start of their names, and 0 is the depth.
     let root = Object::parse(data);
     let mut walk = Walk::new(event, time, rule, root.as_ref(), visit);
     if formats::is_sparkplug(event, root.as_ref()) {

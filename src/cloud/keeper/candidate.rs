@@ -1,4 +1,7 @@
 //! Makes this process the keeper whenever it stores the first lane and can lock the history's directory.
+//!
+//! The *keeper* is the one cloud process that runs history and alerts. Every process with the files sink that history
+//! follows is a *candidate* for that role.
 
 use std::io;
 use std::path::PathBuf;

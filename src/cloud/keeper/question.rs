@@ -1,4 +1,6 @@
 //! The questions that the keeper answers, and the reasons why it may not.
+//!
+//! The *keeper* is the one cloud process that runs history and alerts. The other processes relay questions to it.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! Carries questions to the keeper and its answers back, through a topic that every cloud process reads. The processes
 //! therefore need neither addresses nor credentials for each other.
+//!
+//! The *keeper* is the one cloud process that runs history and alerts. Every process has a [`Keeper`] handle, whether
+//! or not it has that role.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -107,6 +110,7 @@ fn handle_entry(keeper: &Keeper, tasks: &Tasks, entry: Entry) {
     match message {
         Message::AnswerV1(reply) => relay.accept_reply(&id, reply),
         Message::QuestionV1(question) => {
+            // If the asker has become the keeper, `Keeper::ask` answers without the topic.
             let is_from_this_process = relay.open_questions().contains_key(&id);
             if !is_from_this_process {
                 tasks.spawn_contained("history answer", reply_if_responsible(keeper.clone(), id, question));

@@ -1,4 +1,6 @@
 //! Opens and runs history and alerts while this process is the keeper, and answers questions from them.
+//!
+//! The *keeper* is the one cloud process that runs them. The *follower* is history's thread, which reads the sink.
 
 use std::io;
 use std::path::Path;

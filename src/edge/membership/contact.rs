@@ -1,4 +1,8 @@
 //! The real network and disk for one contact with the cloud. `dialog` has its steps.
+//!
+//! A *contact* is one attempt to join or to renew the credentials. The lanes *tag* each batch with a secret from the
+//! cloud, and a *generation* names a set of such secrets. A gateway that delivers without having joined is *on its
+//! own*, and has no tags.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +20,19 @@ use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::CaCertificate;
 use tidegate_fleet::join::{Credentials, Greeting, JoinReply};
 
-/// How long a request waits for the lanes of a gateway that was on its own to stop. A trial delays that.
+/// How long a request waits for the untagged lanes to stop. They stop only after a configuration's trial has ended.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const PAUSE_POLL: Duration = Duration::from_millis(50);
 
 pub struct Contact<'a> {
     pub store: &'a Arc<Store>,
     pub config: &'a EdgeConfig,
+    /// The ID of this machine, or empty.
     pub hardware: &'a str,
     pub traffic: &'a ByteCounter,
     /// `None` for `tidegate join`.
     pub gateway: Option<RunningGateway<'a>>,
+    /// The cloud in this process, for `tidegate standalone`.
     pub own_cloud: Option<Arc<dyn InProcessCloud>>,
     /// Whether a request was sent, which the cloud may have acted on.
     pub has_sent: bool,

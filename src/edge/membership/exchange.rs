@@ -93,6 +93,7 @@ pub enum Connection {
 pub struct Http {
     address: String,
     sender: SendRequest<Full<Bytes>>,
+    /// hyper's future that moves the bytes. No task runs it, so each call must poll it.
     driver: Fuse<BoxFuture<'static, ()>>,
 }
 
@@ -215,6 +216,7 @@ impl Http {
             let mut exchange = std::pin::pin!(exchange);
             tokio::select! {
                 result = &mut exchange => result,
+                // The connection has ended, but the response may have arrived before that.
                 () = driver => exchange.await,
             }
         };

@@ -83,10 +83,11 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
         own_cloud: None,
         has_sent: false,
     };
-    let mut before = store::load(dir, true)?;
+    let has_token = true;
+    let mut before = store::load(dir, has_token)?;
     if let Some(state) = before.as_mut().filter(|state| state.has_joined() && !options.force) {
         // Only the cloud knows whether the gateway was revoked meanwhile.
-        if run(&mut contact, state).await.is_ok() {
+        if run_with_retries(&mut contact, state).await.is_ok() {
             store.publish(state)?;
         }
         if !state.is_refused() {
@@ -94,6 +95,8 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
         }
     }
     let names = local.names();
+    // The name under which the outbox has delivered, if it has. Events from before joining have no tag, which is the
+    // proof of their sender that the cloud demands from a joined gateway.
     let delivered_as = outbox::delivered_as(dir);
     let is_running = !matches!(LockHolder::of(dir), Ok(LockHolder::Nobody));
     let delivers_untagged = delivered_as.is_some() && before.as_ref().is_none_or(State::delivers_untagged);
@@ -104,12 +107,13 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
                 .to_owned(),
         ));
     }
-    let host = if names.is_host_common { None } else { names.host.clone() };
-    let name = choose_name(token, &names, delivered_as.clone().or(host));
+    let distinctive_host = if names.is_host_common { None } else { names.host.clone() };
+    let name = choose_name(token, &names, delivered_as.clone().or(distinctive_host));
     let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, new_key: new_key() };
     let mut state = State::apply(before.clone(), token, applicant);
+    // Only a request of this attempt can register the key, so the renewal above does not count.
     contact.has_sent = false;
-    let result = run(&mut contact, &mut state).await;
+    let result = run_with_retries(&mut contact, &mut state).await;
     let error = match result {
         Ok(Outcome::Refused(detail)) => JoinError::Refused(detail),
         Err(error) if !contact.has_sent && error.is_untrusted => JoinError::Refused(error.text),
@@ -121,6 +125,7 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
             return Ok(result_of(state));
         }
     };
+    // The cloud has registered nothing, but the contact may have saved the new state. This undoes that.
     match before {
         Some(before) => store.save(&before)?,
         None => store.remove_state()?,
@@ -134,7 +139,7 @@ fn result_of(state: State) -> JoinResult {
 }
 
 /// Contacts the cloud, and waits briefly for one that is busy.
-async fn run(contact: &mut Contact<'_>, state: &mut State) -> Result<Outcome, ContactError> {
+async fn run_with_retries(contact: &mut Contact<'_>, state: &mut State) -> Result<Outcome, ContactError> {
     for _ in 0..RETRIES_MAX {
         match contact.run(state).await {
             Err(ContactError { retry_after, .. }) if !retry_after.is_zero() && retry_after <= RETRY_AFTER_MAX => {

@@ -1,7 +1,11 @@
 //! Decides when the gateway contacts its cloud next. [pure]
 //!
-//! A contact costs a TLS handshake, so nothing that lasts may cause more than a few contacts per day, except an
-//! unreachable cloud while the gateway cannot deliver.
+//! A *contact* is one attempt to join or to renew the credentials. Each answer names the time of the next one, and a
+//! failure of a lane can move it forward.
+//!
+//! A contact costs a TLS handshake, so a lasting problem may cause only a few contacts per day. The exception is an
+//! unreachable cloud while events wait for credentials. A data limit that is used up holds contacts back, until one is
+//! *overdue*.
 
 use std::time::{Duration, Instant};
 
@@ -21,16 +25,19 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(20 * 3600);
 /// nor a crash loop can therefore cost much.
 const OVERDUE_PAUSE: Duration = Duration::from_secs(50 * 60);
 
-/// Time that batches with a replaced tag secret get to reach the broker, before the cloud learns that it may end it.
+/// Time for batches with the old tag secret to reach the broker. The next contact lets the cloud retire that secret.
 const LAST_BATCHES_WAIT: Duration = Duration::from_secs(5);
 
 /// The longest wait after a failed renewal while the broker still accepts the old token. It also limits `Retry-After`.
 const RELAXED_MAX: Duration = Duration::from_secs(3600);
 
-/// The first wait after a refusal, and between renewals that a lane requests. Each further one is twice as long.
+/// The first wait after the cloud has refused the gateway.
 const REFUSED_FIRST: Duration = Duration::from_secs(60);
+/// The first wait between two contacts because the broker denies a lane access.
 const DENIED_FIRST: Duration = Duration::from_secs(2);
+/// The first wait between two contacts because a lane has a long outage.
 const OUTAGE_FIRST: Duration = Duration::from_secs(600);
+/// Each of these three waits doubles up to this limit.
 const DOUBLED_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// Time without a failure of a lane after which the next one counts as new. Lanes retry at least once an hour.
@@ -40,6 +47,7 @@ const QUIET: Duration = Duration::from_secs(2 * 3600);
 pub struct Schedule {
     /// `None` if the gateway has neither joined nor a token.
     pub due: Option<Instant>,
+    /// The backoff while the cloud does not answer.
     outage: Outage,
     /// The server's `Retry-After`.
     not_before: Instant,
@@ -47,7 +55,9 @@ pub struct Schedule {
     overdue_at: Instant,
     /// Whether events wait for the next contact.
     is_urgent: bool,
+    /// The wait after the next refusal.
     refused_wait: Duration,
+    /// The limits on contacts for [`BrokerFailure::Denied`] and for [`BrokerFailure::LongOutage`].
     denials: Pace,
     outages: Pace,
 }
@@ -62,7 +72,7 @@ pub enum Delivery {
     Working,
 }
 
-/// Lets fewer and fewer of a series of failures through.
+/// A filter that lets fewer and fewer of a series of failures through. Each one that gets through causes a contact.
 #[derive(Debug)]
 struct Pace {
     first: Duration,
@@ -123,6 +133,7 @@ impl Schedule {
         self.due = Some(self.outage.failed(Failure::Refused, self.not_before));
     }
 
+    /// Records a failure of a lane that new credentials may end, and moves the contact forward if its pace allows.
     pub fn broker_failed(&mut self, failure: BrokerFailure, now: Instant) {
         self.is_urgent |= failure == BrokerFailure::Denied;
         let is_due = match failure {

@@ -1,4 +1,12 @@
 //! What a gateway knows about its membership, and how a token, a trust bundle or a reply changes it. [pure]
+//!
+//! A join token starts an *application*, which ends when the cloud *grants* the first credentials. Later requests
+//! renew them. An operator may rename the gateway. It then asks with a new identity, the *successor*. Once that is
+//! granted, the old identity becomes a *predecessor*. If the cloud does not know the current key, as after a restore,
+//! the predecessors ask in turn, newest first.
+//!
+//! A *tag secret* proves which gateway has sent a batch. A gateway that delivers without having joined is *on its own*,
+//! and its batches are untagged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +58,7 @@ pub struct State {
     predecessors: Vec<Predecessor>,
     /// The index of the predecessor that asks in this contact, because the cloud does not know the later keys.
     #[serde(skip)]
-    fallback: Option<usize>,
+    asking_predecessor: Option<usize>,
     /// The tag secrets of earlier names whose events may still wait.
     former: BTreeMap<String, SharedSecret>,
     /// The generation of the tag secrets that the running lanes use, or empty.
@@ -58,6 +66,7 @@ pub struct State {
     pub lanes_generation: String,
     /// The digests of the latest tokens, oldest first.
     tokens: Vec<Sha256Digest>,
+    /// `None` until the first trust bundle has arrived.
     pub fleet: Option<Fleet>,
 }
 
@@ -86,11 +95,14 @@ struct Grant {
     tag_secret: SharedSecret,
     #[serde(default)]
     tag_generation: String,
+    /// The registration, sealed by the cloud. A cloud that was restored from a backup accepts it in place of a token.
     receipt: String,
+    /// Whether the credentials came with a token for the broker.
     has_token: bool,
     is_clone: bool,
     #[serde(default)]
     shard: u16,
+    /// The time over which the fleet spreads its reconnects, or 0 if the uplink's default is long enough.
     #[serde(default)]
     retry_min_ms: u64,
 }
@@ -199,7 +211,7 @@ impl State {
             application: Some(application),
             successor: None,
             predecessors: Vec::new(),
-            fallback: None,
+            asking_predecessor: None,
             former: BTreeMap::new(),
             lanes_generation: String::new(),
             tokens,
@@ -241,7 +253,7 @@ impl State {
         self.was_on_its_own() && self.application.as_ref().is_some_and(|application| !application.has_asked)
     }
 
-    /// Records that a request is about to be sent.
+    /// Records that a request is about to be sent, after which the cloud may have registered the key.
     pub fn ask(&mut self) {
         if let Some(application) = &mut self.application {
             application.has_asked = true;
@@ -281,13 +293,14 @@ impl State {
         without_repeats(addresses.into_iter())
     }
 
-    /// Returns where to ask for a bundle of the spare root after `answered` has answered. That server may belong to a
-    /// thief of the everyday root, unless the spare root has named it.
+    /// Returns where to look for a bundle of the spare root key, which overrides those of a stolen everyday root key.
+    /// `answered` is the server that has answered. It may be the thief's, unless it is one of these addresses.
     pub fn spare_addresses(&self, answered: &str) -> Vec<String> {
         let addresses = self.fleet.as_ref().map(|fleet| fleet.bundle.spare_addresses.clone()).unwrap_or_default();
         if addresses.iter().any(|address| address == answered) { Vec::new() } else { addresses }
     }
 
+    /// Returns the version of the trust bundle, or "0" if there is none.
     pub fn bundle_version(&self) -> String {
         self.fleet.as_ref().map_or_else(|| "0".to_owned(), |fleet| fleet.bundle.full_version())
     }
@@ -338,7 +351,7 @@ impl State {
 
     /// Returns the identity that signs the next request.
     fn asker(&self) -> &Identity {
-        match (&self.successor, self.fallback) {
+        match (&self.successor, self.asking_predecessor) {
             (Some((successor, _)), _) => successor,
             (None, Some(index)) => &self.predecessors[index].identity,
             (None, None) => &self.identity,
@@ -376,7 +389,7 @@ impl State {
             }
             JoinReply::Granted(credentials) => Some(self.granted(credentials)),
             JoinReply::Pending { retry_in_s } => {
-                if self.successor.is_none() && self.fallback.is_none() {
+                if self.successor.is_none() && self.asking_predecessor.is_none() {
                     self.standing = Standing::Pending;
                 }
                 Some(Outcome::Pending(Duration::from_secs(retry_in_s)))
@@ -402,17 +415,7 @@ impl State {
             shard,
             retry_min_ms,
         } = credentials;
-        // The cloud may not know the tags of a key that it has refused, or of a name that came without a rename. The
-        // outbox gives such events the new name.
-        if self.is_refused() {
-            self.former.clear();
-        } else if self.successor.is_some() {
-            self.former = self.tag_secrets();
-        }
-        self.former.remove(&gateway);
-        if tag_generation != self.tag_generation() {
-            self.former.clear();
-        }
+        self.update_former_secrets(&gateway, &tag_generation);
         let key = self.asker().key.clone();
         self.update_predecessors();
         let min = millis(Uplink::default().retry_min());
@@ -433,25 +436,42 @@ impl State {
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
 
+    /// Keeps the tag secrets of earlier names that still work, now that the cloud grants the name `gateway`.
+    fn update_former_secrets(&mut self, gateway: &str, tag_generation: &str) {
+        // The cloud may not know the tags of a key that it has refused, or of a name that came without a rename. The
+        // outbox gives such events the new name.
+        if self.is_refused() {
+            self.former.clear();
+        } else if self.successor.is_some() {
+            self.former = self.tag_secrets();
+        }
+        self.former.remove(gateway);
+        if tag_generation != self.tag_generation() {
+            self.former.clear();
+        }
+    }
+
     /// Records that the cloud has granted the identity that asked.
     fn update_predecessors(&mut self) {
         let ca = self.ca();
         let was_renamed = self.successor.take().is_some();
-        let fallback = self.fallback.take();
-        self.predecessors.truncate(fallback.unwrap_or(PREDECESSORS_MAX));
+        let granted_predecessor = self.asking_predecessor.take();
+        // A granted predecessor becomes the identity again. The cloud knows none of the later ones.
+        self.predecessors.truncate(granted_predecessor.unwrap_or(PREDECESSORS_MAX));
+        // A grant under another CA proves that the key works, so the predecessors from before that CA can go.
         self.predecessors.retain(|predecessor| predecessor.ca == ca);
-        if was_renamed && fallback.is_none() && self.predecessors.len() < PREDECESSORS_MAX {
+        if was_renamed && granted_predecessor.is_none() && self.predecessors.len() < PREDECESSORS_MAX {
             self.predecessors.push(Predecessor { identity: self.identity.clone(), ca });
         }
     }
 
     /// Lets the next older key ask. After the oldest, returns the refusal of the current key.
     fn fall_back(&mut self, detail: &str) -> Option<Outcome> {
-        if self.fallback.is_none() {
+        if self.asking_predecessor.is_none() {
             self.standing = Standing::Refused { reason: JoinRefusal::UnknownKey, detail: detail.to_owned() };
         }
-        self.fallback = self.fallback.unwrap_or(self.predecessors.len()).checked_sub(1);
-        match (&self.standing, self.fallback) {
+        self.asking_predecessor = self.asking_predecessor.unwrap_or(self.predecessors.len()).checked_sub(1);
+        match (&self.standing, self.asking_predecessor) {
             (Standing::Refused { detail, .. }, None) => Some(Outcome::Refused(detail.clone())),
             _ => None,
         }
@@ -461,7 +481,7 @@ impl State {
         // After a failed rename, the old key asks again.
         let was_renamed = self.successor.take().is_some();
         let is_key_forgotten = reason == JoinRefusal::UnknownKey && self.has_joined() && !was_renamed;
-        if self.fallback.is_some() || is_key_forgotten {
+        if self.asking_predecessor.is_some() || is_key_forgotten {
             return self.fall_back(detail);
         }
         if !was_renamed && let Some(application) = &mut self.application {
@@ -556,6 +576,7 @@ impl Fleet {
     fn has_root(&self, root: Fingerprint) -> bool {
         self.bundle.root_keys.iter().any(|key| Fingerprint::of_key(key) == root)
     }
+
     fn settings(&self) -> Joined {
         let TrustBundle { broker, root_keys, artifact_keys, controller_keys, release_keys, revoked, .. } = &self.bundle;
         Joined {
@@ -581,7 +602,7 @@ fn texts(keys: &[PublicKey]) -> Vec<String> {
     keys.iter().map(ToString::to_string).collect()
 }
 
-/// Every release must derive the same key.
+/// Derives the key after a rename, so that a restored disk finds the same one. Every release must derive it this way.
 fn successor_key(pem: &str, secret: &SharedSecret) -> String {
     SecretKey::pem_of_seed(&sha256(format!("tidegate successor {} {pem}", secret.reveal()).as_bytes())).to_string()
 }

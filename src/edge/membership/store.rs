@@ -121,6 +121,9 @@ impl Store {
         self.write(JOIN_TOKEN_FILE, format!("{}\n", token.reveal()).as_bytes())
     }
 
+    /// Replaces a file, unless it already has this content.
+    ///
+    /// A full disk has no room for a second file. The old one is then overwritten in place, and padded with newlines.
     fn write(&self, name: &str, content: &[u8]) -> Result<(), StoreError> {
         let path = self.dir.join(name);
         let old = files::read_regular(&path, FILE_BYTES_MAX).unwrap_or_default();
@@ -128,7 +131,8 @@ impl Store {
             return Ok(());
         }
         let written = match files::replace_private(&path, content, MODE) {
-            // A full disk drains only with a valid token. If a power cut tears this write, the file is repaired.
+            // The outbox frees the disk only with a valid broker token, so this write must succeed. If a power cut
+            // tears it, the file is repaired.
             Err(e) if files::is_full(&e) && !old.is_empty() => {
                 let mut padded = content.to_vec();
                 padded.resize(content.len().max(old.len()), b'\n');

@@ -1,4 +1,7 @@
 //! The gateway's task that joins with a token file, and renews the credentials when that is due.
+//!
+//! A *contact* is one attempt to join or to renew. Between contacts, the task saves the trust bundles that the cloud
+//! *offers* on the control link. A *generation* names the secrets with which the lanes tag their batches.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,6 +42,7 @@ tidegate_common::metrics! {
 /// The running gateway's handle to the task. Cheap to clone. The default one has no task.
 #[derive(Clone, Default)]
 pub struct Membership {
+    /// The local configuration after the last reload, or `None` before the first.
     local: watch::Sender<Option<LocalConfig>>,
     /// The last trust bundles that have arrived on the control link, oldest first.
     offered: watch::Sender<Vec<Envelope>>,
@@ -150,6 +154,7 @@ fn open(local: &LocalConfig) -> Result<Option<(Arc<Store>, State)>, StoreError> 
     };
     state.move_to(&hardware, new_key());
     match store.save(&state) {
+        // The state has not changed, so this save could only have repaired a copy.
         Err(error) if before.as_ref() == Some(&state) => tracing::warn!(%error, "cannot repair the membership file"),
         saved => saved?,
     }
@@ -192,10 +197,8 @@ impl Task {
         mut offers: watch::Receiver<Vec<Envelope>>,
     ) {
         let mut failures = self.links.failures();
-        // A power cut ends for a whole region at once. The old token usually still works.
-        let config = self.local.config();
-        let spread = Duration::from_millis(config.joined.as_ref().map_or(0, |joined| joined.retry_min_ms));
-        let first_contact = Instant::now() + spread / 1000 * (random::bits() % 1000) as u32;
+        let first_contact = self.first_contact_at();
+        // Until then, only offered bundles are handled.
         while let Ok(Ok(())) = timeout_at(first_contact.into(), offers.changed()).await {
             self.accept_offered(&mut offers).await;
         }
@@ -203,11 +206,12 @@ impl Task {
             let mut generations = self.links.tag_generation();
             let lanes_generation = generations.borrow_and_update().clone();
             let has_tags = !lanes_generation.is_empty();
-            self.step(lanes_generation).await;
-            // Those failures had the old credentials. A lane that still fails reports it again.
+            self.contact_cloud(lanes_generation).await;
+            // The lanes' failures so far had the old credentials. A lane that still fails reports it again.
             failures.mark_unchanged();
             self.links.renewal_ended();
             let mut network = Changes::default();
+            // Wait for the next contact. Without a membership or a token, none is due, and only a reload ends this.
             loop {
                 let due = self.schedule.due;
                 tokio::select! {
@@ -230,6 +234,14 @@ impl Task {
                 }
             }
         }
+    }
+
+    /// Returns a random time for the first contact, because a power cut ends for a whole region at once. The old
+    /// broker token usually works meanwhile.
+    fn first_contact_at(&self) -> Instant {
+        let config = self.local.config();
+        let spread = Duration::from_millis(config.joined.as_ref().map_or(0, |joined| joined.retry_min_ms));
+        Instant::now() + spread / 1000 * (random::bits() % 1000) as u32
     }
 
     async fn accept_offered(&self, offers: &mut watch::Receiver<Vec<Envelope>>) {
@@ -255,7 +267,8 @@ impl Task {
         self.changed.notify_one();
     }
 
-    async fn step(&mut self, lanes_generation: String) {
+    /// Joins or renews, saves the result, and schedules the next contact.
+    async fn contact_cloud(&mut self, lanes_generation: String) {
         let local = self.local.clone();
         let (store, mut state) = match blocking(move || open(&local)).await {
             Ok(Some(opened)) => opened,
@@ -286,6 +299,7 @@ impl Task {
             own_cloud: self.own_cloud.clone(),
             has_sent: false,
         };
+        // A data limit without a single byte left holds the contact back, unless it is overdue.
         let result = match self.traffic.available(1) {
             Err(reason) if !self.schedule.overrides_data_limit(Instant::now()) => Err(ContactError::new(reason)),
             _ => contact.run(&mut state).await,
@@ -322,9 +336,10 @@ impl Task {
                 );
             }
             self.log_throttle.reset();
+            // Links that wait to reconnect may now try the new credentials.
             net::announce_change();
         }
-        self.export(status);
+        self.report_status(status);
     }
 
     fn failed(&mut self, state: Option<&State>, error: ContactError) {
@@ -337,7 +352,7 @@ impl Task {
             Some(state) => state.status(&hardware::id(&config.gateway), problem),
             None => MembershipStatus { problem, ..self.last_known_status() },
         };
-        self.export(status);
+        self.report_status(status);
     }
 
     /// `state` is `None` if it cannot be read.
@@ -360,7 +375,7 @@ impl Task {
         MembershipStatus { state: if is_admitted { "joined" } else { "joining" }, ..Default::default() }
     }
 
-    fn export(&self, status: MembershipStatus) {
+    fn report_status(&self, status: MembershipStatus) {
         let is_joined = status.state == "joined";
         self.metrics.renewed.set(i64::from(is_joined && status.problem.is_none()));
         match status.problem.as_ref().filter(|problem| self.log_throttle.should_log(problem)) {

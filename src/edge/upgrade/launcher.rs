@@ -1,4 +1,9 @@
 //! The first thing that the installed program does on a gateway: it starts the release that should run instead of it.
+//!
+//! The *installed program* is the file that the service manager starts. A *candidate* is a release on trial, and a
+//! *committed* release has passed its trial. A committed release replaces this process. For a candidate, this process
+//! becomes the *supervisor*. Its child is the installed program once more, which arranges to die with the supervisor,
+//! and then replaces itself with the candidate.
 
 use std::io;
 use std::os::unix::process::{CommandExt as _, parent_id};
@@ -115,6 +120,7 @@ fn run_trial(programs: &Programs, state: &UpgradeState, candidate: &Candidate, c
 /// Replaces this process with the best release that can be started. Returns if the installed program must run.
 fn run_committed(programs: &Programs, state: &UpgradeState, config_file: Option<&Path>) {
     // The start counts as failed until the gateway has run for a while.
+    // `state` keeps the count from before this start, and `choices` goes by that count.
     update(programs, |state| state.failed_starts = state.failed_starts.wrapping_add(1));
     let Some(trust) = release_trust(config_file, programs.data_dir()) else {
         eprintln!("tidegate: downlink.upgrades is off; starting the installed program");

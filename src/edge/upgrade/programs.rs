@@ -1,5 +1,8 @@
 //! The directory `programs` in the data directory: the [`UpgradeState`], and each program under its hash. All functions
 //! block on disk I/O.
+//!
+//! The *launcher* is the installed program. It reads the state to choose a release: the one on trial, the *committed*
+//! one that has passed its trial, or the previous one.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};

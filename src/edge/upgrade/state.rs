@@ -6,6 +6,9 @@
 //!            │    └─► Checking ──────┤
 //!            └─────── Waiting ◄──────┘
 //! ```
+//!
+//! The diagram shows the stages of a *candidate*: a release that is not committed yet. The *installed program* is the
+//! file that the service manager starts. As the *launcher*, it starts the release that this state names.
 
 use std::cmp::Ordering;
 
@@ -28,6 +31,7 @@ pub struct UpgradeState {
     /// package, and that one runs.
     pub installed: Option<Version>,
     pub committed: Option<Program>,
+    /// The release that was committed before, which runs if the committed one cannot.
     pub previous: Option<Program>,
     /// The highest [`Program::number`] that was ever committed, up to [`COUNTED_VERSION_MAX`].
     pub number_max: u64,
@@ -119,7 +123,8 @@ impl UpgradeState {
     /// After [`STARTS_MAX`] failed starts, the previous and the installed program get one each, and then it begins
     /// again. A fault that hits all of them, such as a port in use, therefore undoes no upgrade.
     pub fn choices(&self) -> impl Iterator<Item = Program> + use<> {
-        let start_in_round = self.failed_starts % (STARTS_MAX + 2);
+        let starts_per_round = STARTS_MAX + 2;
+        let start_in_round = self.failed_starts % starts_per_round;
         let choices = match start_in_round.cmp(&STARTS_MAX) {
             Ordering::Less => [self.committed, self.previous],
             Ordering::Equal => [self.previous, None],
@@ -166,6 +171,7 @@ impl UpgradeState {
         self.committed = Some(program);
         self.candidate = None;
         self.failed_starts = 0;
+        // Later releases must exceed `number_max`, so a thief's huge number must not count.
         if program.number <= COUNTED_VERSION_MAX {
             self.number_max = self.number_max.max(program.number);
         }

@@ -2,6 +2,9 @@
 //!
 //! The supervisor acts as the child's service manager: it speaks sd_notify(3), and passes signals and notifications on.
 //! It stays the parent after the commit, so that the commit costs no second restart.
+//!
+//! The release on trial is the *candidate*. It marks itself as *proven* in the state file once the broker has confirmed
+//! an event. The supervisor commits it if it is proven, has run for the trial's time, and serves devices.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -78,11 +81,13 @@ struct Supervisor<'s> {
     program: Program,
     config: &'s EdgeConfig,
     started_at: Instant,
+    /// When the child first reported that it is ready.
     ready_at: Option<Instant>,
     /// The child's last sign of life.
     heard_at: Instant,
     silence_max: Duration,
     is_committed: bool,
+    /// Whether a signal has told the supervisor to stop. The child's exit is then no fault.
     is_stopping: bool,
 }
 
@@ -204,6 +209,7 @@ impl Supervisor<'_> {
             self.commit();
             return None;
         }
+        // The candidate is not proven. After a very short trial, it gets some more time.
         if ready_at.elapsed() < PROOF_TIME_MIN {
             return None;
         }

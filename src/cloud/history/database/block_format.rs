@@ -1,5 +1,7 @@
 //! Packs consecutive buckets of a series into a *block*, which is one value in the database. [pure]
 //!
+//! A *bucket* summarizes one step of time, and its *slot* is the number of that step.
+//!
 //! A block is a sequence of buckets, each with these fields. Every integer is a varint (LEB128).
 //!
 //! | field | present |

@@ -1,4 +1,7 @@
 //! Reads and writes the table `blocks`, which holds the buckets of every series at every level.
+//!
+//! A *bucket* summarizes one step of time, and its *slot* is the number of that step. The *level* sets the step's
+//! length. One row is a *block*: the buckets of [`SLOTS_PER_BLOCK`] consecutive slots.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

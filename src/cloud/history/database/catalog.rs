@@ -21,6 +21,7 @@ pub struct DeviceRow {
     pub gateway: String,
     /// When its last event was stored, in Unix milliseconds.
     pub seen_ms: i64,
+    /// The last event's time minus its arrival. Set only if the device's clock cannot have been right.
     pub clock_offset_ms: Option<i64>,
 }
 
@@ -30,7 +31,9 @@ pub struct SeriesRow {
     pub name: String,
     pub unit: Option<String>,
     pub at_ms: i64,
+    /// The value as the device sent it.
     pub text: String,
+    /// `None` for null, and for a *state*: a text such as `ON`.
     pub number: Option<f64>,
 }
 

@@ -1,5 +1,7 @@
 //! Reads and writes the table `extents`, which records how much of each stored file history has read.
 //!
+//! A stored file is a sequence of zstd frames, and an *extent* is a run of them.
+//!
 //! The table is also an index by time: a query reads only the extents whose events can be in its range.
 
 use std::collections::BTreeSet;

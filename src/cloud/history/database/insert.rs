@@ -1,4 +1,7 @@
 //! Adds a batch of readings to the database. A new device or series is left out if the quota has no room for it.
+//!
+//! The quota counts devices and series as *entries*. A gateway's *share* is its row in the table `gateways`. It has the
+//! number of its entries, and the *halvings*: how often the size limit has halved the time for which values are kept.
 
 use std::collections::BTreeMap;
 
@@ -55,6 +58,7 @@ impl Database {
         let saved_share = self.load_share(name)?;
         let is_new = saved_share.is_none();
         if is_new {
+            // The quota divides its room between the gateways, so this one counts before its devices are added.
             self.quota.gateways += 1;
         }
         let mut gateway = Gateway { name, share: saved_share.unwrap_or_default() };

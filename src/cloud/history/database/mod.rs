@@ -1,8 +1,8 @@
 //! Keeps history in an SQLite database. Every function blocks on disk I/O.
 //!
 //! One transaction stays open for minutes, and queries use the same connection. SQLite therefore writes a page once for
-//! many readings, which spares an SD card. After a crash, the follower reads the lost readings again from the stored
-//! events.
+//! many readings, which spares an SD card. After a crash, `history::follower` reads the lost readings again from the
+//! stored events.
 
 use std::path::{Path, PathBuf};
 
@@ -33,6 +33,8 @@ pub const VERSION: i64 = 3;
 /// Enough for every statement in this module.
 const CACHED_STATEMENTS: usize = 48;
 
+/// The columns are explained at [`quota::GatewayShare`], [`catalog::DeviceRow`], [`catalog::SeriesRow`], in
+/// [`block_format`], and at [`extents::Extent`].
 const SCHEMA: &str = "
 create table gateways (
   name text primary key,
@@ -94,7 +96,7 @@ pub struct Database {
     dir: PathBuf,
     settings: Settings,
     quota: Quota,
-    /// The ID of the last series that the current round of trimming has visited.
+    /// The ID of the last series whose expired values [`Self::trim_next`] has deleted, or 0 at the start of a round.
     last_trimmed_id: i64,
     /// SQLite's count of changed rows at the last commit.
     committed_changes: u64,
@@ -130,7 +132,8 @@ impl Database {
 
     /// Commits, and begins the next transaction.
     ///
-    /// The saved extents must cover all readings that were added. Otherwise a restart would count some of them twice.
+    /// The caller must first save how far it has read each file (the extents). Otherwise a restart would count some
+    /// readings twice.
     pub fn commit(&mut self) -> Result<()> {
         self.committed_changes = self.sql.total_changes();
         self.sql.execute_batch("commit; begin")

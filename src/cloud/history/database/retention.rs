@@ -2,6 +2,9 @@
 //!
 //! When the database is full, the gateways with the most values keep them for half as long. Each gateway's row counts
 //! these *halvings*. They are undone one by one when there is room again.
+//!
+//! *Trimming* deletes expired values, a few series at a time. A *round* of it visits every series once. The quota
+//! limits the number of *entries*, which are devices and series.
 
 use std::fs;
 
@@ -90,6 +93,7 @@ impl Database {
         Ok(())
     }
 
+    /// Returns the number of the oldest step of time that `level` keeps, for a gateway with this many `halvings`.
     pub(super) fn oldest_kept_slot(&self, level: Level, halvings: i64, now_ms: i64) -> i64 {
         let kept_ms = level.kept_ms.min(self.keep_for_ms()) >> halvings;
         level.slot_at(now_ms - kept_ms)
@@ -102,6 +106,7 @@ impl Database {
     /// Returns how much of the disk history may use: a quarter of the space that nobody else uses.
     fn disk_allowance(&self) -> u64 {
         let file_bytes = fs::metadata(self.dir.join(FILE)).map_or(0, |file| file.len());
+        // Unknown free space sets no limit. The half keeps the sum from overflowing.
         let free_bytes = files::free_bytes(&self.dir).unwrap_or(u64::MAX / 2);
         let quarter = (file_bytes + free_bytes) / 4;
         // The file never shrinks, so its pages stay usable on a disk that others have filled.

@@ -1,4 +1,6 @@
 //! Finds the readings in the formats that name their own values: Sparkplug, Influx line protocol and SenML. [pure]
+//!
+//! Each `visit_` function sets the name, time and unit in the [`Walk`], and then lets it turn a value into readings.
 
 use std::collections::BTreeMap;
 

@@ -22,6 +22,7 @@ const NAME_BYTES_MAX: usize = 250;
 const NAME_KEYS: [&str; 2] = ["name", "n"];
 const UNIT_KEYS: [&str; 2] = ["unit", "u"];
 const VALUE_KEYS: [&str; 4] = ["value", "v", "vb", "vs"];
+/// The keys that only describe a quantity, and give no readings of their own.
 const DESCRIPTION_KEYS: [&str; 6] = ["name", "n", "unit", "u", "bn", "bt"];
 
 /// A position in the data. `name`, `time` and `unit` apply to the next value that is visited.
@@ -58,6 +59,7 @@ impl<'w, 'j> Walk<'w, 'j> {
         self.name.push_str(part);
     }
 
+    /// Passes on the readings in the JSON text of one value. `depth` counts the objects and arrays around it.
     pub fn visit_value(&mut self, json: &str, depth: usize) {
         if self.readings_left == 0 || depth > DEPTH_MAX || self.name.len() > NAME_BYTES_MAX {
             return;

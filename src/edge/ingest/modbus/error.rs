@@ -1,4 +1,7 @@
-//! Says why a read has failed, and which key helps.
+//! Says why a Modbus read has failed, and which configuration key helps.
+//!
+//! A *unit* is one device on a line. A *converter* connects the units on a serial line to TCP. An *exception* is a
+//! reply with an error code in place of data.
 
 use std::io;
 use std::path::PathBuf;

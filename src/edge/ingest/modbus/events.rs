@@ -19,7 +19,7 @@ use tidegate_decode::payload::error_extension;
 use tidegate_decode::request::SEGMENT;
 use tidegate_storage::outbox::AppendError;
 
-/// Time after a poll is due at which its event is stored, together with those of the other devices.
+/// An event waits until this long after its poll was due, so that it shares a disk write with those of other devices.
 const GATHER_MAX: Duration = Duration::from_millis(100);
 
 /// The attribute with the units of measure, as a JSON object. History keeps them, so few events need it.
@@ -162,6 +162,7 @@ impl EventWriter {
             }
             let unit = value.unit.as_deref().unwrap_or_default();
             attribute_bytes += format!("{}:{},", Json::from(value.name.as_str()), Json::from(unit)).len();
+            // Without any unit, the attribute is `{}`, which covers any number of values.
             if has_units && attribute_bytes > ATTRIBUTE_BYTES_MAX {
                 break;
             }
@@ -182,7 +183,8 @@ impl EventWriter {
             batch.push(&event)?;
         }
         let receipt = busy_retry::submit(&mut batch, Instant::now() + config.timeout).await?;
-        // The event is counted before it is stored, so that a trial never mistakes it for a client's event.
+        // The event is counted before it is stored, so that the trial of a pushed configuration never mistakes it for
+        // a client's event.
         self.context.events.fetch_add(1, Ordering::Relaxed);
         receipt.await?;
         Ok(())

@@ -2,6 +2,9 @@
 //!
 //! A unit's first reply is thrown away, because it may answer a request of an earlier process. That first request is a
 //! *probe*, which asks for only two registers. It shows whether a unit is silent only for longer reads.
+//!
+//! A *unit* is one device on the line. It is *in step* if its next reply can only answer its next request. A *hold* is
+//! the wait after an RTU poll in which a *surplus* reply, one without a request, would show.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -94,6 +97,7 @@ impl<N: Network> Line<N> {
         let can_probe = unit.may_be_too_long(span) && !unit.has_ignored_probe;
         // After a failure, a probe shows whether the read was too long for the unit.
         let suspects_length = can_probe && unit.failure.is_some();
+        // An extra request goes first, and its reply is thrown away. A refusal also shows that the unit answers.
         if !is_in_step || suspects_length {
             let discarded = if can_probe {
                 self.request(device, Span { count: PROBE_REGISTERS, ..span }, Purpose::Probe).await
@@ -118,6 +122,7 @@ impl<N: Network> Line<N> {
         };
         let unit = self.units.entry(device.unit).or_default();
         match result {
+            // Nothing was sent, because the unit still owes a reply.
             Err(ReadError::Unanswered) => {
                 let cause = unit.failure.clone().unwrap_or(ReadError::Unanswered);
                 Err(ReadError::Paused(Box::new(cause)))

@@ -156,6 +156,7 @@ impl ModbusDevices {
             if devices.iter().any(|device| device.config == *config) {
                 continue;
             }
+            // A stopped device passes its line on too, because the line knows which replies may still come.
             let neighbor = devices.iter().chain(&before).find(|other| other.config.shares_line_with(config));
             let line = match neighbor {
                 Some(neighbor) => neighbor.line.clone(),
@@ -171,7 +172,8 @@ impl ModbusDevices {
         *self.running() = devices;
     }
 
-    /// Refuses commands for the configured devices. Their waiting commands end for good, so a trial must not call this.
+    /// Refuses commands for the configured devices. Their waiting commands end for good, so this must not be called
+    /// while a configuration is on trial, and may still be reverted.
     pub fn refuse_commands(&self) {
         let names = self.running().iter().map(|device| device.config.name.clone()).collect();
         self.commands.set_read_only(names);
@@ -227,10 +229,11 @@ impl ModbusDevices {
 /// Reads `span` with as many requests as it takes. The error names the addresses that failed.
 pub async fn read(line: &mut Line, device: &Modbus, span: Span) -> Result<Vec<u16>, OperatorReadError> {
     let mut registers = Vec::new();
+    // The registers count only if no reply without a request shows, during the reads or shortly after them.
     let hold = line.begin_poll(device).await;
     for part in span.requests(device.max_registers) {
         let mut result = line.read(device, part).await;
-        // The device may ignore the start of a connection, or a probe.
+        // The device may ignore the start of a connection, or the short request with which the line begins.
         if matches!(result, Err(ReadError::FirstTimeout(_))) {
             result = line.read(device, part).await;
         }

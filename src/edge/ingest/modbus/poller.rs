@@ -1,4 +1,8 @@
 //! Polls one device at its interval, and reports the polls' problems.
+//!
+//! A *poll* reads all values once, with one request for each *block* of neighboring registers. Several devices may
+//! share a *line*, so the time that a failed read takes is *wasted* for the others. On an RTU line, a *hold* follows
+//! each poll. If a reply without a request (a *surplus* reply) shows by its end, the poll's values are dropped.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +21,7 @@ use tidegate_common::sys::random;
 use tidegate_config::modbus::Modbus;
 use tidegate_decode::payload::error_extension;
 
-/// Maximum interval for a device that has never been read, so that a trial sees a second attempt.
+/// Maximum interval for a device that has never been read, so that a configuration on trial gets a second attempt.
 const FIRST_READ_RETRY: Duration = Duration::from_secs(5);
 
 /// Time after which reads that a device has refused as a whole are tried again.
@@ -56,6 +60,7 @@ impl Poller {
             metrics,
             blocks: Vec::new(),
             planned_at: Instant::now(),
+            // Only a good poll earns the free failures.
             failures: FREE_FAILURES,
             log: LogThrottle::default(),
         }
@@ -177,6 +182,7 @@ impl Poller {
     /// Waits until a surplus reply would have shown. Other devices may use the line meanwhile.
     async fn await_verdict(&self, mut hold: Hold, held_until: Instant) -> Result<(), ReadError> {
         sleep_until(held_until).await;
+        // The frames of the hold must be counted: by this task if it gets the line, or else by the one that has it.
         tokio::select! {
             mut line = self.device.line.lock() => line.drain(&self.device.config),
             () = hold.counted(held_until) => {}

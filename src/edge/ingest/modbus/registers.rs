@@ -1,4 +1,7 @@
 //! Groups a device's values into reads, and turns the registers into values. [pure]
+//!
+//! A *span* is a range of addresses in one table. A *scale factor* is a register with the power of ten by which a value
+//! is multiplied. A value's *raw* form is its bits in the right order, before they are read as a number.
 
 use serde_json::{Number, Value as Json};
 
@@ -149,6 +152,7 @@ fn is_number(value: &Value, raw: u64, code: i64) -> bool {
 fn is_bits(value: &Value, raw: u64, code: i64) -> bool {
     let is_sign_and_magnitude = matches!(value.data_type(), DataType::Sm16 | DataType::Sm32 | DataType::Sm64);
     // For such a type, -9999 means only that number. Its two's complement is a valid reading, -22769.
+    // -1 is the exception, and stands for all ones.
     if is_sign_and_magnitude && code < -1 && code.unsigned_abs() < sign_bit(value) {
         return false;
     }
@@ -178,7 +182,9 @@ fn float(value: &Value, raw: u64) -> Option<f64> {
     }
 }
 
+/// Reads `raw` in two's complement (`I`), as sign and magnitude (`Sm`), as decimal digits (`Bcd`), or as unsigned.
 fn integer(value: &Value, raw: u64) -> Result<i128, Flaw> {
+    // The weight of the top bit if it is set, and otherwise 0.
     let sign = i128::from(raw & sign_bit(value));
     let raw = i128::from(raw);
     match value.data_type() {

@@ -99,6 +99,7 @@ impl RtuLine {
             return Err(ReadError::Unanswered);
         }
         let overdue = Instant::now() + (device.timeout * OVERDUE_TIMEOUTS).max(OVERDUE_MIN);
+        // Failure is assumed until the reply has come, because this future may be dropped at any `await`.
         self.units.insert(request.unit, UnitState::Owing(overdue));
         self.require_silence(device);
         let mut input = Vec::new();
@@ -111,6 +112,7 @@ impl RtuLine {
             Err(_) if received.is_empty() => Err(ReadError::Echo),
             Err(_) => Err(ReadError::Damaged),
         };
+        // This leaves each sender doubtful, so it must come before the unit is marked as in step.
         self.count_frames(received, device);
         if is_reply(&result) {
             self.silence = Duration::ZERO;

@@ -2,6 +2,9 @@
 //!
 //! A repeated reply, or one to another master, passes for the reply to the request that is in flight. The true reply
 //! still comes, about one reply time later. Other units may use the line meanwhile, because their replies differ.
+//!
+//! A *unit* is one device on the line, and a reply without a request is a *surplus* reply. The line *counts* a frame
+//! when it reads it, and decides whether it is one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,6 +48,7 @@ struct Timing {
     held_until: Option<Instant>,
 }
 
+/// The counts that the line shares with every [`Hold`].
 #[derive(Default)]
 struct Tally {
     /// Every frame that arrived before this time is counted.

@@ -1,6 +1,6 @@
 //! Exchanges a request and its reply over Modbus TCP.
 //!
-//! Closing a connection does not cancel a request: a bridge may hand the reply to the next connection. So only the
+//! Closing a connection does not cancel a request: a converter may hand the reply to the next connection. So only the
 //! transaction ID pairs them, and every other frame is skipped.
 
 use std::io::ErrorKind;
@@ -16,7 +16,8 @@ use super::frame::{Request, TcpFrame};
 use super::transactions::TransactionIds;
 use tidegate_config::modbus::Modbus;
 
-/// Number of requests in a row without a reply that ends a connection. One dead unit does not end that of the others.
+/// A connection is closed after this many requests in a row without a reply. With 1, a single dead device behind a
+/// converter would close the connection of the others.
 const FAILURES_MAX: u32 = 2;
 
 /// The IDs of all connections to one address.
