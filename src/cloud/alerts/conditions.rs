@@ -269,13 +269,29 @@ impl DiskForecasts {
 
     fn update(&mut self, now_ms: i64) {
         self.updated_at = Some(Instant::now());
-        self.urgent.clear();
         for sink in &self.sinks {
-            if let Ok(forecast) = Forecast::of(sink, now_ms)
-                && forecast.is_urgent()
-            {
+            // A failed forecast leaves the last one in place, so that it does not resolve an alert.
+            let Ok(forecast) = Forecast::of(sink, now_ms) else { continue };
+            if forecast.is_urgent() {
                 self.urgent.insert(sink.name.clone(), forecast.describe());
+            } else {
+                self.urgent.remove(&sink.name);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_forecast_keeps_the_last_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let sink = FilesSink { dir: dir.path().join("missing"), ..FilesSink::default() };
+        let urgent = BTreeMap::from([(sink.name.clone(), "is full".to_owned())]);
+        let mut disks = DiskForecasts { sinks: vec![sink], urgent: urgent.clone(), updated_at: None };
+
+        assert_eq!(disks.urgent(0), &urgent);
     }
 }
