@@ -151,17 +151,17 @@ impl Documents {
         let sha256 = Sha256Digest::of(verified.payload());
         // A newer Tidegate may have stored a document that this version cannot parse. Keep it: gateways validate it
         // themselves.
-        let sets = check_alone(PushedDocument { name: "document", text }).map(|read| read.sets.into_iter().collect());
-        let UploadInfo { position, by, at_ms } = origin;
+        let checked = check_alone(PushedDocument { name: "document", text });
+        let sets: Vec<String> = checked.map(|read| read.sets.into_iter().collect()).unwrap_or_default();
         let signer = verified.signer();
+        let claimed_ids = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
+        let keys = claimed_ids.filter_map(|id| KeyId::parse(id).ok()).chain([signer]).collect();
         let bytes = text.len();
-        let sets = sets.unwrap_or_default();
-        let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
-        let keys = hints.filter_map(|hint| KeyId::parse(hint).ok()).chain([signer]).collect();
-        let known = DocumentInfo { sha256, version, scope, expires, bytes, signer, keys, by, at_ms, sets, position };
-        let before = self.known.insert(sha256, known);
+        let UploadInfo { position, by, at_ms } = origin;
+        let info = DocumentInfo { sha256, version, scope, expires, bytes, signer, keys, by, at_ms, sets, position };
+        let was_known = self.known.insert(sha256, info).is_some();
         self.cache(sha256, envelope);
-        if before.is_some() {
+        if was_known {
             return Ok(DocumentUpdate::NewSignatures(sha256));
         }
         self.order.push_back(sha256);

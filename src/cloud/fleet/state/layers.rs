@@ -67,6 +67,7 @@ impl Layers<'_> {
         if !has_left_group && let Some(rollout) = self.rollouts.to_join(gateway, groups) {
             return Ok(Some(LayerChange::Join(rollout.clone(), self.new_labels(gateway, rollout)?)));
         }
+        // An invalid stack fails only here, because the rollout above may replace the layer at fault.
         let wanted = wanted?;
         Ok(if wanted == assigned { None } else { Some(LayerChange::Assign(wanted)) })
     }

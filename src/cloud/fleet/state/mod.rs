@@ -221,9 +221,10 @@ impl ControlState {
     ) -> Result<(), ReportRejection> {
         let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(ReportRejection::Unreadable)?;
         let signed = UnverifiedReport::parse(payload);
-        let report = signed.as_ref().map_or(payload, |signed| signed.report);
+        // A payload without a signature is parsed too, to tell an unsigned report from an unreadable message.
+        let json = signed.as_ref().map_or(payload, |signed| signed.report);
         let mut report: GatewayReport =
-            tidegate_common::json::from_slice(report).map_err(|_| ReportRejection::Unreadable)?;
+            tidegate_common::json::from_slice(json).map_err(|_| ReportRejection::Unreadable)?;
         if !is_gateway(&report.gateway) || key.is_some_and(|key| key != report.gateway) {
             return Err(ReportRejection::Unreadable);
         }

@@ -178,16 +178,23 @@ impl RecentChanges {
     /// means that it had no such layer. The layer that has changed last comes first.
     pub fn previous(&self, gateway: &GatewayName) -> Vec<(Layer, Option<TargetDigest>)> {
         let changes: Vec<&Change> = self.changes(gateway).collect();
-        let Some((now, earlier)) = changes.split_first() else { return Vec::new() };
+        let Some((newest, earlier)) = changes.split_first() else { return Vec::new() };
+        let current = &newest.target;
+        let mut good_stacks: Vec<&Stack> =
+            earlier.iter().filter(|change| change.is_good()).map(|change| &change.target).collect();
         // Before its first assignment, the gateway ran its local configuration. That counts only if no change between
         // them was dropped.
-        let is_complete = self.gateways.get(gateway).is_some_and(|changes| !changes.is_truncated);
         let local = Stack::default();
-        let good = earlier.iter().filter(|change| change.is_good()).map(|change| &change.target);
+        if self.gateways.get(gateway).is_some_and(|changes| !changes.is_truncated) {
+            good_stacks.push(&local);
+        }
+        // The stacks are newest first, so the first one that differs in a layer has that layer's previous document.
         let mut found: Vec<(Layer, Option<TargetDigest>)> = Vec::new();
-        for before in good.chain(is_complete.then_some(&local)) {
-            for (layer, _) in now.target.layers().iter().rev().chain(before.layers()) {
-                if before.get(layer) != now.target.get(layer) && !found.iter().any(|(listed, _)| listed == layer) {
+        for before in good_stacks {
+            let layers_of_both = current.layers().iter().rev().chain(before.layers());
+            for (layer, _) in layers_of_both {
+                let is_found = found.iter().any(|(listed, _)| listed == layer);
+                if !is_found && before.get(layer) != current.get(layer) {
                     found.push((layer.clone(), before.get(layer)));
                 }
             }

@@ -34,10 +34,10 @@ impl TrustCheck<'_> {
 
     /// Returns a warning for each revoked key that has signed a current device list.
     pub fn untrusted_device_lists(&self) -> Vec<String> {
-        let mut owners = BTreeMap::<KeyId, Vec<String>>::new();
+        let mut owners_by_signer = BTreeMap::<KeyId, Vec<String>>::new();
         for (owner, list) in self.documents.device_lists() {
             if !self.documents.trust().trusts(Role::Artifact, list.signer) {
-                owners.entry(list.signer).or_default().push(owner.to_string());
+                owners_by_signer.entry(list.signer).or_default().push(owner.to_string());
             }
         }
         let warning = |(signer, mut owners): (KeyId, Vec<String>)| {
@@ -52,7 +52,7 @@ impl TrustCheck<'_> {
                 owners.join(", ")
             )
         };
-        owners.into_iter().map(warning).collect()
+        owners_by_signer.into_iter().map(warning).collect()
     }
 
     /// Returns a warning for each configuration in this rollout that gateways would reject. Rollback targets are
@@ -77,13 +77,15 @@ impl TrustCheck<'_> {
         let before = self.documents.trust();
         let mut signers = before.keys(Role::Artifact).map(|key| key.id());
         let gone = signers.find(|id| before.trusts(Role::Artifact, *id) && !newer.trusts(Role::Artifact, *id))?;
-        let assigned = self.rollouts.assigned().filter_map(|gateway| self.rollouts.assignment(gateway));
-        let models = assigned
-            .flat_map(|assigned| assigned.models)
+        let assignments = self.rollouts.assigned().filter_map(|gateway| self.rollouts.assignment(gateway));
+        // A bundle can keep a model valid after its key was rotated. Releases travel as models, but have other keys.
+        let at_risk: BTreeSet<String> = assignments
+            .flat_map(|assignment| assignment.models)
             .filter(|model| !newer.keeps(model.digest))
-            .map(|model| model.name.to_string());
-        let models = models.filter(|name| !release::is_reserved(name));
-        let names: Vec<String> = models.collect::<BTreeSet<_>>().into_iter().collect();
+            .map(|model| model.name.to_string())
+            .filter(|name| !release::is_reserved(name))
+            .collect();
+        let names: Vec<String> = at_risk.into_iter().collect();
         if names.is_empty() {
             return None;
         }
@@ -100,10 +102,9 @@ impl TrustCheck<'_> {
         trust: &TrustStore,
         now: Timestamp,
     ) -> Vec<String> {
-        let documents: BTreeSet<TargetDigest> = documents.collect();
-        let document = documents.into_iter().filter_map(|target| self.documents.get(artifact(target)));
-        let mut warnings: Vec<String> =
-            document.filter_map(|document| rejection_reason(document, trust, now)).collect();
+        let distinct: BTreeSet<TargetDigest> = documents.collect();
+        let known = distinct.into_iter().filter_map(|target| self.documents.get(artifact(target)));
+        let mut warnings: Vec<String> = known.filter_map(|document| rejection_reason(document, trust, now)).collect();
         if warnings.len() > NAMED_MAX {
             let more = warnings.len() - NAMED_MAX;
             warnings.truncate(NAMED_MAX);

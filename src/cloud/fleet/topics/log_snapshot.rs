@@ -1,11 +1,14 @@
 //! Saves the state of the rollout log in Pulsar, so that a start reads only the events after that.
 //!
-//! A snapshot names its last event by a random ID. In a copy of the log, as after a migration, that event has another
-//! position. The log is then read from its start, and the snapshot replaces the state once the event has passed.
+//! The leader saves the snapshots. It also limits the log's size, so Pulsar deletes the oldest events. From then on,
+//! the log alone no longer gives the whole state.
 //!
-//! Pulsar deletes the old events itself, because the leader limits the log's size. The limit is far above the size of
-//! the events between two snapshots.
+//! A snapshot names its last event by position and by that event's random ID. A start finds one of two cases:
+//! - The event is at that position. The snapshot is restored, and the log is read from the next event on.
+//! - The event is not there, because the log is a copy with other positions, as after a migration. The log is read from
+//!   its start. When the reader comes to the event with that ID, the snapshot replaces the state built so far.
 
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +32,7 @@ use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
 use tidegate_pulsar::provision::desired::Retention;
 
-/// Message property `ID/INDEX/COUNT` of each part of a snapshot.
+/// A snapshot is split into messages of at most [`PART_BYTES`]. Each has this property, which holds a [`Part`].
 const PART: &str = "tg_part";
 const PART_BYTES: usize = 512 << 10;
 
@@ -37,8 +40,10 @@ const PART_BYTES: usize = 512 << 10;
 const BYTES_PER_GATEWAY: usize = 1 << 10;
 const BYTES_MIN: usize = 256 << 10;
 
-/// Retention of the log and of the snapshots, in MiB. At most 400 MiB of events follow a snapshot.
+/// Retention of the log, in MiB. The events after the newest snapshot must fit. In the largest fleet, the next snapshot
+/// is due after 400,000 gateways × [`BYTES_PER_GATEWAY`] = 391 MiB, about a fifth of this.
 const LOG_MB: i64 = 2048;
+/// Retention of the snapshots, in MiB.
 const SNAPSHOTS_MB: i64 = 256;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -75,7 +80,7 @@ pub struct UnsavedEvents {
 pub struct LogStart {
     /// The last event of the snapshot that was restored. Without one, the log is read from its start.
     pub after: Option<Bookmark>,
-    /// A snapshot whose last event is not at its position. It replaces the state once that event has passed.
+    /// A snapshot whose last event is not at its position. The reader restores it after applying that event.
     pub awaited: Option<LogSnapshot>,
 }
 
@@ -151,6 +156,7 @@ async fn try_load(replica: &Replica) -> Result<LogStart, TopicError> {
             snapshot.restore(&mut replica.lock());
             Ok(LogStart { after: Some(entry.bookmark()), awaited: None })
         }
+        // The log is a copy, or has lost the event.
         _ => Ok(LogStart { after: None, awaited: Some(snapshot) }),
     }
 }
@@ -169,31 +175,59 @@ async fn read_newest(replica: &Replica) -> Result<Option<Vec<u8>>, TopicError> {
     Ok(joiner.complete)
 }
 
+/// The place of one message in a snapshot. Its text is `ID/INDEX/COUNT`.
+#[derive(PartialEq, Eq)]
+struct Part {
+    /// The random ID that all parts of one snapshot share.
+    id: String,
+    /// Counts from 0, and is less than `count`.
+    index: usize,
+    count: usize,
+}
+
+impl Part {
+    fn parse(text: &str) -> Option<Self> {
+        let [id, index, count] = text.split('/').collect::<Vec<_>>()[..] else { return None };
+        let part = Self { id: id.to_owned(), index: index.parse().ok()?, count: count.parse().ok()? };
+        (part.index < part.count).then_some(part)
+    }
+
+    /// Returns `None` for the last part.
+    fn successor(self) -> Option<Self> {
+        let index = self.index + 1;
+        if index < self.count { Some(Self { index, ..self }) } else { None }
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", self.id, self.index, self.count)
+    }
+}
+
 /// Joins the parts of snapshots, and keeps the last snapshot whose parts are complete and in order.
 #[derive(Default)]
 struct PartJoiner {
-    /// The property that the next part must have.
-    expected: String,
-    /// The parts so far.
+    /// The part that continues `bytes`, or `None` between snapshots.
+    expected: Option<Part>,
+    /// The payloads of the unfinished snapshot.
     bytes: Vec<u8>,
     complete: Option<Vec<u8>>,
 }
 
 impl PartJoiner {
     fn push(&mut self, entry: Entry) {
-        let name = entry.property(PART).unwrap_or_default();
-        let [id, index, count] = name.split('/').collect::<Vec<_>>()[..] else { return };
-        if index == "0" {
+        let Some(part) = entry.property(PART).and_then(Part::parse) else { return };
+        if part.index == 0 {
+            // The snapshot before may have been interrupted.
             self.bytes.clear();
-        } else if name != self.expected {
+        } else if self.expected.as_ref() != Some(&part) {
             return;
         }
-        let next = index.parse::<u64>().map_or(0, |index| index.saturating_add(1)).to_string();
-        self.expected = format!("{id}/{next}/{count}");
         self.bytes.extend(entry.payload.iter().flatten());
-        if next == count {
+        self.expected = part.successor();
+        if self.expected.is_none() {
             self.complete = Some(std::mem::take(&mut self.bytes));
-            self.expected.clear();
         }
     }
 }
@@ -217,6 +251,7 @@ pub async fn save_log_snapshots(replica: Arc<Replica>, pulsar: Pulsar, tasks: Ta
             pause = RETRY_PAUSE;
             continue;
         }
+        // The events that were read during the save stay unsaved.
         let mut shared = replica.lock();
         shared.unsaved_events.bytes = shared.unsaved_events.bytes.saturating_sub(bytes);
         tracing::info!(index, "saved a snapshot of the rollout log");
@@ -233,9 +268,11 @@ pub async fn save_log_snapshots(replica: Arc<Replica>, pulsar: Pulsar, tasks: Ta
 async fn save(writer: &Writer, snapshot: LogSnapshot) -> Result<(), SaveError> {
     let bytes = spawn_blocking(move || encode(&Versioned::V1(snapshot))).await??;
     let id = random::hex16();
-    for (index, part) in bytes.chunks(PART_BYTES).enumerate() {
-        let properties = vec![(PART, format!("{id}/{index}/{}", bytes.len().div_ceil(PART_BYTES)))];
-        let message = OutgoingMessage { key: "snapshot".to_owned(), properties, payload: part.to_vec().into() };
+    let count = bytes.len().div_ceil(PART_BYTES);
+    for (index, chunk) in bytes.chunks(PART_BYTES).enumerate() {
+        let part = Part { id: id.clone(), index, count };
+        let properties = vec![(PART, part.to_string())];
+        let message = OutgoingMessage { key: "snapshot".to_owned(), properties, payload: chunk.to_vec().into() };
         writer.write(message).await?;
     }
     Ok(())

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::progress::ReaderId;
 use super::{ControlTopics, log_snapshot};
-use crate::topics::{self, Bookmark, Entry, TopicEvent};
+use crate::topics::{self, Bookmark, Entry, EntryId, TopicEvent};
 use tidegate_pulsar::{names, shard};
 
 /// Builds the state from the control topics until `stop` is canceled. Starts over, like a new process, if the broker
@@ -101,18 +101,24 @@ impl Session {
         }
     }
 
+    /// Reads one partition of the reports, starting after its snapshot if it has one.
+    ///
+    /// The snapshot is restored only when the reader has confirmed that the broker still has its last report.
     async fn read_partition(&self, partition: usize) {
         let ControlTopics { replica, reports, .. } = &self.topics;
         let reader = ReaderId::Reports { partition };
         let mut snapshot = reports.load_snapshot(partition).await;
         let after = snapshot.as_ref().map(|snapshot| snapshot.last_report);
         // The position of the newest report that the state includes.
-        let mut newest = None;
+        let mut newest: Option<EntryId> = None;
         let handle = |event| match event {
-            // The reports may just have expired, which is no reason to read the other topics again.
+            // The reader has not found its last report, and goes back to the first. Reports expire, so this alone is no
+            // reason to read the other topics again.
             TopicEvent::Rewound => snapshot = None,
-            // The broker has gone back behind that report, so it has lost some. Start over.
-            TopicEvent::Message(entry) if Some(entry.position) < newest => self.stop.cancel(),
+            // An older report follows a newer one, so the broker has lost reports that the state includes. Start over.
+            TopicEvent::Message(entry) if newest.is_some_and(|position| entry.position < position) => {
+                self.stop.cancel()
+            }
             event => self.handle(reader, event, |entry| {
                 // The reader passes nothing on before it has found the snapshot's last report. So the snapshot fits.
                 if let Some(snapshot) = snapshot.take() {

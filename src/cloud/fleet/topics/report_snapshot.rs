@@ -69,8 +69,9 @@ impl Snapshot {
         if has_misjudged || !shared.progress.of(Topic::Reports).is_read {
             return None;
         }
-        // In a fleet with several shards, new gateways never report to partition 0, so it is not counted.
-        let gateways_per_partition = shared.state.fleet.len() / (shared.progress.reports.len() - 1).max(1);
+        // In a fleet with several shards, new gateways never report to partition 0, so the gateways are in the others.
+        let other_partitions = shared.progress.reports.len() - 1;
+        let gateways_per_partition = shared.state.fleet.len() / other_partitions.max(1);
         if unsaved.count < REPORTS_MIN.max(gateways_per_partition) {
             return None;
         }

@@ -167,8 +167,13 @@ impl Members {
     /// Returns the emptier of two random shards from 1 to `last`, or shard 0 if there is no other. Always taking the
     /// emptiest would send all gateways that join at the same time to one namespace.
     pub fn choose_shard(&self, last: Shard, random: u64) -> Shard {
-        let shard = |bits: u64| Shard(bits.checked_rem(last.0.into()).map_or(0, |index| index as u16 + 1));
-        std::cmp::min_by_key(shard(random >> 32), shard(random & 0xffff_ffff), |shard| self.shards.get(shard))
+        if last == Shard::FIRST {
+            return Shard::FIRST;
+        }
+        let pick = |bits: u64| Shard(1 + (bits % u64::from(last.0)) as u16);
+        let from_high_bits = pick(random >> 32);
+        let from_low_bits = pick(random & 0xffff_ffff);
+        std::cmp::min_by_key(from_high_bits, from_low_bits, |shard| self.shards.get(shard))
     }
 
     /// Returns the number of keys that are registered.
@@ -356,26 +361,12 @@ impl Members {
         let needs_approval = self.needs_approval(&join);
         let Join { gateway: gateway_name, key, hardware, tag_secret, permit, cut, shard, .. } = join;
         let token = self.origin(&permit);
-        let joined_ms = match permit {
-            Permit::Token(digest) => {
-                let Some(spec) = self.use_token(&digest, at_ms) else { return };
-                let gateway = self.edit(&gateway_name);
-                gateway.add_token_profile(&spec.profile);
-                // A receipt counts only if it is later than `since_ms`, and the writer's clock may be behind.
-                let earliest_ms = gateway.since_ms.saturating_add(1);
-                at_ms.max(earliest_ms)
-            }
-            Permit::Receipt { profile, joined_ms, .. } => {
-                self.accept_receipt(&gateway_name, profile);
-                joined_ms
-            }
-        };
+        let Some(joined_ms) = self.redeem(&gateway_name, permit, at_ms) else { return };
         self.pending_keys.insert(key.clone());
         self.names.insert(key.clone(), gateway_name.clone());
-        let former_name =
-            if hardware.is_empty() { None } else { self.machines.insert(hardware.clone(), gateway_name.clone()) };
-        let gateway = self.edit(&gateway_name);
+        let former_name = self.record_machine_name(&hardware, &gateway_name);
 
+        let gateway = self.edit(&gateway_name);
         if !gateway.has_joined() {
             gateway.shard = shard;
         }
@@ -387,13 +378,41 @@ impl Members {
             replaced: Vec::new(),
             joined_ms,
             machines: Vec::new(),
-            former_name: former_name.filter(|name| *name != gateway_name),
+            former_name,
             renames: Vec::new(),
         });
         self.add_machine(&key, hardware, at_ms);
         if !needs_approval {
             self.approve(&key, None, cut);
         }
+    }
+
+    /// Uses a token or a receipt for `name`. Returns the time of the join, or `None` if the token is unknown.
+    fn redeem(&mut self, name: &GatewayName, permit: Permit, at_ms: u64) -> Option<u64> {
+        match permit {
+            Permit::Token(digest) => {
+                let spec = self.use_token(&digest, at_ms)?;
+                let gateway = self.edit(name);
+                gateway.add_token_profile(&spec.profile);
+                // This time goes into the gateway's receipt, which counts only if it is later than `since_ms`. The
+                // writer's clock may be behind that.
+                let earliest_ms = gateway.since_ms.saturating_add(1);
+                Some(at_ms.max(earliest_ms))
+            }
+            Permit::Receipt { profile, joined_ms, .. } => {
+                self.accept_receipt(name, profile);
+                Some(joined_ms)
+            }
+        }
+    }
+
+    /// Records that the machine has joined under `name`. Returns the name that it had before, if that is another one.
+    fn record_machine_name(&mut self, hardware: &str, name: &GatewayName) -> Option<GatewayName> {
+        // Machines without a hardware ID cannot be told apart.
+        if hardware.is_empty() {
+            return None;
+        }
+        self.machines.insert(hardware.to_owned(), name.clone()).filter(|former| former != name)
     }
 
     /// Frees the name for the key of a receipt. The receipt's `profile` replaces an empty one, or a pending key's.

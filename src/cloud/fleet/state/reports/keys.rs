@@ -30,7 +30,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Checks that `gateway` has joined with `key`. The caller must verify the signature.
+    /// Checks that the gateway `name` has joined with `key`. The caller must verify the signature.
     pub fn check(
         &mut self,
         members: &Members,

@@ -235,8 +235,8 @@ impl Fleet {
     }
 
     /// Returns the number of gateways that are online. See [`ReportedState::is_present`].
-    pub fn count_present(&self, now_ms: u64, present_ms: u64) -> usize {
-        self.gateways.values().filter(|reported| reported.is_present(now_ms, present_ms)).count()
+    pub fn count_present(&self, now_ms: u64, present_for_ms: u64) -> usize {
+        self.gateways.values().filter(|reported| reported.is_present(now_ms, present_for_ms)).count()
     }
 
     fn is_full(&self) -> bool {
@@ -344,13 +344,7 @@ impl ReportedState {
                 self.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
             }
             ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
-                // The trial record on the gateway's disk numbers these reports from 1. With a new record, the gateway
-                // tries its assignment again, so the earlier result no longer applies.
-                let has_empty_record = seq == 1 && outcome != Outcome::Committed && self.committed.sha256.is_none();
-                if has_empty_record && !self.lost_record {
-                    self.lost_record = true;
-                    self.decided = None;
-                }
+                self.detect_lost_record(seq, outcome);
                 if outcome == Outcome::Fallback && reason == ConfigFailureReason::SlotDamaged.code() {
                     self.lost = self.lost.max(Some(AssignmentNumber::new(epoch, number)));
                 }
@@ -364,6 +358,18 @@ impl ReportedState {
             ReportBody::Refused { reason, detail } => {
                 self.rejected = Some(RejectedMessage { reason: format_reason(reason, detail), received_ms });
             }
+        }
+    }
+
+    /// Sets `lost_record` if the result of an update shows that the gateway's trial record is new.
+    ///
+    /// That record on the gateway's disk numbers the results from 1, and `seq` is this number.
+    fn detect_lost_record(&mut self, seq: u64, outcome: Outcome) {
+        let has_empty_record = seq == 1 && outcome != Outcome::Committed && self.committed.sha256.is_none();
+        if has_empty_record && !self.lost_record {
+            self.lost_record = true;
+            // The gateway tries its assignment again, so the earlier result no longer applies.
+            self.decided = None;
         }
     }
 
@@ -392,11 +398,16 @@ impl ReportedState {
     /// Stores a lane's progress in place of that of the same run. A new run displaces the oldest at the limits.
     fn record_progress(&mut self, mut progress: LaneProgress) {
         let newest_run = |progress: &LaneProgress| progress.runs.last().map(|run| run.id.clone());
-        let of_lane: Vec<_> = (0..self.progress.len()).filter(|at| self.progress[*at].lane == progress.lane).collect();
-        if let Some(same_run) = of_lane.iter().find(|at| newest_run(&self.progress[**at]) == newest_run(&progress)) {
-            progress.complete_from(self.progress.remove(*same_run));
-        } else if of_lane.len() >= RUNS_KEPT || self.progress.len() >= RUNS_KEPT * LANES_MAX {
-            self.progress.remove(of_lane.first().copied().unwrap_or(0));
+        let is_same_lane = |known: &LaneProgress| known.lane == progress.lane;
+        let is_same_run = |known: &LaneProgress| is_same_lane(known) && newest_run(known) == newest_run(&progress);
+        let same_run = self.progress.iter().position(is_same_run);
+        let oldest_of_lane = self.progress.iter().position(is_same_lane);
+        let runs_of_lane = self.progress.iter().filter(|known| is_same_lane(known)).count();
+        if let Some(index) = same_run {
+            progress.complete_from(self.progress.remove(index));
+        } else if runs_of_lane >= RUNS_KEPT || self.progress.len() >= RUNS_KEPT * LANES_MAX {
+            // A new lane displaces the oldest run of any lane.
+            self.progress.remove(oldest_of_lane.unwrap_or(0));
         }
         // Spare capacity would add up over a large fleet.
         self.progress.reserve_exact(1);
@@ -434,9 +445,10 @@ impl ReportedState {
         const RECORD: usize = 1024;
         /// Overhead per list item: the string header and numeric fields.
         const ITEM: usize = 64;
+        /// Overhead per model status, which includes the model's scores.
+        const MODEL: usize = 6 * ITEM;
         let lanes: usize = self.lanes.iter().map(|lane| lane.name.len() + ITEM).sum();
-        // Includes the model's scores.
-        let models: usize = self.models.iter().map(|model| model.name.as_str().len() + 6 * ITEM).sum();
+        let models: usize = self.models.iter().map(|model| model.name.as_str().len() + MODEL).sum();
         let results: usize =
             self.model_results.iter().map(|result| result.name.as_str().len() + result.reason.len() + 2 * ITEM).sum();
         let reasons = self.decided.as_ref().map_or(0, |decided| decided.reason.len())
@@ -447,15 +459,15 @@ impl ReportedState {
             let texts = runs.chain(lane.losses.iter().map(|loss| loss.reason.len())).chain([lane.lane.len()]);
             texts.map(|bytes| bytes + ITEM).sum::<usize>()
         };
-        let lanes = lanes + self.progress.iter().map(of_lane).sum::<usize>();
-        RECORD + health + lanes + models + results + reasons + self.incarnation.len() + self.software.len()
+        let progress: usize = self.progress.iter().map(of_lane).sum();
+        RECORD + health + lanes + progress + models + results + reasons + self.incarnation.len() + self.software.len()
     }
 
-    /// Returns whether the gateway is online: not stopped, and seen within `present_ms` or twice its announced report
-    /// interval.
-    pub fn is_present(&self, now_ms: u64, present_ms: u64) -> bool {
-        let patience = present_ms.max(self.next_s.saturating_mul(2_000));
-        !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= patience
+    /// Returns whether the gateway is online: not stopped, and seen within `present_for_ms` or twice its announced
+    /// report interval.
+    pub fn is_present(&self, now_ms: u64, present_for_ms: u64) -> bool {
+        let two_intervals_ms = self.next_s.saturating_mul(2_000);
+        !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= present_for_ms.max(two_intervals_ms)
     }
 
     /// Returns the success or failure of each configuration update that the gateway has reported on.

@@ -31,20 +31,25 @@ impl Processes {
     pub fn record(&mut self, id: &str, body: &ReportBody, received_ms: u64, next_s: u64) {
         let Ok(id) = u64::from_str_radix(id, 16) else { return };
         self.0.retain(|process| process.is_running(received_ms));
-        let position = self.0.iter().position(|process| process.id == id);
-        let was_concurrent = position.is_some_and(|position| self.0.remove(position).is_concurrent);
         // A rival is a process that has reported since this one's previous report. The rivals are at the list's end.
-        let mut first_rival = position.unwrap_or(self.0.len());
-        if matches!(body, ReportBody::DuplicateIdentity) && !was_concurrent {
-            // The gateway has met its copy at the broker, so the process that reported last is a rival too.
-            first_rival = first_rival.min(self.0.len().saturating_sub(1));
+        let mut rival_count = 0;
+        let mut was_concurrent = false;
+        if let Some(position) = self.0.iter().position(|process| process.id == id) {
+            let previous = self.0.remove(position);
+            was_concurrent = previous.is_concurrent;
+            rival_count = self.0.len() - position;
         }
-        let is_concurrent = was_concurrent || first_rival < self.0.len();
-        for rival in self.0.iter_mut().skip(first_rival) {
+        // The gateway has met a copy at the broker. Unless one is known, the last process to report counts as it.
+        let has_met_unknown_copy = matches!(body, ReportBody::DuplicateIdentity) && !was_concurrent;
+        if has_met_unknown_copy && !self.0.is_empty() {
+            rival_count = rival_count.max(1);
+        }
+        for rival in self.0.iter_mut().rev().take(rival_count) {
             rival.is_concurrent = true;
         }
+        let is_concurrent = was_concurrent || rival_count > 0;
         if !matches!(body, ReportBody::Leaving) {
-            // Keep the oldest. Among many clones, they are the next to report again.
+            // Make room, but keep the oldest. Among many clones, they are the next to report again.
             self.0.truncate(PROCESSES_MAX - 1);
             let two_heartbeats_ms = 2_000 * next_s;
             let ends_ms = received_ms.saturating_add(two_heartbeats_ms + LATE_MAX_MS);

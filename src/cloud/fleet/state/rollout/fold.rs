@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId};
 use super::event_rejection::EventRejection;
-use super::gateway::{Gateway, GatewayTarget};
+use super::gateway::{AssignmentCause, Gateway, GatewayTarget};
 use super::query::TargetSlot;
 use super::waves::{Rollout, RolloutTarget};
 use super::{
@@ -215,27 +215,31 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
-    /// Drops the oldest finished rollout that is no longer needed.
-    ///
-    /// A completed rollout with an audience is *standing*: gateways that appear later get its target. It is needed
-    /// until it is retired or replaced. At [`STANDING_MAX`], even a needed one is dropped.
+    /// Drops one finished rollout, the oldest of the first kind that exists:
+    /// 1. a rollout that is not standing (see [`is_standing`]),
+    /// 2. a standing rollout that is retired or replaced,
+    /// 3. at [`STANDING_MAX`], any standing rollout.
     fn drop_oldest(&mut self) {
-        let is_standing = |rollout: &Rollout| rollout.stage == Stage::Completed && !rollout.audience.is_empty();
-        let replaces = |new: &Rollout, old: &Rollout| {
-            let is_same = new.audience == old.audience && TargetSlot::of(new) == TargetSlot::of(old);
-            new.created > old.created && is_standing(new) && new.retired.is_empty() && is_same
-        };
         let mut finished: Vec<_> = self.rollouts.iter().filter(|(_, rollout)| !rollout.stage.is_active()).collect();
-        finished.sort_by_key(|(_, rollout)| (is_standing(rollout), rollout.created));
-        let is_unneeded = |rollout: &Rollout| {
-            !is_standing(rollout) || rollout.retired.all || self.rollouts.values().any(|new| replaces(new, rollout))
-        };
-        let last_resort = finished.first().filter(|_| self.rollouts.len() >= STANDING_MAX);
-        let oldest =
-            finished.iter().find(|(_, rollout)| is_unneeded(rollout)).or(last_resort).map(|(id, _)| (*id).clone());
+        finished.sort_by_key(|(_, rollout)| rollout.created);
+        let is_full = self.rollouts.len() >= STANDING_MAX;
+        let oldest = finished
+            .iter()
+            .find(|(_, rollout)| !is_standing(rollout))
+            .or_else(|| finished.iter().find(|(_, rollout)| rollout.retired.all || self.is_replaced(rollout)))
+            .or(finished.first().filter(|_| is_full))
+            .map(|(id, _)| (*id).clone());
         if let Some(id) = oldest {
             self.rollouts.remove(&id);
         }
+    }
+
+    /// Returns whether a newer standing rollout sets the same layer or model for the same gateways.
+    fn is_replaced(&self, old: &Rollout) -> bool {
+        self.rollouts.values().any(|new| {
+            let is_same = new.audience == old.audience && TargetSlot::of(new) == TargetSlot::of(old);
+            new.created > old.created && is_standing(new) && new.retired.is_empty() && is_same
+        })
     }
 
     /// Checks that another rollout may start. Rollbacks have a separate limit.
@@ -254,9 +258,8 @@ impl Rollouts {
             Stage::Aborted { .. } => return Err(EventRejection::Stage(id.clone())),
         }
         for name in gateways {
-            if rollout.member_count() >= MEMBERS_MAX
-                || (!self.gateways.contains_key(name) && self.gateways.len() >= GATEWAYS_MAX)
-            {
+            let is_fleet_full = !self.gateways.contains_key(name) && self.gateways.len() >= GATEWAYS_MAX;
+            if is_fleet_full || rollout.member_count() >= MEMBERS_MAX {
                 rollout.skipped += 1;
                 continue;
             }
@@ -289,7 +292,7 @@ impl Rollouts {
                 && gateway.last_assigned(&delivers) < created
                 && let Some(target) = delivers.for_gateway(gateway)
             {
-                self.set(name, target, Some(id), Some(created));
+                self.set(name, target, Some(id), AssignmentCause::Update { since: created });
                 changed.push(name.clone());
             }
         }
@@ -351,7 +354,7 @@ impl Rollouts {
             // The gateway had capacity for the model at enrollment, and members get no other assignments.
             let target = self.gateways.get(name).and_then(|gateway| delivers.for_gateway(gateway));
             if let Some(target) = target {
-                self.set(name, target, Some(id), Some(created));
+                self.set(name, target, Some(id), AssignmentCause::Update { since: created });
             }
         }
         exposed
@@ -372,7 +375,7 @@ impl Rollouts {
                 RolloutTarget::Model(model) => gateway.revert_model(&model.name),
             };
             if let Some(previous) = previous {
-                self.set(name, previous, Some(id), None);
+                self.set(name, previous, Some(id), AssignmentCause::Revert);
             }
         }
         Ok(exposed)
@@ -449,7 +452,8 @@ impl Rollouts {
         let mut changed = Vec::new();
         for name in gateways {
             if self.has_room_for(name) && self.gateways.entry(name.clone()).or_default().rollout.is_none() {
-                self.set(name, GatewayTarget::Stack(target.clone()), None, Some(self.index));
+                let cause = AssignmentCause::Update { since: self.index };
+                self.set(name, GatewayTarget::Stack(target.clone()), None, cause);
                 changed.push(name.clone());
             }
         }
@@ -477,7 +481,7 @@ impl Rollouts {
                 && let Some(target) = gateway.with(&model)
             {
                 let origin = gateway.origin.clone();
-                self.set(name, target, origin.as_ref(), Some(self.index));
+                self.set(name, target, origin.as_ref(), AssignmentCause::Update { since: self.index });
                 changed.push(name.clone());
             }
         }
@@ -488,15 +492,20 @@ impl Rollouts {
         self.gateways.len() < GATEWAYS_MAX || self.gateways.contains_key(name)
     }
 
-    /// Assigns `target` under the number of the current event. See [`Gateway::assign`] for `since`.
-    fn set(&mut self, name: &GatewayName, target: GatewayTarget, origin: Option<&RolloutId>, since: Option<u64>) {
+    /// Assigns `target` under the number of the current event. `origin` is the rollout that it is credited to.
+    fn set(&mut self, name: &GatewayName, target: GatewayTarget, origin: Option<&RolloutId>, cause: AssignmentCause) {
         if let Some(gateway) = self.gateways.get_mut(name) {
             if !matches!(target, GatewayTarget::Model(..)) {
                 gateway.document_origin = origin.cloned();
             }
-            gateway.assign(self.index, self.at_ms, target, since);
+            gateway.assign(self.index, self.at_ms, target, cause);
             gateway.origin = origin.cloned();
             self.outstanding.insert(name.clone());
         }
     }
+}
+
+/// Returns whether `rollout` is completed and has an audience, so that gateways that appear later get its target.
+fn is_standing(rollout: &Rollout) -> bool {
+    rollout.stage == Stage::Completed && !rollout.audience.is_empty()
 }

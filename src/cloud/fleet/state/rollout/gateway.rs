@@ -47,12 +47,13 @@ struct Model {
     #[serde(rename = "history")]
     state: TargetState<ModelSlots>,
     /// Sort keys for listing a gateway's models in the order in which they were assigned.
-    ///
-    /// They are the sequence numbers of the last changes, as `[primary, shadow]`.
-    changed_at: [u64; 2],
+    changed_at: SlotNumbers,
     /// Like `changed_at`, but updates that were rolled back do not count.
-    assigned_at: LastAssigned<[u64; 2]>,
+    assigned_at: LastAssigned<SlotNumbers>,
 }
+
+/// The sequence numbers of the last changes to a model's versions, as `[primary, shadow]`.
+type SlotNumbers = [u64; 2];
 
 /// The sequence numbers of the last two updates to a configuration or model. A rollback restores the older number.
 ///
@@ -94,18 +95,27 @@ pub(super) enum GatewayTarget {
     Model(ModelName, ModelSlots),
 }
 
+/// The reason why a gateway gets a new assignment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AssignmentCause {
+    /// The target is new. It dates from the log index `since`: its rollout's creation, or its direct assignment.
+    Update { since: u64 },
+    /// A rollout was aborted, and the gateway returns to an earlier target.
+    Revert,
+}
+
 impl Model {
-    /// Assigns `slots` under `number`. See [`Gateway::assign`] for `since`.
-    fn assign(&mut self, previous_number: u64, number: u64, slots: ModelSlots, since: Option<u64>) {
-        // A shadow version leaves the primary slot unchanged. A primary version also ends the shadow versions from
-        // before `since`.
-        let updated = |[primary, _]: [u64; 2]| {
-            if slots.tracks_shadow { [primary, number] } else { [number, since.unwrap_or(number)] }
-        };
-        self.changed_at = updated(self.changed_at);
-        match since {
-            Some(_) => self.assigned_at.record(updated(self.assigned_at.last)),
-            None => self.assigned_at.revert(),
+    /// Assigns `slots` under `number`.
+    fn assign(&mut self, previous_number: u64, number: u64, slots: ModelSlots, cause: AssignmentCause) {
+        match cause {
+            AssignmentCause::Update { since } => {
+                self.changed_at = slots.renumbered(self.changed_at, number, since);
+                self.assigned_at.record(slots.renumbered(self.assigned_at.last, number, since));
+            }
+            AssignmentCause::Revert => {
+                self.changed_at = slots.renumbered(self.changed_at, number, number);
+                self.assigned_at.revert();
+            }
         }
         self.state.switch_to(previous_number, number, slots);
     }
@@ -121,6 +131,15 @@ impl ModelSlots {
                 Self { primary, shadow: Some(model.clone()), tracks_shadow: true }
             }
         }
+    }
+
+    /// Returns the numbers after these versions are assigned under `number`.
+    ///
+    /// A shadow version leaves the primary slot unchanged. A primary version also counts as a change of the shadow slot
+    /// at the log index `since`, so that it supersedes the shadow rollouts from before.
+    fn renumbered(&self, before: SlotNumbers, number: u64, since: u64) -> SlotNumbers {
+        let [primary, _] = before;
+        if self.tracks_shadow { [primary, number] } else { [number, since] }
     }
 
     /// Returns the model versions to send to a gateway to roll it back from `now` to `self`.
@@ -173,10 +192,8 @@ fn fallback(name: &ModelName, state: &TargetState<ModelSlots>) -> ModelSlots {
 impl Gateway {
     /// Assigns a configuration document or model to the gateway.
     ///
-    /// Everything else that the gateway runs stays the same, except that failed updates are rolled back. `since` is the
-    /// log index that `target` dates from: its rollout's creation, or now. `None` means that this reverts to an earlier
-    /// document or model.
-    pub fn assign(&mut self, number: u64, at_ms: UnixMs, target: GatewayTarget, since: Option<u64>) {
+    /// Everything else that the gateway runs stays the same, except that failed updates are rolled back.
+    pub fn assign(&mut self, number: u64, at_ms: UnixMs, target: GatewayTarget, cause: AssignmentCause) {
         let previous_number = self.number;
         let document = match &target {
             GatewayTarget::Document(stack, _) | GatewayTarget::Stack(stack) => stack.clone(),
@@ -184,16 +201,15 @@ impl Gateway {
         };
         // Every assignment asks for a new verdict on the document, even if only a model changes.
         self.document.switch_to(previous_number, number, document);
-        let is_revert = since.is_none();
         match target {
-            GatewayTarget::Stack(_) if is_revert => self.document_assigned.revert(),
+            GatewayTarget::Stack(_) if cause == AssignmentCause::Revert => self.document_assigned.revert(),
             GatewayTarget::Document(_, layer) => self.record_layer(layer.as_ref(), number),
             GatewayTarget::Stack(stack) => {
                 self.record_stack(&stack, number);
                 self.labels = stack.labels;
             }
             GatewayTarget::Model(name, slots) => {
-                self.models.entry(name).or_default().assign(previous_number, number, slots, since);
+                self.models.entry(name).or_default().assign(previous_number, number, slots, cause);
             }
         }
         self.revert_failed_models(previous_number, number);
@@ -287,14 +303,9 @@ impl Gateway {
     pub fn last_assigned(&self, target: &RolloutTarget) -> u64 {
         match target {
             RolloutTarget::Document(layer, _) => {
-                let concerns = |set: &Option<Layer>| set.is_none() || layer.is_none() || set == layer;
-                self.document_assigned
-                    .last
-                    .iter()
-                    .filter(|(set, _)| concerns(set))
-                    .map(|(_, at)| *at)
-                    .max()
-                    .unwrap_or(0)
+                let overlaps = |other: &Option<Layer>| other.is_none() || layer.is_none() || other == layer;
+                let updates = self.document_assigned.last.iter().filter(|(other, _)| overlaps(other));
+                updates.map(|(_, number)| *number).max().unwrap_or(0)
             }
             RolloutTarget::Model(model) => {
                 let [primary, shadow] = self.models.get(&model.name).map_or([0; 2], |current| current.assigned_at.last);
