@@ -142,17 +142,27 @@ impl GatewayChanges {
                 "{name} has several machines; choose one with --machine (see \"tidegate gateways show {name}\")"
             )));
         }
-        let Some(new_name) = &request.new_name else {
-            let cut = if self.keys.may_have_untagged_events(name) { Some(self.keys.cut().await?) } else { None };
-            self.keys
-                .change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut })
-                .await?;
-            return Ok(Vec::new());
-        };
-        let new_name = GatewayName::from(gateway_name(new_name).map_err(RequestError::invalid)?);
-        // To rename the only machine is to rename the whole gateway.
-        let is_only_machine = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
-        let hardware = request.machine.clone().filter(|hardware| !is_only_machine(hardware));
+        if let Some(new_name) = &request.new_name {
+            // To rename the only machine is to rename the whole gateway.
+            let is_only_machine = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
+            let hardware = request.machine.clone().filter(|hardware| !is_only_machine(hardware));
+            let new_name = GatewayName::from(gateway_name(new_name).map_err(RequestError::invalid)?);
+            return self.rename(name, &registration, hardware, &new_name, by).await;
+        }
+        let cut = if self.keys.may_have_untagged_events(name) { Some(self.keys.cut().await?) } else { None };
+        self.keys.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
+        Ok(Vec::new())
+    }
+
+    /// Gives `new_name` to the machine `hardware`, or to the whole gateway if that is `None`. Returns warnings.
+    async fn rename(
+        &self,
+        name: &GatewayName,
+        registration: &Registration,
+        hardware: Option<String>,
+        new_name: &GatewayName,
+        by: &str,
+    ) -> Result<Vec<String>, RequestError> {
         let mut warnings = Vec::new();
         if hardware.is_some() {
             warnings.push(format!(
@@ -160,7 +170,7 @@ impl GatewayChanges {
                  \"tidegate gateways replace {name}\" once it has its new name"
             ));
         }
-        if let Some(token) = self.move_token(name, &registration, hardware, &new_name)? {
+        if let Some(token) = self.move_token(name, registration, hardware, new_name)? {
             self.keys.change(by, Change::Renamed(token)).await?;
         }
         warnings.extend(self.permissions.wait_for_cleanup().await);

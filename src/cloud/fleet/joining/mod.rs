@@ -52,6 +52,9 @@ const RECORDS_MAX: usize = 2;
 const START_WAIT_MAX: Duration = Duration::from_secs(60);
 const START_POLL: Duration = Duration::from_millis(20);
 
+/// The author of a record in the keys topic that no operator has asked for.
+const NO_OPERATOR: &str = "";
+
 /// The service behind `/v1/join`.
 pub struct Joining {
     replica: Arc<Replica>,
@@ -213,7 +216,7 @@ impl Joining {
         let gateway = join.gateway.clone();
         let key = join.key.clone();
         let by_receipt = matches!(join.permit, Permit::Receipt { .. });
-        let result = self.keys.append("", Change::Joined(join)).await.map_err(unavailable)?;
+        let result = self.keys.append(NO_OPERATOR, Change::Joined(join)).await.map_err(unavailable)?;
         if self.replica.with(|state| state.members.claim(&gateway, &key).is_some()) {
             tracing::warn!(%gateway, key = %key.id(), %from, "another key claims this name, and waits for approval");
         } else if result.is_ok() {
@@ -232,7 +235,7 @@ impl Joining {
         if is_due {
             let cut = self.keys.cut().await?;
             let taken = Change::TagSecretTaken { key: key.clone(), generation: tag_generation.clone(), cut };
-            self.keys.offer("", taken).await?;
+            self.keys.offer(NO_OPERATOR, taken).await?;
             tracing::info!(gateway = request.gateway, "ended a gateway's replaced tag secret");
         }
         Ok(())
@@ -253,7 +256,7 @@ impl Joining {
         };
         for _ in 0..RECORDS_MAX {
             let Verdict::Record(change) = verdict() else { break };
-            self.keys.offer("", change).await.map_err(unavailable)?;
+            self.keys.offer(NO_OPERATOR, change).await.map_err(unavailable)?;
         }
 
         // The gateway can work without the next two steps. If one fails, an early renewal repeats it.
@@ -321,12 +324,12 @@ impl Joining {
 
 /// Returns the time over which a fleet spreads its reconnects, so that 500 to 1,000 gateways connect per second.
 ///
-/// The time doubles in steps, so that it rarely changes. Up to 800 gateways get 0 and need no spreading, up to 1,600
-/// get 1,600 ms, up to 3,200 get 3,200 ms, and so on.
+/// The time is 1 ms per gateway. The number of gateways is first rounded up to 800, 1,600, 3,200 and so on, so that
+/// the time rarely changes. A fleet of up to 800 needs no spreading, and gets 0.
 fn retry_min_ms(gateways: usize) -> u64 {
-    const STEP: u64 = 800;
-    let steps = (gateways as u64).div_ceil(STEP).next_power_of_two();
-    if steps > 1 { steps * STEP } else { 0 }
+    const SMALL_FLEET: u64 = 800;
+    let rounded_up = (gateways as u64).div_ceil(SMALL_FLEET).next_power_of_two() * SMALL_FLEET;
+    if rounded_up > SMALL_FLEET { rounded_up } else { 0 }
 }
 
 fn unavailable(reason: impl ToString) -> JoinError {

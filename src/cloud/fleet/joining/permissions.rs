@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+use super::NO_OPERATOR;
 use crate::fleet::state::membership::record::{Change, Cleanup};
 use crate::fleet::state::rollout::{EventKind, GatewayName};
 use crate::fleet::topics::{ControlTopics, KeysTopic, Replica, RequestError, RolloutLog, Topic};
@@ -259,11 +260,12 @@ impl Permissions {
 
     /// Does one piece of work in all clusters, and returns a remark for the operator.
     ///
-    /// `down` has the other clusters that have failed in this round. Each attempt there could cost a timeout.
+    /// `down` has the indexes of the clusters that have failed in this round. They are skipped, because each attempt
+    /// could cost a timeout. The cloud's own cluster is never among them.
     async fn finish(&self, cleanup: Cleanup, down: &mut BTreeSet<usize>) -> Result<Option<String>, PermissionError> {
         let mut done = Ok(());
         for (index, cluster) in self.clusters.iter().enumerate() {
-            if down.contains(&index) && !matches!(cleanup, Cleanup::LeaveRollouts(_)) {
+            if down.contains(&index) {
                 done = done.and(Err(PermissionError::Skipped));
                 continue;
             }
@@ -284,16 +286,13 @@ impl Permissions {
                 Cleanup::LeaveRollouts(name) => {
                     // This work is in the rollout log, so it needs no turn and is done once for all clusters.
                     drop(turn);
-                    self.replica.require_read(Topic::Log)?;
-                    let by =
-                        self.replica.with(|state| state.members.get(&name).map(|gateway| gateway.excluded_by.clone()));
-                    let departed = EventKind::Departed { gateways: vec![name] };
-                    let applied = self.log.append_as_operator(&by.unwrap_or_default(), departed).await;
-                    applied.map_err(RequestError::from)?.map_err(RequestError::from)?;
+                    self.leave_rollouts(name).await?;
                     break;
                 }
             };
-            if index > 0 && matches!(&result, Err(PermissionError::Admin(e)) if e.class() == ErrorClass::Retry) {
+            let is_own_cluster = index == 0;
+            let is_down = matches!(&result, Err(PermissionError::Admin(e)) if e.class() == ErrorClass::Retry);
+            if is_down && !is_own_cluster {
                 down.insert(index);
             }
             done = done.and(result);
@@ -310,8 +309,18 @@ impl Permissions {
             }
             Err(e) => return Err(e),
         };
-        self.keys.offer("", Change::CleanedUp(cleanup)).await.map_err(RequestError::from)?;
+        self.keys.offer(NO_OPERATOR, Change::CleanedUp(cleanup)).await.map_err(RequestError::from)?;
         Ok(remark)
+    }
+
+    /// Records in the rollout log that a gateway is gone, in the name of the operator who has excluded it.
+    async fn leave_rollouts(&self, name: GatewayName) -> Result<(), PermissionError> {
+        self.replica.require_read(Topic::Log)?;
+        let by = self.replica.with(|state| state.members.get(&name).map(|gateway| gateway.excluded_by.clone()));
+        let departed = EventKind::Departed { gateways: vec![name] };
+        let applied = self.log.append_as_operator(&by.unwrap_or_default(), departed).await;
+        applied.map_err(RequestError::from)?.map_err(RequestError::from)?;
+        Ok(())
     }
 
     async fn withdraw_stale_roles(&self) -> Result<(), PermissionError> {

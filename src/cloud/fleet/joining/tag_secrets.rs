@@ -17,6 +17,8 @@ pub async fn run(keys: Arc<KeysTopic>, stop: CancellationToken) {
     let log = LogThrottle::default();
     let work = async {
         loop {
+            // The reader calls `notify_one` for each record and once it has caught up. That call is remembered while
+            // this task is not waiting, so the task misses no change, even before its first wait.
             keys.changed.notified().await;
             replace_if_due(&keys, &log).await;
         }

@@ -24,6 +24,21 @@ pub struct AssignResult {
     pub warnings: Vec<String>,
 }
 
+/// The gateways of a request, by what the request does with them.
+#[derive(Default)]
+struct AssignPlan {
+    /// Gateways that have the version, and where it has not failed.
+    already_assigned: Vec<GatewayName>,
+    /// Gateways that need the version, but are in an active rollout.
+    busy: Vec<GatewayName>,
+    to_assign: Vec<GatewayName>,
+}
+
+struct AssignOutcome {
+    assigned: Vec<GatewayName>,
+    skipped: Vec<GatewayName>,
+}
+
 /// The service that assigns published versions.
 pub struct ModelAssignments {
     replica: Arc<Replica>,
@@ -38,6 +53,8 @@ impl ModelAssignments {
     }
 
     /// Resolves a requested model version. It must be fully published, and its signing key must not be revoked.
+    ///
+    /// The caller must have checked [`CatalogTopic::require_read`].
     pub fn resolve_version(
         &self,
         name: &str,
@@ -93,22 +110,15 @@ impl ModelAssignments {
             self.replica.require_read(Topic::Reports)?;
         }
         let selected = self.gateways_to_assign(request)?;
-        let is_free = |gateway: &GatewayName| self.replica.with(|state| state.rollouts.rollout_of(gateway).is_none());
-        let has_model = |gateway: &GatewayName| self.replica.with(|state| is_assigned(state, gateway, &model));
-        let has_failed = |gateway: &GatewayName| self.replica.with(|state| has_failed(state, gateway, &model));
-        let (already_assigned, lacking): (Vec<GatewayName>, Vec<GatewayName>) =
-            selected.into_iter().partition(|gateway| has_model(gateway) && !has_failed(gateway));
-        let (free, busy): (Vec<GatewayName>, Vec<GatewayName>) = lacking.into_iter().partition(is_free);
-        for gateways in free.chunks(BATCH_MAX) {
-            let model = model.clone();
+        let plan = self.replica.with(|state| AssignPlan::of(state, selected, &model));
+        for batch in plan.to_assign.chunks(BATCH_MAX) {
             let reason = request.reason.clone();
-            let what = EventKind::ModelAssigned { gateways: gateways.to_vec(), model, reason };
-            what.check().map_err(RequestError::invalid)?;
-            self.log.append_as_operator(by, what).await??;
+            let event = EventKind::ModelAssigned { gateways: batch.to_vec(), model: model.clone(), reason };
+            event.check().map_err(RequestError::invalid)?;
+            self.log.append_as_operator(by, event).await??;
         }
-        // Check the result in the log, because a rollout may have claimed a gateway in the meantime.
-        let (given, skipped): (Vec<GatewayName>, Vec<GatewayName>) = free.into_iter().partition(has_model);
-        let skipped: Vec<GatewayName> = busy.into_iter().chain(skipped).collect();
+        let AssignOutcome { assigned, skipped } = self.replica.with(|state| plan.confirm(state, &model));
+
         let mut warnings = Vec::new();
         if !skipped.is_empty() {
             warnings.push(format!(
@@ -118,12 +128,11 @@ impl ModelAssignments {
                 first_names(&skipped)
             ));
         }
-        if given.is_empty() && already_assigned.is_empty() {
+        if assigned.is_empty() {
             return Err(RequestError::Conflict(warnings.join("\n")));
         }
-        let gateways: Vec<GatewayName> = already_assigned.into_iter().chain(given).collect();
-        warnings.extend(self.unknown_gateways_warning(&gateways));
-        Ok(AssignResult { gateways, warnings })
+        warnings.extend(self.unknown_gateways_warning(&assigned));
+        Ok(AssignResult { gateways: assigned, warnings })
     }
 
     /// Returns a warning that lists gateways that have never reported. This is not an error, because they may connect
@@ -162,6 +171,37 @@ impl ModelAssignments {
             return Err(RequestError::Invalid(text.to_owned()));
         }
         Ok(selected)
+    }
+}
+
+impl AssignPlan {
+    fn of(state: &ControlState, selected: BTreeSet<GatewayName>, model: &ModelAssignment) -> Self {
+        let mut plan = Self::default();
+        for gateway in selected {
+            if is_assigned(state, &gateway, model) && !has_failed(state, &gateway, model) {
+                plan.already_assigned.push(gateway);
+            } else if state.rollouts.rollout_of(&gateway).is_some() {
+                plan.busy.push(gateway);
+            } else {
+                plan.to_assign.push(gateway);
+            }
+        }
+        plan
+    }
+
+    /// Finds out which gateways have the version, once the plan's events are read back.
+    ///
+    /// The log skips a gateway without an error if a rollout has taken it meanwhile, or if it has too many models.
+    fn confirm(self, state: &ControlState, model: &ModelAssignment) -> AssignOutcome {
+        let mut outcome = AssignOutcome { assigned: self.already_assigned, skipped: self.busy };
+        for gateway in self.to_assign {
+            if is_assigned(state, &gateway, model) {
+                outcome.assigned.push(gateway);
+            } else {
+                outcome.skipped.push(gateway);
+            }
+        }
+        outcome
     }
 }
 

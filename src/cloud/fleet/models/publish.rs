@@ -26,7 +26,7 @@ use tidegate_fleet::chunks::{self, ChunkSizes, ChunkedFile, FileChunk};
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::index::ChunkIndex;
-use tidegate_fleet::manifest::{Manifest, SignedManifest};
+use tidegate_fleet::manifest::{Format, Manifest, SignedManifest};
 use tidegate_fleet::pack::{self, PIECE_BYTES_MAX};
 use tidegate_pulsar::names;
 
@@ -142,14 +142,8 @@ impl Publisher {
             return Ok(stored);
         }
         let file = Arc::new(file);
-        let reader = file.clone();
         let started = std::time::Instant::now();
-        let chunked = blocking(move || {
-            format::check(format, &*reader, size)?;
-            (&*reader).rewind()?;
-            Ok(chunks::split(BufReader::new(&*reader), ChunkSizes::STANDARD)?)
-        });
-        let chunked = chunked.await?;
+        let chunked = check_and_split(file.clone(), format, size).await?;
         let bases = self.base_indexes(signed.manifest()).await?;
         let layout = PackLayout::of(&signed, &chunked, &bases.iter().collect::<Vec<_>>(), PIECE_BYTES_MAX)?;
         let progress = PublishProgress { version, written: 0, total: layout.message_count() };
@@ -161,7 +155,7 @@ impl Publisher {
             pack,
         };
         let at_ms = self.replica.now_ms();
-        let version = match self.catalog.append(&Event { at_ms, by: by.to_owned(), what }).await {
+        let appended = match self.catalog.append(&Event { at_ms, by: by.to_owned(), what }).await {
             // If two processes append the same version, the first entry counts as success for both.
             Err(PublishError::Rejected(CatalogRejection::NotHigher { .. })) => match self.published(&signed)? {
                 Some(stored) => return Ok(stored),
@@ -174,14 +168,14 @@ impl Publisher {
         let ms = started.elapsed().as_millis();
         tracing::info!(
             %name,
-            version = version.manifest.version,
+            version,
             by,
             bytes = pack.bytes,
             size,
             ms,
             "published a model version"
         );
-        Ok(PublishResult { version, already_published: false })
+        Ok(PublishResult { version: appended, already_published: false })
     }
 
     /// Reads from Pulsar the chunk indexes of the earlier model versions whose chunks the new version can reuse.
@@ -212,17 +206,17 @@ impl Publisher {
         &self,
         signed: &SignedManifest,
         chunked: &ChunkedFile,
-        layout: PackLayout,
+        new_layout: PackLayout,
         file: Arc<File>,
     ) -> Result<Pack, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
         let topic = names::pack_topic(&self.replica.tenant, name.as_str(), *version);
         let opened = PipelinedWriter::open(&self.replica.cluster, &topic, ProducerAccessMode::Exclusive).await;
         let mut writer = opened.map_err(|e| if e.is_taken() { PublishError::Busy } else { e.into() })?;
-        let PartialPack { next, bytes, base_ms, layout, .. } =
-            self.partial_pack(signed, chunked, layout, &topic).await?;
-        // Always `Some`: `partial_pack` falls back to the new layout if the topic has none.
-        let layout = Arc::new(layout.ok_or(PublishError::Busy)?);
+        let PartialPack { next, bytes, base_ms, layout: stored_layout, .. } =
+            self.partial_pack(signed, chunked, &new_layout, &topic).await?;
+        // A complete header in the topic has fixed the layout.
+        let layout = Arc::new(stored_layout.unwrap_or(new_layout));
         if next > 0 {
             let of = layout.message_count();
             tracing::info!(%name, version, place = next, of, "resuming an interrupted model publication");
@@ -269,7 +263,7 @@ impl Publisher {
         &self,
         signed: &SignedManifest,
         chunked: &ChunkedFile,
-        layout: PackLayout,
+        new_layout: &PackLayout,
         topic: &str,
     ) -> Result<PartialPack, PublishError> {
         let trust = self.trust.keys();
@@ -287,14 +281,13 @@ impl Publisher {
         if let Some(mismatch) = mismatch {
             return Err(cannot_resume(mismatch));
         }
-        let mut partial = resume.finish();
+        let partial = resume.finish();
         // Without a complete stored header, the new layout applies. The stored parts must be the start of its header.
         if partial.layout.is_none() {
-            let head = layout.head(signed);
+            let head = new_layout.head(signed);
             if !partial.parts.iter().zip(&head).all(|(stored, new)| stored == new) {
                 return Err(cannot_resume(ResumeError::OtherPartialHeader));
             }
-            partial.layout = Some(layout);
         }
         Ok(partial)
     }
@@ -328,10 +321,13 @@ fn encode_messages(
     Ok(())
 }
 
-/// Runs `work` on the blocking thread pool.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, PublishError> + Send + 'static,
-) -> Result<T, PublishError> {
+/// Checks that `file` has the declared format, and splits it into chunks. Runs on the blocking thread pool.
+async fn check_and_split(file: Arc<File>, declared: Format, size: u64) -> Result<ChunkedFile, PublishError> {
+    let work = move || -> Result<ChunkedFile, PublishError> {
+        format::check(declared, &*file, size)?;
+        (&*file).rewind()?;
+        Ok(chunks::split(BufReader::new(&*file), ChunkSizes::STANDARD)?)
+    };
     tokio::task::spawn_blocking(work).await.map_err(|e| PublishError::Disk(io::Error::other(e)))?
 }
 

@@ -165,7 +165,8 @@ impl Controller {
         // Until the reports are read, the fleet may include gateways that were removed later.
         if reports.is_read && shared.progress.documents.is_read {
             let timeout = REJECTION_TIMEOUT.min(self.absent_after);
-            due = memory.reports.process(state, timeout, memory.reports_since.is_some());
+            let was_current_at_last_pass = memory.reports_since.is_some();
+            due = memory.reports.process(state, timeout, was_current_at_last_pass);
         }
         due.extend(state.decide(leader_ms, reports.is_current));
         if reports.is_current {

@@ -58,14 +58,7 @@ impl RolloutRequests {
         let is_finished = self.progress(&id).is_some_and(|progress| !progress.stage.is_active());
         let ResolvedGateways { gateways, warnings } =
             if is_finished { ResolvedGateways::default() } else { self.resolve_gateways(request)? };
-        let request = &mut request.clone();
-        if let Some(sha256) = request.document {
-            if !self.wait_for(|state| state.documents.get(sha256).is_some()).await {
-                let text = format!("there is no document {sha256}; upload it first (POST /v1/documents)");
-                return Err(RequestError::NotFound(text));
-            }
-            request.layer = self.replica.with(|state| Some(state.documents.get(sha256)?.scope.layer.clone()));
-        }
+        let request = &self.with_layer_of_document(request).await?;
         if request.model.is_none() {
             self.check_audience(request)?;
             let update = LayerUpdate { layer: request.layer.clone(), document: request.document.map(target) };
@@ -86,6 +79,19 @@ impl RolloutRequests {
             let _ = self.log.append_as_operator(by, EventKind::Aborted { rollout: id, reason }).await;
         }
         started.map(|()| (is_new, warnings))
+    }
+
+    /// Returns `request` with the layer that its document states. Fails if that document is not stored.
+    async fn with_layer_of_document(&self, request: &RolloutRequest) -> Result<RolloutRequest, RequestError> {
+        let mut completed = request.clone();
+        if let Some(sha256) = request.document {
+            if !self.wait_for(|state| state.documents.get(sha256).is_some()).await {
+                let text = format!("there is no document {sha256}; upload it first (POST /v1/documents)");
+                return Err(RequestError::NotFound(text));
+            }
+            completed.layer = self.replica.with(|state| Some(state.documents.get(sha256)?.scope.layer.clone()));
+        }
+        Ok(completed)
     }
 
     /// Enrolls gateways in a draft or running rollout, and starts it if requested.

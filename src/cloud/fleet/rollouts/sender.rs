@@ -238,8 +238,8 @@ impl InboxWriter {
         let Some(assigned) = self.replica.with(|state| state.rollouts.assignment(gateway)) else { return Ok(()) };
         let message = self.message(gateway, &assigned).await?;
         let Some(message) = message else { return Ok(()) };
-        // Release the part of the reservation that the message does not need. `kib` rounds up, hence the 1.
-        let unused_kib = kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1);
+        // Release the part of the reservation that the message does not need.
+        let unused_kib = kib(MESSAGE_BYTES_MAX).saturating_sub(kib(message.payload.len()));
         drop(reservation.split(unused_kib as usize));
 
         let shard = self.replica.with(|state| state.members.shard(gateway));

@@ -14,7 +14,7 @@ use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 
 impl ModelViews {
-    /// Answers `GET /v1/in-use`.
+    /// Answers `GET /v1/in-use`. The caller must have checked that the whole catalog is read.
     pub async fn in_use(&self) -> Result<InUse, RequestError> {
         for topic in [Topic::Log, Topic::Documents, Topic::Reports] {
             self.replica.require_read(topic)?;

@@ -49,6 +49,7 @@ pub fn fetch(url: &str, config: &cloud::Models, dir: &Path, size: u64) -> Result
     };
     let mut to = anonymous_file(dir).map_err(PublishError::from)?;
     let failed = |e: io::Error| SourceError::Unreachable { url: url.to_owned(), reason: e.to_string() };
+    // One extra byte shows that the file is too long, without reading all of it.
     let found = io::copy(&mut from.take(size.saturating_add(1)), &mut to).map_err(failed)?;
     if found == size { Ok(to) } else { Err(PublishError::Size { found, size }.into()) }
 }

@@ -60,6 +60,17 @@ struct RejectionTracker {
     first: Option<(u64, Instant)>,
 }
 
+/// The reason why a gateway lacks its assignment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ResendCause {
+    /// The gateway has not given its verdict yet.
+    Outstanding,
+    /// The gateway has given its verdict, but a trust bundle with a higher epoch has voided the assignment since.
+    Voided,
+    /// The gateway has given its verdict, and has lost the assignment since.
+    Lost,
+}
+
 /// The timer for sending an assignment again to a gateway that lacks it.
 struct ResendState {
     /// The number of the assignment.
@@ -198,16 +209,21 @@ impl ReportProcessor {
             self.resends.remove(gateway);
             return false;
         }
-        // A trust bundle with a higher epoch voids the gateway's assignment, even one that it has decided on.
-        let is_void = reported.accepted.is_some_and(|(accepted, _)| accepted.epoch < epoch);
-        let is_outstanding = state.rollouts.is_outstanding(gateway);
-        // The epoch may have begun while no leader ran, as in a recovery. The inbox then has a void assignment.
-        let may_be_unsent = is_void && !is_outstanding && !self.resends.contains_key(gateway);
+        let cause = if state.rollouts.is_outstanding(gateway) {
+            ResendCause::Outstanding
+        } else if reported.accepted.is_some_and(|(accepted, _)| accepted.epoch < epoch) {
+            ResendCause::Voided
+        } else {
+            ResendCause::Lost
+        };
+        // The epoch may have begun while no leader ran, as in a recovery. Then nobody has sent the assignment for the
+        // new epoch, so the first resend does not wait.
+        let is_due_at_once = cause == ResendCause::Voided && !self.resends.contains_key(gateway);
         let resend = self.resends.entry(gateway.clone()).or_insert_with(|| ResendState::new(assignment.number));
         if resend.number != assignment.number {
             *resend = ResendState::new(assignment.number);
         }
-        resend.take_if_due(is_outstanding || is_void) || may_be_unsent
+        resend.take_if_due(cause) || is_due_at_once
     }
 }
 
@@ -250,15 +266,17 @@ impl ResendState {
         Self { number, at: Instant::now(), lost_delay: LOST_RESEND_DELAY }
     }
 
-    /// Returns whether the delay has passed, and then starts the next one. `is_awaited` is `false` if the gateway has
-    /// decided on the assignment and lost it since.
-    fn take_if_due(&mut self, is_awaited: bool) -> bool {
-        let delay = if is_awaited { RESEND_DELAY } else { self.lost_delay };
+    /// Returns whether the delay has passed, and then starts the next one.
+    fn take_if_due(&mut self, cause: ResendCause) -> bool {
+        let delay = match cause {
+            ResendCause::Outstanding | ResendCause::Voided => RESEND_DELAY,
+            ResendCause::Lost => self.lost_delay,
+        };
         if self.at.elapsed() <= delay {
             return false;
         }
         self.at = Instant::now();
-        if !is_awaited {
+        if cause == ResendCause::Lost {
             self.lost_delay = (self.lost_delay * 2).min(LOST_RESEND_DELAY_MAX);
         }
         true
