@@ -32,6 +32,8 @@ struct AssignPlan {
     /// Gateways that need the version, but are in an active rollout.
     busy: Vec<GatewayName>,
     to_assign: Vec<GatewayName>,
+    /// The index of the log's last event when the plan was made. Every later assignment has a higher number.
+    log_index: u64,
 }
 
 struct AssignOutcome {
@@ -176,7 +178,7 @@ impl ModelAssignments {
 
 impl AssignPlan {
     fn of(state: &ControlState, selected: BTreeSet<GatewayName>, model: &ModelAssignment) -> Self {
-        let mut plan = Self::default();
+        let mut plan = Self { log_index: state.rollouts.index(), ..Self::default() };
         for gateway in selected {
             if is_assigned(state, &gateway, model) && !has_failed(state, &gateway, model) {
                 plan.already_assigned.push(gateway);
@@ -195,7 +197,10 @@ impl AssignPlan {
     fn confirm(self, state: &ControlState, model: &ModelAssignment) -> AssignOutcome {
         let mut outcome = AssignOutcome { assigned: self.already_assigned, skipped: self.busy };
         for gateway in self.to_assign {
-            if is_assigned(state, &gateway, model) {
+            // A version that has failed was assigned before. Only a new number shows that it is assigned again.
+            let has_new_number =
+                state.rollouts.assignment(&gateway).is_some_and(|assignment| assignment.number > self.log_index);
+            if has_new_number && is_assigned(state, &gateway, model) {
                 outcome.assigned.push(gateway);
             } else {
                 outcome.skipped.push(gateway);
@@ -244,9 +249,49 @@ fn has_failed(state: &ControlState, gateway: &GatewayName, model: &ModelAssignme
 mod tests {
     use super::*;
     use crate::fleet::state::reports::LogContext;
+    use crate::fleet::state::rollout::{Author, Event, RolloutId, RolloutPlan};
     use tidegate_fleet::artifact::model::ModelName;
     use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
     use tidegate_fleet::report::{GatewayReport, ModelStatus, ReportBody, RunningConfig};
+
+    fn append(state: &mut ControlState, what: EventKind) {
+        let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what };
+        state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+    }
+
+    #[test]
+    fn repeated_assignment_skips_gateway_that_rollout_took_meanwhile() {
+        let mut state = ControlState::new(TrustStore::default());
+        let free = GatewayName::from("press-7");
+        let taken = GatewayName::from("press-8");
+        let both = vec![free.clone(), taken.clone()];
+        let name = ModelName::parse("anomaly").unwrap();
+        let model = ModelAssignment { name, version: 7, digest: Sha256Digest::of(b"7"), mode: Mode::Active };
+        let assigned =
+            || EventKind::ModelAssigned { gateways: both.clone(), model: model.clone(), reason: String::new() };
+        append(&mut state, assigned());
+
+        // This is the plan after the version has failed on both gateways.
+        let plan = AssignPlan { to_assign: both.clone(), log_index: state.rollouts.index(), ..AssignPlan::default() };
+        let rollout = RolloutId::from("other");
+        let created = EventKind::Created {
+            rollout: rollout.clone(),
+            target: None,
+            layer: None,
+            model: None,
+            plan: RolloutPlan::default(),
+            reason: String::new(),
+            audience: Audience::default(),
+            rollback: false,
+        };
+        append(&mut state, created);
+        append(&mut state, EventKind::Enrolled { rollout, gateways: vec![taken.clone()] });
+        append(&mut state, assigned());
+
+        let outcome = plan.confirm(&state, &model);
+        assert_eq!(outcome.assigned, [free]);
+        assert_eq!(outcome.skipped, [taken]);
+    }
 
     #[test]
     fn locally_reverted_model_version_can_be_assigned_again() {
