@@ -77,7 +77,7 @@ impl CatalogTopic {
                 state.is_read = true;
                 state.problem = None;
             }
-            TopicEvent::Rewound => *self.lock() = CatalogState::default(),
+            TopicEvent::Rewound => self.lock().forget_topic(),
             TopicEvent::Problem(reason) => self.set_problem(reason),
         }
     }
@@ -99,5 +99,28 @@ impl CatalogTopic {
             tracing::warn!(reason, "cannot read the model catalog; retrying");
             state.problem = Some(reason);
         }
+    }
+}
+
+impl CatalogState {
+    /// Forgets all that was read from the topic. The publications of this process go on, so their progress stays.
+    fn forget_topic(&mut self) {
+        let publishing = std::mem::take(&mut self.publishing);
+        *self = Self { publishing, ..Self::default() };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rewound_catalog_keeps_progress_of_running_publication() {
+        let name = ModelName::parse("anomaly").unwrap();
+        let mut state = CatalogState { is_read: true, ..CatalogState::default() };
+        state.publishing.insert(name.clone(), PublishProgress { version: 7, written: 1, total: 3 });
+        state.forget_topic();
+        assert!(!state.is_read);
+        assert!(state.publishing.contains_key(&name));
     }
 }
