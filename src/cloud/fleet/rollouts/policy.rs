@@ -57,7 +57,7 @@ impl DocumentPolicy {
         if text.len() > POLICY_BYTES_MAX {
             return Err(PolicyError::TooLarge { name: named(), bytes: text.len() });
         }
-        if let Some(line) = too_deep(text) {
+        if let Some(line) = first_line_deeper_than(NESTING_MAX, text) {
             return Err(PolicyError::TooDeep { name: named(), line });
         }
         let mut engine = Engine::new();
@@ -103,21 +103,50 @@ impl DocumentPolicy {
     }
 }
 
-/// Returns the first line where nesting exceeds [`NESTING_MAX`]. To be safe, brackets in strings and comments count
-/// too.
-fn too_deep(text: &str) -> Option<usize> {
-    let mut depth = 0_usize;
-    for (line, code) in text.lines().enumerate() {
-        for c in code.chars() {
-            match c {
-                '(' | '[' | '{' => depth += 1,
-                ')' | ']' | '}' => depth = depth.saturating_sub(1),
-                _ => {}
-            }
-            if depth > NESTING_MAX {
-                return Some(line + 1);
-            }
+/// The part of a policy's text that a character belongs to. The rules are those of the lexer of regorus 0.5.0.
+#[derive(Clone, Copy)]
+enum Region {
+    Code,
+    /// From `#` to the end of the line.
+    Comment,
+    /// A string in double quotes.
+    Quoted,
+    /// The character after a backslash in such a string.
+    Escaped,
+    /// A string in backticks. It has no escapes, and may span lines.
+    Raw,
+}
+
+impl Region {
+    /// Returns the region of the character that follows `character`.
+    fn after(self, character: char) -> Self {
+        match (self, character) {
+            (Self::Code, '#') => Self::Comment,
+            (Self::Code, '"') | (Self::Escaped, _) => Self::Quoted,
+            (Self::Code, '`') => Self::Raw,
+            (Self::Quoted, '\\') => Self::Escaped,
+            (Self::Comment, '\n') | (Self::Quoted, '"') | (Self::Raw, '`') => Self::Code,
+            _ => self,
         }
+    }
+}
+
+/// Returns the first line, counted from 1, where brackets nest deeper than `depth_max`. Skips strings and comments.
+fn first_line_deeper_than(depth_max: usize, text: &str) -> Option<usize> {
+    let mut region = Region::Code;
+    let mut depth = 0_usize;
+    let mut line = 1;
+    for character in text.chars() {
+        match (region, character) {
+            (Region::Code, '(' | '[' | '{') => depth += 1,
+            (Region::Code, ')' | ']' | '}') => depth = depth.saturating_sub(1),
+            (_, '\n') => line += 1,
+            _ => {}
+        }
+        if depth > depth_max {
+            return Some(line);
+        }
+        region = region.after(character);
     }
     None
 }
@@ -225,6 +254,21 @@ mod tests {
         let document = check_alone(PushedDocument { name: "p", text: "[log]\nlevel = \"warn\"" }).unwrap();
         let failed = DocumentPolicy::read("p.rego", policy).unwrap().reasons(&document);
         assert!(matches!(failed, Err(PolicyError::Failed { .. })), "{failed:?}");
+    }
+
+    #[test]
+    fn nesting_depth_counts_only_brackets_in_code() {
+        // Each text has a depth of 2, which it reaches in the given line.
+        for (text, line) in [
+            ("[[1], [2]]", 1),
+            (r#"["a) ((b", [1]]"#, 1),
+            (r#"["\"(", "\\", "a#`", [1]]"#, 1),
+            ("[`a)\n((b\\`, [1]]", 2),
+            ("[ # a) ((b \"\n[1]]", 2),
+        ] {
+            assert_eq!(first_line_deeper_than(1, text), Some(line), "{text}");
+            assert_eq!(first_line_deeper_than(2, text), None, "{text}");
+        }
     }
 
     /// The result for a document does not depend on earlier evaluations.
