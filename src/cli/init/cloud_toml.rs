@@ -62,11 +62,13 @@ pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> S
 
 /// Returns the keys of `[pulsar]` for a cluster.
 fn cluster_keys(pulsar: &cloud::Pulsar) -> String {
+    // `PulsarArgs::section` has made sure that the list has exactly one name.
+    let cluster = pulsar.clusters.concat();
     let mut keys = format!(
         "service = {}\nadmin = {}\nclusters = [{}]\n",
         quoted(&pulsar.service),
         quoted(&pulsar.admin),
-        quoted(&pulsar.clusters.concat()),
+        quoted(&cluster),
     );
     if pulsar.token_file.is_some() {
         keys += &file_key("token_file", PULSAR_TOKEN);

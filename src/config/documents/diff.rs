@@ -50,7 +50,7 @@ pub fn documents(old: &OverlaidConfig, new: &OverlaidConfig) -> Vec<Change> {
 /// Returns each key of `config` that has a value, with that value in TOML syntax and secrets hidden.
 pub fn values(config: &EdgeConfig) -> Vec<(String, String)> {
     let mut values = Vec::new();
-    for entry in entries(config).iter().filter(|entry| entry.key != ORDER) {
+    for entry in entries(config) {
         if entry.key == "health_command" && !entry.is_default {
             // The arguments of a command line may contain secrets.
             values.push((entry.name(), "(a command line; not shown)".to_owned()));
@@ -61,14 +61,11 @@ pub fn values(config: &EdgeConfig) -> Vec<(String, String)> {
     values
 }
 
-/// One key and value of a configuration that has been flattened for comparison.
-///
-/// Arrays such as `[[lane]]` get an extra entry that records the order of their tables.
+/// One item of a configuration that has been flattened for comparison.
 #[derive(Clone, Debug)]
 struct Entry {
     section: &'static str,
-    /// The name of the table, if the section is an array of tables.
-    table: Option<String>,
+    kind: EntryKind,
     key: &'static str,
     /// The value in TOML syntax, with secrets hidden.
     shown: Option<String>,
@@ -77,21 +74,47 @@ struct Entry {
     is_default: bool,
 }
 
+#[derive(Clone, Debug)]
+enum EntryKind {
+    /// A key of a single table, such as `[http]`.
+    SectionKey,
+    /// A key of one table of an array, such as `[[lane]]`. `table` is the name of that table.
+    ArrayKey { table: String },
+    /// The names of all tables of an array, in their order. The entry has the key [`ORDER`] and no value.
+    Order { tables: Vec<String> },
+}
+
 impl Entry {
+    /// Returns the name of the entry's table, if that table is in an array.
+    fn table(&self) -> Option<&str> {
+        match &self.kind {
+            EntryKind::ArrayKey { table } => Some(table.as_str()),
+            EntryKind::SectionKey | EntryKind::Order { .. } => None,
+        }
+    }
+
     fn name(&self) -> String {
-        match &self.table {
+        match self.table() {
             Some(table) => format!("{} {table}.{}", self.section, self.key),
             None => format!("{}.{}", self.section, self.key),
         }
     }
 
+    /// Returns the name that [`OverlaidConfig::sets`] has for this entry. A document sets an array as a whole.
+    fn name_in_sets(&self) -> String {
+        match self.kind {
+            EntryKind::SectionKey => self.name(),
+            EntryKind::ArrayKey { .. } | EntryKind::Order { .. } => self.section.to_owned(),
+        }
+    }
+
     fn is_same_key(&self, other: &Self) -> bool {
-        self.section == other.section && self.table == other.table && self.key == other.key
+        self.section == other.section && self.table() == other.table() && self.key == other.key
     }
 
     /// Returns whether both entries are in the same table of an array. Always `false` outside of arrays.
     fn is_in_same_table(&self, other: &Self) -> bool {
-        self.table.is_some() && self.section == other.section && self.table == other.table
+        self.table().is_some() && self.section == other.section && self.table() == other.table()
     }
 }
 
@@ -130,29 +153,26 @@ fn entries(config: &EdgeConfig) -> Vec<Entry> {
 
 /// Returns the entries for the keys that `document` itself sets.
 fn document_entries(document: &OverlaidConfig) -> Vec<Entry> {
-    let is_in_document = |entry: &Entry| match entry.table {
-        Some(_) => document.sets.contains(entry.section),
-        None => document.sets.contains(&format!("{}.{}", entry.section, entry.key)),
-    };
+    let is_in_document = |entry: &Entry| document.sets.contains(&entry.name_in_sets());
     let header = section_entries(&document.header).into_iter().filter(|entry| entry.shown.is_some());
     header.chain(entries(&document.config).into_iter().filter(is_in_document)).collect()
 }
 
 /// Returns the entries of a single table, such as `[http]`.
 fn section_entries<S: Section + Default>(section: &S) -> Vec<Entry> {
-    table_entries(section, None)
+    table_entries(section, &EntryKind::SectionKey)
 }
 
-/// Returns one entry for each key of `section`. `name` tells the tables of an array apart.
-fn table_entries<S: Section + Default>(section: &S, name: Option<&str>) -> Vec<Entry> {
-    entries_of(S::NAME, name, section.values(), &section.compared(), &S::default().compared())
+/// Returns one entry of `kind` for each key of `section`.
+fn table_entries<S: Section + Default>(section: &S, kind: &EntryKind) -> Vec<Entry> {
+    entries_of(S::NAME, kind, section.values(), &section.compared(), &S::default().compared())
 }
 
 /// Does the work of [`table_entries`] without generics, so that it is compiled only once. `values`, `compared` and
 /// `defaults` have one item per key, in the same order.
 fn entries_of(
     section: &'static str,
-    table: Option<&str>,
+    kind: &EntryKind,
     values: KeyValues,
     compared: &[Option<String>],
     defaults: &[Option<String>],
@@ -161,7 +181,7 @@ fn entries_of(
     for (index, (key, shown)) in values.into_iter().enumerate() {
         let compared = compared[index].clone();
         let is_default = compared == defaults[index];
-        entries.push(Entry { section, table: table.map(str::to_owned), key, shown, compared, is_default });
+        entries.push(Entry { section, kind: kind.clone(), key, shown, compared, is_default });
     }
     entries
 }
@@ -175,19 +195,11 @@ fn array_entries<S: Section + Default>(tables: &[S], name_of: fn(&S) -> &String)
         // Two mappings may have the same topic, so number the repeats.
         let repeats = tables[..index].iter().filter(|earlier| name_of(earlier) == name).count();
         let label = if repeats == 0 { name.clone() } else { format!("{name} #{}", repeats + 1) };
-        entries.extend(table_entries(section, Some(&label)));
+        entries.extend(table_entries(section, &EntryKind::ArrayKey { table: label.clone() }));
         labels.push(label);
     }
-    let order = if labels.is_empty() { None } else { Some(labels.join(", ")) };
-    entries.push(Entry {
-        section: S::NAME,
-        // The entry belongs to the array, but to none of its tables, whose names are never empty.
-        table: Some(String::new()),
-        key: ORDER,
-        shown: order.clone(),
-        compared: order,
-        is_default: true,
-    });
+    let kind = EntryKind::Order { tables: labels };
+    entries.push(Entry { section: S::NAME, kind, key: ORDER, shown: None, compared: None, is_default: true });
     entries
 }
 
@@ -195,6 +207,7 @@ fn array_entries<S: Section + Default>(tables: &[S], name_of: fn(&S) -> &String)
 fn compare(old: &[Entry], new: &[Entry], missing: &str) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut reported_tables: Vec<&Entry> = Vec::new();
+    // Visit each key once: first those of `new`, then those that only `old` has.
     let removed = old.iter().filter(|entry| !new.iter().any(|other| other.is_same_key(entry)));
     for entry in new.iter().chain(removed) {
         let before = old.iter().find(|other| other.is_same_key(entry));
@@ -209,7 +222,7 @@ fn compare(old: &[Entry], new: &[Entry], missing: &str) -> Vec<Change> {
             // A table that was added or removed is a single change.
             reported_tables.push(entry);
             let show = |side: &[Entry]| inline_table(side, entry).unwrap_or_else(|| missing.to_owned());
-            let key = format!("{} {}", entry.section, entry.table.as_deref().unwrap_or_default());
+            let key = format!("{} {}", entry.section, entry.table().unwrap_or_default());
             changes.push(Change { key, old: show(old), new: show(new) });
         }
     }
@@ -236,17 +249,14 @@ fn value_change(key: String, before: Option<&Entry>, after: Option<&Entry>, miss
 /// Reports a change in the relative order of the tables present on both sides. Order matters because the first matching
 /// lane or mapping wins.
 fn order_change(before: Option<&Entry>, after: Option<&Entry>) -> Option<Change> {
-    let section = after?.section;
-    let old = before?.shown.clone()?;
-    let new = after?.shown.clone()?;
-    let common = |names: &str, others: &str| -> Vec<String> {
-        let others: Vec<&str> = others.split(", ").collect();
-        names.split(", ").filter(|name| others.contains(name)).map(str::to_owned).collect()
-    };
-    if common(&old, &new) == common(&new, &old) {
+    let EntryKind::Order { tables: old } = &before?.kind else { return None };
+    let EntryKind::Order { tables: new } = &after?.kind else { return None };
+    let kept_in_old_order = old.iter().filter(|name| new.contains(name));
+    let kept_in_new_order = new.iter().filter(|name| old.contains(name));
+    if kept_in_old_order.eq(kept_in_new_order) {
         return None;
     }
-    Some(Change { key: format!("{section} {ORDER}"), old, new })
+    Some(Change { key: format!("{} {ORDER}", after?.section), old: old.join(", "), new: new.join(", ") })
 }
 
 /// Formats the non-default keys of the table that `member` is in as an inline table, if `entries` has that table.
@@ -381,12 +391,8 @@ mod tests {
         let compared: BTreeSet<&str> = all.iter().map(|entry| entry.section).collect();
         assert_eq!(compared, edge::SECTIONS.into_iter().filter(|section| *section != "model").collect());
 
-        let set = |entry: &Entry| match entry.table {
-            Some(_) => entry.section.to_owned(),
-            None => entry.name(),
-        };
         let header = Header::default();
-        let sets = all.iter().map(set).collect();
+        let sets = all.iter().map(Entry::name_in_sets).collect();
         let input = policy_input(&OverlaidConfig { config, header, sets, warnings: Vec::new() });
         for section in compared {
             let is_the_gateways_own = ["gateway", "downlink", "models"].contains(&section);

@@ -218,7 +218,7 @@ impl LayerDocument {
             None => BTreeMap::new(),
         };
         // Fill in a copy with empty labels, which finds the variables that are not declared.
-        let empty_labels = variables.keys().map(|name| (name.clone(), String::new())).collect();
+        let empty_labels = variables.keys().map(|variable| (variable.clone(), String::new())).collect();
         substitute(&mut Value::Table(settings.clone()), &empty_labels).map_err(|e| error("", e.to_string()))?;
         let layer = layer_of(&header).map_err(|e| error("document.group", e.to_string()))?;
         let mut needs = Vec::new();
@@ -251,7 +251,7 @@ impl LayerDocument {
         }
         let SourceLocation::At { line, .. } = problem.location else { return false };
         // A value with a variable cannot be judged before it is filled in.
-        self.text.lines().nth(line.saturating_sub(1)).is_some_and(|line| line.contains("${"))
+        self.text.lines().nth(line.saturating_sub(1)).is_some_and(|text| text.contains("${"))
     }
 
     /// Returns whether `other` differs at most in its version, its comments and its layout.
@@ -289,6 +289,7 @@ impl LayerDocument {
     ///
     /// A result of [`merge`] names those layers in its first lines. Any other document is the source of all its keys.
     pub fn source_of(&self, key: &str) -> Option<String> {
+        // A key has the form `log.level`, `lane alarms.types` or `bridge[1].url`.
         let section = key.split(['.', ' ', '[']).next().unwrap_or_default();
         // A single table has one source per key. An array of tables has one source as a whole.
         let mut marked_key = section;
@@ -364,24 +365,10 @@ pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Re
             return Ok(document.text.clone());
         }
         for (section, value) in &document.settings {
-            let mut value = value.clone();
-            substitute(&mut value, labels).map_err(out_of_scope)?;
-            match (merged.entry(section).or_insert_with(|| Table::new().into()), value) {
-                // A single table is merged key by key.
-                (Value::Table(below), Value::Table(table)) => {
-                    for key in table.keys() {
-                        if let Some(alternative) = overlay::alternative_to(section, key) {
-                            below.remove(alternative);
-                        }
-                        sources.insert(format!("{section}.{key}"), document.label());
-                    }
-                    below.extend(table);
-                }
-                // An array of tables is replaced as a whole.
-                (below, value) => {
-                    *below = value;
-                    sources.insert(section.clone(), document.label());
-                }
+            let mut filled = value.clone();
+            substitute(&mut filled, labels).map_err(out_of_scope)?;
+            for key in merge_section(&mut merged, section, filled) {
+                sources.insert(key, document.label());
             }
         }
     }
@@ -392,6 +379,29 @@ pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Re
     }
     let version = documents.iter().filter_map(|document| document.header.version).max().unwrap_or(1);
     Ok(format!("{text}{merged}\n[{}]\nversion = {version}\n", Header::NAME))
+}
+
+/// Lays `value` over the `section` of `merged`. Returns the keys that it has set.
+fn merge_section(merged: &mut Table, section: &str, value: Value) -> Vec<String> {
+    match (merged.entry(section).or_insert_with(|| Table::new().into()), value) {
+        // A single table is merged key by key.
+        (Value::Table(below), Value::Table(above)) => {
+            let mut keys = Vec::new();
+            for key in above.keys() {
+                if let Some(alternative) = overlay::alternative_to(section, key) {
+                    below.remove(alternative);
+                }
+                keys.push(format!("{section}.{key}"));
+            }
+            below.extend(above);
+            keys
+        }
+        // An array of tables is replaced as a whole, and counts as one key.
+        (below, above) => {
+            *below = above;
+            vec![section.to_owned()]
+        }
+    }
 }
 
 /// Reads a result of [`merge`], in which `${` no longer starts a variable.

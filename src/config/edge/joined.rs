@@ -37,8 +37,8 @@ pub struct Joined {
     pub gateway: String,
     /// The gateway key in PEM format.
     pub key: String,
-    /// Whether the gateway may deliver events. If not, it only buffers them. It may once it has joined. A gateway that
-    /// used to run on its own also may while it has no request to join open.
+    /// Whether the gateway may deliver events, instead of only buffering them. It is true once the gateway has joined.
+    /// For a gateway that used to run on its own, it is also true while no request to join is open.
     pub is_admitted: bool,
     /// The secrets with which the gateway tags its batches, in hexadecimal. There is one for its current name, and one
     /// for each former name under which events may still be buffered.

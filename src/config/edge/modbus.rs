@@ -337,14 +337,31 @@ impl Value {
         Span { table: self.table(), address, count: (last.max(factor) - address).saturating_add(1) }
     }
 
+    fn is_number(&self) -> bool {
+        !matches!(self.data_type(), DataType::Bool | DataType::String)
+    }
+
     /// Returns the message for the first rule that the value breaks.
     fn problem(&self) -> Option<&'static str> {
+        self.name_problem()
+            .or_else(|| self.bit_problem())
+            .or_else(|| self.length_problem())
+            .or_else(|| self.scaling_problem())
+            .or_else(|| self.address_problem())
+            .or_else(|| self.byte_problem())
+            .or_else(|| self.no_value_problem())
+            .or_else(|| self.scale_register_problem())
+            .or_else(|| self.unit_problem())
+    }
+
+    fn name_problem(&self) -> Option<&'static str> {
+        let is_invalid = Text(NAME_BYTES_MAX).parse_text(&self.name).is_err();
+        is_invalid.then_some("write a name of 1 to 128 bytes on one line")
+    }
+
+    fn bit_problem(&self) -> Option<&'static str> {
         let is_bool = self.data_type() == DataType::Bool;
-        let is_string = self.data_type() == DataType::String;
-        let numbers: Vec<f64> = [self.scale, self.offset, self.deadband].into_iter().flatten().collect();
-        if Text(NAME_BYTES_MAX).parse_text(&self.name).is_err() {
-            Some("write a name of 1 to 128 bytes on one line")
-        } else if self.table().has_bits() && (!is_bool || self.bit.is_some()) {
+        if self.table().has_bits() && (!is_bool || self.bit.is_some()) {
             Some("this table has single bits; remove type and bit")
         } else if self.bit.is_some_and(|bit| bit > 15) {
             Some("write a bit from 0, the least significant one, to 15")
@@ -352,60 +369,88 @@ impl Value {
             Some("a bit is true or false; remove type")
         } else if is_bool && self.order.is_some() {
             Some("a bit has no byte order; remove order")
-        } else if is_string && !(1..=REGISTERS_MAX).contains(&self.width()) {
+        } else {
+            None
+        }
+    }
+
+    fn length_problem(&self) -> Option<&'static str> {
+        let is_string = self.data_type() == DataType::String;
+        if is_string && !(1..=REGISTERS_MAX).contains(&self.width()) {
             Some("write its length, from 1 to 125 registers")
         } else if !is_string && self.length.is_some() {
             Some("only a string has a length; remove it")
-        } else if (is_bool || is_string) && !numbers.is_empty() {
+        } else {
+            None
+        }
+    }
+
+    fn scaling_problem(&self) -> Option<&'static str> {
+        let given: Vec<f64> = [self.scale, self.offset, self.deadband].into_iter().flatten().collect();
+        if !self.is_number() && !given.is_empty() {
             Some("only numbers have scale, offset and deadband")
-        } else if numbers.iter().any(|number| !number.is_finite()) {
+        } else if given.iter().any(|number| !number.is_finite()) {
             Some("write finite numbers")
         } else if self.scale == Some(0.0) {
             Some("a scale of 0 hides the value; remove it")
         } else if self.deadband.is_some_and(|band| band < 0.0) {
             Some("write a deadband of at least 0")
-        } else if self.address.checked_add(self.width().saturating_sub(1)).is_none() {
-            Some("it ends behind the last address, 65535")
         } else {
-            self.number_problem()
+            None
         }
     }
 
-    /// Continues [`Self::problem`] with `byte`, `no_value`, `scale_register` and `unit`.
-    fn number_problem(&self) -> Option<&'static str> {
-        let data_type = self.data_type();
-        let is_number = !matches!(data_type, DataType::Bool | DataType::String);
-        let is_integer = is_number && !matches!(data_type, DataType::F32 | DataType::F64);
-        let is_byte = matches!(data_type, DataType::U8 | DataType::I8);
-        let codes = self.no_value.as_deref().unwrap_or_default();
-        // A string can be wider than any number. The limit keeps the shifts below from overflowing.
-        let bits = self.bits().clamp(8, 64);
-        // A code may be written signed or unsigned.
-        let code_range = -(1_i128 << (bits - 1))..(1_i128 << bits);
-        let occupies = |address: u16| address >= self.address && address - self.address < self.width();
+    fn address_problem(&self) -> Option<&'static str> {
+        let last_address = self.address.checked_add(self.width().saturating_sub(1));
+        last_address.is_none().then_some("it ends behind the last address, 65535")
+    }
+
+    fn byte_problem(&self) -> Option<&'static str> {
+        let is_byte = matches!(self.data_type(), DataType::U8 | DataType::I8);
         if is_byte && self.byte.is_none() {
             Some("write byte = \"high\" or \"low\"")
         } else if !is_byte && self.byte.is_some() {
             Some("only the types u8 and i8 have a byte; write one of them")
         } else if is_byte && self.order.is_some() {
             Some("a byte has no byte order; remove order")
-        } else if !is_number && self.no_value.is_some() {
-            Some("only numbers have no_value; remove it")
-        } else if codes.len() > CODES_MAX {
-            Some("write at most 8 codes in no_value")
-        } else if codes.iter().any(|code| !code_range.contains(&i128::from(*code))) {
-            Some("a code in no_value does not fit its type; write the raw content, or -1 for all ones")
-        } else if !is_integer && self.scale_register.is_some() {
-            Some("only integers have a scale_register; remove it")
-        } else if self.scale_register.is_some_and(occupies) {
-            Some("scale_register is its own address; write that of the factor")
-        } else if self.span().count > REGISTERS_MAX {
-            Some("one read has at most 125 registers, and cannot reach its scale_register; check both addresses")
-        } else if self.unit.as_ref().is_some_and(|unit| Text(UNIT_BYTES_MAX).parse_text(unit).is_err()) {
-            Some("write a unit of 1 to 24 bytes on one line")
         } else {
             None
         }
+    }
+
+    fn no_value_problem(&self) -> Option<&'static str> {
+        let codes = self.no_value.as_ref()?;
+        if !self.is_number() {
+            return Some("only numbers have no_value; remove it");
+        }
+        if codes.len() > CODES_MAX {
+            return Some("write at most 8 codes in no_value");
+        }
+        // A code may be written signed or unsigned. For 16 bits, that allows -32768 to 65535.
+        let signed_min = -(1_i128 << (self.bits() - 1));
+        let unsigned_max = (1_i128 << self.bits()) - 1;
+        let has_misfit = codes.iter().any(|code| !(signed_min..=unsigned_max).contains(&i128::from(*code)));
+        has_misfit.then_some("a code in no_value does not fit its type; write the raw content, or -1 for all ones")
+    }
+
+    fn scale_register_problem(&self) -> Option<&'static str> {
+        let register = self.scale_register?;
+        let is_integer = self.is_number() && !matches!(self.data_type(), DataType::F32 | DataType::F64);
+        let is_within_value = register >= self.address && register - self.address < self.width();
+        if !is_integer {
+            Some("only integers have a scale_register; remove it")
+        } else if is_within_value {
+            Some("scale_register is its own address; write that of the factor")
+        } else if self.span().count > REGISTERS_MAX {
+            Some("one read has at most 125 registers, and cannot reach its scale_register; check both addresses")
+        } else {
+            None
+        }
+    }
+
+    fn unit_problem(&self) -> Option<&'static str> {
+        let is_invalid = Text(UNIT_BYTES_MAX).parse_text(self.unit.as_ref()?).is_err();
+        is_invalid.then_some("write a unit of 1 to 24 bytes on one line")
     }
 }
 

@@ -88,15 +88,16 @@ pub const CONNECTION_BYTES: u64 = 8 * KIB;
 /// Bytes of memory reserved for each MQTT session, enough for its names, a few topic filters and a small will message.
 pub const SESSION_BYTES: u64 = KIB;
 
-/// Upper bound for `mqtt.max_state_bytes`. It ensures that any MQTT session fits into a 32 MiB record on disk.
+/// Upper bound for `mqtt.max_state_bytes`, so that any MQTT session fits into one journal record of 32 MiB.
 ///
-/// A session can use three quarters of the limit, and a third of that can be topic filter text.
+/// One session may use 3/4 of the limit, which is 48 MiB. Memory has three copies of each topic filter, but the record
+/// has one. Filters therefore take at most 48 MiB / 3 = 16 MiB of the record, and leave 16 MiB for everything else.
 const STATE_BYTES_MAX: u64 = 64 * MIB;
 
-/// Ratio of the disk space reserved for MQTT sessions to the size of their data. The extra space is needed for
-/// compaction.
+/// Ratio of the disk space of the session store to [`Mqtt::live_bytes_max`].
 ///
-/// Live data must fit into a third of the space, and a quarter of that third stays free for changes during compaction.
+/// The journal gives 1/3 of its space to the log, and keeps the rest for compaction. Live data may fill 3/4 of the log,
+/// which leaves room for changes during a compaction. So live data gets 1/3 * 3/4 = 1/4 of the space.
 const DISK_FACTOR: u64 = 4;
 
 impl Mqtt {

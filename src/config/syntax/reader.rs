@@ -393,12 +393,11 @@ impl<'d> TableReader<'_, 'd> {
         let from_file = self.table_value(key, spec);
         let from_env = self.env_value(key, spec);
         let is_replaced_by_joining = self.reader.fallbacks.replaced.contains(&self.path(key));
-        let is_overridden = from_env.is_some() || is_replaced_by_joining;
-        let value = match from_env.or(from_file) {
-            Some(value) if !is_replaced_by_joining => value,
-            _ => self.fallback_value(key, spec)?,
+        let (value, is_pushed) = match (from_env, from_file) {
+            (Some(value), _) if !is_replaced_by_joining => (value, false),
+            (None, Some(value)) if !is_replaced_by_joining => (value, self.is_pushed(key)),
+            _ => (self.fallback_value(key, spec)?, false),
         };
-        let is_pushed = !is_overridden && self.is_pushed(key);
         self.record_references(key, spec.kind.resources(&value), is_pushed);
         Some(value)
     }

@@ -111,6 +111,9 @@ pub(crate) fn variable(section: &str, key: &str) -> String {
 }
 
 /// Returns the values in `now` that differ from `before`, formatted as `section.key = value`.
+///
+/// Compares the values as they are shown, so one secret that replaces another is not listed. That suffices for a
+/// comparison with the defaults, which have no secrets. Other callers must check for this case.
 pub(crate) fn changes<S: Section>(now: &S, before: &S) -> Vec<String> {
     changed_values(S::NAME, now.values(), before.values())
 }

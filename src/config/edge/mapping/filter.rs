@@ -96,7 +96,9 @@ impl<'a> Match<'a> {
     /// Returns the end of the topic, from the part that matched the filter level at `position`.
     fn starting_at(&self, position: usize) -> &'a str {
         let extra = if self.filter.multi_level.is_some_and(|wildcard| wildcard < position) { self.extra } else { 0 };
-        self.topic.splitn(position + extra + 1, '/').nth(position + extra).unwrap_or_default()
+        let skipped_levels = position + extra;
+        // Split off the skipped levels. The one further piece is the rest of the topic.
+        self.topic.splitn(skipped_levels + 1, '/').nth(skipped_levels).unwrap_or_default()
     }
 }
 
