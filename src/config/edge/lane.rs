@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::Hours;
 use super::uplink::limits::HoursOfDay;
 use super::uplink::{LINGER, QUOTA, RATE};
+use super::{Hours, Mapping};
 use crate::shared::rules::check_unique_names;
 use crate::syntax::names::{LANE_NAME, TopicFilter, TypePattern};
 use crate::syntax::reader::{ConfigReader, KeyPath};
@@ -108,7 +108,7 @@ pub(super) fn read_all(reader: &mut ConfigReader<'_>) -> Vec<Lane> {
 }
 
 /// Checks that every lane can receive events and that every event type has a lane.
-pub(super) fn check(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
+pub(super) fn check(lanes: &[Lane], mappings: &[Mapping], reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Lane>() {
         return;
     }
@@ -116,7 +116,7 @@ pub(super) fn check(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
     for (index, lane) in lanes.iter().enumerate() {
         let takes_only_mqtt = lane.types == [MATCHES_NOTHING];
         if !takes_only_mqtt {
-            check_reachable(lane, &lanes[..index], reader);
+            check_reachable(lane, &lanes[..index], mappings, reader);
         }
         if lane.priority == 1 && lane.linger.is_some_and(|linger| !linger.is_zero()) {
             let text = "has no effect, because a lane with priority 1 never waits; remove it or change the priority";
@@ -131,8 +131,8 @@ pub(super) fn check(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
 }
 
 /// Warns if `earlier` lanes take all events of one of the lane's patterns. It is an error if they do so for all of
-/// them, and the lane has no `mqtt` filters either.
-fn check_reachable(lane: &Lane, earlier: &[Lane], reader: &mut ConfigReader<'_>) {
+/// them, and neither `mqtt` filters nor `mappings` send events to the lane.
+fn check_reachable(lane: &Lane, earlier: &[Lane], mappings: &[Mapping], reader: &mut ConfigReader<'_>) {
     let patterns = patterns(lane);
     // Each pattern that can never match, with the name of the earlier lane that takes its events.
     let mut shadowed = Vec::new();
@@ -142,8 +142,10 @@ fn check_reachable(lane: &Lane, earlier: &[Lane], reader: &mut ConfigReader<'_>)
         }
     }
     let Some(&(pattern, taker)) = shadowed.first() else { return };
-    let key = KeyPath::in_table::<Lane>(earlier.len(), if lane.types.is_empty() { "name" } else { "types" });
-    let can_receive_events = shadowed.len() < patterns.len() || !lane.mqtt.is_empty();
+    let index = earlier.len();
+    let key = KeyPath::in_table::<Lane>(index, if lane.types.is_empty() { "name" } else { "types" });
+    let is_named_by_mapping = mappings.iter().any(|mapping| mapping.lane.as_ref() == Some(&lane.name));
+    let can_receive_events = shadowed.len() < patterns.len() || !lane.mqtt.is_empty() || is_named_by_mapping;
     if can_receive_events {
         reader.warn(key, format!("{pattern:?} can never match: the earlier lane {taker:?} matches all of its events"));
         return;

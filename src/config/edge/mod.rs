@@ -190,7 +190,7 @@ impl EdgeConfig {
         bridge::check(&self.bridges, &self.mqtt, reader);
         modbus::check(&self.modbus, reader);
         commands::check(&self.commands, reader);
-        lane::check(&self.lanes, reader);
+        lane::check(&self.lanes, &self.mappings, reader);
         http::check(&self.http, reader);
         mqtt::check(&self.mqtt, &self.outbox, reader);
         uplink::rules::check(&self.uplink, reader);

@@ -30,3 +30,13 @@ fn lane_with_mqtt_filters_and_unreachable_types_is_only_warned_of() {
         ["edge.toml:6:9: lane.types: \"y.x\" can never match: the earlier lane \"a\" matches all of its events"]
     );
 }
+
+#[test]
+fn lane_that_a_mapping_names_is_only_warned_of() {
+    let lanes = "[[lane]]\nname = \"a\"\n[[lane]]\nname = \"b\"\ntypes = [\"x\"]\n";
+    let (_, warnings) = edge(&format!("{lanes}[[mapping]]\ntopic = \"t\"\nlane = \"b\"\n")).unwrap();
+    assert_eq!(
+        warnings,
+        ["edge.toml:5:9: lane.types: \"x\" can never match: the earlier lane \"a\" matches all of its events"]
+    );
+}
