@@ -129,14 +129,19 @@ pub(crate) fn check_unique_names<'n, S: Section>(
     }
 }
 
-/// Reports an error if this process cannot open the file that `key` names.
+/// Reports an error unless `key` names a file that this process can open.
 pub(crate) fn check_readable(key: KeyPath, path: Option<&Path>, reader: &mut ConfigReader<'_>) {
-    if let Some(path) = path
-        && reader.checks_files()
-        && let Err(e) = File::open(path)
-    {
-        reader.error(key, format!("{} cannot be read: {e}; name a file that this process can read", path.display()));
+    let Some(path) = path else { return };
+    if !reader.checks_files() {
+        return;
     }
+    let fault = match File::open(path) {
+        Err(e) => format!("cannot be read: {e}"),
+        // Opening a directory succeeds, and only reading it fails.
+        Ok(_) if path.is_dir() => "is a directory".to_owned(),
+        Ok(_) => return,
+    };
+    reader.error(key, format!("{} {fault}; name a file that this process can read", path.display()));
 }
 
 /// Reports an error if the program of `command` has no absolute path.

@@ -2,6 +2,7 @@
 
 mod confinement;
 mod data_dir;
+mod files;
 mod inference;
 mod joined;
 mod lanes;
