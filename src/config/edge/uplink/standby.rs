@@ -32,9 +32,12 @@ impl ValueType for StandbyUrl {
     }
 
     fn parse_text(&self, text: &str) -> Result<Standby, ValueError> {
-        // The error does not quote the input, because a URL may contain a password.
+        // These two errors do not quote the input, because a URL may contain a password.
         let (cluster, url) =
             text.trim().split_once(' ').ok_or_else(|| ValueError::new("has one word", self.remedy()))?;
+        if cluster.contains("://") || cluster.contains('@') {
+            return Err(ValueError::new("starts with a URL", self.remedy()));
+        }
         Ok(Standby { cluster: PULSAR_NAME.parse_text(cluster)?, url: SERVICE_URL.parse_text(url.trim())? })
     }
 
@@ -66,6 +69,8 @@ mod tests {
         assert_eq!(clusters, ["east pulsar://e:6650", "west pulsar://w1:6650,pulsar://w2:7", "north pulsar+ssl://n:1"]);
         for (wrong, says) in [
             ("pulsar://user:secret@w", "has one word; write a cluster's name"),
+            ("pulsar://user:secret@w west", "starts with a URL; write a cluster's name"),
+            ("user:secret@w west", "starts with a URL"),
             ("west http://w", "is the address of an admin interface"),
             ("we/st pulsar://w", "letters, digits"),
         ] {
