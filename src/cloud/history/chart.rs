@@ -38,7 +38,8 @@ impl History {
         let chart = self.with_database(|database| self.chart_from_database(database, selection))?;
         let Some(mut chart) = chart else { return Ok(None) };
         let coarsest_step_ms = chart.device.series.iter().map(|series| series.step_ms).max().unwrap_or(0);
-        if chart.to_ms - chart.from_ms < POINTS_MIN * coarsest_step_ms {
+        let has_too_few_points = chart.to_ms - chart.from_ms < POINTS_MIN * coarsest_step_ms;
+        if has_too_few_points {
             self.zoom(&mut chart, coarsest_step_ms)?;
         }
         Ok(Some(chart))
@@ -55,7 +56,8 @@ impl History {
         let mut drawn = Vec::new();
         for series in page.rows {
             let level = choose_level(database, series.id, range_ms.start, wanted_step_ms)?;
-            let slots = level.slot_at(range_ms.start)..level.slot_at(range_ms.end - 1) + 1;
+            let last_slot = level.slot_at(range_ms.end - 1);
+            let slots = level.slot_at(range_ms.start)..last_slot + 1;
             let slots_per_point = divide_rounding_up(wanted_step_ms, level.step_ms).max(1);
             drawn.push(draw_series(database, series, level, slots, slots_per_point)?);
         }
@@ -72,7 +74,7 @@ impl History {
     fn zoom(&self, chart: &mut Chart, coarsest_step_ms: i64) -> Result<(), HistoryError> {
         // The range is widened to whole steps, so that it covers all values in the points from the database.
         let from_ms = round_down(chart.from_ms, coarsest_step_ms);
-        let to_ms = round_down(chart.to_ms + coarsest_step_ms - 1, coarsest_step_ms);
+        let to_ms = round_up(chart.to_ms, coarsest_step_ms);
         let parts = self.parts(from_ms, to_ms)?;
         if parts.iter().map(Part::bytes).sum::<u64>() > READ_BYTES_MAX {
             return Ok(());
@@ -213,6 +215,10 @@ fn summarize_events(
 
 fn round_down(time_ms: i64, step_ms: i64) -> i64 {
     time_ms - time_ms.rem_euclid(step_ms)
+}
+
+fn round_up(time_ms: i64, step_ms: i64) -> i64 {
+    round_down(time_ms + step_ms - 1, step_ms)
 }
 
 fn divide_rounding_up(dividend: i64, divisor: i64) -> i64 {

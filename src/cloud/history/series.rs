@@ -25,6 +25,8 @@ const SHADOW_SCORE_PREFIX: &str = "shadow-score.";
 const GENERIC_LEVELS: [&str; 8] = ["devices", "telemetry", "reading", "readings", "events", "data", "state", "json"];
 /// A longer run of digits in a string is an identifier, not a measurement.
 const DIGITS_MAX: usize = 20;
+/// The depth of the whole data, which has no object or array around it.
+const ROOT_DEPTH: usize = 0;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Reading<'r> {
@@ -64,8 +66,19 @@ pub fn for_each_reading(event: &StoredEvent<'_>, time: Timestamp, visit: &mut dy
         // An alarm's data only repeats its score.
         return;
     }
+    visit_data(event, data, time, rule, visit);
+}
 
-    // The first format that fits names the series. `walk.name` is the start of their names, and 0 is the depth.
+/// Passes each reading in the JSON text `data` to `visit`. The first format that fits names the series.
+///
+/// The walk names each value after its path in the data, and puts `walk.name` before that path.
+fn visit_data(
+    event: &StoredEvent<'_>,
+    data: &str,
+    time: Timestamp,
+    rule: Option<&'static SeriesRule>,
+    visit: &mut dyn FnMut(Reading<'_>),
+) {
     let root = Object::parse(data);
     let mut walk = Walk::new(event, time, rule, root.as_ref(), visit);
     if formats::is_sparkplug(event, root.as_ref()) {
@@ -74,16 +87,16 @@ pub fn for_each_reading(event: &StoredEvent<'_>, time: Timestamp, visit: &mut dy
         formats::visit_influx(&mut walk, &line, event.device());
     } else if let Some(root) = &root {
         walk.name = prefix_of_fields(event, rule);
-        walk.visit_object(root, 0);
+        walk.visit_object(root, ROOT_DEPTH);
     } else if data.starts_with("[{") {
         walk.name = prefix_of_fields(event, rule);
         match senml::parse_pack(data, text(&event.datacontenttype)) {
             Some(records) => formats::visit_senml(&mut walk, &records),
-            None => walk.visit_value(data, 0),
+            None => walk.visit_value(data, ROOT_DEPTH),
         }
     } else {
         walk.name = name_of_single_value(event, rule);
-        walk.visit_value(data, 0);
+        walk.visit_value(data, ROOT_DEPTH);
     }
 }
 

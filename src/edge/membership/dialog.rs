@@ -14,7 +14,8 @@ use super::state::{BundleError, Outcome, PREDECESSORS_MAX, State};
 use tidegate_fleet::artifact::{BundleChain, CaCertificate};
 use tidegate_fleet::join::{Greeting, JoinReply};
 
-/// Maximum number of requests in one contact: the gateway's key, each former one, and the new key of a rename.
+/// Maximum number of requests in one contact. Each former key may need one. The other three are one for the current
+/// key, one for the new key of a rename, and one in reserve.
 const REQUESTS_MAX: usize = PREDECESSORS_MAX + 3;
 
 /// The network, the disk and the machine of a gateway.

@@ -1,5 +1,9 @@
 //! Joins at once, for `tidegate join`. A refusal leaves the gateway as it was.
+//!
+//! A *contact* is one attempt to join or to renew the credentials. A gateway that has not joined delivers *untagged*:
+//! its events lack the proof of their sender that the cloud demands from a joined gateway.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +65,16 @@ impl From<StoreError> for JoinError {
     }
 }
 
+/// The effect of an attempt to join on the cloud.
+enum Registration {
+    /// The cloud has the key, although an operator may still have to approve it.
+    Done,
+    /// A request got no answer, so the cloud may have the key.
+    Unknown { problem: String },
+    /// The cloud has refused the key, or never got a request.
+    Failed(JoinError),
+}
+
 /// Saves `token` for the gateway's next start or reload.
 pub fn store_token(gateway: &Gateway, token: &JoinToken) -> Result<(), StoreError> {
     Store::lock(&gateway.data_dir, LOCK_PATIENCE)?.save_join_token(token)
@@ -85,52 +99,76 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
     };
     let has_token = true;
     let mut before = store::load(dir, has_token)?;
-    if let Some(state) = before.as_mut().filter(|state| state.has_joined() && !options.force) {
-        // Only the cloud knows whether the gateway was revoked meanwhile.
-        if run_with_retries(&mut contact, state).await.is_ok() {
-            store.publish(state)?;
-        }
-        if !state.is_refused() {
-            return already_joined(state, token);
-        }
+    if !options.force
+        && let Some(state) = &mut before
+        && is_still_joined(&mut contact, state).await?
+    {
+        return already_joined(state, token);
     }
+
     let names = local.names();
-    // The name under which the outbox has delivered, if it has. Events from before joining have no tag, which is the
-    // proof of their sender that the cloud demands from a joined gateway.
+    // The name under which the outbox has delivered, if it has.
     let delivered_as = outbox::delivered_as(dir);
-    let is_running = !matches!(LockHolder::of(dir), Ok(LockHolder::Nobody));
     let delivers_untagged = delivered_as.is_some() && before.as_ref().is_none_or(State::delivers_untagged);
-    if is_running && delivers_untagged && !options.force {
+    if is_gateway_running(dir) && delivers_untagged && !options.force {
         return Err(JoinError::Refused(
             "the gateway is running with an uplink of its own, and the cloud would reject its events until it \
              restarts; stop it, and run this command again"
                 .to_owned(),
         ));
     }
+
     let distinctive_host = if names.is_host_common { None } else { names.host.clone() };
     let name = choose_name(token, &names, delivered_as.clone().or(distinctive_host));
     let applicant = Applicant { name, names: &names, hardware: &hardware, delivered_as, new_key: new_key() };
     let mut state = State::apply(before.clone(), token, applicant);
-    // Only a request of this attempt can register the key, so the renewal above does not count.
-    contact.has_sent = false;
-    let result = run_with_retries(&mut contact, &mut state).await;
-    let error = match result {
-        Ok(Outcome::Refused(detail)) => JoinError::Refused(detail),
-        Err(error) if !contact.has_sent && error.is_untrusted => JoinError::Refused(error.text),
-        Err(error) if !contact.has_sent => JoinError::Unavailable(error.text),
-        Err(error) => return Ok(JoinResult::Unanswered { problem: error.text }),
-        Ok(_) => {
+    match register(&mut contact, &mut state).await {
+        Registration::Done => {
             store.publish(&state)?;
             store::remove_used_tokens(&config.gateway, &state);
-            return Ok(result_of(state));
+            Ok(result_of(state))
         }
-    };
-    // The cloud has registered nothing, but the contact may have saved the new state. This undoes that.
-    match before {
-        Some(before) => store.save(&before)?,
-        None => store.remove_state()?,
+        Registration::Unknown { problem } => Ok(JoinResult::Unanswered { problem }),
+        Registration::Failed(error) => {
+            // The contact may have saved the new state. This undoes that.
+            match before {
+                Some(before) => store.save(&before)?,
+                None => store.remove_state()?,
+            }
+            Err(error)
+        }
     }
-    Err(error)
+}
+
+/// Returns whether the gateway has joined, and is not refused. Tries a renewal first, because only the cloud knows
+/// whether the gateway was revoked meanwhile.
+async fn is_still_joined(contact: &mut Contact<'_>, state: &mut State) -> Result<bool, StoreError> {
+    if !state.has_joined() {
+        return Ok(false);
+    }
+    if run_with_retries(contact, state).await.is_ok() {
+        contact.store.publish(state)?;
+    }
+    Ok(!state.is_refused())
+}
+
+/// Returns `true` unless the data directory is known to be unlocked.
+fn is_gateway_running(data_dir: &Path) -> bool {
+    !matches!(LockHolder::of(data_dir), Ok(LockHolder::Nobody))
+}
+
+/// Asks the cloud to register the key in `state`.
+async fn register(contact: &mut Contact<'_>, state: &mut State) -> Registration {
+    // An earlier renewal does not count, because it cannot have registered this key.
+    contact.has_sent = false;
+    let result = run_with_retries(contact, state).await;
+    match result {
+        Ok(Outcome::Granted(_) | Outcome::Pending(_)) => Registration::Done,
+        Ok(Outcome::Refused(detail)) => Registration::Failed(JoinError::Refused(detail)),
+        Err(error) if contact.has_sent => Registration::Unknown { problem: error.text },
+        Err(error) if error.is_untrusted => Registration::Failed(JoinError::Refused(error.text)),
+        Err(error) => Registration::Failed(JoinError::Unavailable(error.text)),
+    }
 }
 
 fn result_of(state: State) -> JoinResult {

@@ -48,7 +48,7 @@ pub struct Schedule {
     /// `None` if the gateway has neither joined nor a token.
     pub due: Option<Instant>,
     /// The backoff while the cloud does not answer.
-    outage: Outage,
+    backoff: Outage,
     /// The server's `Retry-After`.
     not_before: Instant,
     /// The time from which a contact may exceed a data limit.
@@ -58,8 +58,8 @@ pub struct Schedule {
     /// The wait after the next refusal.
     refused_wait: Duration,
     /// The limits on contacts for [`BrokerFailure::Denied`] and for [`BrokerFailure::LongOutage`].
-    denials: Pace,
-    outages: Pace,
+    denied_pace: Pace,
+    long_outage_pace: Pace,
 }
 
 /// What the lanes do while the cloud does not answer.
@@ -90,13 +90,13 @@ impl Schedule {
         let pace = |first| Pace { first, wait: first, next: now, seen: now };
         Self {
             due: Some(now),
-            outage: Outage::new(retry),
+            backoff: Outage::new(retry),
             not_before: now,
             overdue_at: now + OVERDUE_PAUSE,
             is_urgent: false,
             refused_wait: REFUSED_FIRST,
-            denials: pace(DENIED_FIRST),
-            outages: pace(OUTAGE_FIRST),
+            denied_pace: pace(DENIED_FIRST),
+            long_outage_pace: pace(OUTAGE_FIRST),
         }
     }
 
@@ -113,9 +113,11 @@ impl Schedule {
                 wait
             }
         };
-        self.outage.end();
+        self.backoff.end();
         self.overdue_at = now + OVERDUE_AFTER;
-        let jitter = wait / 10_000 * (random % 1000) as u32;
+        let jitter_max = wait / 10;
+        let thousandths = (random % 1000) as u32;
+        let jitter = jitter_max / 1000 * thousandths;
         self.due = Some(now + wait - jitter);
         self.is_urgent = false;
     }
@@ -124,21 +126,22 @@ impl Schedule {
     pub fn failed(&mut self, retry: RetrySchedule, delivery: Delivery, retry_after: Duration, now: Instant) {
         self.is_urgent = match delivery {
             Delivery::AwaitsCredentials => true,
+            // A lane that is down does not make the contact urgent. A denial does, in `broker_failed`.
             Delivery::Down => self.is_urgent,
             Delivery::Working => false,
         };
         let max = if self.is_urgent { retry.max.max(WAIT_MIN) } else { RELAXED_MAX };
-        self.outage = self.outage.with_schedule(RetrySchedule { max, ..retry });
+        self.backoff = self.backoff.with_schedule(RetrySchedule { max, ..retry });
         self.not_before = now + retry_after.min(RELAXED_MAX);
-        self.due = Some(self.outage.failed(Failure::Refused, self.not_before));
+        self.due = Some(self.backoff.failed(Failure::Refused, self.not_before));
     }
 
     /// Records a failure of a lane that new credentials may end, and moves the contact forward if its pace allows.
     pub fn broker_failed(&mut self, failure: BrokerFailure, now: Instant) {
         self.is_urgent |= failure == BrokerFailure::Denied;
         let is_due = match failure {
-            BrokerFailure::Denied => self.denials.allows(now),
-            BrokerFailure::LongOutage => self.outages.allows(now),
+            BrokerFailure::Denied => self.denied_pace.lets_through(now),
+            BrokerFailure::LongOutage => self.long_outage_pace.lets_through(now),
             BrokerFailure::Rewound => true,
         };
         if is_due {
@@ -167,11 +170,11 @@ impl Schedule {
     }
 
     pub fn network_changed(&mut self, now: Instant) {
-        if self.outage.hurry(now)
+        if self.backoff.hurry(now)
             && let Some(due) = self.due
         {
             // The network may work only a moment later, so the waits start short again.
-            let retry_at = self.outage.failed(Failure::Unreachable, self.not_before.max(now));
+            let retry_at = self.backoff.failed(Failure::Unreachable, self.not_before.max(now));
             self.due = Some(due.min(retry_at));
         }
     }
@@ -183,7 +186,8 @@ impl Schedule {
 }
 
 impl Pace {
-    fn allows(&mut self, now: Instant) -> bool {
+    /// Records a failure, and returns whether it causes a contact.
+    fn lets_through(&mut self, now: Instant) -> bool {
         let is_new_series = now > self.seen + QUIET;
         self.seen = now;
         if is_new_series {

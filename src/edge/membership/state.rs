@@ -41,7 +41,7 @@ pub const PREDECESSORS_MAX: usize = 4;
 /// Maximum length of the cloud's explanation of a refusal, in bytes.
 const DETAIL_BYTES_MAX: usize = 512;
 
-/// The part of a generated name that the host name may take. The key ID adds 9 of at most 64 characters.
+/// The part of a generated name that the host name may take: 64, less a hyphen and 8 characters of the key ID.
 const HOST_BYTES_MAX: usize = 55;
 
 /// The content of the membership file. It has secrets, and therefore no `Debug`.
@@ -418,9 +418,6 @@ impl State {
         self.update_former_secrets(&gateway, &tag_generation);
         let key = self.asker().key.clone();
         self.update_predecessors();
-        let min = millis(Uplink::default().retry_min());
-        let max = millis(RETRY_MIN_MAX);
-        let retry_min_ms = if retry_min_ms > min { retry_min_ms.min(max) } else { 0 };
         let grant = Some(Grant {
             tag_secret,
             tag_generation,
@@ -428,7 +425,7 @@ impl State {
             has_token: token.is_some(),
             is_clone,
             shard,
-            retry_min_ms,
+            retry_min_ms: limit_retry_min_ms(retry_min_ms),
         });
         self.identity = Identity { gateway, key, grant };
         self.standing = Standing::Joined;
@@ -465,38 +462,48 @@ impl State {
         }
     }
 
-    /// Lets the next older key ask. After the oldest, returns the refusal of the current key.
-    fn fall_back(&mut self, detail: &str) -> Option<Outcome> {
-        if self.asking_predecessor.is_none() {
-            self.standing = Standing::Refused { reason: JoinRefusal::UnknownKey, detail: detail.to_owned() };
-        }
-        self.asking_predecessor = self.asking_predecessor.unwrap_or(self.predecessors.len()).checked_sub(1);
-        match (&self.standing, self.asking_predecessor) {
-            (Standing::Refused { detail, .. }, None) => Some(Outcome::Refused(detail.clone())),
-            _ => None,
-        }
-    }
-
+    /// Handles a refusal, whose meaning depends on who has asked. Returns `None` if another request must follow.
     fn refused(&mut self, reason: JoinRefusal, detail: &str) -> Option<Outcome> {
-        // After a failed rename, the old key asks again.
-        let was_renamed = self.successor.take().is_some();
-        let is_key_forgotten = reason == JoinRefusal::UnknownKey && self.has_joined() && !was_renamed;
-        if self.asking_predecessor.is_some() || is_key_forgotten {
-            return self.fall_back(detail);
+        // A refusal ends a rename, so the old key asks from now on.
+        let has_successor_asked = self.successor.take().is_some();
+        if let Some(index) = self.asking_predecessor {
+            return self.ask_predecessor_before(index);
         }
-        if !was_renamed && let Some(application) = &mut self.application {
+        if has_successor_asked {
+            return Some(self.record_refusal(reason, detail));
+        }
+        if let Some(application) = &mut self.application {
             application.has_asked = false;
             if reason == JoinRefusal::NameTaken && matches!(application.name, NameChoice::Preferred(_)) {
                 application.name = NameChoice::Generated;
                 self.identity = application.identity(self.identity.key.clone());
                 return None;
             }
+        } else if reason == JoinRefusal::UnknownKey {
+            // The cloud has forgotten a key that has joined. This refusal stands unless it grants a predecessor.
+            self.standing = Standing::Refused { reason, detail: detail.to_owned() };
+            return self.ask_predecessor_before(self.predecessors.len());
         }
-        // A reason of a later release does not stop delivery.
+        Some(self.record_refusal(reason, detail))
+    }
+
+    /// Lets the predecessor before `index` ask next. If there is none, returns the refusal of the current key.
+    fn ask_predecessor_before(&mut self, index: usize) -> Option<Outcome> {
+        self.asking_predecessor = index.checked_sub(1);
+        match &self.standing {
+            Standing::Refused { detail, .. } if self.asking_predecessor.is_none() => {
+                Some(Outcome::Refused(detail.clone()))
+            }
+            _ => None,
+        }
+    }
+
+    fn record_refusal(&mut self, reason: JoinRefusal, detail: &str) -> Outcome {
+        // `Other` is a reason that only a later release knows. It does not stop delivery.
         if reason != JoinRefusal::Other {
             self.standing = Standing::Refused { reason, detail: detail.to_owned() };
         }
-        Some(Outcome::Refused(detail.to_owned()))
+        Outcome::Refused(detail.to_owned())
     }
 
     /// Deletes the secrets of former names for which `has_events` is false.
@@ -596,6 +603,12 @@ impl Fleet {
             ..Joined::default()
         }
     }
+}
+
+/// Limits the time that the cloud names for spreading reconnects. Returns 0 if the uplink's default is long enough.
+fn limit_retry_min_ms(named_ms: u64) -> u64 {
+    let default_ms = millis(Uplink::default().retry_min());
+    if named_ms > default_ms { named_ms.min(millis(RETRY_MIN_MAX)) } else { 0 }
 }
 
 fn texts(keys: &[PublicKey]) -> Vec<String> {

@@ -3,6 +3,7 @@
 //! A *contact* is one attempt to join or to renew. Between contacts, the task saves the trust bundles that the cloud
 //! *offers* on the control link. A *generation* names the secrets with which the lanes tag their batches.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,7 @@ use super::store::{self, Store, StoreError, new_key};
 use tidegate_common::net::{self, ByteCounter, Changes, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::observe::status::{LinkState, Links, MembershipStatus};
+use tidegate_common::observe::status::{BrokerFailure, LinkState, Links, MembershipStatus};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::LocalConfig;
@@ -190,17 +191,21 @@ struct Task {
     log_throttle: LogThrottle,
 }
 
+/// The channels on which the task gets news between two contacts.
+struct Signals {
+    reloads: watch::Receiver<Option<LocalConfig>>,
+    offers: watch::Receiver<Vec<Envelope>>,
+    /// The last failure of a lane that new credentials may end.
+    failures: watch::Receiver<Option<BrokerFailure>>,
+}
+
 impl Task {
-    async fn run(
-        mut self,
-        mut reloads: watch::Receiver<Option<LocalConfig>>,
-        mut offers: watch::Receiver<Vec<Envelope>>,
-    ) {
-        let mut failures = self.links.failures();
+    async fn run(mut self, reloads: watch::Receiver<Option<LocalConfig>>, offers: watch::Receiver<Vec<Envelope>>) {
+        let mut signals = Signals { reloads, offers, failures: self.links.failures() };
         let first_contact = self.first_contact_at();
         // Until then, only offered bundles are handled.
-        while let Ok(Ok(())) = timeout_at(first_contact.into(), offers.changed()).await {
-            self.accept_offered(&mut offers).await;
+        while let Ok(Ok(())) = timeout_at(first_contact.into(), signals.offers.changed()).await {
+            self.accept_offered(&mut signals.offers).await;
         }
         loop {
             let mut generations = self.links.tag_generation();
@@ -208,30 +213,51 @@ impl Task {
             let has_tags = !lanes_generation.is_empty();
             self.contact_cloud(lanes_generation).await;
             // The lanes' failures so far had the old credentials. A lane that still fails reports it again.
-            failures.mark_unchanged();
+            signals.failures.mark_unchanged();
             self.links.renewal_ended();
-            let mut network = Changes::default();
-            // Wait for the next contact. Without a membership or a token, none is due, and only a reload ends this.
-            loop {
-                let due = self.schedule.due;
-                tokio::select! {
-                    () = sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => break,
-                    Ok(()) = reloads.changed() => {
-                        self.local = reloads.borrow_and_update().clone().unwrap_or(self.local);
-                        break;
-                    }
-                    Ok(()) = offers.changed(), if due.is_some() => self.accept_offered(&mut offers).await,
-                    Ok(()) = failures.changed(), if due.is_some() => {
-                        if let Some(failure) = *failures.borrow_and_update() {
-                            self.schedule.broker_failed(failure, Instant::now());
-                        }
-                    }
-                    Ok(()) = generations.changed(), if has_tags => self.schedule.tag_secret_replaced(Instant::now()),
-                    () = network.next(), if self.schedule.awaits_network() => {
-                        self.schedule.network_changed(Instant::now());
-                    }
-                    else => return,
+            if self.wait_for_next_contact(&mut signals, generations, has_tags).await.is_break() {
+                return;
+            }
+        }
+    }
+
+    /// Waits until a contact is due, or the configuration is reloaded. Breaks if neither can happen any more.
+    ///
+    /// `has_tags` says whether the lanes had a tag secret before the last contact. Only then does a change in
+    /// `generations` mean that they have replaced one.
+    async fn wait_for_next_contact(
+        &mut self,
+        signals: &mut Signals,
+        mut generations: watch::Receiver<String>,
+        has_tags: bool,
+    ) -> ControlFlow<()> {
+        let Signals { reloads, offers, failures } = signals;
+        let mut network = Changes::default();
+        loop {
+            // Without a membership or a token, no contact is due, and only a reload ends the wait.
+            let due = self.schedule.due;
+            tokio::select! {
+                () = sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => {
+                    return ControlFlow::Continue(());
                 }
+                Ok(()) = reloads.changed() => {
+                    if let Some(local) = reloads.borrow_and_update().clone() {
+                        self.local = local;
+                    }
+                    return ControlFlow::Continue(());
+                }
+                Ok(()) = offers.changed(), if due.is_some() => self.accept_offered(offers).await,
+                // The next three may move the contact forward.
+                Ok(()) = failures.changed(), if due.is_some() => {
+                    if let Some(failure) = *failures.borrow_and_update() {
+                        self.schedule.broker_failed(failure, Instant::now());
+                    }
+                }
+                Ok(()) = generations.changed(), if has_tags => self.schedule.tag_secret_replaced(Instant::now()),
+                () = network.next(), if self.schedule.awaits_network() => {
+                    self.schedule.network_changed(Instant::now());
+                }
+                else => return ControlFlow::Break(()),
             }
         }
     }
@@ -357,7 +383,9 @@ impl Task {
 
     /// `state` is `None` if it cannot be read.
     fn delivery(&self, state: Option<&State>) -> Delivery {
-        if state.is_none_or(|state| !state.has_joined() && !state.is_refused() && !state.delivers_untagged()) {
+        let awaits_credentials =
+            |state: &State| !state.has_joined() && !state.is_refused() && !state.delivers_untagged();
+        if state.is_none_or(awaits_credentials) {
             return Delivery::AwaitsCredentials;
         }
         let links = self.links.snapshot();

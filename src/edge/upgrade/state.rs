@@ -10,8 +10,6 @@
 //! The diagram shows the stages of a *candidate*: a release that is not committed yet. The *installed program* is the
 //! file that the service manager starts. As the *launcher*, it starts the release that this state names.
 
-use std::cmp::Ordering;
-
 use serde::{Deserialize, Serialize};
 
 use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
@@ -97,12 +95,35 @@ pub enum Stage {
         /// Whether the candidate has seen the broker confirm an event, and has not locked the devices out.
         is_proven: bool,
     },
-    /// The candidate got no event confirmed. The old program finds out whether it does, and the candidate then fails.
+    /// The candidate got no event confirmed, so the old program runs again and tests the link. If the old program can
+    /// deliver, the candidate fails. If not, the candidate waits, unless it has had [`TRIALS_MAX`] trials.
     Checking { detail: String },
     /// The old program cannot deliver either, so the link was down. The next trial begins when it is back.
     Waiting { detail: String },
     /// The old program reports `detail` to the cloud.
     Failed { detail: String },
+}
+
+/// The program that a start outside a trial tries first.
+#[derive(Clone, Copy)]
+enum Turn {
+    Committed,
+    Previous,
+    Installed,
+}
+
+impl Turn {
+    /// The turns that follow the [`STARTS_MAX`] starts of the committed program. Each is one start.
+    const FALLBACKS: [Self; 2] = [Self::Previous, Self::Installed];
+
+    fn after(failed_starts: u32) -> Self {
+        let starts_per_round = STARTS_MAX + Self::FALLBACKS.len() as u32;
+        let start_in_round = failed_starts % starts_per_round;
+        if start_in_round < STARTS_MAX {
+            return Self::Committed;
+        }
+        Self::FALLBACKS[(start_in_round - STARTS_MAX) as usize]
+    }
 }
 
 impl UpgradeState {
@@ -120,15 +141,14 @@ impl UpgradeState {
 
     /// Returns the programs to try at a start outside a trial, best first. The installed one follows them.
     ///
-    /// After [`STARTS_MAX`] failed starts, the previous and the installed program get one each, and then it begins
-    /// again. A fault that hits all of them, such as a port in use, therefore undoes no upgrade.
+    /// While starts fail, the programs take turns, and then begin again with the committed one. A fault that hits all
+    /// of them, such as a port in use, therefore undoes no upgrade.
     pub fn choices(&self) -> impl Iterator<Item = Program> + use<> {
-        let starts_per_round = STARTS_MAX + 2;
-        let start_in_round = self.failed_starts % starts_per_round;
-        let choices = match start_in_round.cmp(&STARTS_MAX) {
-            Ordering::Less => [self.committed, self.previous],
-            Ordering::Equal => [self.previous, None],
-            Ordering::Greater => [None, None],
+        let choices = match Turn::after(self.failed_starts) {
+            Turn::Committed => [self.committed, self.previous],
+            Turn::Previous => [self.previous, None],
+            // Without any release to try, the launcher runs the installed program.
+            Turn::Installed => [None, None],
         };
         choices.into_iter().flatten()
     }

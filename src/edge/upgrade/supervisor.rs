@@ -202,26 +202,30 @@ impl Supervisor<'_> {
             return None;
         }
         let stage = self.programs.state().candidate.map(|candidate| candidate.stage);
-        if stage == Some(Stage::Trial { is_proven: true }) {
-            if let Err(fault) = check_listeners(self.config).await {
-                return Some(self.fail(fault).await);
+        match stage {
+            Some(Stage::Trial { is_proven: true }) => self.commit_if_serving().await,
+            // After a very short trial, a candidate that is not proven gets some more time.
+            _ if ready_at.elapsed() < PROOF_TIME_MIN => None,
+            Some(Stage::Trial { is_proven: false }) => {
+                let description = self.describe(Fault::NoDelivery(trial_time.max(PROOF_TIME_MIN))).await;
+                self.end_child(STOP_MAX).await;
+                Some(Ending::Unconfirmed(description))
             }
-            self.commit();
-            return None;
-        }
-        // The candidate is not proven. After a very short trial, it gets some more time.
-        if ready_at.elapsed() < PROOF_TIME_MIN {
-            return None;
-        }
-        let ending = match stage {
-            Some(Stage::Trial { .. }) => {
-                Ending::Unconfirmed(self.describe(Fault::NoDelivery(trial_time.max(PROOF_TIME_MIN))).await)
+            // The candidate has given up its trial, but has not stopped.
+            _ => {
+                self.end_child(STOP_MAX).await;
+                Some(Ending::Restart)
             }
-            // The candidate has given up, but has not stopped.
-            _ => Ending::Restart,
-        };
-        self.end_child(STOP_MAX).await;
-        Some(ending)
+        }
+    }
+
+    /// Commits a proven candidate, which then keeps running. Returns an ending only if devices cannot connect to it.
+    async fn commit_if_serving(&mut self) -> Option<Ending> {
+        if let Err(fault) = check_listeners(self.config).await {
+            return Some(self.fail(fault).await);
+        }
+        self.commit();
+        None
     }
 
     fn commit(&mut self) {
@@ -243,17 +247,17 @@ impl Supervisor<'_> {
 
     async fn handle_exit(&mut self, status: ExitStatus) -> Ending {
         let wants_restart = status.code() == Some(EXIT_RESTART);
-        if !wants_restart && !self.is_stopping && !self.is_committed {
+        let is_on_trial = !self.is_committed && !self.is_stopping;
+        if is_on_trial && !wants_restart {
             return Ending::Failed(self.describe(Fault::Ended(status)).await);
         }
         self.output.forward_within(DRAIN_MAX).await;
         if !wants_restart {
-            Ending::Exit(status.code().unwrap_or(1))
-        } else if self.is_stopping {
-            Ending::Exit(0)
-        } else {
-            Ending::Restart
+            // A child that a signal has killed has no exit code.
+            return Ending::Exit(status.code().unwrap_or(1));
         }
+        // The order to stop overrides the child's wish.
+        if self.is_stopping { Ending::Exit(0) } else { Ending::Restart }
     }
 
     /// Asks the child to stop, and kills it after `grace`.

@@ -78,12 +78,15 @@ impl Database {
     /// Halves the time for which the gateways with the most values keep them, and starts a new round of trimming.
     /// Returns `false` if no gateway's time can be halved again.
     pub fn halve_retention(&mut self) -> Result<bool> {
-        // `entries / 2^halvings` estimates a gateway's values. Those with more than half of the maximum are affected.
-        let update = "update gateways set halvings = halvings + 1
-                      where halvings < ?1 and 2.0 * entries / (1 << halvings) >
-                        (select max(1.0 * entries / (1 << halvings)) from gateways where halvings < ?1)";
+        // A gateway's values grow with its entries, and each halving leaves half. `1.0 *` avoids an integer division.
+        let estimated_values = "1.0 * entries / (1 << halvings)";
+        let can_halve = "halvings < ?1";
+        let most_values = format!("select max({estimated_values}) from gateways where {can_halve}");
+        let update = format!(
+            "update gateways set halvings = halvings + 1 where {can_halve} and {estimated_values} > ({most_values}) / 2"
+        );
         self.last_trimmed_id = 0;
-        let affected_gateways = self.sql.execute(update, [HALVINGS_MAX])?;
+        let affected_gateways = self.sql.execute(&update, [HALVINGS_MAX])?;
         Ok(affected_gateways > 0)
     }
 

@@ -72,12 +72,13 @@ impl EventWriter {
         if self.is_repetition(poll, due) {
             return Ok(());
         }
-        let units = self.due_units(poll, due);
-        let event = self.event(poll, &units);
+        let indexes_with_unit = self.indexes_needing_unit(poll, due);
+        let event = self.event(poll, &indexes_with_unit);
+        // A short interval shortens the wait, so that it does not delay the next poll.
         sleep_until(due + GATHER_MAX.min(config.interval / 4)).await;
         self.append(event).await?;
         self.last_stored = Some(StoredPoll { values: poll.values.clone(), due });
-        for index in units {
+        for index in indexes_with_unit {
             self.units_stored_at.insert(index, due);
         }
         Ok(())
@@ -99,15 +100,15 @@ impl EventWriter {
         due - last.due < config.heartbeat
     }
 
-    /// Builds the event of `poll`, with the units of the values that have the indexes in `units`.
-    fn event(&self, poll: &Poll, units: &[usize]) -> Event {
+    /// Builds the event of `poll`, with the units of the values at `indexes_with_unit`.
+    fn event(&self, poll: &Poll, indexes_with_unit: &[usize]) -> Event {
         let config = &self.device.config;
         let mut extensions = Vec::new();
         if !poll.problems.is_empty() {
             extensions.push(error_extension(&poll.problems.join("; ")));
         }
-        if !units.is_empty() {
-            extensions.push((UNITS.to_owned(), self.units_json(units)));
+        if !indexes_with_unit.is_empty() {
+            extensions.push((UNITS.to_owned(), self.units_json(indexes_with_unit)));
         }
         Event {
             id: random::uuid_v7(),
@@ -151,8 +152,8 @@ impl EventWriter {
     }
 
     /// Returns the indexes of the values whose unit the next event carries. Those that do not fit wait for a later one.
-    fn due_units(&self, poll: &Poll, now: Instant) -> Vec<usize> {
-        let mut due = Vec::new();
+    fn indexes_needing_unit(&self, poll: &Poll, now: Instant) -> Vec<usize> {
+        let mut indexes = Vec::new();
         let mut attribute_bytes = "{".len();
         let has_units = self.has_units();
         for (index, value) in self.device.config.values.iter().enumerate() {
@@ -161,14 +162,15 @@ impl EventWriter {
                 continue;
             }
             let unit = value.unit.as_deref().unwrap_or_default();
+            // The comma of the last member stands for the closing brace.
             attribute_bytes += format!("{}:{},", Json::from(value.name.as_str()), Json::from(unit)).len();
             // Without any unit, the attribute is `{}`, which covers any number of values.
             if has_units && attribute_bytes > ATTRIBUTE_BYTES_MAX {
                 break;
             }
-            due.push(index);
+            indexes.push(index);
         }
-        due
+        indexes
     }
 
     fn has_units(&self) -> bool {

@@ -1,10 +1,12 @@
 //! Sends read requests over one connection or serial port, and never takes a reply for that of another request.
 //!
-//! A unit's first reply is thrown away, because it may answer a request of an earlier process. That first request is a
-//! *probe*, which asks for only two registers. It shows whether a unit is silent only for longer reads.
-//!
 //! A *unit* is one device on the line. It is *in step* if its next reply can only answer its next request. A *hold* is
 //! the wait after an RTU poll in which a *surplus* reply, one without a request, would show.
+//!
+//! A read may start with an *extra request*, whose reply is thrown away. There are two reasons for one:
+//! - The unit is not in step. Its first reply, for example, may answer a request of an earlier process.
+//! - The last request has failed, and the read may be too long for the unit. A *probe*, which asks for only two
+//!   registers, shows whether the unit is silent only for longer reads.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -38,8 +40,16 @@ struct Unit {
     longest: u16,
     /// Why its last request was not answered.
     failure: Option<ReadError>,
-    /// Whether that request was a probe. Some units ignore a read of part of a value.
+    /// Whether that request was a probe. Some units ignore a read of part of a value, so a full read comes next.
+    /// While a unit stays silent, probes and full reads therefore take turns.
     has_ignored_probe: bool,
+}
+
+/// The request that goes before a read, and whose reply is thrown away.
+enum ExtraRequest {
+    Probe,
+    /// The same request as the read itself.
+    FullRead,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -94,24 +104,27 @@ impl<N: Network> Line<N> {
             Endpoint::Tcp(_) => unit.has_answered,
             Endpoint::RtuOverTcp(_) | Endpoint::Serial(_) => self.rtu.is_in_step(device.unit),
         };
-        let can_probe = unit.may_be_too_long(span) && !unit.has_ignored_probe;
-        // After a failure, a probe shows whether the read was too long for the unit.
-        let suspects_length = can_probe && unit.failure.is_some();
-        // An extra request goes first, and its reply is thrown away. A refusal also shows that the unit answers.
-        if !is_in_step || suspects_length {
-            let discarded = if can_probe {
-                self.request(device, Span { count: PROBE_REGISTERS, ..span }, Purpose::Probe).await
-            } else {
-                self.request(device, span, Purpose::Read).await
-            };
-            if let Err(error) = discarded
-                && !error.is_refusal()
-            {
-                return Err(error);
-            }
-            self.rtu.require_silence(device);
+        if let Some(extra) = unit.extra_request(span, is_in_step) {
+            self.send_extra_request(device, span, extra).await?;
         }
         self.request(device, span, Purpose::Read).await
+    }
+
+    /// Sends the request that goes before the read of `span`, and throws its reply away. Fails if there is no reply.
+    async fn send_extra_request(&mut self, device: &Modbus, span: Span, extra: ExtraRequest) -> Result<(), ReadError> {
+        let result = match extra {
+            ExtraRequest::Probe => self.request(device, Span { count: PROBE_REGISTERS, ..span }, Purpose::Probe).await,
+            ExtraRequest::FullRead => self.request(device, span, Purpose::Read).await,
+        };
+        // A refusal also shows that the unit answers.
+        if let Err(error) = result
+            && !error.is_refusal()
+        {
+            return Err(error);
+        }
+        // If that reply belonged to an earlier request, the true one is still in flight.
+        self.rtu.require_silence(device);
+        Ok(())
     }
 
     async fn request(&mut self, device: &Modbus, span: Span, purpose: Purpose) -> ReadResult {
@@ -137,6 +150,17 @@ impl<N: Network> Line<N> {
 }
 
 impl Unit {
+    /// Returns the request that must go before a read of `span`, if any.
+    fn extra_request(&self, span: Span, is_in_step: bool) -> Option<ExtraRequest> {
+        let is_probe_useful = self.may_be_too_long(span) && !self.has_ignored_probe;
+        if !is_in_step {
+            // Any answered request brings the unit in step. A probe also tests the length.
+            return Some(if is_probe_useful { ExtraRequest::Probe } else { ExtraRequest::FullRead });
+        }
+        // A unit in step needs a probe only to explain a failure.
+        if self.failure.is_some() && is_probe_useful { Some(ExtraRequest::Probe) } else { None }
+    }
+
     fn is_answering(&self) -> bool {
         self.has_answered && self.failure.is_none()
     }
@@ -155,7 +179,9 @@ impl Unit {
         }
     }
 
-    /// Notes a failed request. Returns `error`, or the cause that the earlier requests point to.
+    /// Notes a failed request, and returns the error to report.
+    ///
+    /// That is [`ReadError::TooLong`] if the unit was answering until now, and is silent for its longest read so far.
     fn record_failure(&mut self, span: Span, purpose: Purpose, error: ReadError) -> ReadError {
         let is_too_long = error.is_silence() && self.is_answering() && self.may_be_too_long(span);
         let error = if is_too_long { ReadError::TooLong(span.count) } else { error };

@@ -32,6 +32,8 @@ const REPLAN_INTERVAL: Duration = Duration::from_secs(600);
 const PAUSE_FACTOR_STEP: u32 = 10;
 const PAUSE_FACTOR_MAX: u32 = 30;
 const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// A random share below this is added to a pause. Otherwise a live unit could stay right behind a dead one for ever.
+const JITTER_PERCENT_MAX: u32 = 25;
 /// Number of failed polls after a good one that cost no pause. A converter may still be waiting for another unit.
 const FREE_FAILURES: u32 = 2;
 
@@ -107,10 +109,10 @@ impl Poller {
         let steps = self.failures.saturating_sub(FREE_FAILURES);
         let factor = steps.saturating_mul(PAUSE_FACTOR_STEP).min(PAUSE_FACTOR_MAX);
         let pause = wasted * factor;
-        // Without jitter, a live unit could stay right behind a dead one for ever.
-        let jitter_percent = (random::bits() % 25) as u32;
+        let jitter_percent = (random::bits() % u64::from(JITTER_PERCENT_MAX)) as u32;
         let jitter = pause * jitter_percent / 100;
-        pause.min(PAUSE_MAX) + jitter.min(PAUSE_MAX / 4)
+        let jitter_max = PAUSE_MAX * JITTER_PERCENT_MAX / 100;
+        pause.min(PAUSE_MAX) + jitter.min(jitter_max)
     }
 
     async fn poll(&mut self) -> Poll {

@@ -10,6 +10,10 @@ use tidegate_config::modbus::{Byte, ByteOrder, DataType, Modbus, Span, Value};
 /// The range of a scale factor, and its code for "no value" (SunSpec Device Information Model 1.1, `sunssf`).
 const EXPONENT_MAX: u16 = 10;
 const NO_EXPONENT: i16 = i16::MIN;
+/// The number of decimal digits that a double always keeps.
+const SIGNIFICANT_DIGITS: f64 = 15.0;
+/// The highest power of ten that a double holds exactly.
+const EXACT_POWER_MAX: f64 = 22.0;
 
 /// The values that one request reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,6 +79,7 @@ fn join_spans(device: &Modbus, first: Span, next: Span) -> Option<Span> {
 ///
 /// A coil is a register with 0 or 1.
 pub fn decode(value: &Value, first: u16, registers: &[u16]) -> Decoded {
+    // The letters are the bytes as they arrive, and A is the most significant.
     let order = value.order.unwrap_or_default();
     let swaps_bytes = matches!(order, ByteOrder::Badc | ByteOrder::Dcba);
     let word_at = |address: u16| {
@@ -185,11 +190,14 @@ fn float(value: &Value, raw: u64) -> Option<f64> {
 /// Reads `raw` in two's complement (`I`), as sign and magnitude (`Sm`), as decimal digits (`Bcd`), or as unsigned.
 fn integer(value: &Value, raw: u64) -> Result<i128, Flaw> {
     // The weight of the top bit if it is set, and otherwise 0.
-    let sign = i128::from(raw & sign_bit(value));
+    let top_bit = i128::from(raw & sign_bit(value));
     let raw = i128::from(raw);
+    let lower_bits = raw - top_bit;
     match value.data_type() {
-        DataType::I8 | DataType::I16 | DataType::I32 | DataType::I64 => Ok(raw - 2 * sign),
-        DataType::Sm16 | DataType::Sm32 | DataType::Sm64 if sign != 0 => Ok(sign - raw),
+        // In two's complement, the top bit has a negative weight.
+        DataType::I8 | DataType::I16 | DataType::I32 | DataType::I64 => Ok(lower_bits - top_bit),
+        DataType::Sm16 | DataType::Sm32 | DataType::Sm64 if top_bit != 0 => Ok(-lower_bits),
+        // Each hexadecimal digit is a decimal one, so 0x1234 means 1234.
         DataType::Bcd16 | DataType::Bcd32 | DataType::Bcd64 => format!("{raw:x}").parse().map_err(|_| Flaw::NotBcd),
         _ => Ok(raw),
     }
@@ -218,10 +226,10 @@ fn times_power_of_ten(integer: i128, exponent: i16) -> Result<Json, Flaw> {
 /// Adds two numbers, and rounds to 15 significant digits of the larger one. 217 × 0.1 is then 21.7.
 fn rounded_sum(first: f64, second: f64) -> f64 {
     let sum = first + second;
-    let magnitude = first.abs().max(second.abs()).log10().floor();
-    let decimals = 14.0 - magnitude;
-    // Powers of ten are exact only up to the 22nd.
-    if !(0.0..=22.0).contains(&decimals) {
+    // This is 3 for 217, 0 for 0.5, and -1 for 0.05.
+    let whole_digits = first.abs().max(second.abs()).log10().floor() + 1.0;
+    let decimals = SIGNIFICANT_DIGITS - whole_digits;
+    if !(0.0..=EXACT_POWER_MAX).contains(&decimals) {
         return sum;
     }
     let factor = 10_f64.powi(decimals as i32);

@@ -1,9 +1,13 @@
 //! Exchanges a request and its reply in RTU frames, over a serial port or a socket.
 //!
-//! An RTU reply does not say which request it answers, and a serial port cannot be closed on it. A unit that has left a
-//! request unanswered therefore gets no other until its late reply was seen, or is long overdue. In case it comes even
-//! later, the unit's next reply is thrown away, and the line must then fall silent. A frame that no request
-//! accounts for goes to the [`SurplusWatch`].
+//! An RTU reply does not say which request it answers, so a late one could pass for the next. Closing a serial port
+//! does not discard it. The line therefore keeps a state for each *unit*, which is one device on it:
+//! - A unit that *owes* a reply gets no other request until that reply was seen, or is long overdue.
+//! - A unit that may still send an old reply is *doubtful*. The caller throws its next reply away, and the line must
+//!   then fall silent.
+//! - A unit whose last reply answered the last request is *in step*.
+//!
+//! A frame that no request accounts for is a *surplus* reply, and goes to the [`SurplusWatch`].
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -39,7 +43,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Minimum silence between frames (Modbus over Serial Line 1.02, §2.5.1.1).
 const FRAME_GAP_MIN: Duration = Duration::from_micros(1750);
-/// That silence at slower speeds, in bits: 3.5 characters of 11 bits.
+/// That silence at slower speeds, in bits: 3.5 characters of 11 bits, rounded up.
 const FRAME_GAP_BITS: u32 = 39;
 
 #[derive(Default)]
