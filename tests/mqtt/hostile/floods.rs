@@ -113,7 +113,8 @@ async fn gateway_survives_flood_of_retained_topics_and_subscriptions() {
         .await;
     assert!(waited < WAIT_MAX, "{waited:?}");
     let retained = gateway.mqtt_metric("retained_messages");
-    assert!((5_000.0..=10_000.0).contains(&retained), "{retained}");
+    // Each message counts as more than 250 bytes of the 4 MiB.
+    assert!((5_000.0..=16_777.0).contains(&retained), "{retained}");
     // Each filter matches all retained messages.
     for qos in [0, 1] {
         let (heard, waited) = gateway

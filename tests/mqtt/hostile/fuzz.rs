@@ -146,7 +146,7 @@ async fn look(server: &MqttServer, panics: &AtomicU64, seed: u64, first: u64, en
     // The well-behaved client's last acknowledgment may still be in flight.
     let queued = || (server.hub.counts().queued, server.hub.counts().queued_bytes);
     eventually(&format!("nothing waits: {replay}"), END_MAX, queued, |q| *q == (0, 0)).await;
-    assert!(counts.retained <= 200 && counts.retained_bytes <= 256 << 10, "{counts:?}: {replay}");
+    assert!(counts.retained_bytes <= 64 << 10, "{counts:?}: {replay}");
     let open: f64 = ["tcp", "ws"]
         .map(|kind| server.metric(&format!("tidegate_mqtt_connections_open{{kind=\"{kind}\"}}")))
         .iter()

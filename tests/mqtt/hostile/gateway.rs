@@ -28,7 +28,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const GROWTH_BYTES_MAX: u64 = 160 << 20;
 
 const SECTION: &str = "connect_timeout = \"2s\"\nmax_sessions = 400\nsession_expiry_max = \"2s\"\nmax_queued = 200\n\
-    max_queued_bytes = \"256KiB\"\nmax_total_bytes = \"8MiB\"\nmax_retained_bytes = \"2560KiB\"\n\
+    max_queued_bytes = \"256KiB\"\nmax_total_bytes = \"8MiB\"\nmax_retained_bytes = \"4MiB\"\n\
     receive_max = 20\n\n[outbox]\nmax_bytes = \"64MiB\"\n\n[[mapping]]\ntopic = \"flood/#\"\nupstream = false\n\n";
 
 /// Starts a gateway with small limits. The CA certificate of its TLS listener is `ca.pem`.

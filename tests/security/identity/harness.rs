@@ -265,10 +265,11 @@ impl Http {
         self.answer().await
     }
 
-    /// Reads the next response, which must have a Content-Length.
+    /// Reads the next response, which must have a Content-Length unless its status is 204.
     pub async fn answer(&mut self) -> Answer {
         let head = self.until("\r\n\r\n").await.to_lowercase();
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+        let length = length.or(head.starts_with("http/1.1 204").then_some("0"));
         let length: usize = length.unwrap_or_else(|| panic!("no length: {head}")).parse().unwrap();
         while self.read.len() < length {
             assert!(self.more().await, "the end in the middle of an answer");
