@@ -51,6 +51,10 @@ impl Routes {
 
     /// Returns the route of a request. One slash at the end of its path is ignored.
     pub fn find(&self, method: &Method, uri: &Uri) -> Route {
+        // warp's filters expect a path.
+        if !uri.path().starts_with('/') {
+            return Route::Other;
+        }
         let mut request = Request::new(Empty::new());
         *request.method_mut() = method.clone();
         *request.uri_mut() = uri.clone();
