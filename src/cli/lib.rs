@@ -77,7 +77,7 @@ enum Command {
     #[cfg(all(feature = "edge", feature = "cloud"))]
     #[command(after_long_help = standalone::AFTER)]
     Standalone(standalone::StandaloneArgs),
-    /// Accept device events and deliver them to the broker
+    /// Deliver device events to the broker
     #[cfg(feature = "edge")]
     #[command(after_long_help = edge::AFTER)]
     Edge(edge::EdgeArgs),

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use bytes::Buf;
 use futures_util::Stream;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -213,7 +215,14 @@ where
     if peer.is_on_broker_port {
         server.max_buf_size(BROKER_PORT_BUFFER_BYTES);
     }
-    let service = TowerToHyperService::new(warp::service(routes(shared, peer, slot)));
+    let filters = TowerToHyperService::new(warp::service(routes(shared, peer, slot)));
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        // warp's filters expect a path, and this one has no route.
+        if request.uri().path().is_empty() {
+            *request.uri_mut() = hyper::Uri::from_static("/-");
+        }
+        filters.call(request)
+    });
     let mut connection = std::pin::pin!(server.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,

@@ -76,7 +76,8 @@ fn log_panics() {
 /// The names that may follow `tidegate::` in `log.level`, and the log targets that each of them selects.
 ///
 /// Every crate has a row. A row also lists the code in other crates that an operator knows by the same name.
-const PARTS: [(&str, &[&str]); 18] = [
+const PARTS: [(&str, &[&str]); 19] = [
+    ("api", &["tidegate_api", "tidegate_cloud::api"]),
     // The embedded broker. The MQTT broker is `mqtt`.
     ("broker", &["tidegate_broker"]),
     ("cli", &["tidegate_cli"]),

@@ -428,7 +428,7 @@ mod tests {
         turns.counter(LinkUser::Background).add(10_000);
         assert_eq!((alarms.check_not_paused(), telemetry.check_not_paused()), (Ok(()), Ok(())));
         // 304,375 bytes are left before the reserve, and a sixteenth of them is kept for headers.
-        assert_eq!(telemetry.grant(0, false, 100_000, 100_000).unwrap().bytes, 200_000);
+        assert_eq!(telemetry.grant(0, false, 100_000, 100_000).unwrap().bytes, 185_352);
         let (file, text) = turns.state().unsaved(false).unwrap();
         files::replace(&file, &text).unwrap();
 

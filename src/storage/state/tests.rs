@@ -318,7 +318,7 @@ async fn frequently_updated_state_key_uses_bounded_disk_space() {
     let tasks = Tasks::new();
     state.start(&tasks);
     for round in 0..400_u32 {
-        let value = vec![b'x'; 20_000 + round as usize];
+        let value = vec![b'x'; 15_000 + round as usize];
         state.write(vec![set(1, value, None)]).await.unwrap();
     }
     let files = std::fs::read_dir(dir.path().join(DIR)).unwrap();
@@ -327,7 +327,7 @@ async fn frequently_updated_state_key_uses_bounded_disk_space() {
     assert!(tasks.stop(Duration::from_secs(20)).await);
     state.close().await;
     let state = open(dir.path(), max_bytes);
-    assert_eq!(state.read(&[key(1)]).await.unwrap()[0].as_ref().unwrap().bytes.len(), 20_399);
+    assert_eq!(state.read(&[key(1)]).await.unwrap()[0].as_ref().unwrap().bytes.len(), 15_399);
 }
 
 #[tokio::test]

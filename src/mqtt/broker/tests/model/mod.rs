@@ -234,6 +234,22 @@ fn resent_qos_2_message_possibly_already_stored_is_not_rejected_by_busy_outbox()
         Op::Store { device: 0, pick: 0, count: 1, ok: false, tell: true },
     ];
     run(Site::Mixed, false, InjectedFault::None, &ops).unwrap();
+}
+
+/// The message is stored, its client requests a clean start, and the gateway crashes before it replies. A client that
+/// resends its old in-flight message creates a new one; [MQTT-3.1.2-4] requires the client to discard it.
+#[test]
+fn crash_during_clean_start_causes_no_duplicate_message() {
+    let qos = QoS::ExactlyOnce;
+    let ops = [
+        Op::Publish { device: 0, topic: 0, qos, retain: false, empty: false },
+        Op::Server { device: 0, packets: 2 },
+        Op::Store { device: 0, pick: 0, count: 1, ok: true, tell: false },
+        Op::Connect { device: 0, clean: true, expiry_s: 1_000 },
+        Op::Crash { part: 4, long: false },
+        Op::Connect { device: 0, clean: false, expiry_s: 1_000 },
+    ];
+    run(Site::Mixed, false, InjectedFault::None, &ops).unwrap();
     let violation = run(Site::Mixed, false, InjectedFault::KeptAfterCleanStart, &ops).unwrap_err();
     assert_eq!(violation.to_string(), "1 is 2 times in the outbox");
 }
