@@ -89,6 +89,18 @@ struct Predecessor {
     ca: Option<Fingerprint>,
 }
 
+/// Who signs a request. A number is an index into `State::predecessors`.
+#[derive(Clone, Copy)]
+enum Asker {
+    /// The gateway's current identity, which applies or renews.
+    Current,
+    /// The identity to which the cloud has renamed the current one.
+    Successor,
+    Predecessor(usize),
+    /// The identity to which the cloud has renamed a predecessor that asked.
+    SuccessorOfPredecessor(usize),
+}
+
 /// The lasting part of [`Credentials`]. The broker token has a file of its own.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Grant {
@@ -349,8 +361,17 @@ impl State {
         self.application.is_some() || self.successor.is_some()
     }
 
+    fn asker(&self) -> Asker {
+        match (&self.successor, self.asking_predecessor) {
+            (None, None) => Asker::Current,
+            (Some(_), None) => Asker::Successor,
+            (None, Some(index)) => Asker::Predecessor(index),
+            (Some(_), Some(index)) => Asker::SuccessorOfPredecessor(index),
+        }
+    }
+
     /// Returns the identity that signs the next request.
-    fn asker(&self) -> &Identity {
+    fn asking_identity(&self) -> &Identity {
         match (&self.successor, self.asking_predecessor) {
             (Some((successor, _)), _) => successor,
             (None, Some(index)) => &self.predecessors[index].identity,
@@ -360,7 +381,7 @@ impl State {
 
     /// Returns the signed body of the next request.
     pub fn request(&self, challenge: String, hardware: &str) -> Result<String, KeyError> {
-        let identity = self.asker();
+        let identity = self.asking_identity();
         let secret = match &self.successor {
             Some((_, secret)) => Some(secret.clone()),
             None => self.token().map(|token| token.secret),
@@ -389,13 +410,13 @@ impl State {
             }
             JoinReply::Granted(credentials) => Some(self.granted(credentials)),
             JoinReply::Pending { retry_in_s } => {
-                if self.successor.is_none() && self.asking_predecessor.is_none() {
+                if matches!(self.asker(), Asker::Current) {
                     self.standing = Standing::Pending;
                 }
                 Some(Outcome::Pending(Duration::from_secs(retry_in_s)))
             }
             JoinReply::Renamed { gateway, secret, retires_key } => {
-                let key = if retires_key { successor_key(&self.asker().key, &secret) } else { new_key };
+                let key = if retires_key { successor_key(&self.asking_identity().key, &secret) } else { new_key };
                 self.successor = Some((Identity { gateway, key, grant: None }, secret));
                 None
             }
@@ -415,9 +436,11 @@ impl State {
             shard,
             retry_min_ms,
         } = credentials;
-        self.update_former_secrets(&gateway, &tag_generation);
-        let key = self.asker().key.clone();
-        self.update_predecessors();
+        let asker = self.asker();
+        let key = self.asking_identity().key.clone();
+        // Both read the state from before the grant, which is only replaced below.
+        self.update_former_secrets(asker, &gateway, &tag_generation);
+        self.update_predecessors(asker);
         let grant = Some(Grant {
             tag_secret,
             tag_generation,
@@ -430,16 +453,18 @@ impl State {
         self.identity = Identity { gateway, key, grant };
         self.standing = Standing::Joined;
         self.application = None;
+        self.successor = None;
+        self.asking_predecessor = None;
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
 
     /// Keeps the tag secrets of earlier names that still work, now that the cloud grants the name `gateway`.
-    fn update_former_secrets(&mut self, gateway: &str, tag_generation: &str) {
+    fn update_former_secrets(&mut self, asker: Asker, gateway: &str, tag_generation: &str) {
         // The cloud may not know the tags of a key that it has refused, or of a name that came without a rename. The
         // outbox gives such events the new name.
         if self.is_refused() {
             self.former.clear();
-        } else if self.successor.is_some() {
+        } else if matches!(asker, Asker::Successor | Asker::SuccessorOfPredecessor(_)) {
             self.former = self.tag_secrets();
         }
         self.former.remove(gateway);
@@ -448,30 +473,34 @@ impl State {
         }
     }
 
-    /// Records that the cloud has granted the identity that asked.
-    fn update_predecessors(&mut self) {
+    /// Keeps the identities that may still be needed, now that the cloud has granted `asker`.
+    fn update_predecessors(&mut self, asker: Asker) {
         let ca = self.ca();
-        let was_renamed = self.successor.take().is_some();
-        let granted_predecessor = self.asking_predecessor.take();
-        // A granted predecessor becomes the identity again. The cloud knows none of the later ones.
-        self.predecessors.truncate(granted_predecessor.unwrap_or(PREDECESSORS_MAX));
+        if let Asker::Predecessor(index) | Asker::SuccessorOfPredecessor(index) = asker {
+            // This predecessor, or its successor, becomes the identity. The cloud knows none of the later ones.
+            self.predecessors.truncate(index);
+        }
         // A grant under another CA proves that the key works, so the predecessors from before that CA can go.
         self.predecessors.retain(|predecessor| predecessor.ca == ca);
-        if was_renamed && granted_predecessor.is_none() && self.predecessors.len() < PREDECESSORS_MAX {
+        if matches!(asker, Asker::Successor) && self.predecessors.len() < PREDECESSORS_MAX {
             self.predecessors.push(Predecessor { identity: self.identity.clone(), ca });
         }
     }
 
     /// Handles a refusal, whose meaning depends on who has asked. Returns `None` if another request must follow.
     fn refused(&mut self, reason: JoinRefusal, detail: &str) -> Option<Outcome> {
+        let asker = self.asker();
         // A refusal ends a rename, so the old key asks from now on.
-        let has_successor_asked = self.successor.take().is_some();
-        if let Some(index) = self.asking_predecessor {
-            return self.ask_predecessor_before(index);
+        self.successor = None;
+        match asker {
+            Asker::Current => self.current_refused(reason, detail),
+            Asker::Successor => Some(self.record_refusal(reason, detail)),
+            Asker::Predecessor(index) | Asker::SuccessorOfPredecessor(index) => self.ask_predecessor_before(index),
         }
-        if has_successor_asked {
-            return Some(self.record_refusal(reason, detail));
-        }
+    }
+
+    /// Handles a refusal of the current identity. Returns `None` if another name or a predecessor asks next.
+    fn current_refused(&mut self, reason: JoinRefusal, detail: &str) -> Option<Outcome> {
         if let Some(application) = &mut self.application {
             application.has_asked = false;
             if reason == JoinRefusal::NameTaken && matches!(application.name, NameChoice::Preferred(_)) {

@@ -208,6 +208,8 @@ impl Task {
             self.accept_offered(&mut signals.offers).await;
         }
         loop {
+            // The request tells the cloud which generation of tag secrets the lanes use. It is read before the contact,
+            // so that the wait below notices when the lanes switch to a secret that this very contact has brought.
             let mut generations = self.links.tag_generation();
             let lanes_generation = generations.borrow_and_update().clone();
             let has_tags = !lanes_generation.is_empty();
@@ -223,8 +225,9 @@ impl Task {
 
     /// Waits until a contact is due, or the configuration is reloaded. Breaks if neither can happen any more.
     ///
-    /// `has_tags` says whether the lanes had a tag secret before the last contact. Only then does a change in
-    /// `generations` mean that they have replaced one.
+    /// A change in `generations` means that the lanes have taken a new tag secret. That calls for another contact,
+    /// which lets the cloud retire the old secret, and gets the broker token for the new one. `has_tags` says whether
+    /// the lanes had a secret before the last contact. If not, there is none to retire.
     async fn wait_for_next_contact(
         &mut self,
         signals: &mut Signals,

@@ -78,6 +78,8 @@ pub fn launch(config_file: Option<&Path>) {
     if !programs.is_owned_by_this_user() {
         return;
     }
+    // A new installation clears the candidate and the committed release. No other `update` follows then, so the old
+    // state cannot come back from a disk that takes no write.
     let mut state = update(&programs, |state| state.follow_installation(Version::own()));
     if let Some(candidate) = state.on_trial() {
         let stage = run_trial(&programs, &state, candidate, config_file);

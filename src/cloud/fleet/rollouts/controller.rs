@@ -68,7 +68,7 @@ pub struct Controller {
 struct ControllerMemory {
     reports: ReportProcessor,
     /// When the reader of the reports last caught up, or `None` while it is behind.
-    reports_since: Option<Instant>,
+    last_caught_up_at: Option<Instant>,
     absent_checked_at: Option<Instant>,
     /// When the controller last looked for gateways that are ahead. See [`Self::log_ahead`].
     ahead_checked_at: Option<Instant>,
@@ -165,7 +165,7 @@ impl Controller {
         // Until the reports are read, the fleet may include gateways that were removed later.
         if reports.is_read && shared.progress.documents.is_read {
             let timeout = REJECTION_TIMEOUT.min(self.absent_after);
-            let was_current_at_last_pass = memory.reports_since.is_some();
+            let was_current_at_last_pass = memory.last_caught_up_at.is_some();
             due = memory.reports.process(state, timeout, was_current_at_last_pass);
         }
         due.extend(state.decide(leader_ms, reports.is_current));
@@ -173,7 +173,7 @@ impl Controller {
             due.extend(self.absences(state, &reports, memory, now_ms));
             memory.log_ahead(state, now_ms);
         } else {
-            memory.reports_since = None;
+            memory.last_caught_up_at = None;
         }
         due
     }
@@ -186,22 +186,27 @@ impl Controller {
         memory: &mut ControllerMemory,
         now_ms: UnixMs,
     ) -> Vec<EventKind> {
-        // `watched` counts from the first time that the reader caught up, and `current_since` from the last time.
-        let current_since = *memory.reports_since.get_or_insert_with(Instant::now);
-        let watched = reports.since.unwrap_or(current_since).elapsed();
+        let last_caught_up_at = *memory.last_caught_up_at.get_or_insert_with(Instant::now);
+        let first_caught_up_at = reports.since.unwrap_or(last_caught_up_at);
+        // The reader may have fallen behind in between. After such a gap, the gateways get time to report again.
+        let watched_in_total = first_caught_up_at.elapsed();
+        let watched_without_gap = last_caught_up_at.elapsed();
         let has_watched_enough =
-            watched >= self.absent_after && current_since.elapsed() >= self.absent_after.min(REPORT_GAP_GRACE);
+            watched_in_total >= self.absent_after && watched_without_gap >= self.absent_after.min(REPORT_GAP_GRACE);
         let was_checked_recently = memory.absent_checked_at.is_some_and(|at| at.elapsed() < ABSENT_TICK);
         if !has_watched_enough || was_checked_recently {
             return Vec::new();
         }
         memory.absent_checked_at = Some(Instant::now());
-        let watched_since_ms = now_ms.saturating_sub(millis(watched));
+        let watched_since_ms = now_ms.saturating_sub(millis(watched_in_total));
+        // All reports since this time have been read: those that Pulsar had retained, and those that came later.
+        let known_ms = state.fleet.since_ms().map_or(watched_since_ms, |oldest_ms| oldest_ms.min(watched_since_ms));
         let thresholds = AbsenceThresholds {
             now_ms,
             absent_after_ms: millis(self.absent_after),
+            // How long a gateway counts as online after a report.
             present_ms: self.replica.present_ms,
-            known_ms: state.fleet.since_ms().map_or(watched_since_ms, |oldest_ms| oldest_ms.min(watched_since_ms)),
+            known_ms,
         };
         absent(state, &thresholds)
     }

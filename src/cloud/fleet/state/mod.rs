@@ -169,8 +169,8 @@ impl ControlState {
         Ok(stored)
     }
 
-    /// Applies a record of the keys topic, and returns the gateways that it has changed. Discards what was reported
-    /// under a key that does not have the name.
+    /// Applies a record of the keys topic, and returns the gateways that it has changed. If the record takes a
+    /// gateway's key away, as a revocation does, what that gateway has reported is discarded.
     pub fn apply_record(&mut self, record: Record) -> Result<Vec<GatewayName>, Refused> {
         self.records += 1;
         let is_admission = matches!(
@@ -230,8 +230,10 @@ impl ControlState {
         }
         let signed = signed.ok_or(ReportRejection::Unsigned)?;
         let gateway = GatewayName::from(&*report.gateway);
-        // Skip the signature check if the key is wrong anyway.
-        if self.members.key(&gateway) == Some(&signed.key) && !signed.has_valid_signature() {
+        // A report must pass both checks. `keys.check` rejects every key but the one with which the gateway has joined,
+        // so only a signature by that key is worth verifying.
+        let names_joined_key = self.members.key(&gateway) == Some(&signed.key);
+        if names_joined_key && !signed.has_valid_signature() {
             return Err(ReportRejection::Forged);
         }
         self.keys.check(&self.members, &gateway, &signed.key, received_ms)?;

@@ -89,11 +89,13 @@ impl Request {
         let input = self.skip_echo(input);
         for start in 0..input.len() {
             let rest = &input[start..];
-            // The start of an echo can have a valid checksum.
+            // An echo that has not fully arrived can look like a reply with a valid checksum. For example, the request
+            // `01 03 02 ..` for a register at 0x02xx starts like a reply with 2 data bytes.
             if sent.starts_with(rest) {
                 continue;
             }
-            // Behind noise, only a frame of this unit counts.
+            // Noise can look like a frame by chance, so a frame behind it must also start with this unit. For unit 1
+            // and the input `00 ff 01 03 ..`, only the offsets 0 and 2 are tried.
             if start > 0 && rest[0] != self.unit {
                 continue;
             }
@@ -157,7 +159,10 @@ pub fn rtu_senders(mut input: &[u8]) -> Vec<u8> {
     senders
 }
 
-/// Returns the first byte that could be a unit, and that comes last or before the function code of a read.
+/// Guesses which unit has sent the damaged frame in `bytes`.
+///
+/// The guess is the first byte that is a valid unit and is followed either by the function code of a read (or of its
+/// exception), or by nothing. For example, both `00 07 03 02` and `00 07` give unit 7.
 fn damaged_sender(bytes: &[u8]) -> Option<u8> {
     (0..bytes.len()).find_map(|at| match bytes[at..] {
         [unit @ 1..=UNIT_MAX, 1..=4 | 0x81..=0x84, ..] | [unit @ 1..=UNIT_MAX] => Some(unit),

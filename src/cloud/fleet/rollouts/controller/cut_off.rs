@@ -90,7 +90,7 @@ async fn rollout_marks_day_long_offline_gateway_absent_despite_report_topic_inte
     topics.replica.caught_up(REPORTS);
     topics.replica.lock().progress.reports[0].since = ago(2 * DAY);
     topics.replica.set_problem(REPORTS, "the topic moves".to_owned());
-    let mut memory = ControllerMemory { reports_since: ago(2 * DAY), ..ControllerMemory::default() };
+    let mut memory = ControllerMemory { last_caught_up_at: ago(2 * DAY), ..ControllerMemory::default() };
     assert_eq!(controller(&topics).due_events(&mut memory, 1), []);
     topics.replica.caught_up(REPORTS);
     assert_eq!(
@@ -98,7 +98,7 @@ async fn rollout_marks_day_long_offline_gateway_absent_despite_report_topic_inte
         [],
         "it may have spoken with a wrong clock, and speaks again"
     );
-    memory.reports_since = ago(REPORT_GAP_GRACE);
+    memory.last_caught_up_at = ago(REPORT_GAP_GRACE);
     assert_eq!(
         controller(&topics).due_events(&mut memory, 1),
         [EventKind::Absent { rollout, gateways: vec![gateway] }]

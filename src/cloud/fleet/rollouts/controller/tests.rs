@@ -88,7 +88,7 @@ impl TestLeader {
     }
 
     fn due(&mut self) -> Vec<EventKind> {
-        self.memory.reports.process(&mut self.state, REJECTION_TIMEOUT, self.memory.reports_since.is_some())
+        self.memory.reports.process(&mut self.state, REJECTION_TIMEOUT, self.memory.last_caught_up_at.is_some())
     }
 }
 
@@ -164,7 +164,7 @@ fn decided(seq: u64, number: u64, outcome: Outcome, reason: &str) -> report::Rep
 #[test]
 fn gateway_that_loses_last_good_document_is_reassigned_it_once() {
     let mut leader = TestLeader::new();
-    leader.memory.reports_since = Some(Instant::now());
+    leader.memory.last_caught_up_at = Some(Instant::now());
     let good = TargetDigest([1; 32]);
     let bad = TargetDigest([2; 32]);
     let number = assigned(&mut leader, good, Verdict::Success);
@@ -191,7 +191,7 @@ fn gateway_that_loses_last_good_document_is_reassigned_it_once() {
 #[test]
 fn gateway_that_lost_newest_document_is_not_assigned_an_older_one() {
     let mut leader = TestLeader::new();
-    leader.memory.reports_since = Some(Instant::now());
+    leader.memory.last_caught_up_at = Some(Instant::now());
     assigned(&mut leader, TargetDigest([1; 32]), Verdict::Success);
     let number = assigned(&mut leader, TargetDigest([2; 32]), Verdict::Success);
     leader.hear("press-7", 2, OWN, damaged(number));
@@ -204,7 +204,7 @@ fn gateway_that_lost_newest_document_is_not_assigned_an_older_one() {
 fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
     for has_new_disk in [false, true] {
         let mut leader = TestLeader::new();
-        leader.memory.reports_since = Some(Instant::now());
+        leader.memory.last_caught_up_at = Some(Instant::now());
         let good = TargetDigest([1; 32]);
         let bad = TargetDigest([2; 32]);
         let number = assigned(&mut leader, good, Verdict::Success);
@@ -241,7 +241,7 @@ fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() 
     let second = TargetDigest([2; 32]);
     let third = TargetDigest([3; 32]);
     let mut leader = TestLeader::new();
-    leader.memory.reports_since = Some(Instant::now());
+    leader.memory.last_caught_up_at = Some(Instant::now());
     away(&mut leader, first);
     assigned(&mut leader, second, Verdict::Failure);
     leader.hear("press-7", 1, OWN, present());
@@ -254,7 +254,7 @@ fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() 
     assert_eq!(leader.due(), [again], "it ran the first, and never the second");
     // The gateway lost its link with the newest document and reverted it. The report of that eventually expires.
     let mut leader = TestLeader::new();
-    leader.memory.reports_since = Some(Instant::now());
+    leader.memory.last_caught_up_at = Some(Instant::now());
     assigned(&mut leader, first, Verdict::Success);
     let number = assigned(&mut leader, second, Verdict::Success);
     let gateway = GatewayName::from("press-7");

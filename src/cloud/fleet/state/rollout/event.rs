@@ -156,9 +156,12 @@ pub enum EventKind {
     Claimed,
     /// Creates a rollout without starting it.
     ///
-    /// The rollout delivers `model` if it is set, or else the configuration document `target` in `layer`. A `target`
-    /// of `None` removes that layer. Without a layer, it replaces all of them. `audience` selects the gateways to add
-    /// automatically when they appear later.
+    /// The rollout delivers `model` if it is set. Otherwise it changes the gateways' configuration documents:
+    ///
+    /// - With a `layer`, the document `target` replaces that layer. A `target` of `None` removes the layer.
+    /// - Without a `layer`, `target` replaces the documents of all layers.
+    ///
+    /// `audience` selects the gateways to add automatically when they appear later.
     Created {
         rollout: RolloutId,
         target: Option<TargetDigest>,
@@ -193,7 +196,8 @@ pub enum EventKind {
     Resumed { rollout: RolloutId },
     /// Starts the waiting period between two rollout waves, once enough gateways have reported success.
     ///
-    /// Any event from the leader starts this period, so this one is only written if there is no other.
+    /// Once the period is due, the leader's next event of any kind starts it. The leader writes `Soaking` only if no
+    /// other event has done so.
     Soaking { rollout: RolloutId },
     /// Ends the rollout, and reverts the gateways that it has updated to what they ran before.
     Aborted { rollout: RolloutId, reason: String },
@@ -217,7 +221,8 @@ pub enum EventKind {
     /// Assigns all their documents to gateways directly, without a rollout. Gateways that are part of an active
     /// rollout are skipped.
     Assigned { gateways: Vec<GatewayName>, target: Stack },
-    /// Sets the labels with which gateways get the document of their next rollout. Changes no assignment.
+    /// Records the labels of gateways, which fill in the variables of the document that their next rollout delivers.
+    /// Their current assignments stay as they are.
     Labeled { gateways: Vec<GatewayName>, labels: Labels },
     /// Assigns a model version outside of any rollout, keeping the gateways' other models. Skips gateways that are in
     /// an active rollout or at their model limit.
