@@ -335,7 +335,13 @@ impl Task {
         };
         let gateway = config.gateway.clone();
         let saved = state.clone();
-        let has_new_token = blocking(move || save_and_find_token(&store, &gateway, &saved)).await.unwrap_or(false);
+        let has_new_token = match blocking(move || save_and_find_token(&store, &gateway, &saved)).await {
+            Ok(has_new_token) => has_new_token,
+            Err(error) => {
+                tracing::warn!(%error, "cannot save the membership after a contact with the cloud");
+                false
+            }
+        };
         self.changed.notify_one();
         match result {
             Ok(outcome) => self.answered(&state, &outcome, had_joined),
