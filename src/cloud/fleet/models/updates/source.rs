@@ -77,9 +77,11 @@ fn file(url: &str, path: &str, sources: &[String]) -> Result<File, SourceError> 
     if !places.filter_map(|place| Path::new(place).canonicalize().ok()).any(|place| real.starts_with(place)) {
         return Err(SourceError::NotAllowed(url.to_owned()));
     }
-    let file = File::open(real).map_err(failed)?;
-    let is_file = file.metadata().map_err(failed)?.is_file();
-    if is_file { Ok(file) } else { Err(failed(io::Error::other("not a regular file"))) }
+    // This comes first, because opening a FIFO blocks until it has a writer.
+    if !real.metadata().map_err(failed)?.is_file() {
+        return Err(failed(io::Error::other("not a regular file")));
+    }
+    File::open(real).map_err(failed)
 }
 
 /// Starts an HTTPS download. Redirects are not followed, because they could lead outside `models.sources`.
@@ -159,6 +161,17 @@ mod tests {
             assert!(matches!(error, SourceError::Publish(PublishError::Size { .. })), "{error}");
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "nothing is left behind");
+    }
+
+    #[test]
+    fn model_source_that_is_no_regular_file_is_not_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        // Opening a socket would fail with another message.
+        let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("m")).unwrap();
+        let place = format!("file://{}/", dir.path().display());
+        let url = format!("{place}m");
+        let error = fetch(&url, &config(&[place]), dir.path(), 5).unwrap_err();
+        assert!(error.to_string().contains("not a regular file"), "{error}");
     }
 
     #[test]
