@@ -51,7 +51,9 @@ pub enum JoinResult {
     },
 }
 
-/// A failure to join, after which nothing has changed. The text has the problem and its remedy.
+/// A failure to join. The text has the problem and its remedy.
+///
+/// Nothing has changed, unless the cloud has registered the key and saving its answer has failed.
 #[derive(Clone, Debug)]
 pub enum JoinError {
     Refused(String),

@@ -53,12 +53,23 @@ impl ChildOutput {
     pub fn last_lines(&self) -> String {
         let tail = String::from_utf8_lossy(&self.tail);
         let mut lines = tail.trim_end();
-        // In a full tail, the first line has lost its start.
-        if self.tail.len() == TAIL_BYTES
-            && let Some((_, whole_lines)) = lines.split_once('\n')
-        {
-            lines = whole_lines;
+        // In a full tail, the first line has lost its start. If it is the only one, its first word may be the end of a
+        // token, which the mask would not recognize.
+        if self.tail.len() == TAIL_BYTES {
+            lines = lines.split_once('\n').or_else(|| lines.split_once(' ')).map_or("", |(_, rest)| rest);
         }
         text::mask_tokens(lines.trim()).replace('\n', " | ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn word_that_lost_its_start_is_left_out() {
+        let mut output = ChildOutput::new(None);
+        output.tail = format!("{} is invalid", "x".repeat(TAIL_BYTES - 11)).into_bytes();
+        assert_eq!(output.last_lines(), "is invalid");
     }
 }
