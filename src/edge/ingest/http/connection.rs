@@ -24,7 +24,7 @@ use super::commands;
 use super::dapr;
 use super::events;
 use super::problem::{self, FullResponse, HttpResponse, ResponseBody};
-use super::routes::Route;
+use super::routes::{LastRoute, Route};
 use super::stall_guard::StallGuard;
 use super::timer::ConnectionTimer;
 use super::{ServerState, admin, influx};
@@ -110,7 +110,13 @@ impl Server {
         let io = TokioIo::new(StallGuard::new(stream, unread.clone()));
         let shared = &self.shared;
         let timer = ConnectionTimer::default();
-        let client = Arc::new(Client { shared: shared.clone(), caller, timer: timer.clone(), unread });
+        let client = Arc::new(Client {
+            shared: shared.clone(),
+            caller,
+            timer: timer.clone(),
+            last_route: LastRoute::default(),
+            unread,
+        });
         shared.counters.connections.inc();
         let open = GaugeGuard::new(&shared.counters.connections_open);
         // Use a child token, because with the shared token every request of every connection would take the same lock.
@@ -159,13 +165,15 @@ struct Client {
     shared: Arc<ServerState>,
     caller: ClientAuth,
     timer: ConnectionTimer,
+    last_route: LastRoute,
     /// Tells the [`StallGuard`] that part of a request body is unread.
     unread: Arc<AtomicBool>,
 }
 
 impl Client {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
-        let (mut response, body_left) = match self.shared.routes.find(request.method(), request.uri()) {
+        let route = self.last_route.find(&self.shared.routes, request.method(), request.uri());
+        let (mut response, body_left) = match route {
             Route::Events(target) => {
                 let (response, body_left) =
                     events::post(&self.shared, &self.caller, &self.timer, target, request).await;

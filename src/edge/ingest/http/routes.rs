@@ -4,6 +4,7 @@
 //! and must know how much of the body is unread (docs/decisions/warp.md).
 
 use std::future::ready;
+use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -18,6 +19,9 @@ use super::admin::Page;
 use super::commands::{self, Resource};
 use super::influx::Probe;
 use super::{dapr, events};
+
+/// Bounds the memory that [`LastRoute`] takes in an idle connection.
+const REMEMBERED_PATH_BYTES_MAX: usize = 128;
 
 /// The handler of a request, with the parameters from its path. Those are still percent-encoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,18 +39,19 @@ pub enum Route {
 }
 
 /// The filters, built once for all connections.
-pub struct Routes(Box<dyn Fn(Request<Empty<Bytes>>) -> Option<Route> + Send + Sync>);
+pub struct Routes {
+    /// Nearly all requests match these. They are kept apart, because a filter's cost grows with its alternatives.
+    events: Matcher,
+    others: Matcher,
+}
+
+/// Runs a filter on a method and a URI, and returns `None` if the filter rejects them.
+type Matcher = Box<dyn Fn(&Method, &Uri) -> Option<Route> + Send + Sync>;
 
 impl Routes {
     pub fn new() -> Self {
-        // Events come first, because they are nearly all requests.
-        let filter = events().or(commands()).unify().or(other_apis()).unify().or(admin()).unify();
-        let service = TowerToHyperService::new(warp::service(filter));
-        Self(Box::new(move |request| {
-            // None of the filters waits for anything.
-            let Ok(mut response) = service.call(request).now_or_never()?;
-            response.extensions_mut().remove::<Route>()
-        }))
+        let others = commands().or(other_apis()).unify().or(admin()).unify();
+        Self { events: matcher(events()), others: matcher(others) }
     }
 
     /// Returns the route of a request. One slash at the end of its path is ignored.
@@ -55,11 +60,42 @@ impl Routes {
         if !uri.path().starts_with('/') {
             return Route::Other;
         }
-        let mut request = Request::new(Empty::new());
+        (self.events)(method, uri).or_else(|| (self.others)(method, uri)).unwrap_or(Route::Other)
+    }
+}
+
+fn matcher(filter: impl Filter<Extract = (Route,), Error = Rejection> + Copy + Send + Sync + 'static) -> Matcher {
+    let service = TowerToHyperService::new(warp::service(filter));
+    Box::new(move |method, uri| {
+        let mut request = Request::new(Empty::<Bytes>::new());
         *request.method_mut() = method.clone();
         *request.uri_mut() = uri.clone();
+        // None of the filters waits for anything.
+        let Ok(mut response) = service.call(request).now_or_never()?;
         // warp's own rejection has no route, and never reaches the client.
-        (self.0)(request).unwrap_or(Route::Other)
+        response.extensions_mut().remove::<Route>()
+    })
+}
+
+/// The route of a connection's latest request. A device posts to the same path again and again.
+#[derive(Default)]
+pub struct LastRoute(Mutex<Option<(Method, String, Route)>>);
+
+impl LastRoute {
+    /// Like [`Routes::find`], but runs no filter if method and path are those of the latest request.
+    pub fn find(&self, routes: &Routes, method: &Method, uri: &Uri) -> Route {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((last_method, last_path, route)) = &*last
+            && last_method == method
+            && last_path == uri.path()
+        {
+            return route.clone();
+        }
+        let route = routes.find(method, uri);
+        if uri.path().len() <= REMEMBERED_PATH_BYTES_MAX {
+            *last = Some((method.clone(), uri.path().to_owned(), route.clone()));
+        }
+        route
     }
 }
 
@@ -76,7 +112,7 @@ fn events() -> impl Filter<Extract = (Route,), Error = Rejection> + Copy {
     let any_device = path!("v1" / "events").map(|| events::Target::Events);
     let one_device = path!("v1" / "devices" / String / "events").map(events::Target::Device);
     let route = |target, method: Method| if method == Method::POST { Route::Events(target) } else { Route::PostOnly };
-    let tidegate = any_device.or(one_device).unify().and(warp::method()).map(route);
+    let tidegate = one_device.or(any_device).unify().and(warp::method()).map(route);
     let influx = path!("write").or(path!("api" / "v2" / "write")).unify().and(warp::post());
     tidegate.or(influx.map(|| Route::Events(events::Target::Influx))).unify()
 }
@@ -137,6 +173,21 @@ mod tests {
         assert_eq!(route(Method::GET, "/write"), Route::Other);
         for other in ["/v1/events//", "/v1/devices//events", "/v1/devices/a/b/events", "/v1/devices/events", "/"] {
             assert_eq!(post(other), Route::Other, "{other}");
+        }
+    }
+
+    #[test]
+    fn connection_repeats_a_route_only_for_the_same_method_and_path() {
+        let routes = Routes::new();
+        let last = LastRoute::default();
+        for (method, uri) in [
+            (Method::POST, "/v1/devices/a/events"),
+            (Method::POST, "/v1/devices/a/events?type=t"),
+            (Method::POST, "/v1/devices/b/events"),
+            (Method::GET, "/v1/devices/b/events"),
+            (Method::GET, "/metrics"),
+        ] {
+            assert_eq!(last.find(&routes, &method, &uri.parse().unwrap()), route(method, uri), "{uri}");
         }
     }
 
