@@ -85,7 +85,7 @@ enum Command {
     #[cfg(feature = "edge")]
     #[command(after_long_help = join::AFTER)]
     Join(join::JoinArgs),
-    /// Store, audit and stream the events from the broker
+    /// Store, audit and stream the gateways' events
     #[cfg(feature = "cloud")]
     #[command(after_long_help = cloud::AFTER)]
     Cloud(ConfigArgs),
