@@ -78,8 +78,8 @@ pub fn launch(config_file: Option<&Path>) {
     if !programs.is_owned_by_this_user() {
         return;
     }
-    // A new installation clears the candidate and the committed release. No other `update` follows then, so the old
-    // state cannot come back from a disk that takes no write.
+    // On an unwritable disk, each `update` rereads the old state and so loses the earlier changes. A new installation
+    // is safe from that: it clears the candidate and the committed release, so no other `update` follows.
     let mut state = update(&programs, |state| state.follow_installation(Version::own()));
     if let Some(candidate) = state.on_trial() {
         let stage = run_trial(&programs, &state, candidate, config_file);
@@ -120,15 +120,16 @@ fn run_trial(programs: &Programs, state: &UpgradeState, candidate: &Candidate, c
 }
 
 /// Replaces this process with the best release that can be started. Returns if the installed program must run.
-fn run_committed(programs: &Programs, state: &UpgradeState, config_file: Option<&Path>) {
+fn run_committed(programs: &Programs, state_before_start: &UpgradeState, config_file: Option<&Path>) {
+    // On an unwritable disk, `update` rereads the old state. Its result also counts this start, while `choices` needs
+    // the count of the earlier ones. So the result is discarded.
     // The start counts as failed until the gateway has run for a while.
-    // `state` keeps the count from before this start, and `choices` goes by that count.
     update(programs, |state| state.failed_starts = state.failed_starts.wrapping_add(1));
     let Some(trust) = release_trust(config_file, programs.data_dir()) else {
         eprintln!("tidegate: downlink.upgrades is off; starting the installed program");
         return;
     };
-    for program in state.choices() {
+    for program in state_before_start.choices() {
         // A release without a file is the installed program.
         let Some(hash) = program.blake3 else { return };
         let error = if !program.is_trusted(&trust) {

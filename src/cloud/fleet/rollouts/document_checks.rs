@@ -1,6 +1,7 @@
 //! Checks a document by itself when it is uploaded, and the result on every target before a rollout starts.
 //!
 //! A *target* is a gateway of the rollout. Its *stack* is its documents, one per layer, which it merges and runs.
+//! Its *labels* are the named values that an operator has set for it. They fill in the variables of these documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -85,11 +86,12 @@ impl DocumentChecks {
     }
 
     /// Validates a document, and returns its warnings. The policy sees it only if it is complete by itself.
-    pub(super) async fn check_alone(&self, text: String) -> Result<Vec<String>, RequestError> {
+    pub(super) async fn check_document(&self, text: String) -> Result<Vec<String>, RequestError> {
         self.with_policy(move |policy| {
             let document = LayerDocument::parse(NAME, &text)?;
             let warnings = document.check(NAME)?;
-            if document.scope.needs.is_empty() && document.scope.variables.is_empty() {
+            let is_complete_by_itself = document.scope.needs.is_empty() && document.scope.variables.is_empty();
+            if is_complete_by_itself {
                 check_result(&text, policy)?;
             }
             Ok(warnings.iter().map(ToString::to_string).collect())
@@ -98,6 +100,9 @@ impl DocumentChecks {
     }
 
     /// Checks what each of `gateways` would run after `update`, and appends the labels that it needs to the log.
+    ///
+    /// Assignments are computed from the rollout log alone, but labels are set in the keys topic. The log therefore
+    /// needs a copy of the labels that were checked. Nothing is appended unless every target passes.
     pub(super) async fn prepare_targets(
         &self,
         gateways: &[GatewayName],
@@ -105,7 +110,7 @@ impl DocumentChecks {
         by: &str,
     ) -> Result<(), RequestError> {
         let mut stacks = BTreeMap::<Stack, Vec<GatewayName>>::new();
-        let mut labels = Vec::new();
+        let mut labels_to_log = Vec::new();
         // One line for each gateway that could not run the result.
         let mut failures = Vec::new();
         for gateway in gateways {
@@ -113,7 +118,7 @@ impl DocumentChecks {
             {
                 Ok(next) => {
                     if next.has_new_labels {
-                        labels.push((gateway.clone(), next.stack.labels.clone()));
+                        labels_to_log.push((gateway.clone(), next.stack.labels.clone()));
                     }
                     stacks.entry(next.stack).or_default().push(gateway.clone());
                 }
@@ -129,7 +134,7 @@ impl DocumentChecks {
         }
         // The policy may have changed since the upload.
         if let Some(new) = update.document.and_then(|digest| documents.get(&digest)) {
-            self.check_alone(new.text.clone()).await?;
+            self.check_document(new.text.clone()).await?;
         }
 
         let total = gateways.len();
@@ -150,7 +155,7 @@ impl DocumentChecks {
         })
         .await?;
 
-        for event in layers::labeled(labels) {
+        for event in layers::labeled(labels_to_log) {
             self.log.append_as_operator(by, event).await??;
         }
         Ok(())

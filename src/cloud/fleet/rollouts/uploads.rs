@@ -48,7 +48,7 @@ impl DocumentUploads {
         })?;
         let Document { sha256, version, text, .. } =
             verify_document(envelope.clone(), &self.trust.keys(), Some(self.replica.now()))?;
-        let mut warnings = self.checks.check_alone(text).await?;
+        let mut warnings = self.checks.check_document(text).await?;
         if let Some(other) = self.other_with_version(sha256, version) {
             warnings.push(format!(
                 "another document ({other}) also has version {version}; refer to this one by its SHA-256"

@@ -66,21 +66,27 @@ impl AheadCheck<'_> {
     }
 
     /// Returns whether `gateway` has accepted an assignment that this cloud has not issued.
+    ///
+    /// An assignment's number is the epoch and the index of the event in the rollout log that made the assignment.
     fn has_unknown_assignment(&self, gateway: &GatewayName, now_ms: u64) -> bool {
         let Some(reported) = self.fleet.get(gateway) else { return false };
         // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
-        let (accepted, since_ms) = reported.accepted.unwrap_or_else(|| (reported.number(), reported.last_seen_ms));
+        let (accepted_by_gateway, since_ms) =
+            reported.accepted.unwrap_or_else(|| (reported.number(), reported.last_seen_ms));
         if now_ms.saturating_sub(since_ms) < GRACE_MS {
             return false;
         }
         let epoch = self.documents.trust().epoch();
-        let Some(assigned) = self.rollouts.assignment(gateway) else {
-            return accepted > AssignmentNumber::new(epoch, self.rollouts.index());
+        let Some(assignment) = self.rollouts.assignment(gateway) else {
+            let end_of_log = AssignmentNumber::new(epoch, self.rollouts.index());
+            return accepted_by_gateway > end_of_log;
         };
-        let number = AssignmentNumber::new(epoch, assigned.number);
+        let issued_by_cloud = AssignmentNumber::new(epoch, assignment.number);
         // After a restore, this cloud may have issued the same number again, for another document.
-        let is_reused = reported.has_other_document(number, assigned.target.map(artifact));
-        accepted > number || (is_reused && self.rollouts.is_outstanding(gateway))
+        let is_reused = reported.has_other_document(issued_by_cloud, assignment.target.map(artifact));
+        // The leader ignores a success for another document, so an assignment that is stuck this way stays outstanding.
+        // Once the log has the gateway's success or failure, the assignment is settled and a mismatch no longer counts.
+        accepted_by_gateway > issued_by_cloud || (is_reused && self.rollouts.is_outstanding(gateway))
     }
 }
 

@@ -89,12 +89,17 @@ pub struct StoredList {
 impl StoredList {
     /// Returns whether a gateway's `reported` version has changes that this list may lack.
     ///
-    /// That is so if it is another version with the same or a higher number, or differs from the earlier version with
-    /// its number. A version from an earlier epoch never conflicts.
+    /// [`ListVersion::number`] includes the epoch, which is compared first. A version from an earlier epoch therefore
+    /// never conflicts: its number is lower, and `earlier` holds only this list's epoch.
     pub fn conflicts_with(&self, reported: ListVersion) -> bool {
+        if reported == self.version {
+            return false;
+        }
+        let is_at_least_as_new = reported.number() >= self.version.number();
         let differs =
             |earlier: &ListVersion| earlier.number() == reported.number() && earlier.digest != reported.digest;
-        reported != self.version && (reported.number() >= self.version.number() || self.earlier.iter().any(differs))
+        let contradicts_earlier_version = self.earlier.iter().any(differs);
+        is_at_least_as_new || contradicts_earlier_version
     }
 }
 
@@ -197,7 +202,11 @@ impl Documents {
             earlier = before.earlier;
             earlier.push_back(before.version);
         }
-        earlier.retain(|old| old.epoch == version.epoch && old.version < version.version);
+        earlier.retain(|old| {
+            let is_same_epoch = old.epoch == version.epoch;
+            let is_older = old.version < version.version;
+            is_same_epoch && is_older
+        });
         earlier.drain(..earlier.len().saturating_sub(EARLIER_LISTS_MAX));
         self.device_lists.insert(list.owner, StoredList { version, envelope, signer, earlier });
     }

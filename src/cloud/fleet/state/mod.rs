@@ -1,5 +1,8 @@
 //! Builds the control plane's state from the rollout log, the documents, the keys topic and the gateway
 //! reports. [pure]
+//!
+//! A gateway is *fresh* while the leader has yet to look at it. A report makes it fresh, and so does a change that may
+//! call for another assignment or device list.
 
 mod ahead;
 pub mod device_lists;
@@ -123,7 +126,7 @@ impl ControlState {
                     self.fleet.forget(gateway);
                 }
             }
-            // The members are now free to join other rollouts. The leader checks that for the gateways marked fresh.
+            // The members are now free to join other rollouts, so the leader must look at them again.
             EventKind::Completed { .. } => self.fleet.mark_all_fresh(),
             EventKind::Aborted { .. } => {
                 self.fleet.mark_all_fresh();
@@ -230,8 +233,8 @@ impl ControlState {
         }
         let signed = signed.ok_or(ReportRejection::Unsigned)?;
         let gateway = GatewayName::from(&*report.gateway);
-        // A report must pass both checks. `keys.check` rejects every key but the one with which the gateway has joined,
-        // so only a signature by that key is worth verifying.
+        // No report is accepted unverified. If it names the key with which the gateway has joined, its signature is
+        // verified here. If it names any other key, `keys.check` rejects it below, whatever its signature.
         let names_joined_key = self.members.key(&gateway) == Some(&signed.key);
         if names_joined_key && !signed.has_valid_signature() {
             return Err(ReportRejection::Forged);
