@@ -5,8 +5,10 @@
 //! |---|---|
 //! | none, or not of the form `type/subtype` | decided by the bytes: see [`classify`] |
 //! | `*/json`, `*/*+json` | any JSON value; invalid JSON is text or binary |
-//! | `text/*`, XML, YAML, NDJSON, forms, or any type with a `charset` | text; binary if it is not UTF-8 or has a zero byte inside |
+//! | `text/*`, XML, YAML, NDJSON, forms, or any type with a `charset` | text |
 //! | any other | binary |
+//!
+//! Data of a text type is binary if it is not UTF-8 or has a zero byte inside.
 //!
 //! What reads the data also [repairs](super::repair) single values in JSON, through [`Readable`].
 //! The outbox and Pulsar always hold the bytes as they were sent.

@@ -75,8 +75,8 @@ impl DevicesFileGuard {
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
         let is_known = record.file.as_deref() == Some(path);
         if text.is_empty() && is_known {
-            let reason = "is empty, possibly after a power cut, but listed devices before; restore it, or add a line such \
-                     as \"# nobody\" if it should be empty";
+            let reason = "is empty, possibly after a power cut, but listed devices before; restore it, or add a line \
+                          such as \"# nobody\" if it should be empty";
             return Err(DevicesError::Text { path: path.to_owned(), reason: reason.to_owned() });
         }
         let devices = devices_file::parse(&path.display().to_string(), &text)?;

@@ -8,11 +8,13 @@
 //!
 //! | code | message | applies to |
 //! |---|---|---|
-//! | `NotAllowedError` | "Exceed maximum message size" | this event: it exceeds the topic's own limit, which clients are not told (seen in tests/uplink/deduplication.rs) |
+//! | `NotAllowedError` | "Exceed maximum message size" | this event: it exceeds the topic's own limit |
 //! | `NotAllowedError` | others, for example on a shadow topic | every message |
 //! | `MetadataError` | "Messages must be encrypted" | every message |
 //! | `ChecksumError` | | no message: the bytes were corrupted in transit |
 //! | `PersistenceError`, `TopicTerminatedError` | | every message, temporarily or until the topic is recreated |
+//!
+//! Clients are not told a topic's own size limit (seen in tests/uplink/deduplication.rs).
 //!
 //! Permissions, schemas and quotas never reject a single message. The broker closes the producer or refuses to open it.
 //!

@@ -2,9 +2,11 @@
 //!
 //! | call | event |
 //! |---|---|
-//! | any content type | the body is the data; the type is `com.dapr.event.sent` and the source is the app, unless `metadata.cloudevent.*` overrides them |
+//! | any content type | the body is the data; the type is `com.dapr.event.sent` and the source is the app |
 //! | `application/cloudevents+json` | the CloudEvent in the body |
 //! | `metadata.rawPayload=true` | the body is the data, regardless of its content |
+//!
+//! `metadata.cloudevent.*` overrides the type and the source of the first row.
 //!
 //! Every event gets the attributes `topic` and `pubsubname`. Dapr wraps the data in a JSON envelope, whereas Tidegate
 //! keeps attributes and data separate, as for all events.

@@ -3,7 +3,7 @@
 //!
 //! | message | event |
 //! |---|---|
-//! | content type `application/cloudevents+json` (5.0), or set by the mapping | the payload, in structured mode (binding §3.2) |
+//! | content type `application/cloudevents+json` (5.0), or set by the mapping | structured mode (§3.2): the payload |
 //! | user property `specversion` (5.0) | binary mode (§3.1): user properties are attributes, the payload is data |
 //! | any other | type and subject come from the route, the payload is data |
 //!

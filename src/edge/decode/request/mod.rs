@@ -6,8 +6,11 @@
 //! | `application/x-ndjson` | each line: a CloudEvent if it has `specversion`, else plain data | `data`, or the line |
 //! | `application/cloudevents+json` | the body (structured mode) | `data` or `data_base64` |
 //! | `application/cloudevents-batch+json` | each element of the array | the same |
-//! | `text/plain` | as for NDJSON if the body or each line is JSON; each line of Influx line protocol; else the body | the JSON, or the text |
+//! | `text/plain` | see below | the JSON, or the text |
 //! | any other, with `ce-*` headers | the body (binary mode) | the body |
+//!
+//! `text/plain` is read like NDJSON if the body or each line is JSON. In Influx line protocol, each line is an event.
+//! Any other text is one event.
 //!
 //! Defaults for missing attributes: id → UUIDv7 (marked as generated); source → `/devices/<subject>`, without a subject
 //! `/gateways/<gateway>`; time → now; type → `?type=`, else `reading` for plain data (a CloudEvent must have one);

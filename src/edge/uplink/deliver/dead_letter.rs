@@ -13,8 +13,8 @@ use tidegate_pulsar::wire::connection::is_final;
 use tidegate_storage::outbox::{DeadLetterError, StoredEvent};
 
 /// Explanation stored with a dead letter when Pulsar's deduplication drops an event that it never stored.
-const OVERTAKEN: &str = "the broker rejected the event earlier and then stored later ones, so its deduplication now drops the event \
-         although it was never stored";
+const OVERTAKEN: &str = "the broker rejected the event earlier and then stored later ones, so its deduplication \
+                         now drops the event although it was never stored";
 
 impl DeliverySession<'_> {
     /// Handles a send error from the broker. Dead-letters the event if the rejection is permanent, and otherwise

@@ -28,7 +28,8 @@ const INIT: &str = "#!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev
 until [ -b /dev/nvme1n1 ]; do /bin/busybox usleep 10000; done
 /bin/busybox mount -t ext4 /dev/nvme1n1 /data
-exec /child --exact outbox::tests::kill::helper_process_appends_events_for_the_outbox_kill_test --ignored --nocapture --test-threads=1 >/dev/ttyS1
+exec /child --exact outbox::tests::kill::helper_process_appends_events_for_the_outbox_kill_test \
+    --ignored --nocapture --test-threads=1 >/dev/ttyS1
 ";
 
 fn done(command: &mut Command) -> String {
