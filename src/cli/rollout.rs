@@ -78,7 +78,7 @@ pub struct ShowArgs {
 pub struct ActionArgs {
     /// ID of the rollout, as shown by `tidegate rollout list`
     id: String,
-    /// Reason to record in the history
+    /// Reason to record in the rollout log
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     /// Wave number, starting at 1 [default: the next wave for approve, the current wave for promote]

@@ -14,8 +14,7 @@ pub const CONTROL: &str = "control";
 /// It is separate because reports expire after a few days, while other control data is kept forever.
 pub const REPORTS: &str = "reports";
 
-/// The Pulsar namespace for the history of configuration rollouts and the signed configurations. Only the cloud may
-/// access it.
+/// The Pulsar namespace for the rollout log and the signed configurations. Only the cloud may access it.
 ///
 /// It is separate because it must never be trimmed, and write access would give control of the whole fleet.
 pub const ROLLOUTS: &str = "rollouts";

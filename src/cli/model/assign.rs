@@ -41,7 +41,7 @@ pub struct Args {
     off: bool,
     #[command(flatten)]
     to: TargetArgs,
-    /// Reason to record in the history
+    /// Reason to record in the rollout log
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     #[command(flatten)]

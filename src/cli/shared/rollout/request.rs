@@ -70,7 +70,7 @@ pub struct RolloutArgs {
     /// Action when either failure limit is exceeded
     #[arg(long, value_name = "ACTION", value_enum, default_value_t = OnFailureArg::Abort)]
     on_failure: OnFailureArg,
-    /// Reason to record in the history
+    /// Reason to record in the rollout log
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     /// ID of the rollout; repeating the command with the same ID does not start a second rollout
