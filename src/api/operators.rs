@@ -47,8 +47,8 @@ impl Role {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "OperatorLog"))]
 pub struct OperatorLogView {
     pub items: Vec<OperatorLogEntry>,
-    /// Whether the log has older entries that are no longer cached in memory and can be read only from its Pulsar
-    /// topic.
+    /// Whether the log has older entries that are no longer cached in memory and can be read only from its topic in
+    /// the broker.
     pub truncated: bool,
 }
 

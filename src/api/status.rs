@@ -39,7 +39,7 @@ pub struct LaneStatus {
     pub partitions: Option<u32>,
     /// Number of partitions that are being consumed.
     pub connected: usize,
-    /// Number of those that Pulsar has assigned to other processes, which share the sink with this one.
+    /// Number of those that the broker has assigned to other processes, which share the sink with this one.
     pub elsewhere: usize,
     /// The current problems, by the component that has them.
     pub problems: BTreeMap<String, Problem>,

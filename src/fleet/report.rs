@@ -200,7 +200,7 @@ pub enum ReportBody {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct LaneBacklog {
     pub name: String,
-    /// Number of events that Pulsar has not confirmed yet.
+    /// Number of events that the broker has not confirmed yet.
     pub events: u64,
     /// Size of the backlog on disk, in bytes.
     pub bytes: u64,
@@ -392,7 +392,7 @@ pub enum Outcome {
     /// A newer assignment arrived before the trial finished.
     Superseded,
     /// The gateway fell back to its previous or local configuration, because the current one became unusable or could
-    /// no longer reach Pulsar.
+    /// no longer reach the broker.
     Fallback,
 }
 

@@ -29,7 +29,7 @@ fn doctor_passes_healthy_gateway_and_leaves_no_files() {
     found.is_fine();
     found.has("gateway", "ok", "not running; its addresses are free");
     assert_disk_is_judged_by_its_speed(&found);
-    found.has("pulsar", "warning", "no uplink is configured");
+    found.has("broker", "warning", "no uplink is configured");
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(left, ["edge.toml"]);
     // The human-readable output has one line per finding, then a summary.
@@ -51,9 +51,9 @@ fn doctor_reports_closed_and_occupied_ports_with_remedies() {
     let found = examined(dir.path(), "edge", &config(dir.path(), taken.local_addr().unwrap().port(), &uplink));
     assert_eq!(found.code, 1);
     found.has("ports", "error", "stop the program that uses this address");
-    found.has("pulsar", "error", "Connection refused");
-    found.has("pulsar", "error", "check that the broker is running there");
-    found.has("pulsar", "error", "cannot find the address of no.such.host.invalid");
+    found.has("broker", "error", "Connection refused");
+    found.has("broker", "error", "check that the broker is running there");
+    found.has("broker", "error", "cannot find the address of no.such.host.invalid");
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn doctor_finishes_in_bounded_time_on_unresponsive_network() {
     let begun = Instant::now();
     let found = examined(dir.path(), "edge", &config(dir.path(), free_port(), &uplink));
     assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
-    found.has("pulsar", "error", "the handshakes with TLS and the broker took longer than");
+    found.has("broker", "error", "the handshakes with TLS and the broker took longer than");
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn doctor_detects_clock_skew_against_a_server() {
     let found = examined(dir.path(), "cloud", &text);
     assert_eq!(found.code, 1);
     found.has("clock", "error", &format!("s ahead of {admin}"));
-    found.has("pulsar", "error", "check that the broker is running there");
+    found.has("broker", "error", "check that the broker is running there");
     found.has("provisioned", "error", "check that this is the broker's admin API");
 }
 

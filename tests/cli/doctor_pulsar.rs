@@ -106,9 +106,9 @@ fn authority_token_and_rights_are_wrong_in_turn(secured: &SecuredBroker) {
     let other = tempfile::tempdir().unwrap();
     std::fs::copy(&certificates(other.path(), &["localhost"])[2], &secured.ca).unwrap();
     std::fs::write(&secured.shown, token("nobody", 3600).replace('.', "x.")).unwrap();
-    secured.look().has("pulsar", "error", "add its certificate to uplink.ca_file");
+    secured.look().has("broker", "error", "add its certificate to uplink.ca_file");
     std::fs::copy(&secured.authority, &secured.ca).unwrap();
-    secured.look().has("pulsar", "error", "check uplink.token, uplink.token_file or uplink.certificate_file");
+    secured.look().has("broker", "error", "check uplink.token, uplink.token_file or uplink.certificate_file");
     std::fs::write(&secured.shown, token("gateway", 3600)).unwrap();
     // The embedded broker would refuse even the connection of a role without any permission.
     secured.broker.admin("POST", "namespaces/tidegate/models/permissions/gateway", r#"["consume"]"#);

@@ -218,7 +218,7 @@ async fn doctor_names_the_hop_that_fails_on_the_way_through_a_proxy() {
     let (proxy, closed_port) = (factory.proxy(), free_port());
     let _proxy = factory.tinyproxy(closed_port).await;
     let trusting = format!("{PULSAR}\nca_file = {:?}", factory.path("ca.pem"));
-    factory.doctor_finds(&trusting, &["pulsar error cannot find the address of pulsar.example", "set uplink.proxy"]);
+    factory.doctor_finds(&trusting, &["broker error cannot find the address of pulsar.example", "set uplink.proxy"]);
     for (proxy, words) in [
         ("proxy.invalid:3128".to_owned(), "proxy error cannot find the address of the proxy"),
         (format!("{}:{closed_port}", factory.proxy_address), "proxy error cannot connect to the proxy"),
@@ -235,8 +235,8 @@ async fn doctor_names_the_hop_that_fails_on_the_way_through_a_proxy() {
     factory.doctor_finds("pulsar = [\"pulsar+ssl://pulsar.example\"]", &["proxy error", "allow only port 443"]);
     let stopped = format!("pulsar = [\"pulsar+ssl://pulsar.example:{closed_port}\"]");
     factory.doctor_finds(&stopped, &["proxy error", "cannot reach pulsar.example"]);
-    factory.doctor_finds(PULSAR, &["pulsar error TLS handshake", "CA is not trusted"]);
-    factory.doctor_finds(&trusting, &["pulsar ok connected", &format!("through the proxy {proxy}")]);
+    factory.doctor_finds(PULSAR, &["broker error TLS handshake", "CA is not trusted"]);
+    factory.doctor_finds(&trusting, &["broker ok connected", &format!("through the proxy {proxy}")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

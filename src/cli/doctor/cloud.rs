@@ -36,8 +36,8 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let clock = Clock::system();
     let mut checks = Vec::new();
     if let Err(e) = embedded::authorize(&mut config) {
-        let finding = Finding::from_error("pulsar", &e, "the embedded broker cannot verify tokens", "");
-        checks.push(Check::blocking("pulsar", move || vec![finding]));
+        let finding = Finding::from_error("broker", &e, "the embedded broker cannot verify tokens", "");
+        checks.push(Check::blocking("broker", move || vec![finding]));
     }
     if config.is_embedded {
         let store = DiskTarget { dir: config.broker.dir.clone(), key: "broker.dir", budget: None };
@@ -194,7 +194,7 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
     };
     let topics = config.lanes.iter().map(|lane| names::lane_topic(&pulsar.tenant, &lane.name));
     let lanes = topics.map(|topic| LaneTarget { gateway: String::new(), topic, stopped: None }).collect();
-    Check::new("pulsar", async move {
+    Check::new("broker", async move {
         known.extend(endpoint.check(lanes).await);
         known
     })

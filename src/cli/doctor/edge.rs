@@ -92,8 +92,8 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     if uplink.pulsar.is_empty() {
         let what = "no uplink is configured: events are only buffered";
         let remedy = "run tidegate join TOKEN, or set uplink.pulsar = [\"pulsar+ssl://HOST:6651\"]";
-        let finding = Finding::warning("pulsar", what, "no events reach the cloud, and the disk fills up", remedy);
-        return Check::new("pulsar", async move { vec![finding] });
+        let finding = Finding::warning("broker", what, "no events reach the cloud, and the disk fills up", remedy);
+        return Check::new("broker", async move { vec![finding] });
     }
     // The check of joining covers a token that renews itself.
     let is_renewed = uplink.token_file.as_ref().is_some_and(|file| is_managed(config, file));
@@ -114,7 +114,7 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     };
     let mut endpoints = uplink.clusters().into_iter().map(endpoint).collect::<Vec<_>>().into_iter();
     let config = config.clone();
-    Check::new("pulsar", async move {
+    Check::new("broker", async move {
         let whole = config.clone();
         let read = timeout(OUTBOX_MAX, tokio::task::spawn_blocking(move || lanes(&whole, run_state))).await;
         // The disk check reports a hung disk. The topics can still be checked without the outbox.

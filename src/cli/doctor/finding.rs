@@ -109,15 +109,15 @@ mod tests {
     fn doctor_output_lists_problem_reason_and_remedy() {
         let findings = [
             Finding::ok("clock", "right"),
-            Finding::from_error("pulsar", &"no way: lost; check it", "events wait", "-"),
-            Finding::from_error("pulsar", &"no way out", "events wait", "ask").downgrade(),
+            Finding::from_error("broker", &"no way: lost; check it", "events wait", "-"),
+            Finding::from_error("broker", &"no way out", "events wait", "ask").downgrade(),
         ];
         assert_eq!(
             list(&findings),
             "ok      clock          right\n\
-             ERROR   pulsar         no way: lost\n                       why: events wait\n                       \
+             ERROR   broker         no way: lost\n                       why: events wait\n                       \
              do: check it\n\
-             warning pulsar         no way out\n                       why: events wait\n                       \
+             warning broker         no way out\n                       why: events wait\n                       \
              do: ask\n\
              1 error, 1 warning.\n"
         );

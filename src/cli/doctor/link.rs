@@ -13,7 +13,7 @@ use super::inspection;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 use tidegate_uplink::{Destination, Route, Routes};
 
-const NAME: &str = "pulsar";
+const NAME: &str = "broker";
 
 /// Timeout of each step in connecting to Pulsar, such as DNS lookup or TCP connect. Separate timeouts show which step
 /// fails.

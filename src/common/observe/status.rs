@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
 
-/// State of one lane's link to Pulsar.
+/// State of one lane's link to the broker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -24,7 +24,7 @@ pub enum LinkState {
     Paused,
 }
 
-/// Status of one lane's connection to Pulsar.
+/// Status of one lane's connection to the broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct LinkStatus {
@@ -41,7 +41,7 @@ pub struct LinkStatus {
     /// The cluster that the lane delivers to, if standby clusters are configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// Number of events sent to Pulsar but not yet confirmed.
+    /// Number of events sent to the broker but not yet confirmed.
     pub in_flight: u64,
     /// Number of events that wait to be sent together (`linger`).
     pub lingering: u64,

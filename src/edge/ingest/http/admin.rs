@@ -246,7 +246,7 @@ struct LaneView {
     /// Events accepted per second over the last half minute, while the link was up.
     #[serde(skip_serializing_if = "Option::is_none")]
     accepted_per_second: Option<f64>,
-    /// Events confirmed by Pulsar per second over the last half minute, while the link was up.
+    /// Events confirmed by the broker per second over the last half minute, while the link was up.
     #[serde(skip_serializing_if = "Option::is_none")]
     delivered_per_second: Option<f64>,
     /// Estimated time until the backlog is empty at the current rates. Absent if the backlog is not shrinking.
@@ -255,7 +255,7 @@ struct LaneView {
     disk_bytes: u64,
     /// The devices that use the most disk space in this lane.
     largest_devices: Vec<DeviceDiskUsage>,
-    /// Number of events that Pulsar rejected permanently and that are kept on disk as dead letters.
+    /// Number of events that the broker rejected permanently and that are kept on disk as dead letters.
     dead_letters: u64,
     /// The reason why this lane currently rejects events, or `null`.
     refusing: Option<String>,
