@@ -39,7 +39,10 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     }
     let log: RolloutLogView = cloud.get(&path)?;
     if log.lines.is_empty() {
-        return Ok("the rollout log is empty\n".to_owned());
+        return Ok(match &args.gateway {
+            Some(name) => format!("the rollout log has nothing about the gateway {name}\n"),
+            None => "the rollout log is empty\n".to_owned(),
+        });
     }
     let head = ["WHEN", "WHO", "ROLLOUT", "WHAT", "WHY"];
     let mut out = table(&head, &log.lines.into_iter().map(entry_row).collect::<Vec<_>>());

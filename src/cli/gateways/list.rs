@@ -140,10 +140,16 @@ fn health_row(gateway: &GatewayView) -> Vec<String> {
         or_dash(health.and_then(|health| health.flash_bytes_per_day).map(size)),
         or_dash(health.map(|health| size(health.link_bytes))),
         or_dash(health.and_then(|health| health.certificate_expiry_s).map(date)),
-        or_dash(gateway.clock_offset_ms.map(|ms| format!("{:+.1} s", ms as f64 / 1000.0))),
+        or_dash(gateway.clock_offset_ms.map(clock_offset)),
         or_dash(health.map(|health| health.restarts)),
         or_dash(health.and_then(|health| health.link_error.as_ref())),
     ]
+}
+
+/// Formats an offset in tenths of a second. One that rounds to zero has no minus sign.
+fn clock_offset(ms: i64) -> String {
+    let seconds = if ms.unsigned_abs() < 50 { 0.0 } else { ms as f64 / 1000.0 };
+    format!("{seconds:+.1} s")
 }
 
 fn size(bytes: u64) -> String {
