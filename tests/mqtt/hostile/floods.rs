@@ -96,7 +96,7 @@ async fn gateway_survives_subscribe_and_unsubscribe_flood() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_survives_flood_of_retained_topics_and_subscriptions() {
-    let gateway = start_gateway();
+    let gateway = super::gateway::start_gateway_retaining("2560KiB");
     let tcp = gateway.mqtt;
     let ((), waited) = gateway
         .under_attack(async move {
@@ -113,8 +113,7 @@ async fn gateway_survives_flood_of_retained_topics_and_subscriptions() {
         .await;
     assert!(waited < WAIT_MAX, "{waited:?}");
     let retained = gateway.mqtt_metric("retained_messages");
-    // Each message counts as more than 250 bytes of the 4 MiB.
-    assert!((5_000.0..=16_777.0).contains(&retained), "{retained}");
+    assert!((5_000.0..=10_000.0).contains(&retained), "{retained}");
     // Each filter matches all retained messages.
     for qos in [0, 1] {
         let (heard, waited) = gateway

@@ -44,7 +44,7 @@ fn small(config: &mut EdgeConfig) {
     (mqtt.max_packet, mqtt.receive_max) = (4096, 20);
     (mqtt.max_sessions, mqtt.session_expiry_max) = (300, Duration::from_secs(1));
     (mqtt.max_state_bytes, mqtt.max_queued, mqtt.max_queued_bytes) = (64 << 10, 50, 32 << 10);
-    (mqtt.max_retained_bytes, mqtt.max_total_bytes) = (64 << 10, 16 << 20);
+    (mqtt.max_retained_bytes, mqtt.max_total_bytes) = (25 << 10, 16 << 20);
     mqtt.connect_timeout = Duration::from_secs(5);
 }
 
@@ -146,7 +146,7 @@ async fn look(server: &MqttServer, panics: &AtomicU64, seed: u64, first: u64, en
     // The well-behaved client's last acknowledgment may still be in flight.
     let queued = || (server.hub.counts().queued, server.hub.counts().queued_bytes);
     eventually(&format!("nothing waits: {replay}"), END_MAX, queued, |q| *q == (0, 0)).await;
-    assert!(counts.retained_bytes <= 64 << 10, "{counts:?}: {replay}");
+    assert!(counts.retained <= 200 && counts.retained_bytes <= 25 << 10, "{counts:?}: {replay}");
     let open: f64 = ["tcp", "ws"]
         .map(|kind| server.metric(&format!("tidegate_mqtt_connections_open{{kind=\"{kind}\"}}")))
         .iter()

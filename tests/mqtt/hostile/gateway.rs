@@ -28,12 +28,18 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const GROWTH_BYTES_MAX: u64 = 160 << 20;
 
 const SECTION: &str = "connect_timeout = \"2s\"\nmax_sessions = 400\nsession_expiry_max = \"2s\"\nmax_queued = 200\n\
-    max_queued_bytes = \"256KiB\"\nmax_total_bytes = \"8MiB\"\nmax_retained_bytes = \"4MiB\"\n\
+    max_queued_bytes = \"256KiB\"\nmax_total_bytes = \"8MiB\"\n\
     receive_max = 20\n\n[outbox]\nmax_bytes = \"64MiB\"\n\n[[mapping]]\ntopic = \"flood/#\"\nupstream = false\n\n";
 
 /// Starts a gateway with small limits. The CA certificate of its TLS listener is `ca.pem`.
 pub fn start_gateway() -> Gateway {
-    let builder = Gateway::builder().mqtt(SECTION).mqtts().ws();
+    start_gateway_retaining("4MiB")
+}
+
+/// Like [`start_gateway`], with the given `mqtt.max_retained_bytes`.
+pub fn start_gateway_retaining(size: &str) -> Gateway {
+    let section = format!("max_retained_bytes = {size:?}\n{SECTION}");
+    let builder = Gateway::builder().mqtt(&section).mqtts().ws();
     let [certificate, key, _] = certificates(builder.dir(), &["localhost"]);
     builder.sections(&format!("[tls]\ncertificate_file = {certificate:?}\nkey_file = {key:?}\n")).start()
 }
