@@ -68,7 +68,10 @@ const CLOUD_FLEET: House = House {
     has_top_code: true,
 };
 
-const HOUSES: &[House] = &[CONFIG, CLOUD, CLOUD_FLEET];
+const READINGS: House =
+    House { folder: "src/readings", depth: 0, rooms: &["series", "steps"], single_files: &[], has_top_code: false };
+
+const HOUSES: &[House] = &[READINGS, CONFIG, CLOUD, CLOUD_FLEET];
 
 /// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[
@@ -115,8 +118,6 @@ fn code(path: &Path) -> String {
 fn gateway_is_never_called_a_node() {
     /// Files in which it is the word of ONNX, Sparkplug, Node.js or QEMU, or that read old events.
     const EXEMPT: [&str; 15] = [
-        "cloud/history/series.rs",
-        "cloud/history/series/formats.rs",
         "cloud/store/sinks/clickhouse.rs",
         "cloud/store/sinks/postgres/schema.rs",
         "cloud/store/sinks/recovery.rs",
@@ -128,6 +129,8 @@ fn gateway_is_never_called_a_node() {
         "edge/inference/model_file.rs",
         "edge/inference/trees.rs",
         "mqtt/broker",
+        "readings/series/formats.rs",
+        "readings/series/mod.rs",
         "storage/outbox/runs.rs",
         "storage/testing",
     ];
@@ -349,7 +352,8 @@ fn source_files_are_short_and_start_with_module_comment() {
 fn unsafe_code_is_confined_to_two_files() {
     let unsafe_files: Vec<_> =
         sources(Path::new("src")).into_iter().filter(|p| code(p).split_whitespace().any(|w| w == "unsafe")).collect();
-    let allowed = ["src/storage/native.rs", "src/common/net/tcp_info.rs"].map(PathBuf::from);
+    let allowed =
+        ["src/storage/native.rs", "src/common/net/tcp_info.rs", "src/common/sys/kernel_clock.rs"].map(PathBuf::from);
     assert!(unsafe_files.iter().all(|p| allowed.contains(p)), "{unsafe_files:?}");
 }
 

@@ -10,6 +10,7 @@
 
 mod broker;
 mod cli;
+mod clocks;
 mod cloud;
 mod fleet;
 mod ingest;

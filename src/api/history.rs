@@ -14,8 +14,19 @@ pub struct DevicePage {
     pub items: Vec<DeviceView>,
     /// Gateways whose new devices or series were left out within the last day, because of `history.max_bytes`.
     pub crowded: Vec<String>,
+    /// Up to ten devices whose last event had a time far from its arrival, the most recent first.
+    pub wrong_clocks: Vec<WrongClock>,
     #[serde(flatten)]
     pub progress: Progress,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct WrongClock {
+    pub device: String,
+    pub gateway: String,
+    /// The event's time minus its arrival. It is also negative while a device sends old events.
+    pub clock_offset_ms: i64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -26,28 +37,46 @@ pub struct DeviceView {
     pub gateway: String,
     /// When its last event was stored, in Unix milliseconds.
     pub seen_ms: i64,
-    /// The last event's time minus its arrival, if that time cannot be right.
+    /// The last event's time minus its arrival, if they are more than a minute apart.
     pub clock_offset_ms: Option<i64>,
+    /// Names a part of a recent event that gave no readings, and the limit that it exceeds.
+    pub omission: Option<String>,
     /// Number of its series that match.
     pub total: i64,
     pub series: Vec<SeriesView>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// A series in a range of time. Its `[[series]]` tables are applied.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Series"))]
 pub struct SeriesView {
     pub name: String,
+    pub label: Option<String>,
     pub unit: Option<String>,
-    /// The latest value: its time, its text as it was sent, and its number. A boolean is 1 or 0.
+    pub is_counter: bool,
+    /// The last reading, whatever the range: its time, its text as it was sent, and its number. A boolean is 1 or 0.
     pub at_ms: i64,
     pub text: String,
     pub number: Option<f64>,
-    /// Width of a step, in milliseconds.
+    /// False if the last reading says that there is no value.
+    pub has_value: bool,
+    /// The time without a reading of the device after which a value no longer holds, in milliseconds.
+    pub silent_after_ms: i64,
+    /// The number of readings in the range, of any kind.
+    pub readings: i64,
+    /// Width of a step, in milliseconds. The first and the last step end with the range, and a local day can differ.
     pub step_ms: i64,
-    /// The start, minimum, mean, maximum and count of each step that has numbers.
+    /// The start, minimum, mean, maximum and count of each step that has numbers. The mean is weighted by time. The
+    /// count is 0 where an earlier number only holds.
     pub points: Vec<(i64, f64, f64, f64, i64)>,
-    /// The time and the text of each change of state. A step has only its last state.
-    pub states: Vec<(i64, Box<str>)>,
+    /// For a counter, the start and the increase of each of those steps.
+    pub increases: Vec<(i64, f64)>,
+    /// The time and the text of each change of state, up to eight in a step. Null ends a state.
+    pub states: Vec<(i64, Option<Box<str>>)>,
+    /// The starts of the steps that are not exact, because their events are too many to read or no longer stored.
+    pub approximate: Vec<i64>,
+    /// The starts of the steps with readings whose time is uncertain.
+    pub uncertain: Vec<i64>,
 }
 
 /// Response of `GET /v1/series`.
@@ -81,7 +110,11 @@ pub struct Progress {
     pub behind_bytes: u64,
     /// History has all events that were stored before this time, in Unix milliseconds.
     pub complete_ms: Option<i64>,
+    /// When the oldest stored file was begun, in Unix milliseconds. Only its events and later ones can be read again.
+    pub stored_from_ms: Option<i64>,
     pub problem: Option<String>,
+    /// Describes a jump of the server's clock by which history does not delete values yet.
+    pub clock_jump: Option<String>,
     /// The files of history and alerts that could not be read. History has started without them.
     pub quarantined: Vec<String>,
 }

@@ -23,7 +23,7 @@ pub use cloud::{CloudConfig, history};
 pub use documents::changes::Changes;
 pub use documents::local_config::LocalConfig;
 pub use documents::{diff, layers, overlay};
-pub use edge::mapping::{filter, series};
+pub use edge::mapping::filter;
 pub use edge::{EdgeConfig, inference, joined, modbus};
 pub use load::JoinedError;
 pub use mode::Mode;

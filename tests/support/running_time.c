@@ -1,18 +1,22 @@
-/* An LD_PRELOAD library that makes time pass faster for one process. running_time.rs builds and controls it.
+/* An LD_PRELOAD library that gives a process the clocks of another machine. running_time.rs builds and controls it.
  *
- * RUNNING_TIME_FILE names a file with one line: "SINCE AHEAD SPEED". At the real monotonic time SINCE, the clocks were
- * AHEAD nanoseconds ahead, and from then on they run SPEED times as fast. The file is a symbolic link, because one
- * call reads it and one replaces it. Waits are cut into slices, so that they notice a change. */
+ * RUNNING_TIME_FILE names a file with one line: "SINCE AHEAD SPEED WALL BOOT SYNCHRONIZED". At the real monotonic time
+ * SINCE, all clocks were AHEAD nanoseconds ahead, and from then on they run SPEED times as fast. WALL is added to the
+ * wall clock, and BOOT to the time since boot. The file is a symbolic link, because one call reads it and one replaces
+ * it. Waits are cut into slices, so that they notice a change. BOOT_ID_FILE stands in for the kernel's boot ID. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <linux/futex.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/epoll.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/timex.h>
 #include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
@@ -44,30 +48,35 @@ static int64_t real_now(clockid_t clock) {
 }
 
 struct pace {
-    int64_t ahead, speed;
+    int64_t ahead, speed, is_synchronized;
 };
 
-static struct pace pace(void) {
+static struct pace pace(clockid_t clock) {
     int error = errno;
-    char line[80] = "", *rest = line;
+    char line[160] = "", *rest = line;
     const char *file = getenv("RUNNING_TIME_FILE");
     if (!file || readlink(file, line, sizeof line - 1) < 0) {
         errno = error;
-        return (struct pace){0, 1};
+        return (struct pace){0, 1, 0};
     }
     int64_t since = strtoll(rest, &rest, 10);
     int64_t ahead = strtoll(rest, &rest, 10);
     int64_t speed = strtoll(rest, &rest, 10);
-    return (struct pace){ahead + (real_now(CLOCK_MONOTONIC) - since) * (speed - 1), speed};
+    int64_t wall = strtoll(rest, &rest, 10);
+    int64_t boot = strtoll(rest, &rest, 10);
+    int64_t is_synchronized = strtoll(rest, &rest, 10);
+    if (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE) ahead += wall;
+    if (clock == CLOCK_BOOTTIME) ahead += boot;
+    return (struct pace){ahead + (real_now(CLOCK_MONOTONIC) - since) * (speed - 1), speed, is_synchronized};
 }
 
 static int64_t now(clockid_t clock) {
-    return pace().ahead + real_now(clock);
+    return pace(clock).ahead + real_now(clock);
 }
 
 /* Returns the real time to wait next for `deadline`, or 0 if that has come. */
 static int64_t next_slice(clockid_t clock, int64_t deadline) {
-    struct pace current = pace();
+    struct pace current = pace(clock);
     int64_t left = deadline - current.ahead - real_now(clock);
     if (left <= 0) return 0;
     return left / current.speed < SLICE ? left / current.speed + 1 : SLICE;
@@ -78,6 +87,23 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     if (clock < 0 || clock == CLOCK_PROCESS_CPUTIME_ID || clock == CLOCK_THREAD_CPUTIME_ID) return real(clock, time);
     *time = timespec_of(now(clock));
     return 0;
+}
+
+int adjtimex(struct timex *state) {
+    int is_synchronized = pace(CLOCK_REALTIME).is_synchronized;
+    state->maxerror = is_synchronized ? 1000 : 16000000;
+    state->status = is_synchronized ? 0 : STA_UNSYNC;
+    return is_synchronized ? TIME_OK : TIME_ERROR;
+}
+
+int open64(const char *path, int flags, ...) {
+    REAL(open64);
+    va_list list;
+    va_start(list, flags);
+    int mode = va_arg(list, int);
+    va_end(list);
+    const char *boot_id = getenv("BOOT_ID_FILE");
+    return real(boot_id && strcmp(path, "/proc/sys/kernel/random/boot_id") == 0 ? boot_id : path, flags, mode);
 }
 
 int epoll_wait(int epoll, struct epoll_event *events, int count, int timeout_ms) {

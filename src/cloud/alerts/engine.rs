@@ -16,10 +16,13 @@ use serde::{Deserialize, Serialize};
 
 use super::queue::NotificationQueue;
 use super::rule::{self, Verdict};
-use crate::history::batch::{Batch, DeviceBatch, SeriesBatch, SeriesKey};
+use crate::history::batch::{Batch, DeviceBatch, SeriesBatch};
 use crate::history::follower::LastValueLookup;
 use tidegate_api::alerts::{Alert, Key, Silence, State};
+use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_config::history::{AlertRule, When};
+use tidegate_readings::series::SeriesKey;
+use tidegate_readings::steps::Sample;
 
 /// An older reading belongs to a backlog, and neither raises nor ends an alert.
 const READING_AGE_MS_MAX: i64 = 15 * 60_000;
@@ -91,7 +94,7 @@ impl Engine {
     }
 
     /// Applies the rules for values and alarms to new readings.
-    pub fn observe(&mut self, rules: &[AlertRule], batch: &Batch, last_value_ms: LastValueLookup<'_>, now_ms: i64) {
+    pub fn observe(&mut self, rules: &[AlertRule], batch: &Batch<'_>, last_value_ms: LastValueLookup<'_>, now_ms: i64) {
         for (gateway, gateway_batch) in &batch.gateways {
             for (device, readings) in &gateway_batch.devices {
                 for rule in rules.iter().filter(|rule| rule::watches_device(rule, gateway, device)) {
@@ -200,7 +203,7 @@ impl Engine {
         &mut self,
         rule: &AlertRule,
         key: &Key,
-        series: &SeriesBatch,
+        series: &SeriesBatch<'_>,
         last_value_ms: LastValueLookup<'_>,
         now_ms: i64,
     ) {
@@ -209,11 +212,17 @@ impl Engine {
         }
         let series_key = SeriesKey { gateway: &key.gateway, device: &key.device, series: &key.series };
         // The time of the last value in history. The lookup is a database query, and most series never need it.
-        let stored_ms = LazyCell::new(|| last_value_ms(series_key).unwrap_or(i64::MIN));
+        let future_ms = now_ms + SKEW_MS_MAX;
+        let stored_ms =
+            LazyCell::new(|| last_value_ms(series_key).filter(|at_ms| *at_ms <= future_ms).unwrap_or(i64::MIN));
         // This starts at the age limit, so one comparison skips both old samples and those out of order.
         let mut latest_ms = now_ms - READING_AGE_MS_MAX;
         let mut has_open_alert = self.has_open_alert(key);
         for sample in &series.samples {
+            // A time in the future comes from a wrong clock, and would block every later reading.
+            let at_ms = if sample.at_ms > future_ms { now_ms.max(latest_ms) } else { sample.at_ms };
+            let number = sample.number.map(|number| series.definition.scaled(number));
+            let sample = &Sample { at_ms, number, ..sample.clone() };
             if sample.at_ms < latest_ms {
                 continue;
             }
@@ -223,7 +232,7 @@ impl Engine {
             if !has_effect || sample.at_ms < *stored_ms {
                 continue;
             }
-            let summary = rule::summarize(rule, key, sample, series.unit.as_deref());
+            let summary = rule::summarize(rule, key, sample, series.definition.unit.or(series.unit.as_deref()));
             if verdict == Verdict::Violated {
                 self.raise(rule, key, summary, sample.at_ms);
             } else {
@@ -363,8 +372,8 @@ fn watched_series<'b>(
     rule: &AlertRule,
     gateway: &str,
     device: &str,
-    readings: &'b DeviceBatch,
-) -> Vec<(Key, &'b SeriesBatch)> {
+    readings: &'b DeviceBatch<'b>,
+) -> Vec<(Key, &'b SeriesBatch<'b>)> {
     let mut watched = Vec::new();
     for (name, series) in &readings.series {
         if rule::watches_series(rule, name) {

@@ -175,7 +175,7 @@ impl Alerts {
 }
 
 impl BatchObserver for Alerts {
-    fn observe(&self, batch: &Batch, last_value_ms: LastValueLookup<'_>) {
+    fn observe(&self, batch: &Batch<'_>, last_value_ms: LastValueLookup<'_>) {
         lock(&self.engine).observe(&self.rules, batch, last_value_ms, self.clock.unix_ms());
     }
 

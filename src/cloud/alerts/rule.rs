@@ -1,11 +1,11 @@
 //! Interprets one alert rule: what it watches, how long it waits, and which readings violate it. [pure]
 
-use crate::history::batch::Sample;
-use crate::history::series::ALARM_PREFIX;
 use tidegate_api::alerts::Key;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::text::escape;
 use tidegate_config::history::{AlertRule, When};
+use tidegate_readings::series::ALARM_PREFIX;
+use tidegate_readings::steps::Sample;
 
 /// The longest time for which the alert about a silent device is pending. The rule's own time has already passed by
 /// then, but the device's events may be in flight from a gateway that has just returned.

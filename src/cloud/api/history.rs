@@ -9,21 +9,18 @@ use super::body::parse_json;
 use super::response::{Problem, Query, RequestSummary, json, typed};
 use super::{ApiContext, AuthorizedRequest, no_handler, stream};
 use crate::alerts;
-use crate::export::{Export, Exports, Format, Plan};
+use crate::export::{EARLIEST_MS, Export, Exports, Format, LATEST_MS, Plan};
 use crate::history::query::Selection;
 use crate::keeper::{Answer, Question};
 use tidegate_api::List;
 use tidegate_api::alerts::{Silence, SilenceRequest};
 use tidegate_common::event::Timestamp;
+use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
 
 const SILENCE_MS_MAX: u128 = 365 * 86_400_000;
 const SILENCE_TEXT_BYTES_MAX: usize = 256;
-/// The earliest time that an event can have, in Unix milliseconds: the year 1900.
-const EARLIEST_MS: i64 = -2_208_988_800_000;
-/// The latest time that an event can have, in Unix milliseconds: the year 2262.
-const LATEST_MS: i64 = 9_223_372_036_000;
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let keeper = &shared.keeper;
@@ -104,6 +101,11 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
         offset.parse().map_err(|_| Problem::bad_request(format!("invalid offset {offset:?}; use a number from 0")))?;
     let [from_ms, to_ms] = time_range(query)?.map(|time| time.map(Timestamp::unix_ms));
     let [gateway, device, name] = ["gateway", "device", "name"].map(|name| query.get(name).map(str::to_owned));
+    let step = query
+        .get("step")
+        .map(parse_duration)
+        .transpose()
+        .map_err(|why| Problem::bad_request(format!("step: {why}")))?;
     Ok(Selection {
         gateway,
         device: device.unwrap_or_default(),
@@ -111,6 +113,8 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
         offset,
         from_ms,
         to_ms,
+        step_ms: step.map(signed_millis),
+        time_zone: query.get("time_zone").map(str::to_owned),
     })
 }
 
@@ -129,7 +133,7 @@ fn export(exports: &Exports, query: &Query) -> Result<Response, Problem> {
     let from = from.unwrap_or(Timestamp::from_unix_ms(EARLIEST_MS));
     let to = to.unwrap_or(Timestamp::from_unix_ms(LATEST_MS));
     let Export { id, body } = exports
-        .start(Plan { filter: stream::filter(query)?, series, from, to, format })
+        .start(Plan { filter: stream::filter(query)?, series, from, to, format, tables: std::sync::Arc::default() })
         .map_err(|error| Problem::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

@@ -79,7 +79,7 @@ pub static ROUTES: &[Route] = &[
     change(Admin, "POST", "/v1/audit/close", BodyKind::Json(ACTION_BYTES_MAX)),
     view(STREAM, &["gateway", "device", "type", "lane", "after", PATHS]),
     view("/v1/devices", &["gateway", "name", "offset"]),
-    view("/v1/series", &["gateway", "device", "name", "offset", "from", "to"]),
+    view("/v1/series", &["gateway", "device", "name", "offset", "from", "to", "step", "time_zone"]),
     view("/v1/events", &["gateway", "device", "from", "to"]),
     view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", PATHS]),
     view("/v1/exports/{export}", &[]),

@@ -12,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use super::table::{Csv, Parquet, Row, Table};
 use super::{Format, Plan, Source, lock};
 use crate::history::part::{DevicePrefilter, Part};
-use crate::history::series::{self, Reading};
 use crate::keeper::Keeper;
 use crate::store::sinks::postgres::{self, RowSelection};
 use crate::store::stored::{self, StoredEvent};
@@ -21,6 +20,7 @@ use tidegate_api::exports::Progress;
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::cloud::FilesSink;
+use tidegate_readings::series::{self, Reading, SeriesKey};
 
 /// The export fails if the client reads nothing for this long.
 const STALL_MAX: Duration = Duration::from_secs(300);
@@ -70,8 +70,8 @@ impl Job {
     }
 
     fn write_events(&self, out: &mut impl Write) -> io::Result<()> {
-        self.for_each_matching_event(|_, time, line| {
-            if self.is_in_range(time) {
+        self.for_each_matching_event(|event, time, line| {
+            if self.is_in_range(event.view(time).placed_time()) {
                 out.write_all(line)?;
                 lock(&self.progress).rows += 1;
             }
@@ -84,14 +84,24 @@ impl Job {
         self.for_each_matching_event(|event, time, _| {
             let mut result = Ok(());
             let mut rows = 0;
-            series::for_each_reading(event, time, &mut |reading| {
+            let omission = series::for_each_reading(&event.view(time), &mut |reading| {
                 if result.is_ok() && self.wants_reading(&reading) {
-                    result = table.add(Row::new(event.gateway(), event.device(), &reading));
+                    let key = SeriesKey { gateway: event.gateway(), device: event.device(), series: reading.series };
+                    result = table.add(Row::new(key, &self.plan.tables.definition(key).apply(reading)));
                     rows += 1;
                 }
             });
             result?;
-            lock(&self.progress).rows += rows;
+            let mut progress = lock(&self.progress);
+            progress.rows += rows;
+            if let Some(omission) = omission
+                && progress.note.is_none()
+                && self.is_in_range(time)
+            {
+                let device = event.device();
+                progress.note =
+                    Some(format!("some data of {device:?} gives no rows, because {omission}; NDJSON has all of it"));
+            }
             Ok(())
         })?;
         table.finish()
@@ -159,7 +169,7 @@ impl Job {
         {
             return Ok(parts);
         }
-        Ok(stored::all_files(&sink.dir)?.into_iter().map(Part::whole).collect())
+        Ok(stored::all_files(&sink.dir)?.into_iter().map(|file| Part::unread(file, 0)).collect())
     }
 }
 

@@ -18,9 +18,15 @@ use tidegate_common::event::Timestamp;
 use tidegate_common::sys::{random, tasks};
 use tidegate_config::cloud::{FilesSink, PostgresSink, Sink};
 use tidegate_config::history::COPY;
+use tidegate_readings::series::SeriesTables;
 
 mod job;
 mod table;
+
+/// The earliest time that an event can have, in Unix milliseconds: the year 1900.
+pub const EARLIEST_MS: i64 = -2_208_988_800_000;
+/// The latest time that an event can have, in Unix milliseconds: the year 2262.
+pub const LATEST_MS: i64 = 9_223_372_036_000;
 
 const RUNNING_MAX: usize = 4;
 /// Number of exports whose progress is remembered, including finished ones.
@@ -28,6 +34,8 @@ const LISTED_MAX: usize = 32;
 /// Number of chunks that may wait for the client. A full queue blocks the export.
 const QUEUED_CHUNKS_MAX: usize = 4;
 const ONLY_COPY_NOTE: &str = "this cloud can read only the last days again; query its sink for older events";
+const EVENT_TIME_NOTE: &str = "readings whose event has a time outside the range are missing, as in a SenML pack that \
+                               arrived later; name a device to get them from PostgreSQL too";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -44,6 +52,7 @@ pub struct Plan {
     /// Exclusive.
     pub to: Timestamp,
     pub format: Format,
+    pub tables: Arc<SeriesTables>,
 }
 
 /// An export that has started.
@@ -78,6 +87,12 @@ enum Source {
     Postgres(PostgresSink),
 }
 
+impl Plan {
+    fn has_range(&self) -> bool {
+        self.from.unix_ms() > EARLIEST_MS || self.to.unix_ms() < LATEST_MS
+    }
+}
+
 impl Exports {
     pub fn new(keeper: Keeper, stopping: CancellationToken) -> Self {
         Self { keeper, stopping, listed: Arc::default() }
@@ -94,8 +109,11 @@ impl Exports {
             return Err(ExportError::TooMany);
         }
         let id = random::hex16();
-        let is_copy = matches!(&source, Source::Files(files) if files.name == COPY);
-        let note = is_copy.then(|| ONLY_COPY_NOTE.to_owned());
+        let note = match &source {
+            Source::Files(files) if files.name == COPY => Some(ONLY_COPY_NOTE.to_owned()),
+            Source::Postgres(_) if plan.has_range() && plan.filter.device.is_none() => Some(EVENT_TIME_NOTE.to_owned()),
+            Source::Files(_) | Source::Postgres(_) => None,
+        };
         let progress = Arc::new(Mutex::new(Progress { id: id.clone(), note, ..Progress::default() }));
 
         let (chunks, body) = mpsc::channel(QUEUED_CHUNKS_MAX);

@@ -11,8 +11,8 @@ use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::parser::parse_message_type;
 
-use crate::history::series::{Reading, Value};
 use tidegate_common::event::Timestamp;
+use tidegate_readings::series::{Reading, SeriesKey, TimeQuality, Value};
 
 /// Every reader understands microseconds and signed types.
 const SCHEMA: &str = "message reading {
@@ -23,6 +23,7 @@ const SCHEMA: &str = "message reading {
     optional double value;
     optional binary text (string);
     optional binary unit (string);
+    optional binary time_quality (string);
 }";
 /// Size at which a row group is written, in bytes of memory.
 const GROUP_BYTES: usize = 24 << 20;
@@ -43,10 +44,11 @@ pub struct Row<'r> {
     /// The value as it was sent, if it is a state, a boolean, or a number that `value` does not hold exactly.
     text: &'r str,
     unit: &'r str,
+    time_quality: &'static str,
 }
 
 impl<'r> Row<'r> {
-    pub fn new(gateway: &'r str, device: &'r str, reading: &Reading<'r>) -> Self {
+    pub fn new(key: SeriesKey<'r>, reading: &Reading<'r>) -> Self {
         let needs_text = match reading.value {
             Value::Number(number) => reading.is_boolean() || number.abs() >= EXACT_MAX,
             Value::State => true,
@@ -54,12 +56,13 @@ impl<'r> Row<'r> {
         };
         Self {
             time_us: reading.time.unix_ns().div_euclid(1000),
-            gateway,
-            device,
-            series: reading.series,
+            gateway: key.gateway,
+            device: key.device,
+            series: key.series,
             value: reading.value.number(),
             text: if needs_text { reading.text } else { "" },
             unit: reading.unit.unwrap_or_default(),
+            time_quality: reading.time_quality.map_or("", TimeQuality::name),
         }
     }
 }
@@ -75,7 +78,7 @@ pub struct Csv<W: Write>(csv::Writer<W>);
 impl<W: Write> Csv<W> {
     pub fn new(out: W) -> io::Result<Self> {
         let mut writer = csv::Writer::from_writer(out);
-        writer.write_record(["time", "gateway", "device", "series", "value", "text", "unit"])?;
+        writer.write_record(["time", "gateway", "device", "series", "value", "text", "unit", "time_quality"])?;
         Ok(Self(writer))
     }
 
@@ -96,6 +99,7 @@ impl<W: Write> Table for Csv<W> {
         self.0.write_field(row.value.map(|value| format!("{value:?}")).unwrap_or_default())?;
         self.write_text(row.text)?;
         self.write_text(row.unit)?;
+        self.write_text(row.time_quality)?;
         // A record without further fields ends the line.
         Ok(self.0.write_record(None::<&[u8]>)?)
     }
@@ -127,6 +131,7 @@ struct RowGroup {
     values: OptionalColumn<f64>,
     texts: OptionalColumn<ByteArray>,
     units: OptionalColumn<ByteArray>,
+    time_qualities: OptionalColumn<ByteArray>,
     /// An estimate of the memory in use.
     bytes: usize,
 }
@@ -147,14 +152,15 @@ impl<W: Write + Send> Parquet<W> {
 
     /// Writes the columns in the order of [`SCHEMA`].
     fn write_group(&mut self) -> Result<(), ParquetError> {
-        let RowGroup { times, gateways, devices, series, values, texts, units, .. } = std::mem::take(&mut self.group);
+        let RowGroup { times, gateways, devices, series, values, texts, units, time_qualities, .. } =
+            std::mem::take(&mut self.group);
         let mut group = self.writer.next_row_group()?;
         write_column::<Int64Type, W>(&mut group, &times, None)?;
         for column in [gateways, devices, series] {
             write_column::<ByteArrayType, W>(&mut group, &column.present, Some(&column.levels))?;
         }
         write_column::<DoubleType, W>(&mut group, &values.present, Some(&values.levels))?;
-        for column in [texts, units] {
+        for column in [texts, units, time_qualities] {
             write_column::<ByteArrayType, W>(&mut group, &column.present, Some(&column.levels))?;
         }
         group.close()?;
@@ -188,6 +194,7 @@ impl RowGroup {
         self.values.push(row.value);
         self.texts.push(text_or_null(row.text));
         self.units.push(text_or_null(row.unit));
+        self.time_qualities.push(text_or_null(row.time_quality));
         let text_bytes = row.gateway.len() + row.device.len() + row.series.len() + row.text.len() + row.unit.len();
         self.bytes += ROW_BYTES + text_bytes;
     }

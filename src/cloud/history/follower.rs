@@ -6,16 +6,19 @@
 //! history has read, with the times of their events. The end of a file's last extent is the position in that file.
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::batch::{Batch, SeriesKey, TimeSpan};
+use super::batch::Batch;
 use super::database::extents::Extent;
-use super::database::retention::TrimRound;
+use super::database::retention::{TrimCause, TrimRound};
 use super::database::{self, Database};
 use super::{History, HistoryError};
 use crate::store::stored::{self, Frames, StoredEvent, StoredFile};
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::{quarantine, random};
+use tidegate_common::sys::{files, quarantine, random};
+use tidegate_readings::series::{SeriesKey, SeriesTables};
+use tidegate_readings::steps::TimeSpan;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two listings of all stored files. A poll looks only at the open ones.
@@ -26,6 +29,8 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(600);
 const COMMIT_ROWS: u64 = 200_000;
 /// Compressed size at which an extent is full. Queries read whole extents, so these must stay small.
 const EXTENT_BYTES: u64 = 256 << 10;
+/// The pause after a round of repairs is this many times as long as the round. Repairs then take a tenth of the time.
+const PAUSE_PER_REPAIR: u32 = 9;
 /// Below this share of its size limit, history keeps values for longer again.
 const LOW_FILL_RATIO: f64 = 0.3;
 
@@ -35,7 +40,7 @@ pub type LastValueLookup<'f> = &'f dyn Fn(SeriesKey<'_>) -> Option<i64>;
 /// A second consumer of the readings.
 pub trait BatchObserver {
     /// Receives a batch before the database does. After a crash, it may receive the same readings again.
-    fn observe(&self, batch: &Batch, last_value_ms: LastValueLookup<'_>);
+    fn observe(&self, batch: &Batch<'_>, last_value_ms: LastValueLookup<'_>);
 
     /// Saves the observer's state. History is about to commit, and will then never pass these readings again.
     fn save(&self);
@@ -90,6 +95,9 @@ struct Follower<'f> {
     /// When expired values were last deleted.
     trimmed_at: Option<Instant>,
     committed_at: Instant,
+    next_repair_at: Instant,
+    /// The tables that apply to the database.
+    tables: Arc<SeriesTables>,
 }
 
 /// A file that history has not read to its end.
@@ -102,17 +110,32 @@ struct UnreadFile {
 impl<'f> Follower<'f> {
     fn new(history: &'f History, observer: &'f dyn BatchObserver, stop: &'f dyn StopSignal) -> Self {
         let committed_at = Instant::now();
-        Self { history, observer, stop, open_files: Vec::new(), listed_at: None, trimmed_at: None, committed_at }
+        Self {
+            history,
+            observer,
+            stop,
+            open_files: Vec::new(),
+            listed_at: None,
+            trimmed_at: None,
+            committed_at,
+            next_repair_at: committed_at,
+            tables: Arc::default(),
+        }
     }
 
     fn follow(mut self, backoff: &mut Backoff) -> Result<(), HistoryError> {
         self.history.open_database()?;
+        self.tables = self.history.with_database(|database| Ok(database.tables()))?;
         loop {
+            self.apply_new_tables()?;
             self.poll()?;
+            self.repair_if_due()?;
+            let jump = self.history.with_database(|database| Ok(database.clock_jump()))?;
+            self.history.lock_progress().clock_jump = jump.map(|jump| jump.to_string());
             self.history.lock_progress().problem = None;
             backoff.reset();
             if is_due(self.trimmed_at, TRIM_INTERVAL) {
-                self.trim()?;
+                self.trim(TrimCause::Age)?;
                 self.keep_longer_if_there_is_room()?;
             }
             if self.stop.is_set_within(POLL_INTERVAL) {
@@ -120,6 +143,31 @@ impl<'f> Follower<'f> {
             }
             self.maintain()?;
         }
+    }
+
+    /// Switches to the fleet's tables if they have changed. If the follower must stop first, the next one starts again.
+    fn apply_new_tables(&mut self) -> Result<(), HistoryError> {
+        let Some(wanted) = self.history.wanted_tables() else { return Ok(()) };
+        if !Arc::ptr_eq(&wanted, &self.tables) && wanted != self.tables {
+            let mut last_id = 0;
+            while let Some(id) = self.history.with_database(|database| database.change_tables(&wanted, last_id))? {
+                if self.stop.is_set() {
+                    return Ok(());
+                }
+                last_id = id;
+            }
+        }
+        self.tables = wanted;
+        Ok(())
+    }
+
+    fn repair_if_due(&mut self) -> Result<(), HistoryError> {
+        let started = Instant::now();
+        if started >= self.next_repair_at && !self.stop.is_set() {
+            self.history.repair_some(&self.tables)?;
+            self.next_repair_at = Instant::now() + started.elapsed() * PAUSE_PER_REPAIR;
+        }
+        Ok(())
     }
 
     /// Reads all events that the sink has committed since the last poll.
@@ -161,6 +209,7 @@ impl<'f> Follower<'f> {
         self.history.lock_progress().quarantined = quarantined.iter().map(|path| path.display().to_string()).collect();
 
         let files = stored::all_files(&self.history.sink_dir)?;
+        self.history.lock_progress().stored_from_ms = files.iter().filter_map(StoredFile::begun_ms).min();
         let keys = files.iter().map(StoredFile::key).collect();
         self.history.with_database(|database| database.extents().forget_all_except(&keys))?;
         self.listed_at = Some(Instant::now());
@@ -215,22 +264,24 @@ impl<'f> Follower<'f> {
 
     /// Reads frames until `extent` is full or the file ends, and adds their readings to the database.
     fn fill_extent(&self, file: &StoredFile, frames: &mut Frames, extent: &mut Extent) -> Result<(), HistoryError> {
-        let mut batch = Batch::default();
+        // A file's time is in the future if the clock was ahead when it was written.
+        let mut batch = Batch::new(&self.tables, file.written_ms.min(self.history.clock.unix_ms()));
         while extent.end < file.bytes && extent.bytes() < EXTENT_BYTES {
             let has_read_frame = frames.next(|line| {
                 if let Some((event, time)) = StoredEvent::parse(line) {
-                    extent.times.include(batch.add(&event, time, file.written_ms));
+                    extent.times.include(batch.add(&event, time));
                 }
                 if batch.is_full() {
-                    self.add(&std::mem::take(&mut batch))?;
+                    self.add(&batch)?;
+                    batch.clear();
                 }
                 Ok(())
             });
             match has_read_frame {
                 Ok(true) => extent.end = frames.position(),
                 Ok(false) => extent.end = file.bytes,
-                // A damaged frame and a failed read are treated alike: history never reads these bytes again.
-                Err(HistoryError::Files(error)) => {
+                // After an error that may pass, history starts again from its last commit.
+                Err(HistoryError::Files(error)) if error.raw_os_error().is_none() || files::is_bad_sector(&error) => {
                     tracing::warn!(file = file.key(), %error, "history skips the unreadable rest of a stored file");
                     // The rest may have events of any time, so no export may skip it.
                     extent.times = TimeSpan::ALL_TIME;
@@ -242,10 +293,10 @@ impl<'f> Follower<'f> {
         self.add(&batch)
     }
 
-    fn add(&self, batch: &Batch) -> Result<(), HistoryError> {
+    fn add(&self, batch: &Batch<'_>) -> Result<(), HistoryError> {
         self.history.with_database(|database| {
             self.observer.observe(batch, &|key| database.catalog().last_value_ms(key).ok().flatten());
-            database.add(batch, self.history.clock.unix_ms())
+            database.add(batch)
         })
     }
 
@@ -276,7 +327,7 @@ impl<'f> Follower<'f> {
             tracing::info!(
                 "history has reached its size limit; the gateways with the most series lose their oldest values"
             );
-            self.trim()?;
+            self.trim(TrimCause::Size)?;
         }
         Ok(())
     }
@@ -293,10 +344,9 @@ impl<'f> Follower<'f> {
     }
 
     /// Deletes the expired values of all series, unless the follower must stop first.
-    fn trim(&mut self) -> Result<(), HistoryError> {
+    fn trim(&mut self, cause: TrimCause) -> Result<(), HistoryError> {
         loop {
-            let now_ms = self.history.clock.unix_ms();
-            let round = self.history.with_database(|database| database.trim_next(now_ms))?;
+            let round = self.history.with_database(|database| database.trim_next(cause))?;
             if round == TrimRound::Finished || self.stop.is_set() {
                 break;
             }

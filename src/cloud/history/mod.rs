@@ -2,8 +2,10 @@
 //! behavior and the limits.
 //!
 //! ```text
-//! files of a sink ─► follower ─► series ─► batch ─┬─► database ─► query, chart
-//!                                                 └─► alerts
+//! files of a sink ─► follower ─► batch ─┬─► database ─► drawing ─► chart, query
+//!        │                              └─► alerts  ▲         ▲
+//!        └─► reread ─► repair ──────────────────────┘         │
+//!               └─────────────────────────────────────────────┘
 //! ```
 //! The *follower* is the thread that reads the sink's files. An *extent* is a range of a file that it has read, with
 //! the times of the events in it.
@@ -11,26 +13,32 @@
 //! Architecture invariant: history only reads what a sink has committed. No sink knows of it, or waits for it.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use self::axis::AxisError;
 use self::database::Database;
+use self::database::extents::Extent;
 use self::part::Part;
 use crate::store::stored;
 use tidegate_api::history::Progress;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::QuarantineError;
 use tidegate_config::history::History as Settings;
+use tidegate_readings::series::SeriesTables;
 
 pub use self::database::catalog::LastSeenFilter;
 
+mod axis;
 pub mod batch;
-mod bucket;
 mod chart;
 mod database;
+mod drawing;
 pub mod follower;
+mod level;
 pub mod part;
 pub mod query;
-pub mod series;
+mod repair;
+mod reread;
 #[cfg(test)]
 mod tests;
 
@@ -48,6 +56,8 @@ pub enum HistoryError {
     Version { path: PathBuf, version: i64 },
     #[error("the history's database is damaged: {0}")]
     Quarantine(#[from] QuarantineError),
+    #[error(transparent)]
+    Axis(#[from] AxisError),
     #[error("the history is not available: it is being opened")]
     Opening,
     /// `problem` is the follower's last error, as the console shows it.
@@ -66,11 +76,26 @@ pub struct History {
     /// `None` until the follower has opened it, and after the follower has failed.
     database: Mutex<Option<Database>>,
     progress: Mutex<Progress>,
+    /// The fleet's tables. Until they are known, the database's copy applies.
+    wanted_tables: Mutex<Option<Arc<SeriesTables>>>,
 }
 
 impl History {
     pub fn new(dir: PathBuf, sink_dir: PathBuf, settings: Settings, clock: Clock) -> Self {
-        Self { dir, sink_dir, settings, clock, database: Mutex::default(), progress: Mutex::default() }
+        Self {
+            dir,
+            sink_dir,
+            settings,
+            clock,
+            database: Mutex::default(),
+            progress: Mutex::default(),
+            wanted_tables: Mutex::default(),
+        }
+    }
+
+    /// Sets the `[[series]]` tables. They apply once the follower has noticed them, usually within a second.
+    pub fn set_tables(&self, tables: Arc<SeriesTables>) {
+        *self.wanted_tables.lock().unwrap_or_else(PoisonError::into_inner) = Some(tables);
     }
 
     pub fn progress(&self) -> Progress {
@@ -86,20 +111,20 @@ impl History {
             extents.retain(|extent| extent.end <= file.bytes);
             for extent in &extents {
                 if extent.times.overlaps(from_ms, to_ms) {
-                    parts.push(Part { file: file.clone(), start: extent.start, end: extent.end });
+                    let Extent { start, end, times } = *extent;
+                    parts.push(Part { file: file.clone(), start, end, times, is_read: true });
                 }
             }
-            // The rest has not been read yet, so it can have events of any time.
             let read_bytes = extents.last().map_or(0, |last| last.end);
             if read_bytes < file.bytes {
-                parts.push(Part { start: read_bytes, end: file.bytes, file });
+                parts.push(Part::unread(file, read_bytes));
             }
         }
         Ok(parts)
     }
 
     fn open_database(&self) -> Result<(), HistoryError> {
-        let database = Database::open(&self.dir, &self.settings)?;
+        let database = Database::open(&self.dir, &self.settings, &self.clock)?;
         *self.lock_database() = Some(database);
         Ok(())
     }
@@ -118,6 +143,10 @@ impl History {
             Some(problem) => Err(HistoryError::Stopped { problem }),
             None => Err(HistoryError::Opening),
         }
+    }
+
+    fn wanted_tables(&self) -> Option<Arc<SeriesTables>> {
+        self.wanted_tables.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn lock_database(&self) -> MutexGuard<'_, Option<Database>> {

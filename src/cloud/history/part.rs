@@ -6,6 +6,7 @@ use memchr::memmem::Finder;
 
 use crate::store::stored::{StoredEvent, StoredFile};
 use tidegate_common::event::Timestamp;
+use tidegate_readings::steps::TimeSpan;
 
 /// Consecutive frames of a stored file.
 #[derive(Clone, Debug)]
@@ -14,11 +15,16 @@ pub struct Part {
     /// Offsets in the file. The end is exclusive.
     pub start: u64,
     pub end: u64,
+    /// The times that its events and readings can have.
+    pub times: TimeSpan,
+    /// Whether history has read it.
+    pub is_read: bool,
 }
 
 impl Part {
-    pub fn whole(file: StoredFile) -> Self {
-        Self { start: 0, end: file.bytes, file }
+    /// Returns the part from `start` to the end of `file`. History has not read it, so it can have any time.
+    pub fn unread(file: StoredFile, start: u64) -> Self {
+        Self { start, end: file.bytes, file, times: TimeSpan::ALL_TIME, is_read: false }
     }
 
     /// Returns the compressed size.

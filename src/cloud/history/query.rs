@@ -6,13 +6,15 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::bucket::Level;
+use super::axis::Axis;
 use super::chart::{self, READ_BYTES_MAX};
 use super::database::Database;
 use super::database::catalog::{DeviceRow, LastSeenFilter, PageRequest};
+use super::drawing::Drawing;
+use super::level::MINUTE_MS;
 use super::part::Part;
 use super::{History, HistoryError};
-use tidegate_api::history::{DevicePage, DeviceView, EventPage};
+use tidegate_api::history::{DevicePage, DeviceView, EventPage, WrongClock};
 use tidegate_common::event::Timestamp;
 
 const DEVICES_PER_PAGE: i64 = 50;
@@ -22,8 +24,8 @@ const EVENT_BYTES_MAX: usize = 16 << 10;
 
 /// The list of devices shows a few series of each, with a small line for the hour up to the last value.
 const TRENDS_PER_DEVICE: i64 = 3;
-const TREND_MINUTES: i64 = 60;
-const TREND_MINUTES_PER_POINT: i64 = 2;
+const TREND_MS: i64 = 60 * MINUTE_MS;
+const TREND_STEP_MS: i64 = 2 * MINUTE_MS;
 
 /// The parameters of a query. Each query uses only some of them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -37,6 +39,10 @@ pub struct Selection {
     pub from_ms: Option<i64>,
     /// Exclusive.
     pub to_ms: Option<i64>,
+    /// The length of a chart's steps, if the caller chooses it.
+    pub step_ms: Option<i64>,
+    /// The IANA name of the time zone at whose midnight those steps start.
+    pub time_zone: Option<String>,
 }
 
 struct FoundEvent {
@@ -47,14 +53,24 @@ struct FoundEvent {
 impl History {
     pub fn devices(&self, selection: &Selection) -> Result<DevicePage, HistoryError> {
         let request = PageRequest { search: &selection.name, offset: selection.offset, limit: DEVICES_PER_PAGE };
+        let now_ms = self.clock.unix_ms();
         self.with_database(|database| {
             let devices = database.catalog().devices(selection.gateway.as_deref(), request)?;
             let mut items = Vec::new();
             for device in devices.rows {
-                items.push(view_with_trends(database, device)?);
+                items.push(view_with_trends(database, device, now_ms)?);
             }
-            let crowded = database.catalog().crowded_gateways(self.clock.unix_ms())?;
-            Ok(DevicePage { total: devices.total, page: DEVICES_PER_PAGE, items, crowded, progress: self.progress() })
+            let crowded = database.catalog().crowded_gateways(now_ms)?;
+            let wrong_clocks = database.catalog().devices_with_wrong_clocks(selection.gateway.as_deref())?;
+            let wrong_clocks = wrong_clocks.into_iter().filter_map(wrong_clock).collect();
+            Ok(DevicePage {
+                total: devices.total,
+                page: DEVICES_PER_PAGE,
+                items,
+                crowded,
+                wrong_clocks,
+                progress: self.progress(),
+            })
         })
     }
 
@@ -90,22 +106,30 @@ impl History {
     }
 }
 
-fn view_with_trends(database: &Database, device: DeviceRow) -> rusqlite::Result<DeviceView> {
+fn view_with_trends(database: &Database, device: DeviceRow, now_ms: i64) -> rusqlite::Result<DeviceView> {
     let request = PageRequest { search: "", offset: 0, limit: TRENDS_PER_DEVICE };
     let page = database.catalog().series(device.id, request)?;
+    let tables = database.tables();
     let mut trends = Vec::new();
-    for series in page.rows {
-        let end_slot = Level::MINUTES.slot_at(series.at_ms) + 1;
-        let slots = end_slot - TREND_MINUTES..end_slot;
-        trends.push(chart::draw_series(database, series, Level::MINUTES, slots, TREND_MINUTES_PER_POINT)?);
+    for series in &page.rows {
+        let to_ms = (series.last.at_ms.div_euclid(TREND_STEP_MS) + 1) * TREND_STEP_MS;
+        let axis = Axis::every(&(to_ms - TREND_MS..to_ms), TREND_STEP_MS);
+        let mut drawing = Drawing::load(database, &device, series, &tables, axis)?;
+        drawing.widen_steps();
+        trends.push(drawing.finish(now_ms));
     }
     Ok(chart::device_view(device, page.total, trends))
+}
+
+fn wrong_clock(device: DeviceRow) -> Option<WrongClock> {
+    Some(WrongClock { clock_offset_ms: device.clock_offset_ms?, device: device.name, gateway: device.gateway })
 }
 
 /// Returns up to a page of the selected device's events from the end of `part`, the last one first.
 fn last_events_in(part: &Part, selection: &Selection, range_ms: &Range<i64>) -> std::io::Result<VecDeque<FoundEvent>> {
     let mut last = VecDeque::new();
-    part.for_each_event_of(selection.gateway.as_deref(), &selection.device, |_, time, line| {
+    part.for_each_event_of(selection.gateway.as_deref(), &selection.device, |event, time, line| {
+        let time = event.view(time).placed_time();
         if range_ms.contains(&time.unix_ms()) && line.len() <= EVENT_BYTES_MAX {
             last.truncate(EVENTS_PER_PAGE - 1);
             last.push_front(FoundEvent { time, line: line.to_vec() });

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::batch::Batch;
-use super::bucket::Level;
 use super::database::catalog::PageRequest;
 use super::follower::{self, BatchObserver, LastValueLookup, StopSignal};
+use super::level::Level;
 use super::query::Selection;
 use super::*;
 use tidegate_common::event::Timestamp;
@@ -33,7 +33,7 @@ struct Rig {
 struct NoObserver;
 
 impl BatchObserver for NoObserver {
-    fn observe(&self, _: &Batch, _: LastValueLookup<'_>) {}
+    fn observe(&self, _: &Batch<'_>, _: LastValueLookup<'_>) {}
 
     fn save(&self) {}
 }

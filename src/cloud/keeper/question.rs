@@ -75,6 +75,7 @@ impl AnswerError {
     pub fn status(&self) -> StatusCode {
         match self {
             Self::Disabled | Self::UnknownDevice(_) | Self::UnknownSilence(_) => StatusCode::NOT_FOUND,
+            Self::History(HistoryError::Axis(_)) => StatusCode::BAD_REQUEST,
             Self::Silence(_) => StatusCode::UNPROCESSABLE_ENTITY,
             Self::History(_) | Self::Directory(_) | Self::Busy | Self::Moving | Self::CannotAsk(_) | Self::NoAnswer => {
                 StatusCode::SERVICE_UNAVAILABLE

@@ -12,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use super::lane_monitor::LaneMonitor;
 use super::sinks::postgres::{self, ExpiryError};
 use super::stored::{self, StoredFile};
-use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
@@ -140,7 +139,7 @@ impl Forecast {
 
     fn new(config: &FilesSink, all: &[StoredFile], free_bytes: u64, now_ms: i64) -> Self {
         let recent = || all.iter().filter(|file| now_ms - file.written_ms < GROWTH_WINDOW_MS_MAX);
-        let since_ms = recent().map(|file| begun_ms(file).unwrap_or(file.written_ms)).min().unwrap_or(now_ms);
+        let since_ms = recent().map(|file| file.begun_ms().unwrap_or(file.written_ms)).min().unwrap_or(now_ms);
         let per_ms =
             recent().map(|file| file.bytes).sum::<u64>() as f64 / (now_ms - since_ms).max(GROWTH_WINDOW_MS_MIN) as f64;
         let limits =
@@ -174,15 +173,10 @@ impl Forecast {
     }
 }
 
-/// Returns the time in a name such as `2026-12-23T05-00-00Z-000017.ndjson.zst`.
-fn begun_ms(file: &StoredFile) -> Option<i64> {
-    let (date, time) = file.name.get(..20)?.split_once('T')?;
-    Timestamp::parse(&format!("{date}T{}", time.replace('-', ":"))).ok().map(Timestamp::unix_ms)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidegate_common::event::Timestamp;
 
     #[test]
     fn disk_is_full_when_the_growth_says_unless_a_limit_comes_first() {

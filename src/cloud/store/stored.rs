@@ -1,6 +1,5 @@
 //! Reads the events that a files sink has committed, while the sink goes on writing.
 
-use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Take};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -12,13 +11,10 @@ use serde_json::value::RawValue;
 use super::sinks::files::{self, PARTIAL};
 use super::sinks::state;
 use tidegate_common::event::Timestamp;
+use tidegate_readings::series::{EventView, Extensions, Text, text};
 
 /// Maximum length of a line. A message of the largest size fits even if every byte is escaped.
 const LINE_BYTES_MAX: u64 = 400 << 20;
-
-/// A JSON string, which is borrowed unless it has escapes.
-#[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Text<'l>(#[serde(borrow)] pub Cow<'l, str>);
 
 /// The fields of a stored line that history and exports use.
 #[derive(Debug, Deserialize)]
@@ -32,27 +28,10 @@ pub struct StoredEvent<'l> {
     #[serde(rename = "type")]
     ty: Option<Text<'l>>,
     time: Text<'l>,
-    pub datacontenttype: Option<Text<'l>>,
+    datacontenttype: Option<Text<'l>>,
     #[serde(default)]
-    pub extensions: Extensions<'l>,
-    pub data: Option<&'l RawValue>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(bound(deserialize = "'de: 'l"))]
-pub struct Extensions<'l> {
-    pub mqtttopic: Option<Text<'l>>,
-    pub tgmodel: Option<Text<'l>>,
-    pub tgscore: Option<Text<'l>>,
-    pub tgshadowmodel: Option<Text<'l>>,
-    pub tgshadowscore: Option<Text<'l>>,
-    /// A JSON object with the units of some of the event's values.
-    pub tgunits: Option<Text<'l>>,
-}
-
-/// Returns the text, or an empty one.
-pub fn text<'t>(text: &'t Option<Text<'_>>) -> &'t str {
-    text.as_ref().map_or("", |text| &text.0)
+    extensions: Extensions<'l>,
+    data: Option<&'l RawValue>,
 }
 
 impl<'l> StoredEvent<'l> {
@@ -61,6 +40,19 @@ impl<'l> StoredEvent<'l> {
         let event: Self = serde_json::from_str(std::str::from_utf8(line).ok()?).ok()?;
         let time = Timestamp::parse(&event.time.0).ok()?;
         Some((event, time))
+    }
+
+    /// Returns the parts from which readings are made. `time` is the event's time, as [`Self::parse`] returned it.
+    pub fn view(&self, time: Timestamp) -> EventView<'_> {
+        EventView {
+            ty: self.ty(),
+            source: self.source(),
+            device: self.device(),
+            time,
+            content_type: text(&self.datacontenttype),
+            extensions: &self.extensions,
+            data: self.data.map(RawValue::get),
+        }
     }
 
     /// Returns the gateway, which is empty for an event of another producer.
@@ -103,6 +95,12 @@ impl StoredFile {
     /// Returns `LANE/NAME`, which identifies the file within its sink.
     pub fn key(&self) -> String {
         format!("{}/{}", self.dir.file_name().unwrap_or_default().to_string_lossy(), self.name)
+    }
+
+    /// Returns the time in a name such as `2026-12-23T05-00-00Z-000017.ndjson.zst`.
+    pub fn begun_ms(&self) -> Option<i64> {
+        let (date, time) = self.name.get(..20)?.split_once('T')?;
+        Timestamp::parse(&format!("{date}T{}", time.replace('-', ":"))).ok().map(Timestamp::unix_ms)
     }
 
     /// Returns `false` if the file has other bytes at `offset` than those that begin a frame (RFC 8878, 3.1.1).

@@ -37,6 +37,9 @@ pub const OMITTED: &str = "mqttomitted";
 /// Extension attribute that is `true` for a retained MQTT message that a broker replayed. Its age is unknown.
 pub const RETAINED: &str = "retained";
 
+/// Extension attribute that holds the name that a mapping gives to the event's series.
+pub const SERIES: &str = "tgseries";
+
 /// Attributes that duplicate detection ignores because they can differ between retries of the same event.
 ///
 /// For example, a client may start a new trace span for each retry.

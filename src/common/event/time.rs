@@ -6,6 +6,18 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Extension attribute that preserves the sender's original timestamp when it is not usable as the event time.
 pub const SENT_TIME: &str = "tgsenttime";
 
+/// Extension attribute that says that the gateway's clock was wrong when it gave the event its time. The value is
+/// [`CLOCK_CORRECTED`] or [`CLOCK_UNCERTAIN`].
+pub const CLOCK: &str = "tgclock";
+pub const CLOCK_CORRECTED: &str = "corrected";
+pub const CLOCK_UNCERTAIN: &str = "uncertain";
+
+/// Extension attribute that holds the time that the gateway's clock showed, if the event has another one.
+pub const ORIGINAL_TIME: &str = "tgoriginaltime";
+
+/// Extension attribute that holds when the gateway received the event, if the sender's time was far from that.
+pub const RECEIVED_TIME: &str = "tgreceived";
+
 /// Start of the year 1900 in milliseconds since the Unix epoch. ClickHouse cannot store earlier times.
 const EVENT_TIME_MS_MIN: i64 = -2_208_988_800_000;
 

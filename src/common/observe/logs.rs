@@ -76,7 +76,7 @@ fn log_panics() {
 /// The names that may follow `tidegate::` in `log.level`, and the log targets that each of them selects.
 ///
 /// Every crate has a row. A row also lists the code in other crates that an operator knows by the same name.
-const PARTS: [(&str, &[&str]); 19] = [
+const PARTS: [(&str, &[&str]); 20] = [
     ("api", &["tidegate_api", "tidegate_cloud::api"]),
     // The embedded broker. The MQTT broker is `mqtt`.
     ("broker", &["tidegate_broker"]),
@@ -107,6 +107,7 @@ const PARTS: [(&str, &[&str]); 19] = [
     ("models", &["tidegate_models", "tidegate_edge::agents::models", "tidegate_cloud::fleet::models"]),
     ("mqtt", &["tidegate_mqtt", "tidegate_edge::ingest::mqtt"]),
     ("pulsar", &["tidegate_pulsar"]),
+    ("readings", &["tidegate_readings"]),
     ("storage", &["tidegate_storage"]),
     ("uplink", &["tidegate_uplink"]),
 ];

@@ -4,12 +4,13 @@
 //! delivery must never depend on it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike as _, Timelike as _};
 
 use crate::sys::duration::signed_millis;
+use crate::sys::kernel_clock;
 
 /// Earliest plausible system time (2026-01-01), in Unix seconds.
 ///
@@ -21,6 +22,12 @@ pub const EARLIEST_MS: i64 = 1000 * EARLIEST_S as i64;
 ///
 /// Used by storage and certificate generation.
 pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
+
+/// Clocks that differ by at most this many milliseconds count as agreeing.
+pub const SKEW_MS_MAX: i64 = 60_000;
+
+/// The value of [`PastTimes::boot_ms`] until a trusted clock has told the time.
+const UNKNOWN: i64 = i64::MIN;
 
 /// The date and time of day in the gateway's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,12 +66,15 @@ struct PastTimes {
     /// The value of [`KnownTime::estimate_ms`] at `started`.
     estimate_start_ms: AtomicI64,
     confirmed_ms: AtomicI64,
+    /// When the machine booted, according to the last trusted clock.
+    boot_ms: AtomicI64,
 }
 
 impl PastTimes {
     fn new() -> Arc<Self> {
         let [own_start_ms, estimate_start_ms, confirmed_ms] = [0; 3].map(AtomicI64::new);
-        Arc::new(Self { started: Instant::now(), own_start_ms, estimate_start_ms, confirmed_ms })
+        let boot_ms = AtomicI64::new(UNKNOWN);
+        Arc::new(Self { started: Instant::now(), own_start_ms, estimate_start_ms, confirmed_ms, boot_ms })
     }
 
     fn running_ms(&self) -> i64 {
@@ -75,7 +85,15 @@ impl PastTimes {
 #[derive(Clone, Debug)]
 enum Source {
     System,
-    Manual(Arc<AtomicI64>),
+    Manual(Arc<ManualSource>),
+}
+
+#[derive(Debug, Default)]
+struct ManualSource {
+    unix_ms: Arc<AtomicI64>,
+    /// Running time that a test has let pass, on top of the real one.
+    skipped_ms: AtomicI64,
+    is_synchronized: AtomicBool,
 }
 
 impl Clock {
@@ -86,7 +104,62 @@ impl Clock {
     /// Creates a manual clock fixed at `unix_ms`. Tests change the time through the returned atomic.
     pub fn set_to(unix_ms: i64) -> (Self, Arc<AtomicI64>) {
         let time_ms = Arc::new(AtomicI64::new(unix_ms));
-        (Self(Source::Manual(time_ms.clone()), PastTimes::new()), time_ms)
+        let source = ManualSource { unix_ms: time_ms.clone(), ..ManualSource::default() };
+        (Self(Source::Manual(Arc::new(source)), PastTimes::new()), time_ms)
+    }
+
+    /// Lets time pass on a manual clock, so that [`Self::unix_ms`] and [`Self::running_ms`] advance together.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn skip_ms(&self, time_ms: i64) {
+        if let Source::Manual(source) = &self.0 {
+            source.unix_ms.fetch_add(time_ms, Ordering::Relaxed);
+            source.skipped_ms.fetch_add(time_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// Sets whether a manual clock counts as synchronized.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn set_synchronized(&self, is_synchronized: bool) {
+        if let Source::Manual(source) = &self.0 {
+            source.is_synchronized.store(is_synchronized, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the milliseconds since the machine booted. They never jump, and all processes of one boot share them.
+    pub fn running_ms(&self) -> i64 {
+        match &self.0 {
+            Source::System => kernel_clock::since_boot_ms(),
+            Source::Manual(source) => self.1.running_ms() + source.skipped_ms.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns whether a time service, such as chrony, keeps this clock right. Costs a system call.
+    pub fn is_synchronized(&self) -> bool {
+        let is_reported = match &self.0 {
+            Source::System => kernel_clock::is_synchronized(),
+            Source::Manual(source) => source.is_synchronized.load(Ordering::Relaxed),
+        };
+        is_reported && self.unix_ms() >= EARLIEST_MS
+    }
+
+    /// Returns the true time in Unix milliseconds, if this process has reason to know it. Costs a system call.
+    ///
+    /// It is this clock's time while that is synchronized. Otherwise it is the last time of a trusted clock, plus the
+    /// running time since.
+    pub fn trusted_ms(&self) -> Option<i64> {
+        let running_ms = self.running_ms();
+        if self.is_synchronized() {
+            let unix_ms = self.unix_ms();
+            self.observe_trusted(unix_ms, running_ms);
+            return Some(unix_ms);
+        }
+        let boot_ms = self.1.boot_ms.load(Ordering::Relaxed);
+        (boot_ms != UNKNOWN).then(|| boot_ms.saturating_add(running_ms))
+    }
+
+    /// Records that a trusted clock showed `unix_ms` when [`Self::running_ms`] was `running_ms`.
+    pub fn observe_trusted(&self, unix_ms: i64, running_ms: i64) {
+        self.1.boot_ms.store(unix_ms.saturating_sub(running_ms), Ordering::Relaxed);
     }
 
     /// Returns the milliseconds since the Unix epoch, negative for earlier times.
@@ -97,7 +170,7 @@ impl Clock {
                 Ok(after) => signed_millis(after),
                 Err(before) => -signed_millis(before.duration()),
             },
-            Source::Manual(time_ms) => time_ms.load(Ordering::Relaxed),
+            Source::Manual(source) => source.unix_ms.load(Ordering::Relaxed),
         }
     }
 

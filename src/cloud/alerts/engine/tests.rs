@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::*;
 use crate::store::stored::StoredEvent;
 use tidegate_common::event::Timestamp;
+use tidegate_readings::series::SeriesTables;
 
 const START_MS: i64 = 1_800_000_000_000;
 
@@ -54,12 +55,13 @@ impl Rig {
     }
 
     fn observe_events(&mut self, now: i64, device: &str, events: impl IntoIterator<Item = TestEvent>) {
-        let mut batch = Batch::default();
+        let tables = SeriesTables::default();
+        let mut batch = Batch::new(&tables, ms(now));
         for TestEvent { at, fields } in events {
             let time = Timestamp::from_unix_ms(ms(at));
             let line = format!(r#"{{"gateway":"g","subject":"{device}","time":"{time}",{fields}}}"#);
             let (event, time) = StoredEvent::parse(line.as_bytes()).unwrap();
-            batch.add(&event, time, ms(now));
+            batch.add(&event, time);
         }
         self.engine.observe(&self.rules, &batch, &|_| self.stored.map(ms), ms(now));
         self.engine.advance(&self.rules, ms(now), ms(now));

@@ -2,28 +2,36 @@
 //!
 //! A *bucket* summarizes one step of time, and its *slot* is the number of that step.
 //!
-//! A block is a sequence of buckets, each with these fields. Every integer is a varint (LEB128).
+//! A block is a sequence of buckets. Each has its position in the block, its length, and then these fields. The length
+//! lets a change copy the other buckets without decoding them. Every integer is a varint (LEB128).
 //!
 //! | field | present |
 //! |---|---|
-//! | the bucket's position in the block | always |
-//! | count × 2, plus 1 if there is a state | always |
-//! | minimum | if the count is at least 1 |
-//! | maximum and sum | if the count is at least 2 |
-//! | the state's time, length and text | if there is a state |
+//! | flags, samples, and the first time since the slot's start | always |
+//! | the last time since the first | with several samples |
+//! | the samples that are not numbers, and the first number | with numbers |
+//! | the time in which no number held, and the integral | with numbers, and several samples |
+//! | minimum, maximum, last number, and the sum before resets | with several numbers |
+//! | the time, length + 1 and text of each change of state | until the end |
 //!
 //! Devices send short decimals, so 21.5 is written as the digits 215 with one decimal place, in a single integer:
 //! `zigzag(digits) × 8 + places`. That usually takes two or three bytes. Any other number is written as the integer
 //! [`RAW_DOUBLE`] and the eight bytes of the double.
 
-use std::collections::BTreeMap;
+use std::ops::Range;
 
 use prost::encoding::{decode_varint, encode_varint};
 
-use crate::history::bucket::{Bucket, TimedState};
+use crate::history::level::{Buckets, Level};
 use tidegate_common::sys::fields::FieldReader;
+use tidegate_readings::steps::{Numbers, StateChange, Summary};
 
-pub const SLOTS_PER_BLOCK: i64 = 32;
+const SLOTS_PER_BLOCK: i64 = 32;
+
+const HAS_NUMBERS: u64 = 1;
+const IS_HOLDING: u64 = 2;
+const HAS_UNCERTAIN_TIME: u64 = 4;
+const IS_APPROXIMATE: u64 = 8;
 
 /// The factor that turns a number with 0 to 6 decimal places into an integer.
 const SCALES: [f64; 7] = [1.0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6];
@@ -45,70 +53,155 @@ pub fn block_of(slot: i64) -> i64 {
     slot.div_euclid(SLOTS_PER_BLOCK)
 }
 
-/// Encodes the buckets of one block. The keys are their slots.
-pub fn encode(buckets: &BTreeMap<i64, Bucket>) -> Vec<u8> {
-    let mut out = Vec::new();
-    for (slot, bucket) in buckets {
-        encode_varint(slot.rem_euclid(SLOTS_PER_BLOCK).cast_unsigned(), &mut out);
-        write_bucket(bucket, &mut out);
-    }
-    out
+/// An encoded block. If it is damaged, only the buckets before the damage count.
+pub struct Block<'b> {
+    pub level: Level,
+    pub number: i64,
+    pub bytes: &'b [u8],
 }
 
-/// Returns the buckets of a block by their slots. Of a damaged block, it returns those before the damage.
-pub fn decode(block_number: i64, bytes: &[u8]) -> BTreeMap<i64, Bucket> {
-    let first_slot = block_number * SLOTS_PER_BLOCK;
-    let mut reader = FieldReader(bytes);
-    let mut buckets = BTreeMap::new();
-    while let Some(position) = read_varint(&mut reader) {
-        let Some(bucket) = read_bucket(&mut reader) else { break };
-        buckets.insert(first_slot + position.cast_signed().rem_euclid(SLOTS_PER_BLOCK), bucket);
+impl Block<'_> {
+    /// Returns the buckets in `slots`.
+    pub fn decode(&self, slots: &Range<i64>) -> Buckets {
+        let wanted = self.encoded_buckets().filter(|(slot, _)| slots.contains(slot));
+        wanted.filter_map(|(slot, bytes)| Some((slot, read_bucket(bytes, slot * self.level.step_ms)?))).collect()
     }
-    buckets
-}
 
-fn write_bucket(bucket: &Bucket, out: &mut Vec<u8>) {
-    let has_state = bucket.state.is_some();
-    encode_varint((bucket.count.cast_unsigned() << 1) | u64::from(has_state), out);
-    if bucket.count >= 1 {
-        write_number(bucket.min, EXACT, out);
-    }
-    if bucket.count >= 2 {
-        write_number(bucket.max, EXACT, out);
-        write_number(bucket.sum, SUM_TOLERANCE, out);
-    }
-    if let Some(state) = &bucket.state {
-        encode_varint(state.at_ms.cast_unsigned(), out);
-        encode_varint(state.text.len() as u64, out);
-        out.extend_from_slice(state.text.as_bytes());
-    }
-}
-
-fn read_bucket(reader: &mut FieldReader<'_>) -> Option<Bucket> {
-    let header = read_varint(reader)?;
-    let count = (header >> 1).cast_signed();
-    let has_state = header & 1 == 1;
-    let mut bucket = match count {
-        0 => Bucket::default(),
-        1 => Bucket::of_number(read_number(reader)?),
-        _ => {
-            let min = read_number(reader)?;
-            let max = read_number(reader)?;
-            let sum = read_number(reader)?;
-            Bucket { count, sum, min, max, state: None }
+    /// Returns the block with new `buckets`, which are in order. `combine` gets a slot, its old bucket and its new one.
+    pub fn update(
+        &self,
+        buckets: &[(i64, Summary)],
+        combine: &mut impl FnMut(i64, Option<Summary>, &Summary) -> Summary,
+    ) -> Vec<u8> {
+        let mut out = Vec::with_capacity(2 * self.bytes.len());
+        let mut encoded = Vec::new();
+        let mut old_buckets = self.encoded_buckets().peekable();
+        for (slot, bucket) in buckets {
+            while let Some((old_slot, bytes)) = old_buckets.next_if(|(old_slot, _)| old_slot < slot) {
+                append(old_slot, bytes, &mut out);
+            }
+            let start_ms = slot * self.level.step_ms;
+            let old = old_buckets.next_if(|(old_slot, _)| old_slot == slot);
+            let old = old.and_then(|(_, bytes)| read_bucket(bytes, start_ms));
+            encoded.clear();
+            write_bucket(&combine(*slot, old, bucket), start_ms, &mut encoded);
+            append(*slot, &encoded, &mut out);
         }
-    };
-    if has_state {
-        bucket.state = Some(read_state(reader)?);
+        for (slot, bytes) in old_buckets {
+            append(slot, bytes, &mut out);
+        }
+        out
     }
-    Some(bucket)
+
+    /// Returns the slot and the fields of each bucket.
+    fn encoded_buckets(&self) -> impl Iterator<Item = (i64, &[u8])> {
+        let mut reader = FieldReader(self.bytes);
+        let next = move || {
+            let position = read_integer(&mut reader)?.rem_euclid(SLOTS_PER_BLOCK);
+            let length = usize::try_from(read_integer(&mut reader)?).ok()?;
+            Some((self.number * SLOTS_PER_BLOCK + position, reader.take(length)?))
+        };
+        std::iter::from_fn(next).fuse()
+    }
 }
 
-fn read_state(reader: &mut FieldReader<'_>) -> Option<TimedState> {
-    let at_ms = read_varint(reader)?.cast_signed();
-    let length = usize::try_from(read_varint(reader)?).ok()?;
-    let text = std::str::from_utf8(reader.take(length)?).ok()?;
-    Some(TimedState { at_ms, text: text.into() })
+fn append(slot: i64, fields: &[u8], out: &mut Vec<u8>) {
+    write_integer(slot.rem_euclid(SLOTS_PER_BLOCK), out);
+    encode_varint(fields.len() as u64, out);
+    out.extend_from_slice(fields);
+}
+
+/// `start_ms` is the start of the bucket's slot.
+fn write_bucket(bucket: &Summary, start_ms: i64, out: &mut Vec<u8>) {
+    let flags = [
+        (HAS_NUMBERS, bucket.numbers.is_some()),
+        (IS_HOLDING, bucket.held_number().is_some()),
+        (HAS_UNCERTAIN_TIME, bucket.has_uncertain_time),
+        (IS_APPROXIMATE, bucket.is_approximate),
+    ];
+    encode_varint(flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).sum(), out);
+    write_integer(bucket.samples, out);
+    write_integer(bucket.first_ms - start_ms, out);
+    let span_ms = bucket.last_ms - bucket.first_ms;
+    if bucket.samples > 1 {
+        write_integer(span_ms, out);
+    }
+    if let Some(numbers) = &bucket.numbers {
+        write_integer(bucket.samples - numbers.count, out);
+        write_number(numbers.first, EXACT, out);
+        if bucket.samples > 1 {
+            write_integer(span_ms - numbers.held_ms, out);
+            write_number(numbers.integral, SUM_TOLERANCE, out);
+        }
+        if numbers.count > 1 {
+            write_number(numbers.min, EXACT, out);
+            write_number(numbers.max, EXACT, out);
+            write_number(numbers.last, EXACT, out);
+            write_number(numbers.before_resets, SUM_TOLERANCE, out);
+        }
+    }
+    for change in &bucket.changes {
+        write_integer(change.at_ms - start_ms, out);
+        encode_varint(change.state.as_ref().map_or(0, |text| text.len() as u64 + 1), out);
+        out.extend_from_slice(change.state.as_deref().unwrap_or_default().as_bytes());
+    }
+}
+
+fn read_bucket(fields: &[u8], start_ms: i64) -> Option<Summary> {
+    let reader = &mut FieldReader(fields);
+    let flags = read_varint(reader)?;
+    let samples = read_integer(reader)?;
+    let first_ms = start_ms.checked_add(read_integer(reader)?)?;
+    let span_ms = if samples > 1 { read_integer(reader)? } else { 0 };
+    let mut numbers = None;
+    if flags & HAS_NUMBERS != 0 {
+        numbers = Some(Numbers { is_holding: flags & IS_HOLDING != 0, ..read_numbers(reader, samples, span_ms)? });
+    }
+    let mut changes = Vec::new();
+    while !reader.0.is_empty() {
+        changes.push(read_change(reader, start_ms)?);
+    }
+    Some(Summary {
+        first_ms,
+        last_ms: first_ms.checked_add(span_ms)?,
+        samples,
+        numbers,
+        changes,
+        has_uncertain_time: flags & HAS_UNCERTAIN_TIME != 0,
+        is_approximate: flags & IS_APPROXIMATE != 0,
+    })
+}
+
+fn read_numbers(reader: &mut FieldReader<'_>, samples: i64, span_ms: i64) -> Option<Numbers> {
+    let count = samples - read_integer(reader)?;
+    let mut numbers = Numbers { count, ..Numbers::of(read_number(reader)?) };
+    if samples > 1 {
+        numbers.held_ms = span_ms - read_integer(reader)?;
+        numbers.integral = read_number(reader)?;
+    }
+    if count > 1 {
+        numbers.min = read_number(reader)?;
+        numbers.max = read_number(reader)?;
+        numbers.last = read_number(reader)?;
+        numbers.before_resets = read_number(reader)?;
+    }
+    Some(numbers)
+}
+
+fn read_change(reader: &mut FieldReader<'_>, start_ms: i64) -> Option<StateChange> {
+    let at_ms = start_ms.checked_add(read_integer(reader)?)?;
+    let Some(length) = read_varint(reader)?.checked_sub(1) else { return Some(StateChange { at_ms, state: None }) };
+    let text = std::str::from_utf8(reader.take(usize::try_from(length).ok()?)?).ok()?;
+    Some(StateChange { at_ms, state: Some(text.into()) })
+}
+
+/// `integer` must not be negative.
+fn write_integer(integer: i64, out: &mut Vec<u8>) {
+    encode_varint(integer.cast_unsigned(), out);
+}
+
+fn read_integer(reader: &mut FieldReader<'_>) -> Option<i64> {
+    i64::try_from(read_varint(reader)?).ok()
 }
 
 /// Writes `number` with the fewest decimal places that keep its relative error within `tolerance`.
@@ -153,30 +246,53 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use tidegate_readings::steps::{Sample, summarize};
 
     fn double_or_short_decimal() -> impl Strategy<Value = f64> {
         let short_decimal = (-99_999..99_999).prop_map(|hundredths| f64::from(hundredths) / 100.0);
         prop_oneof![prop::num::f64::NORMAL, short_decimal]
     }
 
+    fn encode(bytes: &[u8], buckets: &Buckets) -> Vec<u8> {
+        Block { level: Level::MINUTES, number: 2, bytes }.update(buckets, &mut |_, _, bucket| bucket.clone())
+    }
+
+    fn decode(bytes: &[u8]) -> Buckets {
+        Block { level: Level::MINUTES, number: 2, bytes }.decode(&(0..i64::MAX))
+    }
+
+    /// Returns the bucket of `slot`, in which each value holds for a millisecond.
+    fn bucket(slot: i64, values: impl IntoIterator<Item = (Option<f64>, Option<String>)>) -> (i64, Summary) {
+        let sample = |(at_ms, (number, state)): (i64, (Option<f64>, Option<String>))| Sample {
+            at_ms,
+            number,
+            state: state.map(Into::into),
+            has_uncertain_time: number.is_none(),
+        };
+        let samples: Vec<Sample> = (slot * Level::MINUTES.step_ms + 5..).zip(values).map(sample).collect();
+        summarize(&samples, |_| slot).remove(0)
+    }
+
     proptest! {
         #[test]
-        fn any_bucket_keeps_its_extremes_exactly(
-            min in double_or_short_decimal(),
-            state in prop::option::of((0..i64::MAX, ".*")),
+        fn any_bucket_keeps_all_but_its_sums_exactly(
+            values in prop::collection::vec((prop::option::of(double_or_short_decimal()), prop::option::of(".*")), 1..5),
         ) {
-            let state = state.map(|(at_ms, text)| TimedState { at_ms, text: text.into() });
-            let several = Bucket { count: 9, sum: 0.5, min, max: -min, state };
-            let buckets = BTreeMap::from([(64, Bucket::of_number(min)), (95, several)]);
-            prop_assert_eq!(decode(2, &encode(&buckets)), buckets);
+            let mut several = bucket(70, values);
+            if let Some(numbers) = &mut several.1.numbers {
+                numbers.integral = if numbers.held_ms > 0 { 0.5 } else { 0.0 };
+                numbers.before_resets = if numbers.count > 1 { 7.0 } else { 0.0 };
+            }
+            let [before, after] = [64, 95].map(|slot| bucket(slot, [(Some(1.5), None)]));
+            let block = encode(&[], &vec![before.clone(), after.clone()]);
+            prop_assert_eq!(decode(&encode(&block, &vec![several.clone()])), [before, several, after]);
         }
     }
 
     #[test]
     fn sum_of_short_decimals_is_short() {
-        let bucket = Bucket { count: 2, sum: 0.1 + 0.2, min: 0.1, max: 0.2, state: None };
-        let bytes = encode(&BTreeMap::from([(0, bucket)]));
-        assert_eq!(bytes.len(), 5);
-        assert_eq!(decode(0, &bytes)[&0].sum, 0.3);
+        let bytes = encode(&[], &vec![bucket(64, [0.1, 0.2, 0.2].map(|number| (Some(number), None)))]);
+        assert_eq!(bytes.len(), 14);
+        assert_eq!(decode(&bytes)[0].1.numbers.unwrap().integral, 0.3);
     }
 }

@@ -1,18 +1,21 @@
 //! Reads and writes the table `blocks`, which holds the buckets of every series at every level.
 //!
 //! A *bucket* summarizes one step of time, and its *slot* is the number of that step. The *level* sets the step's
-//! length. One row is a *block*: the buckets of [`SLOTS_PER_BLOCK`] consecutive slots.
+//! length. One row is a *block*: the buckets of up to 32 consecutive slots.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
-use rusqlite::{Connection, Result, Row, params};
+use rusqlite::{Connection, Result, params};
 
-use super::block_format::{self, SLOTS_PER_BLOCK, block_of};
-use super::{select_all, select_one};
-use crate::history::bucket::{Bucket, Level};
+use super::block_format::{Block, block_of};
+use super::select_one;
+use crate::history::level::{Buckets, Level};
+use tidegate_readings::steps::Summary;
 
-/// The buckets of one series at one level. The keys of all maps are slots.
+/// Maximum number of blocks in which [`Blocks::last_before`] searches.
+const SEARCHED_BLOCKS_MAX: i64 = 64;
+
+/// The buckets of one series at one level.
 pub struct Blocks<'d> {
     pub(super) sql: &'d Connection,
     pub(super) series_id: i64,
@@ -20,51 +23,79 @@ pub struct Blocks<'d> {
 }
 
 impl Blocks<'_> {
-    pub fn read(&self, slots: Range<i64>) -> Result<BTreeMap<i64, Bucket>> {
-        let query = "select number, buckets from blocks where series = ? and level = ? and number between ? and ?";
-        let values = params![self.series_id, self.level.id, block_of(slots.start), block_of(slots.end - 1)];
-        let blocks = select_all(self.sql, query, values, decode_row)?;
-        Ok(blocks.into_iter().flatten().filter(|(slot, _)| slots.contains(slot)).collect())
+    pub fn read(&self, slots: Range<i64>) -> Result<Buckets> {
+        let query = "select number, buckets from blocks
+                     where series = ? and level = ? and number between ? and ? order by number";
+        let mut statement = self.sql.prepare_cached(query)?;
+        let mut rows =
+            statement.query(params![self.series_id, self.level.id, block_of(slots.start), block_of(slots.end - 1)])?;
+        let mut buckets = Buckets::new();
+        while let Some(row) = rows.next()? {
+            let block = Block { level: self.level, number: row.get(0)?, bytes: row.get_ref(1)?.as_blob()? };
+            buckets.extend(block.decode(&slots));
+        }
+        Ok(buckets)
     }
 
-    /// Returns the start of the oldest bucket, in Unix milliseconds.
-    pub fn oldest_ms(&self) -> Result<Option<i64>> {
-        let query = "select number, buckets from blocks where series = ? and level = ? order by number limit 1";
-        let oldest_block = select_one(self.sql, query, params![self.series_id, self.level.id], decode_row)?;
-        let oldest_slot = oldest_block.and_then(|buckets| buckets.into_keys().next());
-        Ok(oldest_slot.map(|slot| slot * self.level.step_ms))
-    }
-
-    /// Merges `added` into the stored buckets. Rewrites each affected block once, starting with the newest.
-    pub(super) fn merge(&self, mut added: BTreeMap<i64, Bucket>) -> Result<()> {
-        while let Some((&newest_slot, _)) = added.last_key_value() {
-            let block_number = block_of(newest_slot);
-            let first_slot = block_number * SLOTS_PER_BLOCK;
-            let mut buckets = self.read(first_slot..first_slot + SLOTS_PER_BLOCK)?;
-            for (slot, bucket) in added.split_off(&first_slot) {
-                buckets.entry(slot).or_default().merge(bucket);
+    /// Returns the last bucket before `slot` that `is_wanted`.
+    pub fn last_before(&self, slot: i64, is_wanted: impl Fn(&Summary) -> bool) -> Result<Option<(i64, Summary)>> {
+        let query = "select number, buckets from blocks
+                     where series = ? and level = ? and number <= ? order by number desc limit ?";
+        let mut statement = self.sql.prepare_cached(query)?;
+        let mut rows = statement.query(params![self.series_id, self.level.id, block_of(slot), SEARCHED_BLOCKS_MAX])?;
+        while let Some(row) = rows.next()? {
+            let block = Block { level: self.level, number: row.get(0)?, bytes: row.get_ref(1)?.as_blob()? };
+            if let Some(found) = block.decode(&(i64::MIN..slot)).into_iter().rfind(|(_, bucket)| is_wanted(bucket)) {
+                return Ok(Some(found));
             }
-            self.write(block_number, &buckets)?;
+        }
+        Ok(None)
+    }
+
+    /// Merges `added` into the stored buckets. Returns the range of the slots that this has made approximate.
+    pub(super) fn merge(&self, added: &[(i64, Summary)]) -> Result<Option<Range<i64>>> {
+        let mut approximate: Option<Range<i64>> = None;
+        self.update(added, |slot, stored, added| {
+            let Some(mut bucket) = stored else { return added.clone() };
+            bucket.merge(added);
+            if bucket.is_approximate {
+                approximate.get_or_insert(slot..slot).end = slot + 1;
+            }
+            bucket
+        })?;
+        Ok(approximate)
+    }
+
+    pub(super) fn replace(&self, buckets: &[(i64, Summary)]) -> Result<()> {
+        self.update(buckets, |_, _, bucket| bucket.clone())
+    }
+
+    /// Deletes the blocks that have no time in `kept_ms`.
+    pub(super) fn keep_only(&self, kept_ms: &Range<i64>) -> Result<()> {
+        let slots = self.level.slots_in(kept_ms);
+        let mut earlier =
+            self.sql.prepare_cached("delete from blocks where series = ? and level = ? and number < ?")?;
+        earlier.execute(params![self.series_id, self.level.id, block_of(slots.start)])?;
+        let mut later = self.sql.prepare_cached("delete from blocks where series = ? and level = ? and number > ?")?;
+        later.execute(params![self.series_id, self.level.id, block_of(slots.end - 1)])?;
+        Ok(())
+    }
+
+    /// Rewrites each block that has slots of `buckets` once. `combine` gets a slot, its stored bucket and its new one.
+    fn update(
+        &self,
+        buckets: &[(i64, Summary)],
+        mut combine: impl FnMut(i64, Option<Summary>, &Summary) -> Summary,
+    ) -> Result<()> {
+        for buckets in buckets.chunk_by(|(one, _), (next, _)| block_of(*one) == block_of(*next)) {
+            let number = block_of(buckets[0].0);
+            let query = "select buckets from blocks where series = ? and level = ? and number = ?";
+            let key = params![self.series_id, self.level.id, number];
+            let stored: Vec<u8> = select_one(self.sql, query, key, |row| row.get(0))?.unwrap_or_default();
+            let bytes = Block { level: self.level, number, bytes: &stored }.update(buckets, &mut combine);
+            let mut insert = self.sql.prepare_cached("insert or replace into blocks values (?, ?, ?, ?)")?;
+            insert.execute(params![self.series_id, self.level.id, number, bytes])?;
         }
         Ok(())
     }
-
-    /// Deletes the blocks that end before `slot`.
-    pub(super) fn delete_before(&self, slot: i64) -> Result<()> {
-        let mut delete = self.sql.prepare_cached("delete from blocks where series = ? and level = ? and number < ?")?;
-        delete.execute(params![self.series_id, self.level.id, block_of(slot)])?;
-        Ok(())
-    }
-
-    fn write(&self, block_number: i64, buckets: &BTreeMap<i64, Bucket>) -> Result<()> {
-        let mut insert = self.sql.prepare_cached("insert or replace into blocks values (?, ?, ?, ?)")?;
-        insert.execute(params![self.series_id, self.level.id, block_number, block_format::encode(buckets)])?;
-        Ok(())
-    }
-}
-
-fn decode_row(row: &Row<'_>) -> Result<BTreeMap<i64, Bucket>> {
-    let block_number = row.get(0)?;
-    let bytes: Vec<u8> = row.get(1)?;
-    Ok(block_format::decode(block_number, &bytes))
 }

@@ -6,9 +6,12 @@ use rusqlite::{Connection, Result, Row, params};
 
 use super::retention::CROWDED_MS;
 use super::{select_all, select_one};
-use crate::history::batch::{SeriesKey, TimeSpan};
+use crate::history::batch::LastValue;
+use tidegate_readings::series::SeriesKey;
+use tidegate_readings::steps::TimeSpan;
 
-const CROWDED_GATEWAYS_MAX: i64 = 10;
+/// Maximum number of gateways or devices that a notice names.
+const NAMED_MAX: i64 = 10;
 
 /// Read access to the tables `gateways`, `devices` and `series`.
 pub struct Catalog<'d> {
@@ -21,8 +24,11 @@ pub struct DeviceRow {
     pub gateway: String,
     /// When its last event was stored, in Unix milliseconds.
     pub seen_ms: i64,
-    /// The last event's time minus its arrival. Set only if the device's clock cannot have been right.
+    /// The last event's time minus its arrival. Set only if they were far apart.
     pub clock_offset_ms: Option<i64>,
+    /// The last part of an event that gave no readings, in words, and when that event was stored.
+    pub omission: Option<String>,
+    pub omission_ms: Option<i64>,
 }
 
 /// A series and its last value.
@@ -30,11 +36,16 @@ pub struct SeriesRow {
     pub id: i64,
     pub name: String,
     pub unit: Option<String>,
-    pub at_ms: i64,
-    /// The value as the device sent it.
-    pub text: String,
-    /// `None` for null, and for a *state*: a text such as `ON`.
-    pub number: Option<f64>,
+    /// The time of its earliest reading.
+    pub first_ms: i64,
+    pub last: LastValue,
+}
+
+/// The names that identify a series.
+pub struct SeriesNames {
+    gateway: String,
+    device: String,
+    series: String,
 }
 
 /// Selects one page of a list.
@@ -97,18 +108,32 @@ impl Catalog<'_> {
 
     /// Returns some of the gateways for whose new devices or series there was recently no room.
     pub fn crowded_gateways(&self, now_ms: i64) -> Result<Vec<String>> {
-        let query = "select name from gateways where refused_ms > ? limit ?";
-        select_all(self.sql, query, [now_ms - CROWDED_MS, CROWDED_GATEWAYS_MAX], |row| row.get(0))
+        let query = "select name from gateways where abs(refused_ms - ?) < ? limit ?";
+        select_all(self.sql, query, [now_ms, CROWDED_MS, NAMED_MAX], |row| row.get(0))
+    }
+
+    /// Returns some of the devices whose last event had a time far from its arrival, the most recent first.
+    pub fn devices_with_wrong_clocks(&self, gateway: Option<&str>) -> Result<Vec<DeviceRow>> {
+        let query = "select * from devices where clock_offset_ms is not null and (?1 is null or gateway = ?1)
+                     order by seen_ms desc limit ?2";
+        select_all(self.sql, query, params![gateway, NAMED_MAX], DeviceRow::from_row)
+    }
+
+    /// Returns the IDs and names of the series that follow the one with `id`.
+    pub(super) fn series_after(&self, id: i64, limit: i64) -> Result<Vec<(i64, SeriesNames)>> {
+        let query = "select series.id, gateway, devices.name as device, series.name as series
+                     from series join devices on devices.id = series.device
+                     where series.id > ? order by series.id limit ?";
+        select_all(self.sql, query, [id, limit], |row| Ok((row.get("id")?, SeriesNames::from_row(row)?)))
     }
 
     /// Lists the series of a device: first the numbers, then the states.
     pub fn series(&self, device_id: i64, page: PageRequest<'_>) -> Result<Page<SeriesRow>> {
         let matches = "from series where device = ?1 and (?2 = '' or instr(lower(name), lower(?2)))";
-        let is_state = "number is null and text != 'null'";
 
         let count = format!("select count(*) {matches}");
         let total = select_one(self.sql, &count, params![device_id, page.search], |row| row.get(0))?.unwrap_or(0);
-        let list = format!("select * {matches} order by {is_state}, name limit ?3 offset ?4");
+        let list = format!("select * {matches} order by is_state, name limit ?3 offset ?4");
         let values = params![device_id, page.search, page.limit, page.offset];
         Ok(Page { rows: select_all(self.sql, &list, values, SeriesRow::from_row)?, total })
     }
@@ -135,6 +160,8 @@ impl DeviceRow {
             gateway: row.get("gateway")?,
             seen_ms: row.get("seen_ms")?,
             clock_offset_ms: row.get("clock_offset_ms")?,
+            omission: row.get("omission")?,
+            omission_ms: row.get("omission_ms")?,
         })
     }
 }
@@ -145,10 +172,24 @@ impl SeriesRow {
             id: row.get("id")?,
             name: row.get("name")?,
             unit: row.get("unit")?,
-            at_ms: row.get("at_ms")?,
-            text: row.get("text")?,
-            number: row.get("number")?,
+            first_ms: row.get("first_ms")?,
+            last: LastValue {
+                at_ms: row.get("at_ms")?,
+                text: row.get("text")?,
+                number: row.get("number")?,
+                is_state: row.get("is_state")?,
+            },
         })
+    }
+}
+
+impl SeriesNames {
+    pub fn key(&self) -> SeriesKey<'_> {
+        SeriesKey { gateway: &self.gateway, device: &self.device, series: &self.series }
+    }
+
+    pub(super) fn from_row(row: &Row<'_>) -> Result<Self> {
+        Ok(Self { gateway: row.get("gateway")?, device: row.get("device")?, series: row.get("series")? })
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use rusqlite::{Connection, Result, Row, params};
 
 use super::select_all;
-use crate::history::batch::TimeSpan;
+use tidegate_readings::steps::TimeSpan;
 
 /// Consecutive frames of a stored file that history has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

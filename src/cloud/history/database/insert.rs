@@ -3,14 +3,17 @@
 //! The quota counts devices and series as *entries*. A gateway's *share* is its row in the table `gateways`. It has the
 //! number of its entries, and the *halvings*: how often the size limit has halved the time for which values are kept.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 
 use rusqlite::{Result, Row, ToSql, params};
 
 use super::quota::GatewayShare;
+use super::repairs::QueuedSeries;
 use super::{Database, select_one};
-use crate::history::batch::{Batch, DeviceBatch, GatewayBatch, SeriesBatch};
-use crate::history::bucket::Level;
+use crate::history::batch::{Batch, DeviceBatch, GatewayBatch, LastValue, SeriesBatch};
+use crate::history::level::{self, Level};
+use tidegate_common::sys::clock::SKEW_MS_MAX;
+use tidegate_readings::steps::{Sample, Summary};
 
 /// Two statements that take the same values, and return the row's ID.
 struct Upsert {
@@ -18,26 +21,33 @@ struct Upsert {
     insert: &'static str,
 }
 
-/// The values are: 1 name, 2 gateway, 3 seen_ms, 4 clock_offset_ms.
+/// The values are: 1 name, 2 gateway, 3 seen_ms, 4 clock_offset_ms, 5 omission, 6 the start of the future.
 const DEVICE: Upsert = Upsert {
-    update: "update devices set seen_ms = max(seen_ms, ?3), clock_offset_ms = ?4
+    update: "update devices set
+               seen_ms = iif(seen_ms > ?6, ?3, max(seen_ms, ?3)),
+               clock_offset_ms = ?4,
+               omission = coalesce(?5, omission),
+               omission_ms = iif(?5 is null, omission_ms, ?3)
              where name = ?1 and gateway = ?2 returning id",
-    insert: "insert into devices values (null, ?1, ?2, ?3, ?4) returning id",
+    insert: "insert into devices values (null, ?1, ?2, min(?3, ?6), ?4, ?5, ?3) returning id",
 };
 
-/// The values are: 1 device, 2 name, 3 unit, 4 first_ms, 5 at_ms, 6 text, 7 number, 8 unit_ms.
+/// The values are: 1 device, 2 name, 3 unit, 4 first_ms, 5 at_ms, 6 text, 7 number, 8 unit_ms, 9 the start of the
+/// future, 10 is_state.
 ///
-/// A backlog must not replace newer data, so the unit and the last value change only if they are at least as new.
+/// A backlog must not replace newer data, so the unit and the last value change only if they are at least as new. But
+/// a time in the future came from a wrong clock, and blocks nothing.
 const SERIES: Upsert = Upsert {
     update: "update series set
-               unit = iif(?8 >= coalesce(unit_ms, ?8), nullif(?3, ''), unit),
-               unit_ms = iif(?8 >= coalesce(unit_ms, ?8), ?8, unit_ms),
+               unit = iif(?8 >= iif(unit_ms <= ?9, unit_ms, ?8), nullif(?3, ''), unit),
+               unit_ms = iif(?8 >= iif(unit_ms <= ?9, unit_ms, ?8), ?8, unit_ms),
                first_ms = min(first_ms, ?4),
-               at_ms = max(at_ms, ?5),
-               text = iif(?5 >= at_ms, ?6, text),
-               number = iif(?5 >= at_ms, ?7, number)
+               at_ms = iif(?5 >= at_ms or at_ms > ?9, ?5, at_ms),
+               text = iif(?5 >= at_ms or at_ms > ?9, ?6, text),
+               number = iif(?5 >= at_ms or at_ms > ?9, ?7, number),
+               is_state = iif(?5 >= at_ms or at_ms > ?9, ?10, is_state)
              where device = ?1 and name = ?2 returning id",
-    insert: "insert into series values (null, ?1, ?2, nullif(?3, ''), ?4, ?5, ?6, ?7, ?8) returning id",
+    insert: "insert into series values (null, ?1, ?2, nullif(?3, ''), ?4, ?5, ?6, ?7, ?8, ?10) returning id",
 };
 
 /// The gateway whose readings are being added.
@@ -46,15 +56,36 @@ struct Gateway<'n> {
     share: GatewayShare,
 }
 
+/// The present, in Unix milliseconds.
+#[derive(Clone, Copy)]
+struct Now {
+    wall_ms: i64,
+    /// The time against which values expire.
+    retention_ms: i64,
+}
+
 impl Database {
-    pub fn add(&mut self, batch: &Batch, now_ms: i64) -> Result<()> {
+    pub fn add(&mut self, batch: &Batch<'_>) -> Result<()> {
+        let now = Now { wall_ms: self.clock.unix_ms(), retention_ms: self.retention_clock.now_ms() };
         for (name, readings) in &batch.gateways {
-            self.add_gateway(name, readings, now_ms)?;
+            self.add_gateway(name, readings, now)?;
         }
         Ok(())
     }
 
-    fn add_gateway(&mut self, name: &str, readings: &GatewayBatch, now_ms: i64) -> Result<()> {
+    /// Replaces the buckets of one hour of `series` with those of `samples`, which are sorted and all that it has.
+    pub fn replace_hour(&self, series: &QueuedSeries, samples: &[Sample]) -> Result<()> {
+        let halvings = self.load_share(series.names.key().gateway)?.unwrap_or_default().halvings;
+        let now_ms = self.retention_clock.now_ms();
+        for (level, buckets) in level::summarize(samples) {
+            // An expired bucket that stays is still marked as approximate, or lacks samples, so no chart relies on it.
+            let kept = if level == Level::HOURS { &buckets } else { self.unexpired(&buckets, level, halvings, now_ms) };
+            self.blocks(series.id, level).replace(kept)?;
+        }
+        Ok(())
+    }
+
+    fn add_gateway(&mut self, name: &str, readings: &GatewayBatch<'_>, now: Now) -> Result<()> {
         let saved_share = self.load_share(name)?;
         let is_new = saved_share.is_none();
         if is_new {
@@ -63,7 +94,7 @@ impl Database {
         }
         let mut gateway = Gateway { name, share: saved_share.unwrap_or_default() };
         for (device_name, device) in &readings.devices {
-            self.add_device(&mut gateway, device_name, device, now_ms)?;
+            self.add_device(&mut gateway, device_name, device, now)?;
         }
         if is_new && gateway.share.entries == 0 {
             // The quota has refused all of its devices, so the gateway gets no row either.
@@ -74,11 +105,17 @@ impl Database {
         Ok(())
     }
 
-    fn add_device(&mut self, gateway: &mut Gateway<'_>, name: &str, device: &DeviceBatch, now_ms: i64) -> Result<()> {
-        let values = params![name, gateway.name, device.seen_ms, device.clock_offset_ms];
-        let Some(device_id) = self.upsert(&DEVICE, values, &mut gateway.share, now_ms)? else { return Ok(()) };
+    fn add_device(&mut self, gateway: &mut Gateway<'_>, name: &str, device: &DeviceBatch<'_>, now: Now) -> Result<()> {
+        let omission = device.omission.as_ref().map(ToString::to_string);
+        let future_ms = now.wall_ms + SKEW_MS_MAX;
+        let values = params![name, gateway.name, device.seen_ms, device.clock_offset_ms, omission, future_ms];
+        let Some(device_id) = self.upsert(&DEVICE, values, &mut gateway.share, now.wall_ms)? else { return Ok(()) };
+        let kept_from_ms = self.kept_from_ms(Level::HOURS, gateway.share.halvings, now.retention_ms);
+        for span in device.activity.spans().iter().filter(|span| span.max_ms >= kept_from_ms) {
+            self.activity(device_id).add(*span)?;
+        }
         for (series_name, series) in &device.series {
-            self.add_series(&mut gateway.share, device_id, series_name, series, now_ms)?;
+            self.add_series(&mut gateway.share, device_id, series_name, series, now)?;
         }
         Ok(())
     }
@@ -88,22 +125,41 @@ impl Database {
         share: &mut GatewayShare,
         device_id: i64,
         name: &str,
-        series: &SeriesBatch,
-        now_ms: i64,
+        series: &SeriesBatch<'_>,
+        now: Now,
     ) -> Result<()> {
-        let Some(newest) = series.newest() else { return Ok(()) };
-        let first_ms = series.samples.iter().map(|sample| sample.at_ms).min();
-        let text = series.newest_text();
-        let values = params![device_id, name, series.unit, first_ms, newest.at_ms, text, newest.number, series.unit_ms];
-        let Some(series_id) = self.upsert(&SERIES, values, share, now_ms)? else { return Ok(()) };
+        let mut samples = Cow::from(&series.samples);
+        if !samples.is_sorted_by_key(|sample| sample.at_ms) {
+            samples.to_mut().sort_by_key(|sample| sample.at_ms);
+        }
+        let first_ms = samples.first().map(|sample| sample.at_ms);
+        let LastValue { at_ms, text, number, is_state } = &series.last;
+        let future_ms = now.wall_ms + SKEW_MS_MAX;
+        let values =
+            params![device_id, name, series.unit, first_ms, at_ms, text, number, series.unit_ms, future_ms, is_state];
+        let Some(series_id) = self.upsert(&SERIES, values, share, now.wall_ms)? else { return Ok(()) };
 
-        for level in Level::ALL {
-            let kept_from_ms = self.oldest_kept_slot(level, share.halvings, now_ms) * level.step_ms;
-            let mut buckets = BTreeMap::new();
-            series.summarize(level.step_ms, kept_from_ms, &mut buckets);
-            self.blocks(series_id, level).merge(buckets)?;
+        for (level, buckets) in level::summarize(&samples) {
+            let kept = self.unexpired(&buckets, level, share.halvings, now.retention_ms);
+            let approximate_slots = self.blocks(series_id, level).merge(kept)?;
+            if level == Level::HOURS
+                && let Some(slots) = approximate_slots
+            {
+                self.repairs().add(series_id, slots)?;
+            }
         }
         Ok(())
+    }
+
+    fn unexpired<'b>(
+        &self,
+        buckets: &'b [(i64, Summary)],
+        level: Level,
+        halvings: i64,
+        now_ms: i64,
+    ) -> &'b [(i64, Summary)] {
+        let first_slot = level.slot_at(self.kept_from_ms(level, halvings, now_ms));
+        &buckets[buckets.partition_point(|(slot, _)| *slot < first_slot)..]
     }
 
     /// Updates a device or series, or inserts it if it is new. Returns its ID, or `None` if the quota refuses it.
@@ -123,7 +179,7 @@ impl Database {
         select_one(&self.sql, statements.insert, values, |row| row.get(0))
     }
 
-    fn load_share(&self, gateway: &str) -> Result<Option<GatewayShare>> {
+    pub(super) fn load_share(&self, gateway: &str) -> Result<Option<GatewayShare>> {
         let query = "select entries, halvings, refused_ms from gateways where name = ?";
         select_one(&self.sql, query, [gateway], read_share)
     }

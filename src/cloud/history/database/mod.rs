@@ -5,36 +5,47 @@
 //! stored events.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, Result, Row};
 
+use self::activity::DeviceActivity;
 use self::blocks::Blocks;
 use self::catalog::Catalog;
 use self::extents::Extents;
 use self::quota::Quota;
+use self::repairs::Repairs;
 use super::HistoryError;
-use super::bucket::Level;
+use super::level::Level;
+use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::{self, QuarantineError};
+use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_config::history::History as Settings;
+use tidegate_readings::series::SeriesTables;
 
+mod activity;
 mod block_format;
 mod blocks;
 pub mod catalog;
 pub mod extents;
 mod insert;
 mod quota;
+pub mod repairs;
 pub mod retention;
+mod tables;
 
 const FILE: &str = "history.db";
 /// The suffix of SQLite's write-ahead log, which lies beside the database.
 const LOG_SUFFIX: &str = "-wal";
 /// The version of the schema. A database of another version is left untouched, and history stops.
-pub const VERSION: i64 = 3;
+pub const VERSION: i64 = 4;
+/// Number of series that [`Database::change_tables`] looks at in one call. Queries can run between two calls.
+const SERIES_PER_CHANGE: i64 = 100;
 /// Enough for every statement in this module.
-const CACHED_STATEMENTS: usize = 48;
+const CACHED_STATEMENTS: usize = 64;
 
 /// The columns are explained at [`quota::GatewayShare`], [`catalog::DeviceRow`], [`catalog::SeriesRow`], in
-/// [`block_format`], and at [`extents::Extent`].
+/// [`block_format`], and at [`repairs::QueuedSeries`] and [`extents::Extent`].
 const SCHEMA: &str = "
 create table gateways (
   name text primary key,
@@ -49,6 +60,8 @@ create table devices (
   gateway text not null,
   seen_ms integer not null,
   clock_offset_ms integer,
+  omission text,
+  omission_ms integer,
   unique (name, gateway)
 );
 create index devices_of_gateway on devices (gateway, name);
@@ -63,6 +76,7 @@ create table series (
   text text not null,
   number real,
   unit_ms integer,
+  is_state integer not null,
   unique (device, name)
 );
 
@@ -73,6 +87,25 @@ create table blocks (
   buckets blob not null,
   primary key (series, level, number)
 ) without rowid;
+
+create table activity (
+  device integer,
+  min_ms integer,
+  max_ms integer not null,
+  primary key (device, min_ms)
+) without rowid;
+
+create table repairs (
+  position integer primary key,
+  series integer not null unique,
+  first_slot integer not null,
+  end_slot integer not null
+);
+
+create table tables (
+  id integer primary key,
+  json text not null
+);
 
 create table extents (
   file text,
@@ -95,6 +128,10 @@ pub struct Database {
     sql: Connection,
     dir: PathBuf,
     settings: Settings,
+    clock: Clock,
+    retention_clock: RetentionClock,
+    /// The tables whose markers for "no value" the buckets reflect.
+    tables: Arc<SeriesTables>,
     quota: Quota,
     /// The ID of the last series whose expired values [`Self::trim_next`] has deleted, or 0 at the start of a round.
     last_trimmed_id: i64,
@@ -103,7 +140,7 @@ pub struct Database {
 }
 
 impl Database {
-    pub fn open(dir: &Path, settings: &Settings) -> Result<Self, HistoryError> {
+    pub fn open(dir: &Path, settings: &Settings, clock: &Clock) -> Result<Self, HistoryError> {
         let path = dir.join(FILE);
         // SQLite would take a truncated file for a new database, and delete its log.
         if path.metadata().is_ok_and(|file| file.len() == 0) {
@@ -126,8 +163,18 @@ impl Database {
             sql.execute_batch(&format!("pragma user_version = {VERSION}"))?;
         }
         let quota = load_quota(&sql, settings.max_bytes)?;
-        let settings = settings.clone();
-        Ok(Self { sql, dir: dir.to_owned(), settings, quota, last_trimmed_id: 0, committed_changes: 0 })
+        let tables = Arc::new(tables::load(&sql)?);
+        Ok(Self {
+            sql,
+            dir: dir.to_owned(),
+            settings: settings.clone(),
+            clock: clock.clone(),
+            retention_clock: RetentionClock::open(dir, clock.clone()),
+            tables,
+            quota,
+            last_trimmed_id: 0,
+            committed_changes: 0,
+        })
     }
 
     /// Commits, and begins the next transaction.
@@ -149,6 +196,37 @@ impl Database {
 
     pub fn blocks(&self, series_id: i64, level: Level) -> Blocks<'_> {
         Blocks { sql: &self.sql, series_id, level }
+    }
+
+    pub fn activity(&self, device_id: i64) -> DeviceActivity<'_> {
+        DeviceActivity { sql: &self.sql, device_id }
+    }
+
+    pub fn repairs(&self) -> Repairs<'_> {
+        Repairs { sql: &self.sql }
+    }
+
+    pub fn tables(&self) -> Arc<SeriesTables> {
+        self.tables.clone()
+    }
+
+    /// Prepares the buckets of the series after `last_id` for the tables `new`, a few at a time. Returns the last ID, or
+    /// `None` once all are prepared and the new tables apply.
+    pub fn change_tables(&mut self, new: &Arc<SeriesTables>, last_id: i64) -> Result<Option<i64>> {
+        let next = self.catalog().series_after(last_id, SERIES_PER_CHANGE)?;
+        for (id, names) in &next {
+            let [old_markers, new_markers] = [&self.tables, new].map(|tables| tables.definition(names.key()).no_value);
+            if old_markers != new_markers {
+                tables::change_markers(&self.sql, *id, old_markers, new_markers)?;
+                return Ok(Some(*id));
+            }
+        }
+        if let Some((id, _)) = next.last() {
+            return Ok(Some(*id));
+        }
+        tables::save(&self.sql, new)?;
+        self.tables = new.clone();
+        Ok(None)
     }
 
     pub fn extents(&self) -> Extents<'_> {

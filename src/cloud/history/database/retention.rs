@@ -5,14 +5,19 @@
 //!
 //! *Trimming* deletes expired values, a few series at a time. A *round* of it visits every series once. The quota
 //! limits the number of *entries*, which are devices and series.
+//!
+//! Ages count from the retention clock, so a system clock that jumps forward deletes nothing.
 
 use std::fs;
+use std::ops::Range;
 
 use rusqlite::{Result, Row};
 
 use super::{Database, FILE, select_all};
-use crate::history::bucket::{DAY_MS, Level};
+use crate::history::level::{DAY_MS, Level};
 use tidegate_common::sys::files;
+use tidegate_common::sys::retention_clock::ClockJump;
+use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 /// A gateway counts as *crowded* for this long after the quota has refused one of its devices or series.
 pub const CROWDED_MS: i64 = DAY_MS;
@@ -32,10 +37,22 @@ pub enum TrimRound {
     Finished,
 }
 
+/// The reason for a round of trimming.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrimCause {
+    /// Values in the future stay, because the server's own clock may be behind.
+    Age,
+    /// Values as far in the future as the expired ones are in the past go too. They would otherwise escape the limit.
+    Size,
+}
+
 /// A series, with the facts about its gateway that decide how long it is kept.
 struct SeriesToTrim {
     id: i64,
     last_value_ms: i64,
+    device_id: i64,
+    /// When the device's last event was stored.
+    seen_ms: i64,
     gateway: String,
     halvings: i64,
     refused_ms: Option<i64>,
@@ -43,8 +60,9 @@ struct SeriesToTrim {
 
 impl Database {
     /// Deletes the expired values of the next few series. The end of a round also deletes unused devices and gateways.
-    pub fn trim_next(&mut self, now_ms: i64) -> Result<TrimRound> {
-        let query = "select series.id, series.at_ms, gateways.name, gateways.halvings, gateways.refused_ms
+    pub fn trim_next(&mut self, cause: TrimCause) -> Result<TrimRound> {
+        let now_ms = self.retention_clock.now_ms();
+        let query = "select series.id, at_ms, gateways.name, halvings, refused_ms, devices.id, seen_ms
                      from series
                      join devices on devices.id = series.device
                      join gateways on gateways.name = devices.gateway
@@ -60,7 +78,7 @@ impl Database {
             if self.has_expired(series, now_ms) {
                 self.delete_series(series)?;
             } else {
-                self.delete_old_values(series, now_ms)?;
+                self.delete_old_values(series, cause, now_ms)?;
             }
         }
         Ok(TrimRound::Unfinished)
@@ -96,10 +114,20 @@ impl Database {
         Ok(())
     }
 
-    /// Returns the number of the oldest step of time that `level` keeps, for a gateway with this many `halvings`.
-    pub(super) fn oldest_kept_slot(&self, level: Level, halvings: i64, now_ms: i64) -> i64 {
+    pub fn clock_jump(&self) -> Option<ClockJump> {
+        self.retention_clock.jump()
+    }
+
+    /// Returns the time from which the hours of `gateway` are kept.
+    pub fn hours_kept_from_ms(&self, gateway: &str) -> Result<i64> {
+        let halvings = self.load_share(gateway)?.unwrap_or_default().halvings;
+        Ok(self.kept_from_ms(Level::HOURS, halvings, self.retention_clock.now_ms()))
+    }
+
+    /// Returns the start of the oldest step that `level` keeps, for a gateway with this many `halvings`.
+    pub(super) fn kept_from_ms(&self, level: Level, halvings: i64, now_ms: i64) -> i64 {
         let kept_ms = level.kept_ms.min(self.keep_for_ms()) >> halvings;
-        level.slot_at(now_ms - kept_ms)
+        level.slot_at(now_ms - kept_ms) * level.step_ms
     }
 
     fn keep_for_ms(&self) -> i64 {
@@ -117,31 +145,44 @@ impl Database {
     }
 
     fn has_expired(&self, series: &SeriesToTrim, now_ms: i64) -> bool {
-        let is_crowded = series.refused_ms.is_some_and(|refused_ms| now_ms - refused_ms < CROWDED_MS);
+        let is_crowded = series.refused_ms.is_some_and(|refused_ms| (now_ms - refused_ms).abs() < CROWDED_MS);
         let kept_ms = if is_crowded { UNUSED_MS } else { self.keep_for_ms() };
-        now_ms - series.last_value_ms > kept_ms
+        // A time from a wrong clock says nothing about when the series was last used.
+        let is_plausible = (SET_CLOCK_MS_MIN..=now_ms).contains(&series.last_value_ms);
+        let used_ms = if is_plausible { series.last_value_ms } else { series.seen_ms };
+        now_ms - used_ms > kept_ms
     }
 
-    fn delete_old_values(&self, series: &SeriesToTrim, now_ms: i64) -> Result<()> {
+    fn delete_old_values(&self, series: &SeriesToTrim, cause: TrimCause, now_ms: i64) -> Result<()> {
+        let kept_ms = |level| -> Range<i64> {
+            let from_ms = self.kept_from_ms(level, series.halvings, now_ms);
+            if cause == TrimCause::Size && series.halvings > 0 {
+                from_ms..self.clock.unix_ms() + (now_ms - from_ms) + 1
+            } else {
+                from_ms..i64::MAX
+            }
+        };
         for level in Level::ALL {
-            let oldest_slot = self.oldest_kept_slot(level, series.halvings, now_ms);
-            self.blocks(series.id, level).delete_before(oldest_slot)?;
+            self.blocks(series.id, level).keep_only(&kept_ms(level))?;
         }
-        Ok(())
+        self.activity(series.device_id).keep_only(&kept_ms(Level::HOURS))
     }
 
     fn delete_series(&mut self, series: &SeriesToTrim) -> Result<()> {
         self.sql.execute("delete from blocks where series = ?", [series.id])?;
         self.sql.execute("delete from series where id = ?", [series.id])?;
+        self.repairs().remove(series.id)?;
         self.release_entry(&series.gateway)
     }
 
     fn delete_unused_devices_and_gateways(&mut self, now_ms: i64) -> Result<()> {
         let delete = "delete from devices
                       where seen_ms < ? and not exists (select 1 from series where device = devices.id)
-                      returning gateway";
-        let gateways_of_deleted: Vec<String> = select_all(&self.sql, delete, [now_ms - UNUSED_MS], |row| row.get(0))?;
-        for gateway in gateways_of_deleted {
+                      returning id, gateway";
+        let deleted: Vec<(i64, String)> =
+            select_all(&self.sql, delete, [now_ms - UNUSED_MS], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        for (id, gateway) in deleted {
+            self.sql.execute("delete from activity where device = ?", [id])?;
             self.release_entry(&gateway)?;
         }
         let deleted_gateways = self.sql.execute("delete from gateways where entries <= 0", [])?;
@@ -165,6 +206,8 @@ impl SeriesToTrim {
             gateway: row.get(2)?,
             halvings: row.get(3)?,
             refused_ms: row.get(4)?,
+            device_id: row.get(5)?,
+            seen_ms: row.get(6)?,
         })
     }
 }

@@ -3,7 +3,6 @@
 pub mod filter;
 pub(crate) mod presets;
 pub(super) mod rules;
-pub mod series;
 mod template;
 
 use super::inference::Pointer;

@@ -22,6 +22,10 @@ const LINE: &str = "(jsonb_build_object('gateway', nullif(gateway, ''), 'run', r
             then jsonb_build_object('data_base64', translate(encode(bytes, 'base64'), E'\\n', '')) \
             when data is not null then jsonb_build_object('data', data) else '{}' end)::text || E'\\n'";
 
+/// The SQL condition for a row whose readings can lie at other times than the row's own.
+const HAS_OTHER_TIMES: &str = "attributes -> 'extensions' ? 'tgreceived' or jsonb_typeof(data) = 'array' \
+    or data::text ~ '\"(ts|timestamp)\":'";
+
 pub struct RowSelection<'s> {
     pub from: Timestamp,
     /// Exclusive.
@@ -30,6 +34,9 @@ pub struct RowSelection<'s> {
 }
 
 /// Passes the selected rows to `take` in the order of their times, each as a line of JSON.
+///
+/// For one device, it also passes the rows outside the range whose readings can lie inside. For all devices, finding
+/// those would read the whole table.
 pub fn scan(
     config: &PostgresSink,
     RowSelection { from, to, device }: RowSelection<'_>,
@@ -39,8 +46,10 @@ pub fn scan(
 ) -> io::Result<()> {
     let failed = |e: SessionError| io::Error::other(format!("cannot read from PostgreSQL at {}: {e}", config.url));
     let mut session = DbSession::open(config, runtime, stopping).map_err(failed)?;
+    let is_outside_wanted = if device.is_some() { HAS_OTHER_TIMES } else { "false" };
     let declare = format!(
-        "declare stored no scroll cursor for select {LINE} from \"{}\" where time >= '{from}' and time < '{to}' \
+        "declare stored no scroll cursor for select {LINE} from \"{}\" \
+         where (time >= '{from}' and time < '{to}' or {is_outside_wanted}) \
          and ($1::text is null or device = $1 or device is null and source = $1) order by time, seq",
         config.table
     );

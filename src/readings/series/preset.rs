@@ -1,6 +1,6 @@
-//! Says which fields in the messages of a preset are series, and their units. [pure]
+//! Says which fields in the messages of a mapping preset are series, and their units. [pure]
 //!
-//! A *series* is one quantity of one device, such as its temperature. `presets/series.toml` has the rules.
+//! `presets.toml` has the rules.
 
 use std::sync::LazyLock;
 
@@ -11,7 +11,7 @@ use tidegate_common::event::pattern::matches;
 /// How the data of some event types becomes series. In a pattern, `*` matches any characters.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct SeriesRule {
+pub struct PresetRule {
     /// Patterns for the event types that the rule applies to.
     types: Vec<String>,
     /// Whether the data has no series.
@@ -34,16 +34,15 @@ pub struct SeriesRule {
 
 #[derive(Default, Deserialize)]
 struct Rules {
-    series: Vec<SeriesRule>,
+    rule: Vec<PresetRule>,
 }
 
-static RULES: LazyLock<Rules> =
-    LazyLock::new(|| toml::from_str(include_str!("presets/series.toml")).unwrap_or_default());
+static RULES: LazyLock<Rules> = LazyLock::new(|| toml::from_str(include_str!("presets.toml")).unwrap_or_default());
 
-impl SeriesRule {
+impl PresetRule {
     /// Returns the first rule for events of `event_type`.
     pub fn of(event_type: &str) -> Option<&'static Self> {
-        RULES.series.iter().find(|rule| rule.types.iter().any(|pattern| matches(pattern, event_type)))
+        RULES.rule.iter().find(|rule| rule.types.iter().any(|pattern| matches(pattern, event_type)))
     }
 
     /// Returns the name of the series for `field`, or `None` if the field is not a series.

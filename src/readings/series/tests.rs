@@ -2,13 +2,39 @@
 
 use super::*;
 
+/// The attributes of an event besides its type.
+#[derive(serde::Deserialize)]
+#[serde(bound(deserialize = "'de: 'j"))]
+struct Attributes<'j> {
+    subject: Option<&'j str>,
+    source: Option<&'j str>,
+    time: Option<Timestamp>,
+    datacontenttype: Option<&'j str>,
+    #[serde(default)]
+    extensions: Extensions<'j>,
+}
+
 /// Returns the readings of an event of the device `d` as `SERIES=TEXT UNIT`. A time other than the event's is appended.
-/// `more_fields` is inserted into the stored line.
-fn readings(ty: &str, more_fields: &str, data: &str) -> Vec<String> {
-    let line = format!(r#"{{"type":"{ty}","subject":"d","time":"2026-01-01T00:00:00Z",{more_fields}"data":{data}}}"#);
-    let (event, event_time) = StoredEvent::parse(line.as_bytes()).unwrap();
+/// `attributes` has JSON fields, each followed by a comma.
+fn readings(ty: &str, attributes: &str, data: &str) -> Vec<String> {
+    readings_and_omission(ty, attributes, data).0
+}
+
+fn readings_and_omission(ty: &str, attributes: &str, data: &str) -> (Vec<String>, Option<Omission>) {
+    let json = format!("{{{}}}", attributes.trim_end_matches(','));
+    let attributes: Attributes<'_> = serde_json::from_str(&json).unwrap();
+    let event_time = attributes.time.unwrap_or(Timestamp::parse("2026-01-01T00:00:00Z").unwrap());
+    let event = EventView {
+        ty,
+        source: attributes.source.unwrap_or_default(),
+        device: attributes.subject.unwrap_or("d"),
+        time: event_time,
+        content_type: attributes.datacontenttype.unwrap_or_default(),
+        extensions: &attributes.extensions,
+        data: Some(data),
+    };
     let mut found = Vec::new();
-    for_each_reading(&event, event_time, &mut |reading| {
+    let omission = for_each_reading(&event, &mut |reading| {
         let mut description = format!("{}={}", reading.series, reading.text);
         if let Some(unit) = reading.unit {
             description += &format!(" {unit}");
@@ -16,15 +42,18 @@ fn readings(ty: &str, more_fields: &str, data: &str) -> Vec<String> {
         if reading.time != event_time {
             description += &format!(" at {}", reading.time.unix_ms());
         }
+        if let Some(quality) = reading.time_quality {
+            description += &format!(" ({})", quality.name());
+        }
         found.push(description);
     });
-    found
+    (found, omission)
 }
 
 #[test]
 fn fields_are_flattened_and_a_bad_one_costs_only_itself() {
     let deep = format!("{}1{}", "[".repeat(500), "]".repeat(500));
-    let data = format!(r#"{{"motor":{{"rpm":9.50}},"a":1e999,"b":{deep},"p":[1,null],"wave":[1,2,3,4,5,6,7,8,9]}}"#);
+    let data = format!(r#"{{"motor":{{"rpm":9.50}},"a":1e999,"b":{deep},"p":[1,null],"wave":{:?}}}"#, [1; 101]);
     assert_eq!(readings("reading", "", &data), ["a=1e999", "motor.rpm=9.50", "p[0]=1", "p[1]=null"]);
     assert_eq!(readings("pressure", "", r#""21.50""#), ["pressure=21.50"]);
 }
@@ -37,7 +66,10 @@ fn text_is_a_number_only_if_it_looks_like_a_measurement() {
     for (text, number) in numbers {
         assert_eq!(Value::of_string(text), Number(number), "{text}");
     }
-    for text in ["007", "12e4", "1e999", "ON", ""] {
+    for text in ["2.15e+01", "2.15E1", "215e-1", "2.150000000000000000e+01"] {
+        assert_eq!(Value::of_string(text), Number(21.5), "{text}");
+    }
+    for text in ["007", "12e4", "1e999", "ON", "", "1.2.3", "2026-01-01", "123456789012345678901"] {
         assert_eq!(Value::of_string(text), State, "{text}");
     }
     for text in ["NaN", "-Infinity"] {
@@ -140,10 +172,8 @@ fn unmapped_mqtt_topics_tell_series_apart() {
     };
     assert_eq!(on_topic("devices/d/telemetry", r#"{"t":1}"#), ["t=1"]);
     assert_eq!(on_topic("devices/d/pressure", "2"), ["pressure=2"]);
-    let line = br#"{"type":"mqtt.message","subject":"a/b/bar","time":"2026-01-01T00:00:00Z","data":2,
-        "extensions":{"mqtttopic":"a/b/bar"}}"#;
-    let (event, _) = StoredEvent::parse(line).unwrap();
-    assert_eq!(name_of_single_value(&event, None), "bar", "the whole topic is the device");
+    let whole_topic_is_device = r#""subject":"a/b/bar","extensions":{"mqtttopic":"a/b/bar"},"#;
+    assert_eq!(readings("mqtt.message", whole_topic_is_device, "2"), ["bar=2"]);
     assert_eq!(on_topic("devices/d/state", r#""on""#), ["state=on"]);
     assert_eq!(on_topic("d/status/switch:0", r#"{"apower":3}"#), ["status/switch:0.apower=3"]);
 }
@@ -154,4 +184,39 @@ fn scores_and_alarms_of_models_are_series() {
     assert_eq!(readings("reading", scored, r#"{"t":1}"#), ["score.a=0.9", "shadow-score.a=0.1", "t=1"]);
     let alarm = r#""source":"/gateways/gw/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"#;
     assert_eq!(readings("press.alarm", alarm, r#"{"score":0.9,"above":0.8}"#), ["alarm.a=0.9"]);
+}
+
+#[test]
+fn part_that_gives_no_readings_is_named() {
+    let omission = |data: &str| readings_and_omission("reading", "", data).1.map(|omission| omission.to_string());
+    let cells = format!(r#"{{"cells":{:?}}}"#, [3.3; 16]);
+    assert_eq!((readings("reading", "", &cells).len(), omission(&cells)), (16, None));
+
+    let fields: Vec<String> = (0..2001).map(|number| format!(r#""f{number}":1"#)).collect();
+    let records = vec![r#"{"n":"a","v":1}"#; 2001];
+    for (data, expected) in [
+        (format!(r#"{{"wave":{:?}}}"#, [1; 101]), r#"the array "wave" has 101 values, and the limit is 100"#),
+        (r#"{"a":[[[[[[1]]]]]]}"#.to_owned(), r#"the field "a[0][0][0][0][0][0]" is more than 6 levels deep"#),
+        (format!(r#"{{"{}":1}}"#, "n".repeat(251)), "a field's name has more than 250 bytes"),
+        (format!("{{{}}}", fields.join(",")), "an event has more than 2000 readings"),
+        (format!("[{}]", records.join(",")), "an event has more than 2000 readings"),
+        (r#"[{"bn":"a","v":1},{"bver":11}]"#.to_owned(), "record 2 of a SenML pack is not valid, and ends the pack"),
+    ] {
+        assert_eq!(omission(&data).as_deref(), Some(expected));
+    }
+}
+
+#[test]
+fn reading_moves_to_its_arrival_only_if_its_time_cannot_be_right() {
+    let received = r#""extensions":{"tgreceived":"2026-01-01T00:00:00Z"},"#;
+    let sent_at = |time: &str, data: &str| readings("reading", &format!(r#""time":"{time}",{received}"#), data);
+    assert_eq!(sent_at("2025-12-31T23:00:00Z", r#"{"t":1}"#), ["t=1"], "a slow clock looks like a backlog");
+    assert_eq!(sent_at("2027-02-05T00:00:00Z", r#"{"t":1}"#), ["t=1 at 1767225600000 (arrival)"]);
+    assert_eq!(
+        sent_at("1970-01-01T00:10:00Z", r#"[{"n":"t","t":-60,"v":1},{"n":"t","v":2}]"#),
+        ["t=1 at 1767225540000 (arrival)", "t=2 at 1767225600000 (arrival)"]
+    );
+    assert_eq!(readings("reading", "", r#"{"ts":5000,"values":{"t":1}}"#), ["t=1 (arrival)"]);
+    assert_eq!(readings("reading", r#""time":"1970-01-01T00:10:00Z","#, r#"{"t":1}"#), ["t=1 (uncertain)"]);
+    assert_eq!(readings("reading", r#""extensions":{"tgclock":"corrected"},"#, r#"{"t":1}"#), ["t=1 (corrected)"]);
 }

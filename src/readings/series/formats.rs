@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::json::Object;
-use super::senml;
-use super::walk::{DEPTH_MAX, Walk};
-use crate::store::stored::{StoredEvent, Text, text};
-use tidegate_config::series::SeriesRule;
+use super::EventView;
+use super::json::{Object, Text, text};
+use super::preset::PresetRule;
+use super::senml::{self, UnknownRecordError};
+use super::walk::{DEPTH_MAX, Omission, Walk};
 
-/// The type under which `presets/series.toml` lists the units of Telegraf's measurements.
+/// The type under which `presets.toml` lists the units of Telegraf's measurements.
 const INFLUX_RULE: &str = "influx line protocol";
 
 /// A Sparkplug message as the gateway has decoded it, or a template within one.
@@ -35,8 +35,8 @@ pub struct InfluxLine<'j> {
 }
 
 /// Recognizes a Sparkplug message by its type, or by its fields if a mapping has given it another type.
-pub fn is_sparkplug(event: &StoredEvent<'_>, root: Option<&Object<'_>>) -> bool {
-    event.ty().starts_with("sparkplug.")
+pub fn is_sparkplug(event: &EventView<'_>, root: Option<&Object<'_>>) -> bool {
+    event.ty.starts_with("sparkplug.")
         || root.is_some_and(|root| root.has("metrics") && root.has("message") && root.has("group"))
 }
 
@@ -92,7 +92,7 @@ pub fn parse_influx<'j>(data: &'j str, root: Option<&Object<'_>>) -> Option<Infl
 pub fn visit_influx(walk: &mut Walk<'_, '_>, line: &InfluxLine<'_>, device: &str) {
     // The line names its series, whatever the event's type is.
     walk.rule = None;
-    let units = SeriesRule::of(INFLUX_RULE);
+    let units = PresetRule::of(INFLUX_RULE);
     let tags = format_tags(line, device);
     for (field, value) in line.fields.fields() {
         walk.name = format!("{}.{field}", line.measurement.0);
@@ -117,7 +117,7 @@ fn format_tags(line: &InfluxLine<'_>, device: &str) -> String {
 /// Uses the name, time and unit of each record in a SenML pack.
 pub fn visit_senml(walk: &mut Walk<'_, '_>, records: &[&RawValue]) {
     let outer_length = walk.name.len();
-    senml::resolve(records, walk.time, |measurement| {
+    let resolved = senml::resolve(records, walk.time, |measurement| {
         walk.push_name('.', &measurement.name);
         walk.time = measurement.time;
         walk.unit = measurement.unit;
@@ -126,4 +126,7 @@ pub fn visit_senml(walk: &mut Walk<'_, '_>, records: &[&RawValue]) {
         }
         walk.name.truncate(outer_length);
     });
+    if let Err(UnknownRecordError { index }) = resolved {
+        walk.omit(Omission::SenmlRecord { number: index + 1 });
+    }
 }

@@ -6,9 +6,8 @@
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::json::{self, Object};
+use super::json::{self, Object, Text, text};
 use super::walk::READINGS_MAX;
-use crate::store::stored::{Text, text};
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::data::essence;
 
@@ -30,6 +29,11 @@ pub struct Measurement {
     pub time: Timestamp,
     /// The value, as JSON text.
     pub json: String,
+}
+
+/// A record that cannot be understood. It ends its pack, because it may change what the later ones mean.
+pub struct UnknownRecordError {
+    pub index: usize,
 }
 
 #[derive(Deserialize)]
@@ -76,19 +80,22 @@ struct Base<'j> {
 /// Returns the records of the JSON array `data`, or `None` if it is not a pack.
 pub fn parse_pack<'j>(data: &'j str, content_type: &str) -> Option<Vec<&'j RawValue>> {
     let mut records = json::parse_array(data);
-    records.truncate(READINGS_MAX);
+    // One more than fits lets the walk notice that it leaves readings out.
+    records.truncate(READINGS_MAX + 1);
     let is_declared = CONTENT_TYPES.iter().any(|known| essence(content_type).eq_ignore_ascii_case(known));
     // MQTT 3 has no content type, so a pack is also recognized by its labels.
     if is_declared || has_senml_labels(&records) { Some(records) } else { None }
 }
 
 /// Passes each value of a pack to `visit`. Relative times count from `event_time`.
-///
-/// A record that cannot be understood ends the pack, because it may change what the later ones mean.
-pub fn resolve(records: &[&RawValue], event_time: Timestamp, mut visit: impl FnMut(Measurement)) {
+pub fn resolve(
+    records: &[&RawValue],
+    event_time: Timestamp,
+    mut visit: impl FnMut(Measurement),
+) -> Result<(), UnknownRecordError> {
     let mut base = Base::default();
-    for json in records {
-        let Some(record) = parse_record(json.get()) else { return };
+    for (index, json) in records.iter().enumerate() {
+        let record = parse_record(json.get()).ok_or(UnknownRecordError { index })?;
         base = Base {
             name: record.base_name.or(base.name),
             unit: record.base_unit.or(base.unit),
@@ -111,6 +118,7 @@ pub fn resolve(records: &[&RawValue], event_time: Timestamp, mut visit: impl FnM
             visit(Measurement { name, unit: unit.map(|Text(unit)| unit.to_string()), time, json });
         }
     }
+    Ok(())
 }
 
 fn has_senml_labels(records: &[&RawValue]) -> bool {

@@ -6,10 +6,18 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::store::stored::Text;
 use tidegate_common::event::Timestamp;
 
 const NS_PER_MS: i64 = 1_000_000;
+
+/// A JSON string, which is borrowed unless it has escapes.
+#[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Text<'j>(#[serde(borrow)] pub Cow<'j, str>);
+
+/// Returns the text, or an empty one.
+pub fn text<'t>(text: &'t Option<Text<'_>>) -> &'t str {
+    text.as_ref().map_or("", |text| &text.0)
+}
 
 /// A JSON object whose values are still JSON text.
 #[derive(Deserialize)]

@@ -3,18 +3,18 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use super::json::{self, Object};
-use super::{Reading, Value};
-use crate::store::stored::{StoredEvent, Text};
+use super::event::Placement;
+use super::json::{self, Object, Text};
+use super::preset::PresetRule;
+use super::{EventView, Reading, Value};
 use tidegate_common::event::Timestamp;
-use tidegate_config::series::SeriesRule;
 
 /// Maximum number of readings of one event.
 pub const READINGS_MAX: usize = 2000;
 /// Data that is nested deeper is a document, not a quantity.
 pub const DEPTH_MAX: usize = 6;
 /// A longer array of unnamed values is a waveform, not a set of quantities.
-const UNNAMED_ELEMENTS_MAX: usize = 8;
+const UNNAMED_ELEMENTS_MAX: usize = 100;
 /// Fields with longer names are left out.
 const NAME_BYTES_MAX: usize = 250;
 
@@ -25,13 +25,50 @@ const VALUE_KEYS: [&str; 4] = ["value", "v", "vb", "vs"];
 /// The keys that only describe a quantity, and give no readings of their own.
 const DESCRIPTION_KEYS: [&str; 6] = ["name", "n", "unit", "u", "bn", "bt"];
 
+/// A part of an event that gives no readings. The stored event keeps it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Omission {
+    LongArray {
+        name: String,
+        elements: usize,
+    },
+    DeepField {
+        name: String,
+    },
+    LongName,
+    TooManyReadings,
+    /// `number` counts from 1.
+    SenmlRecord {
+        number: usize,
+    },
+}
+
+impl std::fmt::Display for Omission {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::LongArray { name, elements } => {
+                write!(f, "the array {name:?} has {elements} values, and the limit is {UNNAMED_ELEMENTS_MAX}")
+            }
+            Self::DeepField { name } => write!(f, "the field {name:?} is more than {DEPTH_MAX} levels deep"),
+            Self::LongName => write!(f, "a field's name has more than {NAME_BYTES_MAX} bytes"),
+            Self::TooManyReadings => write!(f, "an event has more than {READINGS_MAX} readings"),
+            Self::SenmlRecord { number } => {
+                write!(f, "record {number} of a SenML pack is not valid, and ends the pack")
+            }
+        }
+    }
+}
+
 /// A position in the data. `name`, `time` and `unit` apply to the next value that is visited.
 pub struct Walk<'w, 'j> {
     pub name: String,
     pub time: Timestamp,
     pub unit: Option<String>,
     /// The preset's rule for this type of event.
-    pub rule: Option<&'static SeriesRule>,
+    pub rule: Option<&'static PresetRule>,
+    /// The first part of the data that was left out.
+    pub omission: Option<Omission>,
+    placement: Placement,
     /// The whole data, if it is an object.
     root: Option<&'w Object<'j>>,
     declared_units: Option<DeclaredUnits>,
@@ -41,14 +78,28 @@ pub struct Walk<'w, 'j> {
 
 impl<'w, 'j> Walk<'w, 'j> {
     pub fn new(
-        event: &StoredEvent<'_>,
-        time: Timestamp,
-        rule: Option<&'static SeriesRule>,
+        event: &EventView<'_>,
+        placement: Placement,
+        rule: Option<&'static PresetRule>,
         root: Option<&'w Object<'j>>,
         visit: &'w mut dyn FnMut(Reading<'_>),
     ) -> Self {
-        let declared_units = DeclaredUnits::of(event);
-        Self { name: String::new(), time, unit: None, rule, root, declared_units, readings_left: READINGS_MAX, visit }
+        Self {
+            name: String::new(),
+            time: event.time,
+            unit: None,
+            rule,
+            omission: None,
+            placement,
+            root,
+            declared_units: DeclaredUnits::of(event),
+            readings_left: READINGS_MAX,
+            visit,
+        }
+    }
+
+    pub fn omit(&mut self, omission: Omission) {
+        self.omission.get_or_insert(omission);
     }
 
     /// Appends `part` to the name. The caller truncates the name again when it leaves that part of the data.
@@ -61,7 +112,8 @@ impl<'w, 'j> Walk<'w, 'j> {
 
     /// Passes on the readings in the JSON text of one value. `depth` counts the objects and arrays around it.
     pub fn visit_value(&mut self, json: &str, depth: usize) {
-        if self.readings_left == 0 || depth > DEPTH_MAX || self.name.len() > NAME_BYTES_MAX {
+        if let Some(omission) = self.exceeded_limit(depth) {
+            self.omit(omission);
             return;
         }
         match json.as_bytes().first() {
@@ -101,6 +153,18 @@ impl<'w, 'j> Walk<'w, 'j> {
         }
     }
 
+    fn exceeded_limit(&self, depth: usize) -> Option<Omission> {
+        if self.readings_left == 0 {
+            Some(Omission::TooManyReadings)
+        } else if self.name.len() > NAME_BYTES_MAX {
+            Some(Omission::LongName)
+        } else if depth > DEPTH_MAX {
+            Some(Omission::DeepField { name: self.name.clone() })
+        } else {
+            None
+        }
+    }
+
     /// Visits the value under the quantity's name, and further fields, such as a quality, below that name.
     fn visit_quantity(&mut self, object: &Object<'_>, quantity: &Quantity<'_>, depth: usize) {
         let outer_length = self.name.len();
@@ -130,13 +194,15 @@ impl<'w, 'j> Walk<'w, 'j> {
     fn visit_array(&mut self, json: &str, depth: usize) {
         let elements = json::parse_array(json);
         let outer_length = self.name.len();
-        for (index, element) in elements.iter().enumerate().take(READINGS_MAX) {
+        for (index, element) in elements.iter().enumerate().take(READINGS_MAX + 1) {
             if is_independent_of_position(element.get()) {
                 self.visit_value(element.get(), depth + 1);
             } else if elements.len() <= UNNAMED_ELEMENTS_MAX {
                 self.name.push_str(&format!("[{index}]"));
                 self.visit_value(element.get(), depth + 1);
                 self.name.truncate(outer_length);
+            } else if self.omission.is_none() {
+                self.omit(Omission::LongArray { name: self.name.clone(), elements: elements.len() });
             }
         }
     }
@@ -158,7 +224,8 @@ impl<'w, 'j> Walk<'w, 'j> {
             self.unit.as_deref().or(declared_unit).or(preset_unit).map(Cow::Borrowed)
         };
         self.readings_left -= 1;
-        (self.visit)(Reading { series, unit: unit.as_deref(), time: self.time, text, value });
+        let (time, time_quality) = self.placement.place(self.time);
+        (self.visit)(Reading { series, unit: unit.as_deref(), time, time_quality, text, value });
     }
 }
 
@@ -187,7 +254,7 @@ impl<'j> Quantity<'j> {
 struct DeclaredUnits(BTreeMap<String, String>);
 
 impl DeclaredUnits {
-    fn of(event: &StoredEvent<'_>) -> Option<Self> {
+    fn of(event: &EventView<'_>) -> Option<Self> {
         let Text(json) = event.extensions.tgunits.as_ref()?;
         serde_json::from_str(json).ok().map(Self)
     }

@@ -1,19 +1,27 @@
-//! Splits an event into *readings*, each of which is one value of one series. History, alerts and exports all use
-//! these readings, so they agree on the names. docs/reference/history.md has the rules for users. [pure]
+//! Splits an event into readings. docs/reference/history.md has the rules for users. [pure]
 //!
-//! A [`SeriesRule`] comes with a preset. It says how the series of one type of event are named, and their units.
+//! A *preset rule* says how the series of one type of event are named, and their units. The operator's
+//! [`SeriesTables`] apply afterward.
 
-use serde_json::value::RawValue;
-
+use self::event::Placement;
 use self::json::Object;
+use self::preset::PresetRule;
 use self::walk::Walk;
-use crate::store::stored::{StoredEvent, Text, text};
 use tidegate_common::event::Timestamp;
-use tidegate_config::series::SeriesRule;
 
+pub use self::event::{EventView, Extensions, SET_CLOCK_MS_MIN, TimeQuality};
+pub use self::json::{Text, text};
+pub use self::table::{
+    Definition, Marker, SILENT_AFTER_MS_DEFAULT, SILENT_AFTER_MS_MIN, SeriesKey, SeriesTable, SeriesTables,
+};
+pub use self::walk::Omission;
+
+mod event;
 mod formats;
 mod json;
+mod preset;
 mod senml;
+mod table;
 mod walk;
 
 /// The series of a model's alarms, scores and shadow scores consist of these prefixes and the model's name.
@@ -34,6 +42,7 @@ pub struct Reading<'r> {
     /// Empty if the event says that the series has no unit, and `None` if it says nothing.
     pub unit: Option<&'r str>,
     pub time: Timestamp,
+    pub time_quality: Option<TimeQuality>,
     /// The value as it was sent, without quotes.
     pub text: &'r str,
     pub value: Value,
@@ -45,57 +54,49 @@ pub enum Value {
     Number(f64),
     /// Any other text, such as `ON`.
     State,
-    /// Null, or a number that is not finite.
+    /// Null, a number that is not finite, or a table's marker for "no value".
     Missing,
 }
 
-/// Returns `false` for Tidegate's own events, such as probes.
-pub fn is_about_device(event: &StoredEvent<'_>) -> bool {
-    !event.ty().starts_with("tidegate.")
-}
-
-/// Passes each reading of `event` to `visit`. `time` is the event's time.
-pub fn for_each_reading(event: &StoredEvent<'_>, time: Timestamp, visit: &mut dyn FnMut(Reading<'_>)) {
-    let rule = SeriesRule::of(event.ty());
+/// Passes each reading of `event` to `visit`. Returns the first part of the data that a limit left out, if any.
+pub fn for_each_reading(event: &EventView<'_>, visit: &mut dyn FnMut(Reading<'_>)) -> Option<Omission> {
+    let rule = PresetRule::of(event.ty);
     if rule.is_some_and(|rule| rule.ignore) {
-        return;
+        return None;
     }
-    visit_scores(event, time, visit);
-    let Some(data) = event.data.map(RawValue::get) else { return };
+    let placement = Placement::of(event);
+    visit_scores(event, &placement, visit);
+    let data = event.data?;
     if is_alarm(event) {
         // An alarm's data only repeats its score.
-        return;
+        return None;
     }
-    visit_data(event, data, time, rule, visit);
+    let root = Object::parse(data);
+    let mut walk = Walk::new(event, placement, rule, root.as_ref(), visit);
+    visit_data(&mut walk, event, data, root.as_ref());
+    walk.omission
 }
 
-/// Passes each reading in the JSON text `data` to `visit`. The first format that fits names the series.
+/// Lets `walk` visit the JSON text `data`, which is the object `root`, if any. The first format that fits names the
+/// series.
 ///
 /// The walk names each value after its path in the data, and puts `walk.name` before that path.
-fn visit_data(
-    event: &StoredEvent<'_>,
-    data: &str,
-    time: Timestamp,
-    rule: Option<&'static SeriesRule>,
-    visit: &mut dyn FnMut(Reading<'_>),
-) {
-    let root = Object::parse(data);
-    let mut walk = Walk::new(event, time, rule, root.as_ref(), visit);
-    if formats::is_sparkplug(event, root.as_ref()) {
-        formats::visit_sparkplug(&mut walk, data);
-    } else if let Some(line) = formats::parse_influx(data, root.as_ref()) {
-        formats::visit_influx(&mut walk, &line, event.device());
-    } else if let Some(root) = &root {
-        walk.name = prefix_of_fields(event, rule);
+fn visit_data(walk: &mut Walk<'_, '_>, event: &EventView<'_>, data: &str, root: Option<&Object<'_>>) {
+    if formats::is_sparkplug(event, root) {
+        formats::visit_sparkplug(walk, data);
+    } else if let Some(line) = formats::parse_influx(data, root) {
+        formats::visit_influx(walk, &line, event.device);
+    } else if let Some(root) = root {
+        walk.name = prefix_of_fields(event, walk.rule);
         walk.visit_object(root, ROOT_DEPTH);
     } else if data.starts_with("[{") {
-        walk.name = prefix_of_fields(event, rule);
-        match senml::parse_pack(data, text(&event.datacontenttype)) {
-            Some(records) => formats::visit_senml(&mut walk, &records),
+        walk.name = prefix_of_fields(event, walk.rule);
+        match senml::parse_pack(data, event.content_type) {
+            Some(records) => formats::visit_senml(walk, &records),
             None => walk.visit_value(data, ROOT_DEPTH),
         }
     } else {
-        walk.name = name_of_single_value(event, rule);
+        walk.name = name_of_single_value(event, walk.rule);
         walk.visit_value(data, ROOT_DEPTH);
     }
 }
@@ -143,27 +144,37 @@ fn looks_like_identifier(text: &str) -> bool {
         // `true`, `null`, `NaN` and `Infinity` mean the same with and without quotes.
         return false;
     }
-    let is_plain_decimal = unsigned.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let is_padded_integer = unsigned.len() > 1 && unsigned.starts_with('0') && !unsigned.contains('.');
-    !is_plain_decimal || is_padded_integer || unsigned.len() > DIGITS_MAX
+    let is_plain_integer = unsigned.bytes().all(|byte| byte.is_ascii_digit());
+    // Hexadecimal digits have no point and no sign, so `2.15e01` and `215e-1` are numbers.
+    let is_fraction = unsigned.contains(['.', '+', '-']);
+    let is_padded_integer = unsigned.len() > 1 && unsigned.starts_with('0');
+    !is_fraction && (!is_plain_integer || is_padded_integer || unsigned.len() > DIGITS_MAX)
 }
 
 /// Returns whether a gateway's model has raised `event` as an alarm.
-fn is_alarm(event: &StoredEvent<'_>) -> bool {
-    let source = event.source();
+fn is_alarm(event: &EventView<'_>) -> bool {
+    let source = event.source;
     // The second prefix is that of events from before 0.3.0.
     let is_from_gateway = source.starts_with("/gateways/") || source.starts_with("/nodes/");
     event.extensions.tgmodel.is_some() && is_from_gateway && source.contains("/models/")
 }
 
 /// Passes the scores that the active model and the shadow model gave to `event`.
-fn visit_scores(event: &StoredEvent<'_>, time: Timestamp, visit: &mut dyn FnMut(Reading<'_>)) {
+fn visit_scores(event: &EventView<'_>, placement: &Placement, visit: &mut dyn FnMut(Reading<'_>)) {
     let mut visit_score = |prefix: &str, model_and_version: &str, score: &str| {
         let model = model_and_version.split('@').next().unwrap_or_default();
         let series = format!("{prefix}{model}");
-        visit(Reading { series: &series, unit: None, time, text: score, value: Value::of_literal(score) });
+        let (time, time_quality) = placement.place(event.time);
+        visit(Reading {
+            series: &series,
+            unit: None,
+            time,
+            time_quality,
+            text: score,
+            value: Value::of_literal(score),
+        });
     };
-    let extensions = &event.extensions;
+    let extensions = event.extensions;
     if let Some(Text(score)) = &extensions.tgscore {
         let prefix = if is_alarm(event) { ALARM_PREFIX } else { SCORE_PREFIX };
         visit_score(prefix, text(&extensions.tgmodel), score);
@@ -174,7 +185,7 @@ fn visit_scores(event: &StoredEvent<'_>, time: Timestamp, visit: &mut dyn FnMut(
 }
 
 /// Returns what the series' names start with if the data has fields. The prefix is often empty.
-fn prefix_of_fields(event: &StoredEvent<'_>, rule: Option<&SeriesRule>) -> String {
+fn prefix_of_fields(event: &EventView<'_>, rule: Option<&PresetRule>) -> String {
     match rule {
         Some(rule) if rule.named_by_type => name_from_type(event, rule),
         None if is_unmapped_mqtt(event) => name_from_topic(event),
@@ -183,11 +194,11 @@ fn prefix_of_fields(event: &StoredEvent<'_>, rule: Option<&SeriesRule>) -> Strin
 }
 
 /// Returns the name of the series if the data has no fields, as in `21.5`. The name is never empty.
-fn name_of_single_value(event: &StoredEvent<'_>, rule: Option<&SeriesRule>) -> String {
+fn name_of_single_value(event: &EventView<'_>, rule: Option<&PresetRule>) -> String {
     let name = match rule {
         Some(rule) => name_from_type(event, rule),
         None if is_unmapped_mqtt(event) => name_from_topic(event),
-        None => event.ty().to_owned(),
+        None => event.ty.to_owned(),
     };
     if !name.is_empty() {
         return name;
@@ -196,18 +207,18 @@ fn name_of_single_value(event: &StoredEvent<'_>, rule: Option<&SeriesRule>) -> S
     if last_level.is_empty() { "value".to_owned() } else { last_level.to_owned() }
 }
 
-fn is_unmapped_mqtt(event: &StoredEvent<'_>) -> bool {
-    event.ty() == "mqtt.message"
+fn is_unmapped_mqtt(event: &EventView<'_>) -> bool {
+    event.ty == "mqtt.message"
 }
 
-fn name_from_type(event: &StoredEvent<'_>, rule: &SeriesRule) -> String {
-    event.ty().strip_prefix(&rule.type_prefix).unwrap_or(event.ty()).to_owned()
+fn name_from_type(event: &EventView<'_>, rule: &PresetRule) -> String {
+    event.ty.strip_prefix(&rule.type_prefix).unwrap_or(event.ty).to_owned()
 }
 
 /// Returns the MQTT topic without the device's name and the generic levels.
-fn name_from_topic(event: &StoredEvent<'_>) -> String {
+fn name_from_topic(event: &EventView<'_>) -> String {
     let topic = text(&event.extensions.mqtttopic);
-    let device = event.device();
+    let device = event.device;
     // A device's name can span several levels at the start of the topic.
     let rest = match topic.strip_prefix(device) {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => rest,

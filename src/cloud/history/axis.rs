@@ -1,0 +1,124 @@
+//! Divides the range of a chart into steps: as many as can be drawn, or those that the caller asks for.
+
+use std::ops::Range;
+
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ToSpan as _};
+
+use super::level::{DAY_MS, Level};
+use tidegate_readings::steps::Bounds;
+
+/// The number of points that a chart aims at. This is enough to show a month by the hour.
+const POINTS_MAX: i64 = 750;
+/// With fewer buckets than this in its range, a chart is drawn from the stored events.
+const POINTS_MIN: i64 = 50;
+/// Maximum number of steps that a caller can ask for. This is enough for five years of days.
+const STEPS_MAX: i64 = 2000;
+
+#[derive(Debug, thiserror::Error)]
+pub enum AxisError {
+    #[error("the step is neither whole days nor an even part of a day; use one such as 15min, 1h or 1d")]
+    UnevenStep,
+    #[error("the range has {0} steps, and the limit is {STEPS_MAX}; use a shorter range or a longer step")]
+    TooManySteps(i64),
+    #[error("unknown time zone {0:?}; use a name such as Europe/Berlin or UTC")]
+    UnknownZone(String),
+    #[error("the range is outside the calendar: {0}; use a range nearer to the present")]
+    Calendar(#[from] jiff::Error),
+}
+
+#[derive(Clone, Debug)]
+pub struct Axis {
+    /// The usual length of a step.
+    pub step_ms: i64,
+    pub bounds: Bounds,
+    /// Whether the caller has asked for these steps, so that no others may be taken.
+    pub is_fixed: bool,
+}
+
+impl Axis {
+    /// Returns the steps for drawing `range_ms`. They are whole buckets, unless these would give too few points.
+    pub fn automatic(range_ms: &Range<i64>) -> Self {
+        let span_ms = range_ms.end - range_ms.start;
+        if !has_enough_points(range_ms, Level::MINUTES) {
+            return Self::every(range_ms, divide_rounding_up(span_ms, POINTS_MAX));
+        }
+        // A step of up to twice the wanted length still gives half of the wanted points.
+        let is_fine_enough = |level: &Level| level.step_ms <= 2 * divide_rounding_up(span_ms, POINTS_MAX);
+        let level = Level::ALL.into_iter().rev().find(is_fine_enough).unwrap_or(Level::MINUTES);
+        Self::of_level(range_ms, level)
+    }
+
+    /// Returns the shortest steps that consist of whole buckets of `level`, and are few enough to be drawn.
+    pub fn of_level(range_ms: &Range<i64>, level: Level) -> Self {
+        let buckets_per_step = divide_rounding_up(range_ms.end - range_ms.start, POINTS_MAX * level.step_ms);
+        Self::every(range_ms, buckets_per_step * level.step_ms)
+    }
+
+    pub fn every(range_ms: &Range<i64>, step_ms: i64) -> Self {
+        Self { step_ms, bounds: Bounds::every(range_ms.clone(), step_ms), is_fixed: false }
+    }
+
+    /// Returns steps of `step_ms` that start at midnight in the IANA time zone `zone`. A day can have 23 or 25 hours.
+    pub fn local(range_ms: &Range<i64>, step_ms: i64, zone: &str) -> Result<Self, AxisError> {
+        if step_ms <= 0 || (DAY_MS % step_ms != 0 && step_ms % DAY_MS != 0) {
+            return Err(AxisError::UnevenStep);
+        }
+        let steps = divide_rounding_up(range_ms.end - range_ms.start, step_ms);
+        if steps > STEPS_MAX {
+            return Err(AxisError::TooManySteps(steps));
+        }
+        let zone = TimeZone::get(zone).map_err(|_| AxisError::UnknownZone(zone.to_owned()))?;
+        let mut day = Timestamp::from_millisecond(range_ms.start)?.to_zoned_datetime(zone.clone()).date();
+        let mut midnight_ms = day.to_zoned_datetime(zone.clone())?.timestamp().as_millisecond();
+        let mut cuts_ms = Vec::new();
+        while midnight_ms < range_ms.end {
+            day = day.checked_add((step_ms / DAY_MS).max(1).days())?;
+            let next_midnight_ms = day.to_zoned_datetime(zone.clone())?.timestamp().as_millisecond();
+            cuts_ms.push(midnight_ms);
+            if step_ms < DAY_MS {
+                let first = ((range_ms.start - midnight_ms) / step_ms).max(1);
+                let end_ms = next_midnight_ms.min(range_ms.end);
+                cuts_ms.extend((first..).map(|index| midnight_ms + index * step_ms).take_while(|cut| *cut < end_ms));
+            }
+            midnight_ms = next_midnight_ms;
+        }
+        Ok(Self { step_ms, bounds: Bounds::new(range_ms.clone(), cuts_ms), is_fixed: true })
+    }
+}
+
+/// Returns whether the buckets of `level` are enough to draw `range_ms`.
+pub fn has_enough_points(range_ms: &Range<i64>, level: Level) -> bool {
+    range_ms.end - range_ms.start >= POINTS_MIN * level.step_ms
+}
+
+fn divide_rounding_up(dividend: i64, divisor: i64) -> i64 {
+    (dividend - 1) / divisor + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: i64 = 3_600_000;
+    /// 2026-10-24T00:00:00+02:00. Berlin's clocks go back in the night after.
+    const SATURDAY_MS: i64 = 1_792_792_800_000;
+
+    #[test]
+    fn local_day_can_have_25_hours() {
+        let range_ms = SATURDAY_MS..SATURDAY_MS + 73 * HOUR_MS;
+        let days = Axis::local(&range_ms, DAY_MS, "Europe/Berlin").unwrap().bounds;
+        assert_eq!(days, Bounds::new(range_ms.clone(), [24, 49].map(|hours| SATURDAY_MS + hours * HOUR_MS)));
+        assert_eq!(Axis::local(&range_ms, HOUR_MS, "Europe/Berlin").unwrap().bounds.step_count(), 73);
+        assert_eq!(Axis::local(&range_ms, HOUR_MS, "Asia/Kolkata").unwrap().bounds.step_count(), 74);
+    }
+
+    #[test]
+    fn impossible_steps_are_rejected() {
+        let local = |step_ms, zone| Axis::local(&(0..DAY_MS), step_ms, zone).unwrap_err();
+        assert!(matches!(local(7 * HOUR_MS, "UTC"), AxisError::UnevenStep));
+        assert!(matches!(local(0, "UTC"), AxisError::UnevenStep));
+        assert!(matches!(local(1000, "UTC"), AxisError::TooManySteps(86_400)));
+        assert!(matches!(local(HOUR_MS, "Berlin"), AxisError::UnknownZone(_)));
+    }
+}

@@ -1,0 +1,204 @@
+//! Collects the summaries from which one series of a chart is drawn.
+//!
+//! A drawing starts from the hourly buckets. A bucket is *split* if it is approximate, or if a bound of the chart's steps
+//! lies between its samples. The buckets of the next finer level take its place, and in the end the stored readings.
+//! Every split checks that no sample is lost, so a chart has the same readings as an export.
+
+use std::ops::Range;
+
+use super::axis::{self, Axis};
+use super::database::Database;
+use super::database::catalog::{DeviceRow, SeriesRow};
+use super::level::{Buckets, Level};
+use super::reread::{Request, samples_in};
+use tidegate_api::history::SeriesView;
+use tidegate_readings::series::{Definition, SeriesKey, SeriesTables, Value};
+use tidegate_readings::steps::{self, Activity, Sample, Steps, Summary, TimeSpan};
+
+pub struct Drawing<'d> {
+    key: SeriesKey<'d>,
+    series: &'d SeriesRow,
+    definition: Definition<'d>,
+    axis: Axis,
+    /// The buckets before the range whose values reach into it.
+    earlier: Vec<Summary>,
+    /// In order.
+    pieces: Vec<Piece>,
+    /// The start of the range, if history no longer keeps buckets for it. The events may still be stored.
+    expired_ms: Option<Range<i64>>,
+    activity: Activity,
+}
+
+/// A summary that was taken from a bucket, or else from stored readings.
+struct Piece {
+    summary: Summary,
+    level: Option<Level>,
+}
+
+impl<'d> Drawing<'d> {
+    /// Reads all that the database knows about `series` in the range of `axis`.
+    pub fn load(
+        database: &Database,
+        device: &'d DeviceRow,
+        series: &'d SeriesRow,
+        tables: &'d SeriesTables,
+        axis: Axis,
+    ) -> rusqlite::Result<Self> {
+        let key = SeriesKey { gateway: &device.gateway, device: &device.name, series: &series.name };
+        let definition = tables.definition(key);
+        let range_ms = axis.bounds.range_ms();
+        let hours = database.blocks(series.id, Level::HOURS);
+        let slots = Level::HOURS.slots_in(&range_ms);
+
+        let mut earlier = Buckets::new();
+        if definition.is_counter {
+            earlier.extend(hours.last_before(slots.start, |bucket| bucket.numbers.is_some())?);
+        }
+        earlier.extend(hours.last_before(slots.start, |_| true)?);
+        earlier.dedup_by_key(|(slot, _)| *slot);
+        let active_from_ms = earlier.last().map_or(slots.start, |(slot, _)| *slot) * Level::HOURS.step_ms;
+
+        let kept_from_ms = database.hours_kept_from_ms(&device.gateway)?;
+        let has_expired = series.first_ms < kept_from_ms && range_ms.start < kept_from_ms;
+        let mut drawing = Self {
+            key,
+            series,
+            definition,
+            axis,
+            earlier: earlier.into_iter().map(|(_, summary)| summary).collect(),
+            expired_ms: has_expired
+                .then(|| slots.start * Level::HOURS.step_ms..kept_from_ms.min(slots.end * Level::HOURS.step_ms)),
+            pieces: hours.read(slots)?.into_iter().map(|(_, summary)| Piece::of(summary, Level::HOURS)).collect(),
+            activity: database.activity(device.id).read(active_from_ms..range_ms.end)?,
+        };
+        drawing.split_into(database, Level::QUARTER_HOURS, Level::HOURS)?;
+        drawing.split_into(database, Level::MINUTES, Level::QUARTER_HOURS)?;
+        if drawing.limiting_level().is_some_and(|level| axis::has_enough_points(&range_ms, level)) {
+            drawing.widen_steps();
+        }
+        Ok(drawing)
+    }
+
+    /// Returns the stored readings that would make the drawing exact.
+    pub fn request(&self) -> Request<'d> {
+        let mut ranges_ms = Vec::from_iter(self.expired_ms.clone());
+        for piece in self.pieces.iter().filter(|piece| self.must_split(piece)) {
+            let Some(range_ms) = piece.bucket_range_ms() else { continue };
+            if ranges_ms.last().is_none_or(|last| last.end <= range_ms.start) {
+                ranges_ms.push(range_ms);
+            }
+        }
+        Request { key: self.key, definition: self.definition, ranges_ms }
+    }
+
+    /// Replaces the pieces in `range_ms` with the stored `samples` there, unless some have been deleted.
+    pub fn replace(&mut self, range_ms: &Range<i64>, samples: &[Sample]) {
+        let samples = samples_in(samples, range_ms);
+        let first = self.pieces.partition_point(|piece| piece.summary.first_ms < range_ms.start);
+        let end = self.pieces.partition_point(|piece| piece.summary.first_ms < range_ms.end);
+        let known_samples: i64 = self.pieces[first..end].iter().map(|piece| piece.summary.samples).sum();
+        if (samples.len() as i64) < known_samples {
+            return;
+        }
+        // No summary may be longer than an hour, because a value holds within it.
+        let summaries = samples
+            .chunk_by(|one, next| Level::HOURS.slot_at(one.at_ms) == Level::HOURS.slot_at(next.at_ms))
+            .flat_map(|hour| steps::summarize(hour, |at_ms| self.axis.bounds.position(at_ms)));
+        let pieces: Vec<Piece> = summaries.map(|(_, summary)| Piece { summary, level: None }).collect();
+        for Piece { summary, .. } in &pieces {
+            self.activity.add(TimeSpan { min_ms: summary.first_ms, max_ms: summary.last_ms });
+        }
+        self.pieces.splice(first..end, pieces);
+    }
+
+    /// Takes longer steps if some buckets could not be split into the present ones.
+    pub fn widen_steps(&mut self) {
+        if let Some(level) = self.limiting_level() {
+            self.axis = Axis::of_level(&self.axis.bounds.range_ms(), level);
+        }
+    }
+
+    pub fn finish(self, now_ms: i64) -> SeriesView {
+        let summaries = self.earlier.iter().chain(self.pieces.iter().map(|piece| &piece.summary));
+        let steps = steps::sum_up(summaries, &self.axis.bounds, &self.definition, &self.activity, now_ms);
+        let SeriesRow { name, unit, last, .. } = self.series;
+        let value = self.definition.unless_marker(last.value(), &last.text);
+        let mut view = SeriesView {
+            name: name.clone(),
+            label: self.definition.label.map(str::to_owned),
+            unit: self.definition.unit.or(unit.as_deref()).filter(|unit| !unit.is_empty()).map(str::to_owned),
+            is_counter: self.definition.is_counter,
+            at_ms: last.at_ms,
+            text: last.text.clone(),
+            number: value.number().map(|number| self.definition.scaled(number)),
+            has_value: value != Value::Missing,
+            silent_after_ms: self.definition.silent_after_ms,
+            step_ms: self.axis.step_ms,
+            ..SeriesView::default()
+        };
+        add_steps(&mut view, steps);
+        view
+    }
+
+    fn must_split(&self, piece: &Piece) -> bool {
+        piece.summary.is_approximate || self.axis.bounds.cuts(&piece.summary)
+    }
+
+    /// Replaces the pieces of the level `coarser` that must be split with their buckets of `level`, where it has all.
+    fn split_into(&mut self, database: &Database, level: Level, coarser: Level) -> rusqlite::Result<()> {
+        let mut pieces = Vec::new();
+        for piece in std::mem::take(&mut self.pieces) {
+            let range_ms = coarser.range_ms(coarser.slot_at(piece.summary.first_ms));
+            if piece.level == Some(coarser) && self.must_split(&piece) {
+                let finer = database.blocks(self.series.id, level).read(level.slots_in(&range_ms))?;
+                if finer.iter().map(|(_, bucket)| bucket.samples).sum::<i64>() == piece.summary.samples {
+                    pieces.extend(finer.into_iter().map(|(_, summary)| Piece::of(summary, level)));
+                    continue;
+                }
+            }
+            pieces.push(piece);
+        }
+        self.pieces = pieces;
+        Ok(())
+    }
+
+    /// Returns the coarsest level of a bucket that reaches over several steps, unless the steps are fixed.
+    fn limiting_level(&self) -> Option<Level> {
+        if self.axis.is_fixed {
+            return None;
+        }
+        let cut_pieces = self.pieces.iter().filter(|piece| self.axis.bounds.cuts(&piece.summary));
+        // A bucket that fits into a step is cut only by an end of the range, and longer steps would not help.
+        let levels = cut_pieces.filter_map(|piece| piece.level).filter(|level| self.axis.step_ms % level.step_ms != 0);
+        levels.max_by_key(|level| level.step_ms)
+    }
+}
+
+impl Piece {
+    fn of(summary: Summary, level: Level) -> Self {
+        Self { summary, level: Some(level) }
+    }
+
+    fn bucket_range_ms(&self) -> Option<Range<i64>> {
+        self.level.map(|level| level.range_ms(level.slot_at(self.summary.first_ms)))
+    }
+}
+
+fn add_steps(view: &mut SeriesView, Steps { steps, changes }: Steps) {
+    view.states = changes.into_iter().map(|change| (change.at_ms, change.state)).collect();
+    for step in steps {
+        view.readings += step.readings;
+        if let Some(numbers) = step.numbers {
+            view.points.push((step.start_ms, numbers.min, numbers.mean, numbers.max, numbers.count));
+            if view.is_counter {
+                view.increases.push((step.start_ms, numbers.increase));
+            }
+        }
+        if step.is_approximate {
+            view.approximate.push(step.start_ms);
+        }
+        if step.has_uncertain_time {
+            view.uncertain.push(step.start_ms);
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The three resolutions at which history keeps every series. [pure]
+//!
+//! A *bucket* is the summary of a series in one step of a level. Its *slot* is the step's start in Unix milliseconds,
+//! divided by the step's length.
+
+use std::ops::Range;
+
+use tidegate_readings::steps::{self, Sample, Summary};
+
+pub const MINUTE_MS: i64 = 60_000;
+pub const DAY_MS: i64 = 86_400_000;
+
+/// Buckets with their slots, in order.
+pub type Buckets = Vec<(i64, Summary)>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Level {
+    /// Identifies the level in the database.
+    pub id: u8,
+    pub step_ms: i64,
+    /// The longest time for which its buckets are kept. `history.keep_for` and the size limit can shorten it.
+    pub kept_ms: i64,
+}
+
+impl Level {
+    pub const MINUTES: Self = Self { id: 0, step_ms: MINUTE_MS, kept_ms: 2 * DAY_MS };
+    pub const QUARTER_HOURS: Self = Self { id: 1, step_ms: 15 * MINUTE_MS, kept_ms: 31 * DAY_MS };
+    pub const HOURS: Self = Self { id: 2, step_ms: 60 * MINUTE_MS, kept_ms: i64::MAX };
+    pub const ALL: [Self; 3] = [Self::MINUTES, Self::QUARTER_HOURS, Self::HOURS];
+
+    pub fn slot_at(self, time_ms: i64) -> i64 {
+        time_ms.div_euclid(self.step_ms)
+    }
+
+    /// Returns the slots that have a part of `range_ms`.
+    pub fn slots_in(self, range_ms: &Range<i64>) -> Range<i64> {
+        self.slot_at(range_ms.start)..self.slot_at(range_ms.end - 1) + 1
+    }
+
+    pub fn range_ms(self, slot: i64) -> Range<i64> {
+        slot * self.step_ms..(slot + 1) * self.step_ms
+    }
+
+    /// Returns the buckets of this level for those of a finer one.
+    fn coarsen(self, finer: &Buckets) -> Buckets {
+        let mut buckets = Buckets::new();
+        for (_, summary) in finer {
+            let slot = self.slot_at(summary.first_ms);
+            match buckets.last_mut() {
+                Some((last_slot, bucket)) if *last_slot == slot => bucket.merge(summary),
+                _ => buckets.push((slot, summary.clone())),
+            }
+        }
+        buckets
+    }
+}
+
+/// Returns the buckets of `samples` at every level. The samples must be sorted by time.
+pub fn summarize(samples: &[Sample]) -> [(Level, Buckets); 3] {
+    let minutes = steps::summarize(samples, |at_ms| Level::MINUTES.slot_at(at_ms));
+    let quarter_hours = Level::QUARTER_HOURS.coarsen(&minutes);
+    let hours = Level::HOURS.coarsen(&quarter_hours);
+    [(Level::MINUTES, minutes), (Level::QUARTER_HOURS, quarter_hours), (Level::HOURS, hours)]
+}

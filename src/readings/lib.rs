@@ -1,0 +1,12 @@
+//! The one definition of a reading. Charts, exports and alerts all use it, so they cannot disagree. [pure]
+//!
+//! An *event* is what a device sent. A *reading* is one value in it, with its series, time and unit.
+//!
+//! 1. [`series`] turns an event into readings.
+//! 2. [`steps`] sums up the readings of a series over time.
+//!
+//! Architecture invariant: a reading depends only on its event and on the `[[series]]` tables, never on the time at
+//! which somebody asks for it.
+
+pub mod series;
+pub mod steps;

@@ -1,0 +1,126 @@
+//! The parts of an event from which its readings are made, and the time at which each reading lies. [pure]
+//!
+//! A reading lies at the time that its device states. It lies at its arrival on the gateway only if the stated time
+//! cannot be right: before 2001, or later than that arrival.
+
+use serde::Deserialize;
+
+use super::json::{Text, text};
+use tidegate_common::event::Timestamp;
+use tidegate_common::event::time::{CLOCK_CORRECTED, CLOCK_UNCERTAIN};
+use tidegate_common::sys::clock::SKEW_MS_MAX;
+
+/// The start of 2001, in Unix milliseconds. An earlier time comes from a clock that was never set.
+pub const SET_CLOCK_MS_MIN: i64 = 978_307_200_000;
+
+/// An event, wherever it is stored. An attribute that it lacks is empty.
+#[derive(Clone, Copy, Debug)]
+pub struct EventView<'e> {
+    pub ty: &'e str,
+    pub source: &'e str,
+    /// The subject, or the source if there is none.
+    pub device: &'e str,
+    pub time: Timestamp,
+    pub content_type: &'e str,
+    pub extensions: &'e Extensions<'e>,
+    /// The data as JSON text, or `None` if it is binary.
+    pub data: Option<&'e str>,
+}
+
+/// The extension attributes that affect readings. docs/reference/history.md describes them.
+#[derive(Debug, Default, Deserialize)]
+#[serde(bound(deserialize = "'de: 'e"))]
+pub struct Extensions<'e> {
+    pub mqtttopic: Option<Text<'e>>,
+    pub tgclock: Option<Text<'e>>,
+    pub tgmodel: Option<Text<'e>>,
+    pub tgreceived: Option<Text<'e>>,
+    pub tgscore: Option<Text<'e>>,
+    pub tgshadowmodel: Option<Text<'e>>,
+    pub tgshadowscore: Option<Text<'e>>,
+    /// A JSON object with the units of some of the event's values.
+    pub tgunits: Option<Text<'e>>,
+}
+
+/// The effect that a wrong clock has had on the time of a reading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimeQuality {
+    /// The gateway's clock was wrong, and the gateway has corrected the time.
+    Corrected,
+    /// The time comes from a wrong clock, and nobody knows the right one.
+    Uncertain,
+    /// The device's clock was wrong, so the reading lies at its arrival on the gateway.
+    Arrival,
+}
+
+/// Decides where the readings of one event lie.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Placement {
+    event_time: Timestamp,
+    received: Option<Timestamp>,
+    gateway_quality: Option<TimeQuality>,
+}
+
+impl EventView<'_> {
+    /// Returns `false` for Tidegate's own events, such as probes.
+    pub fn is_about_device(&self) -> bool {
+        !self.ty.starts_with("tidegate.")
+    }
+
+    /// Returns the time by which the event is selected. Its readings lie there too, unless its data has other times.
+    pub fn placed_time(&self) -> Timestamp {
+        Placement::of(self).place(self.time).0
+    }
+
+    /// Returns when the gateway received the event, if that was far from the event's own time.
+    pub fn received_time(&self) -> Option<Timestamp> {
+        let Text(received) = self.extensions.tgreceived.as_ref()?;
+        Timestamp::parse(received).ok()
+    }
+}
+
+impl TimeQuality {
+    /// Returns the word that exports use.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Corrected => CLOCK_CORRECTED,
+            Self::Uncertain => CLOCK_UNCERTAIN,
+            Self::Arrival => "arrival",
+        }
+    }
+}
+
+impl Placement {
+    pub(super) fn of(event: &EventView<'_>) -> Self {
+        let gateway_quality = match text(&event.extensions.tgclock) {
+            CLOCK_CORRECTED => Some(TimeQuality::Corrected),
+            CLOCK_UNCERTAIN => Some(TimeQuality::Uncertain),
+            _ => None,
+        };
+        Self { event_time: event.time, received: event.received_time(), gateway_quality }
+    }
+
+    /// Returns the time of a reading for which the event states the time `stated`.
+    pub(super) fn place(&self, stated: Timestamp) -> (Timestamp, Option<TimeQuality>) {
+        if self.can_be_right(stated) {
+            return (stated, self.gateway_quality);
+        }
+        let arrival = self.received.unwrap_or(self.event_time);
+        if arrival.unix_ms() < SET_CLOCK_MS_MIN {
+            return (stated, Some(TimeQuality::Uncertain));
+        }
+        // The readings of one event keep their distances, because the same clock has timed them.
+        let distance_ns = stated.unix_ns().saturating_sub(self.event_time.unix_ns());
+        let shifted = Timestamp::from_unix_ns(arrival.unix_ns().saturating_add(distance_ns));
+        let time = if self.can_be_right(shifted) { shifted } else { arrival };
+        match self.gateway_quality {
+            Some(TimeQuality::Uncertain) => (time, self.gateway_quality),
+            _ => (time, Some(TimeQuality::Arrival)),
+        }
+    }
+
+    fn can_be_right(&self, time: Timestamp) -> bool {
+        let is_ahead = self.received.is_some_and(|received| time.unix_ms() > received.unix_ms() + SKEW_MS_MAX);
+        time.unix_ms() >= SET_CLOCK_MS_MIN && !is_ahead
+    }
+}

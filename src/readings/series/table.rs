@@ -1,0 +1,177 @@
+//! The `[[series]]` tables, which say what a payload does not. They change readings, never the stored events. [pure]
+
+use serde::{Deserialize, Serialize};
+
+use super::{Reading, Value};
+use tidegate_common::event::pattern::matches;
+
+/// The time without a reading after which a device counts as silent, unless a table says otherwise. Many battery
+/// devices report only changes, and once a day.
+pub const SILENT_AFTER_MS_DEFAULT: i64 = 25 * 3_600_000;
+/// The shortest such time. A value therefore always holds within the longest summary that history keeps.
+pub const SILENT_AFTER_MS_MIN: i64 = 3_600_000;
+
+/// All tables, in order. For each key, the last table that matches a series and sets the key counts.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct SeriesTables(pub Vec<SeriesTable>);
+
+/// One `[[series]]` table. In `gateway`, `device` and `series`, `*` matches any characters.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct SeriesTable {
+    pub gateway: String,
+    pub device: String,
+    pub series: String,
+    /// The name that people see.
+    pub label: Option<String>,
+    /// The unit after scaling. It replaces the one that the device states.
+    pub unit: Option<String>,
+    /// The factor by which each number is multiplied. It is finite, and not 0.
+    pub scale: Option<f64>,
+    /// The values, before scaling, with which the device says that it has none.
+    pub no_value: Option<Vec<Marker>>,
+    /// Whether the series counts up and is reset now and then, so that its steps have an increase.
+    pub counter: Option<bool>,
+    /// The value ends when its device has sent no reading for this many milliseconds, which is at least an hour.
+    pub silent_after_ms: Option<i64>,
+}
+
+/// A value that means "no value", such as -127 or "unavailable".
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(untagged)]
+pub enum Marker {
+    Number(f64),
+    Text(String),
+}
+
+/// The names that identify a series.
+#[derive(Clone, Copy, Debug)]
+pub struct SeriesKey<'n> {
+    pub gateway: &'n str,
+    pub device: &'n str,
+    pub series: &'n str,
+}
+
+/// Everything that the tables say about one series. The fields are those of [`SeriesTable`].
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Definition<'t> {
+    pub label: Option<&'t str>,
+    pub unit: Option<&'t str>,
+    pub scale: f64,
+    pub no_value: &'t [Marker],
+    pub is_counter: bool,
+    pub silent_after_ms: i64,
+}
+
+impl SeriesTables {
+    pub fn definition(&self, key: SeriesKey<'_>) -> Definition<'_> {
+        let mut definition = Definition::default();
+        for table in self.0.iter().filter(|table| table.matches(key)) {
+            definition = Definition {
+                label: table.label.as_deref().or(definition.label),
+                unit: table.unit.as_deref().or(definition.unit),
+                scale: table.scale.unwrap_or(definition.scale),
+                no_value: table.no_value.as_deref().unwrap_or(definition.no_value),
+                is_counter: table.counter.unwrap_or(definition.is_counter),
+                silent_after_ms: table.silent_after_ms.unwrap_or(definition.silent_after_ms).max(SILENT_AFTER_MS_MIN),
+            };
+        }
+        definition
+    }
+}
+
+impl SeriesTable {
+    pub fn matches(&self, key: SeriesKey<'_>) -> bool {
+        matches(&self.series, key.series) && matches(&self.device, key.device) && matches(&self.gateway, key.gateway)
+    }
+}
+
+impl Default for SeriesTable {
+    /// Returns a table that matches every series, and says nothing about it.
+    fn default() -> Self {
+        Self {
+            gateway: "*".to_owned(),
+            device: "*".to_owned(),
+            series: "*".to_owned(),
+            label: None,
+            unit: None,
+            scale: None,
+            no_value: None,
+            counter: None,
+            silent_after_ms: None,
+        }
+    }
+}
+
+impl Default for Definition<'_> {
+    fn default() -> Self {
+        let silent_after_ms = SILENT_AFTER_MS_DEFAULT;
+        Self { label: None, unit: None, scale: 1.0, no_value: &[], is_counter: false, silent_after_ms }
+    }
+}
+
+impl<'t> Definition<'t> {
+    /// Returns `reading` with the unit, the scale and the markers applied. Its `text` stays as it was sent.
+    pub fn apply<'r>(&self, reading: Reading<'r>) -> Reading<'r>
+    where
+        't: 'r,
+    {
+        let value = match self.unless_marker(reading.value, reading.text) {
+            Value::Number(number) => Value::Number(self.scaled(number)),
+            other => other,
+        };
+        Reading { value, unit: self.unit.or(reading.unit), ..reading }
+    }
+
+    /// Returns `value`, or [`Value::Missing`] if it means "no value". `text` is the same value as it was sent.
+    pub fn unless_marker(&self, value: Value, text: &str) -> Value {
+        let is_marker = self.no_value.iter().any(|marker| match marker {
+            Marker::Number(number) => value == Value::Number(*number),
+            Marker::Text(marker) => marker == text,
+        });
+        if is_marker { Value::Missing } else { value }
+    }
+
+    /// Returns `number` times the scale. The result is finite.
+    pub fn scaled(&self, number: f64) -> f64 {
+        // 3 × 0.1 is 0.30000000000000004, but 3 ÷ 10 is 0.3.
+        let divisor = 1.0 / self.scale;
+        let scaled = if divisor.fract() == 0.0 { number / divisor } else { number * self.scale };
+        scaled.clamp(f64::MIN, f64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: SeriesKey<'_> = SeriesKey { gateway: "store-7", device: "freezer-2", series: "t" };
+
+    #[test]
+    fn last_matching_table_counts_for_each_key() {
+        let all = SeriesTable { unit: Some("°C".into()), scale: Some(0.1), ..SeriesTable::default() };
+        let freezers = SeriesTable { device: "freezer-*".into(), scale: Some(0.01), ..SeriesTable::default() };
+        let ovens = SeriesTable { device: "oven-*".into(), unit: Some("°F".into()), ..SeriesTable::default() };
+        let tables = SeriesTables(vec![all, freezers, ovens]);
+        assert_eq!(tables.definition(KEY), Definition { unit: Some("°C"), scale: 0.01, ..Definition::default() });
+    }
+
+    #[test]
+    fn marker_is_compared_as_a_number_or_as_text() {
+        let no_value = [Marker::Number(85.0), Marker::Text("unavailable".into())];
+        let definition = Definition { no_value: &no_value, ..Definition::default() };
+        assert_eq!(definition.unless_marker(Value::Number(85.0), "85.00"), Value::Missing);
+        assert_eq!(definition.unless_marker(Value::State, "unavailable"), Value::Missing);
+        assert_eq!(definition.unless_marker(Value::Number(8.5), "8.5"), Value::Number(8.5));
+    }
+
+    #[test]
+    fn scaled_number_is_short_and_finite() {
+        let scaled = |scale, number| Definition { scale, ..Definition::default() }.scaled(number);
+        assert_eq!([scaled(0.1, 3.0), scaled(1000.0, 1.5), scaled(-1.0, 2.0)], [0.3, 1500.0, -2.0]);
+        assert_eq!(scaled(1e10, 1e300), f64::MAX);
+    }
+}

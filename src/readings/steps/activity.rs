@@ -1,0 +1,75 @@
+//! Records when a device sent readings, to tell when it counts as silent. [pure]
+
+use crate::series::SILENT_AFTER_MS_MIN;
+
+/// The earliest and the latest of some times, in Unix milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimeSpan {
+    pub min_ms: i64,
+    pub max_ms: i64,
+}
+
+/// The times of all readings of one device, as sorted spans. A pause that cannot count as silence is within a span.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Activity(Vec<TimeSpan>);
+
+impl TimeSpan {
+    pub const EMPTY: Self = Self { min_ms: i64::MAX, max_ms: i64::MIN };
+    pub const ALL_TIME: Self = Self { min_ms: i64::MIN, max_ms: i64::MAX };
+
+    pub fn at(time_ms: i64) -> Self {
+        Self { min_ms: time_ms, max_ms: time_ms }
+    }
+
+    pub fn include(&mut self, other: Self) {
+        self.min_ms = self.min_ms.min(other.min_ms);
+        self.max_ms = self.max_ms.max(other.max_ms);
+    }
+
+    /// Returns whether the span has a time from `from_ms` until before `to_ms`.
+    pub fn overlaps(self, from_ms: i64, to_ms: i64) -> bool {
+        self.min_ms < to_ms && self.max_ms >= from_ms
+    }
+}
+
+impl Activity {
+    /// Adds a span in which the device did not pause for longer than [`SILENT_AFTER_MS_MIN`].
+    pub fn add(&mut self, mut added: TimeSpan) {
+        let first = self.0.partition_point(|span| span.max_ms + SILENT_AFTER_MS_MIN < added.min_ms);
+        let end = self.0.partition_point(|span| span.min_ms - SILENT_AFTER_MS_MIN <= added.max_ms);
+        if end == first + 1 {
+            self.0[first].include(added);
+            return;
+        }
+        for span in self.0.drain(first..end) {
+            added.include(span);
+        }
+        self.0.insert(first, added);
+    }
+
+    pub fn spans(&self) -> &[TimeSpan] {
+        &self.0
+    }
+
+    /// Returns the times, in order, at which the device had sent nothing for `silent_after_ms`.
+    pub(super) fn silences_ms(&self, silent_after_ms: i64) -> Vec<i64> {
+        let mut silences = Vec::new();
+        for (index, span) in self.0.iter().enumerate() {
+            let silent_ms = span.max_ms.saturating_add(silent_after_ms);
+            if self.0.get(index + 1).is_none_or(|next| next.min_ms > silent_ms) {
+                silences.push(silent_ms);
+            }
+        }
+        silences
+    }
+}
+
+impl FromIterator<TimeSpan> for Activity {
+    fn from_iter<I: IntoIterator<Item = TimeSpan>>(spans: I) -> Self {
+        let mut activity = Self::default();
+        for span in spans {
+            activity.add(span);
+        }
+        activity
+    }
+}

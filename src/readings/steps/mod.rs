@@ -1,0 +1,21 @@
+//! Sums up the readings of one series in *steps* of time. [pure]
+//!
+//! A value *holds* until the next one, until the device says that it has none, or until the device counts as silent.
+//! Means are weighted by that time, so a device may send only changes.
+//!
+//! ```text
+//! samples ─► summaries ─┬─► steps
+//! activity ─────────────┘
+//! ```
+//! A [`Summary`] describes only the time from its first sample to its last one. [`sum_up`] adds what holds between
+//! summaries. A late sample therefore changes no summary but its own.
+
+mod activity;
+mod sum;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+pub use self::activity::{Activity, TimeSpan};
+pub use self::sum::{Bounds, Step, StepNumbers, Steps, sum_up};
+pub use self::summary::{Numbers, Sample, StateChange, Summary, summarize};

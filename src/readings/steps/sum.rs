@@ -1,0 +1,247 @@
+//! Turns the summaries of a series into steps, and fills the time between them with the values that hold. [pure]
+
+use std::ops::Range;
+
+use super::activity::Activity;
+use super::summary::{Numbers, StateChange, Summary, limit_changes};
+use crate::series::Definition;
+
+/// The start of each step and the end of the last one, in Unix milliseconds. Steps may differ in length, as local days
+/// do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bounds(Vec<i64>);
+
+/// A series over a range of time. Its numbers are scaled.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Steps {
+    pub steps: Vec<Step>,
+    /// In order, starting with the state that holds at the start. A step has at most eight, and each state is among them.
+    pub changes: Vec<StateChange>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Step {
+    pub start_ms: i64,
+    /// The number of readings of any kind.
+    pub readings: i64,
+    /// `None` if no number arrived or held.
+    pub numbers: Option<StepNumbers>,
+    pub has_uncertain_time: bool,
+    /// Whether it has an approximate summary, or one that reaches into another step.
+    pub is_approximate: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct StepNumbers {
+    /// The numbers that arrived. It is 0 if an earlier one only held.
+    pub count: i64,
+    pub min: f64,
+    /// Weighted by time. If no number held for any time, it is the last one.
+    pub mean: f64,
+    pub max: f64,
+    /// How much a counter rose. The rise between two readings belongs to the step of the later one.
+    pub increase: f64,
+}
+
+impl Bounds {
+    /// Divides `range_ms`, which must not be empty, at the ascending `cuts_ms`. Cuts outside the range are ignored.
+    pub fn new(range_ms: Range<i64>, cuts_ms: impl IntoIterator<Item = i64>) -> Self {
+        let inner = cuts_ms.into_iter().skip_while(|cut| *cut <= range_ms.start).take_while(|cut| *cut < range_ms.end);
+        Self([range_ms.start].into_iter().chain(inner).chain([range_ms.end]).collect())
+    }
+
+    /// Divides `range_ms` at the multiples of `step_ms`. The first and the last step can be shorter.
+    pub fn every(range_ms: Range<i64>, step_ms: i64) -> Self {
+        let first_slot = range_ms.start.div_euclid(step_ms);
+        Self::new(range_ms, (first_slot..).map(|slot| slot * step_ms))
+    }
+
+    pub fn range_ms(&self) -> Range<i64> {
+        self.0[0]..self.0[self.step_count()]
+    }
+
+    pub fn step_count(&self) -> usize {
+        self.0.len() - 1
+    }
+
+    /// Returns the index of the step at `time_ms`. It is -1 before the range, and the number of steps after it.
+    pub fn position(&self, time_ms: i64) -> i64 {
+        self.0.partition_point(|bound| *bound <= time_ms) as i64 - 1
+    }
+
+    /// Returns whether a bound lies between the samples of `summary`.
+    pub fn cuts(&self, summary: &Summary) -> bool {
+        self.position(summary.first_ms) != self.position(summary.last_ms)
+    }
+
+    /// Returns the index of the step at `time_ms`, or of the nearest one.
+    fn nearest_step(&self, time_ms: i64) -> usize {
+        self.position(time_ms).clamp(0, self.step_count() as i64 - 1) as usize
+    }
+}
+
+/// Returns the steps of a series.
+///
+/// `summaries` are in order, do not overlap, and are not scaled. They include the last one before the range, and for a
+/// counter the last one with a number. `activity` is that of the whole device. The last value holds until `now_ms` at
+/// most.
+pub fn sum_up<'s>(
+    summaries: impl IntoIterator<Item = &'s Summary>,
+    bounds: &Bounds,
+    definition: &Definition<'_>,
+    activity: &Activity,
+    now_ms: i64,
+) -> Steps {
+    let mut sum = Sum {
+        bounds,
+        silences_ms: activity.silences_ms(definition.silent_after_ms),
+        silent_after_ms: definition.silent_after_ms,
+        totals: vec![Total::default(); bounds.step_count()],
+        changes: Vec::new(),
+        last_number: None,
+    };
+    let mut summaries = summaries.into_iter().peekable();
+    while let Some(summary) = summaries.next() {
+        sum.add(summary);
+        match summaries.peek() {
+            Some(next) => sum.hold(summary, next.first_ms),
+            None => sum.hold(summary, now_ms),
+        }
+    }
+    let steps = sum.totals.iter().zip(&bounds.0).map(|(total, start_ms)| total.to_step(*start_ms, definition));
+    Steps { steps: steps.collect(), changes: sum.changes }
+}
+
+/// The steps while they are being filled.
+struct Sum<'b> {
+    bounds: &'b Bounds,
+    silences_ms: Vec<i64>,
+    silent_after_ms: i64,
+    totals: Vec<Total>,
+    changes: Vec<StateChange>,
+    /// The last number so far, even if it no longer holds. A counter goes on counting while nobody reads it.
+    last_number: Option<f64>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Total {
+    readings: i64,
+    /// Only the count, the extremes, the last number and the integral are kept up to date.
+    numbers: Option<Numbers>,
+    increase: f64,
+    has_uncertain_time: bool,
+    is_approximate: bool,
+}
+
+impl Sum<'_> {
+    /// Adds the samples of `summary`, and the time between them.
+    fn add(&mut self, summary: &Summary) {
+        let range_ms = self.bounds.range_ms();
+        let previous_number = self.last_number;
+        self.last_number = summary.numbers.map(|numbers| numbers.last).or(previous_number);
+        if summary.last_ms < range_ms.start || summary.first_ms >= range_ms.end {
+            return;
+        }
+        let total = &mut self.totals[self.bounds.nearest_step(summary.first_ms)];
+        total.readings += summary.samples;
+        total.has_uncertain_time |= summary.has_uncertain_time;
+        total.is_approximate |= summary.is_approximate;
+        if let Some(numbers) = summary.numbers {
+            total.increase += numbers.increase_since(previous_number);
+            total.add(numbers);
+        }
+        if self.bounds.cuts(summary) {
+            let steps = self.bounds.nearest_step(summary.first_ms)..=self.bounds.nearest_step(summary.last_ms);
+            for total in &mut self.totals[steps] {
+                total.is_approximate = true;
+            }
+        }
+        if !summary.starts_with_state() {
+            self.change_state(summary.first_ms, None);
+        }
+        for change in &summary.changes {
+            self.change_state(change.at_ms, change.state.as_deref());
+        }
+    }
+
+    /// Lets the last value of `summary` hold until `until_ms`, or until the device is silent.
+    fn hold(&mut self, summary: &Summary, until_ms: i64) {
+        let silent_ms = self.next_silence_ms(summary.last_ms);
+        let range_ms = self.bounds.range_ms();
+        let from_ms = summary.last_ms.max(range_ms.start);
+        let to_ms = until_ms.min(silent_ms).min(range_ms.end);
+        if from_ms >= to_ms {
+            return;
+        }
+        self.change_state(from_ms, summary.held_state());
+        if to_ms == silent_ms && silent_ms < until_ms {
+            self.change_state(silent_ms, None);
+        }
+        let Some(number) = summary.held_number() else { return };
+        for index in self.bounds.nearest_step(from_ms)..=self.bounds.nearest_step(to_ms - 1) {
+            let held_ms = to_ms.min(self.bounds.0[index + 1]) - from_ms.max(self.bounds.0[index]);
+            self.totals[index].add(Numbers {
+                count: 0,
+                held_ms,
+                integral: number * held_ms as f64,
+                ..Numbers::of(number)
+            });
+        }
+    }
+
+    /// Returns when the device first counts as silent after a reading at `reading_ms`.
+    fn next_silence_ms(&self, reading_ms: i64) -> i64 {
+        let earliest_ms = reading_ms.saturating_add(self.silent_after_ms);
+        let index = self.silences_ms.partition_point(|silent_ms| *silent_ms < earliest_ms);
+        self.silences_ms.get(index).copied().unwrap_or(earliest_ms)
+    }
+
+    fn change_state(&mut self, at_ms: i64, state: Option<&str>) {
+        let range_ms = self.bounds.range_ms();
+        let current = self.changes.last().and_then(|last| last.state.as_deref());
+        if current == state || at_ms >= range_ms.end {
+            return;
+        }
+        let at_ms = at_ms.max(range_ms.start);
+        self.changes.push(StateChange { at_ms, state: state.map(Into::into) });
+        let step_start_ms = self.bounds.0[self.bounds.nearest_step(at_ms)];
+        let first_of_step = self.changes.partition_point(|change| change.at_ms < step_start_ms);
+        limit_changes(&mut self.changes, first_of_step);
+    }
+}
+
+impl Total {
+    fn add(&mut self, added: Numbers) {
+        let Some(numbers) = &mut self.numbers else {
+            self.numbers = Some(added);
+            return;
+        };
+        numbers.count += added.count;
+        numbers.min = numbers.min.min(added.min);
+        numbers.max = numbers.max.max(added.max);
+        numbers.last = added.last;
+        numbers.held_ms += added.held_ms;
+        numbers.integral += added.integral;
+    }
+
+    fn to_step(self, start_ms: i64, definition: &Definition<'_>) -> Step {
+        let numbers = self.numbers.map(|numbers| {
+            let mean = if numbers.held_ms > 0 { numbers.integral / numbers.held_ms as f64 } else { numbers.last };
+            // The integral is rounded and can overflow, which could put the mean outside the extremes.
+            let mean = mean.max(numbers.min).min(numbers.max);
+            // A negative scale swaps the extremes.
+            let [one_end, other_end] = [numbers.min, numbers.max].map(|extreme| definition.scaled(extreme));
+            // Sums of the largest numbers can overflow in both directions.
+            let increase = if self.increase.is_nan() { 0.0 } else { self.increase };
+            StepNumbers {
+                count: numbers.count,
+                min: one_end.min(other_end),
+                mean: definition.scaled(mean),
+                max: one_end.max(other_end),
+                increase: definition.scaled(increase),
+            }
+        });
+        let Self { readings, has_uncertain_time, is_approximate, .. } = self;
+        Step { start_ms, readings, numbers, has_uncertain_time, is_approximate }
+    }
+}

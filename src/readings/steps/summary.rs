@@ -1,0 +1,239 @@
+//! Condenses consecutive samples of a series. Two summaries whose times do not overlap merge without loss. [pure]
+
+/// Maximum number of changes of state in a summary or a step.
+const CHANGES_MAX: usize = 8;
+/// A counter that falls below this share of its last value was reset. A smaller fall is rounding or a correction.
+const RESET_RATIO: f64 = 0.9;
+
+/// One reading of a series. A boolean is both a number and a state, and "no value" is neither.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Sample {
+    pub at_ms: i64,
+    pub number: Option<f64>,
+    pub state: Option<Box<str>>,
+    pub has_uncertain_time: bool,
+}
+
+/// One or more samples, and the time from the first to the last of them.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Summary {
+    pub first_ms: i64,
+    pub last_ms: i64,
+    /// The number of samples of any kind.
+    pub samples: i64,
+    pub numbers: Option<Numbers>,
+    /// In order. Before the first one, the samples are not states. A boolean counts as a number here.
+    pub changes: Vec<StateChange>,
+    pub has_uncertain_time: bool,
+    /// Whether the samples must be read again to make the summary exact, as after an overlapping [`Self::merge`].
+    pub is_approximate: bool,
+}
+
+/// The samples of a summary that are numbers.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Numbers {
+    pub count: i64,
+    pub min: f64,
+    pub max: f64,
+    pub first: f64,
+    pub last: f64,
+    /// Whether `last` is the summary's last sample, so that it goes on holding.
+    pub is_holding: bool,
+    /// The time for which a number held.
+    pub held_ms: i64,
+    /// The sum of each number times the milliseconds for which it held.
+    pub integral: f64,
+    /// The sum of the numbers after which a counter was reset.
+    pub before_resets: f64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StateChange {
+    pub at_ms: i64,
+    /// `None` if the series has no state from then on.
+    pub state: Option<Box<str>>,
+}
+
+/// Returns one summary for each run of `samples` to whose times `group_of` gives the same number, with that number.
+///
+/// The samples must be sorted by time. Of two with the same time, the one that arrived later comes last.
+pub fn summarize(samples: &[Sample], group_of: impl Fn(i64) -> i64) -> Vec<(i64, Summary)> {
+    let mut summaries: Vec<(i64, Summary)> = Vec::new();
+    for sample in samples {
+        let group = group_of(sample.at_ms);
+        match summaries.last_mut() {
+            Some((last_group, summary)) if *last_group == group => summary.append(&Summary::of(sample)),
+            _ => summaries.push((group, Summary::of(sample))),
+        }
+    }
+    summaries
+}
+
+impl Summary {
+    pub fn of(sample: &Sample) -> Self {
+        let mut changes = Vec::new();
+        if sample.number.is_none() && sample.state.is_some() {
+            changes.push(StateChange { at_ms: sample.at_ms, state: sample.state.clone() });
+        }
+        Self {
+            first_ms: sample.at_ms,
+            last_ms: sample.at_ms,
+            samples: 1,
+            numbers: sample.number.map(Numbers::of),
+            changes,
+            has_uncertain_time: sample.has_uncertain_time,
+            is_approximate: false,
+        }
+    }
+
+    /// Adds samples that arrived later. If their times overlap these, only the counts and extremes stay exact.
+    pub fn merge(&mut self, added: &Self) {
+        if added.first_ms >= self.last_ms {
+            self.append(added);
+        } else if added.last_ms < self.first_ms {
+            let later = std::mem::replace(self, added.clone());
+            self.append(&later);
+        } else {
+            self.overlay(added);
+        }
+    }
+
+    /// Returns the number that holds after the last sample.
+    pub fn held_number(&self) -> Option<f64> {
+        self.numbers.filter(|numbers| numbers.is_holding).map(|numbers| numbers.last)
+    }
+
+    /// Returns the state that holds after the last sample.
+    pub fn held_state(&self) -> Option<&str> {
+        self.changes.last()?.state.as_deref()
+    }
+
+    pub(super) fn starts_with_state(&self) -> bool {
+        self.changes.first().is_some_and(|change| change.at_ms == self.first_ms)
+    }
+
+    fn append(&mut self, later: &Self) {
+        if let Some(numbers) = &mut self.numbers {
+            numbers.append(later.first_ms - self.last_ms, later.numbers.as_ref());
+        } else {
+            self.numbers = later.numbers;
+        }
+        if self.held_state().is_some() && !later.starts_with_state() {
+            push_change(&mut self.changes, later.first_ms, None);
+        }
+        for change in &later.changes {
+            push_change(&mut self.changes, change.at_ms, change.state.as_deref());
+        }
+        self.last_ms = later.last_ms;
+        self.samples += later.samples;
+        self.has_uncertain_time |= later.has_uncertain_time;
+        self.is_approximate |= later.is_approximate;
+    }
+
+    fn overlay(&mut self, added: &Self) {
+        let starts_first = if added.first_ms < self.first_ms { added } else { &*self };
+        let ends_last = if added.last_ms >= self.last_ms { added } else { &*self };
+        let first = starts_first.numbers.map(|numbers| numbers.first);
+        let last = ends_last.numbers.map(|numbers| numbers.last);
+        let is_holding = ends_last.held_number().is_some();
+        let last_state: Option<Box<str>> = ends_last.held_state().map(Into::into);
+
+        let both = self.numbers.into_iter().chain(added.numbers).reduce(Numbers::overlay);
+        self.numbers = both.map(|both| {
+            let first = first.unwrap_or(both.first);
+            Numbers { first, last: last.unwrap_or(both.last), is_holding, ..both }
+        });
+        self.first_ms = self.first_ms.min(added.first_ms);
+        self.last_ms = self.last_ms.max(added.last_ms);
+
+        let mut changes = std::mem::take(&mut self.changes);
+        changes.extend_from_slice(&added.changes);
+        changes.sort_by_key(|change| change.at_ms);
+        for change in &changes {
+            push_change(&mut self.changes, change.at_ms, change.state.as_deref());
+        }
+        push_change(&mut self.changes, self.last_ms, last_state.as_deref());
+        self.samples += added.samples;
+        self.has_uncertain_time |= added.has_uncertain_time;
+        self.is_approximate = true;
+    }
+}
+
+impl Numbers {
+    pub fn of(number: f64) -> Self {
+        Self {
+            count: 1,
+            min: number,
+            max: number,
+            first: number,
+            last: number,
+            is_holding: true,
+            held_ms: 0,
+            integral: 0.0,
+            before_resets: 0.0,
+        }
+    }
+
+    /// Returns how much a counter has risen from `previous` to the last of these numbers. After a reset, it has started
+    /// from 0.
+    pub(super) fn increase_since(&self, previous: Option<f64>) -> f64 {
+        let start = previous.unwrap_or(self.first);
+        let counted_from = if is_reset(start, self.first) { 0.0 } else { start };
+        self.last - counted_from + self.before_resets
+    }
+
+    /// Adds the numbers, if any, of a summary that starts `gap_ms` after the end of this one.
+    fn append(&mut self, gap_ms: i64, later: Option<&Self>) {
+        if self.is_holding {
+            self.held_ms += gap_ms;
+            self.integral += self.last * gap_ms as f64;
+        }
+        let Some(later) = later else {
+            self.is_holding = false;
+            return;
+        };
+        if is_reset(self.last, later.first) {
+            self.before_resets += self.last;
+        }
+        self.count += later.count;
+        self.min = self.min.min(later.min);
+        self.max = self.max.max(later.max);
+        self.last = later.last;
+        self.is_holding = later.is_holding;
+        self.held_ms += later.held_ms;
+        self.integral += later.integral;
+        self.before_resets += later.before_resets;
+    }
+
+    /// Combines the numbers of the same time. The mean and the resets are those of the side that covers more of it.
+    fn overlay(self, other: Self) -> Self {
+        let longer = if other.held_ms > self.held_ms { other } else { self };
+        Self { count: self.count + other.count, min: self.min.min(other.min), max: self.max.max(other.max), ..longer }
+    }
+}
+
+fn is_reset(previous: f64, next: f64) -> bool {
+    previous > 0.0 && next < previous * RESET_RATIO
+}
+
+/// Appends a change to `changes`, unless the state stays the same.
+fn push_change(changes: &mut Vec<StateChange>, at_ms: i64, state: Option<&str>) {
+    if changes.last().and_then(|last| last.state.as_deref()) == state {
+        return;
+    }
+    changes.push(StateChange { at_ms, state: state.map(Into::into) });
+    limit_changes(changes, 0);
+}
+
+/// Removes a change if there are more than [`CHANGES_MAX`] from the index `first` on.
+///
+/// The last change stays, because its state holds. So does the first time of each state, as long as there is room.
+pub(super) fn limit_changes(changes: &mut Vec<StateChange>, first: usize) {
+    if changes.len() - first <= CHANGES_MAX {
+        return;
+    }
+    let last = changes.len() - 1;
+    let is_repeat = |&index: &usize| changes[first..index].iter().any(|earlier| earlier.state == changes[index].state);
+    let removed = (first..last).rev().find(is_repeat).unwrap_or(last - 1);
+    changes.remove(removed);
+}

@@ -1,0 +1,104 @@
+//! Tests steps against values that were worked out by hand. `tests/cloud/history/random_series.rs` has random ones.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::series::Definition;
+
+const MINUTE: i64 = 60_000;
+const HOUR: i64 = 60 * MINUTE;
+
+/// Returns a sample at a minute. `text` is a number, `null`, or a state.
+fn sample((minute, text): (i64, &str)) -> Sample {
+    let number = text.parse().ok();
+    let state = (number.is_none() && text != "null").then(|| text.into());
+    Sample { at_ms: minute * MINUTE, number, state, has_uncertain_time: false }
+}
+
+/// Returns the first `hours` of a series, whose device also sends other readings at `other_minutes`.
+fn hourly(readings: &[(i64, &str)], other_minutes: &[i64], hours: i64, definition: Definition<'_>) -> Steps {
+    let samples: Vec<Sample> = readings.iter().copied().map(sample).collect();
+    let minutes = readings.iter().map(|(minute, _)| minute).chain(other_minutes);
+    let activity = minutes.map(|minute| TimeSpan::at(minute * MINUTE)).collect();
+    let summaries = summarize(&samples, |at_ms| at_ms.div_euclid(HOUR));
+    let bounds = Bounds::every(0..hours * HOUR, HOUR);
+    sum_up(summaries.iter().map(|(_, summary)| summary), &bounds, &definition, &activity, i64::MAX)
+}
+
+fn each(steps: &Steps, field: impl Fn(StepNumbers) -> f64) -> Vec<Option<f64>> {
+    steps.steps.iter().map(|step| step.numbers.map(&field)).collect()
+}
+
+fn changes(steps: &Steps) -> Vec<(i64, &str)> {
+    steps.changes.iter().map(|change| (change.at_ms / MINUTE, change.state.as_deref().unwrap_or("-"))).collect()
+}
+
+#[test]
+fn mean_is_weighted_by_time() {
+    let steps = hourly(&[(-5, "0"), (10, "2000"), (13, "2200"), (16, "0")], &[], 2, Definition::default());
+    assert_eq!(each(&steps, |step| step.mean), [Some(210.0), Some(0.0)]);
+    assert_eq!(each(&steps, |step| step.count as f64), [Some(3.0), Some(0.0)]);
+}
+
+#[test]
+fn value_ends_when_the_device_has_none() {
+    let steps = hourly(&[(0, "10"), (15, "null"), (45, "20"), (60, "null")], &[], 3, Definition::default());
+    assert_eq!(each(&steps, |step| step.mean), [Some(15.0), None, None]);
+}
+
+#[test]
+fn value_ends_when_the_whole_device_is_silent() {
+    let definition = Definition { silent_after_ms: HOUR, ..Definition::default() };
+    let steps = hourly(&[(0, "7")], &[60, 240], 5, definition);
+    assert_eq!(each(&steps, |step| step.max), [Some(7.0), Some(7.0), None, None, None]);
+    assert_eq!(changes(&hourly(&[(-10, "open")], &[45], 5, definition)), [(0, "open"), (105, "-")]);
+}
+
+#[test]
+fn counter_rises_through_resets_gaps_and_rounding() {
+    let readings = [(-1, "100"), (10, "110"), (20, "2"), (30, "null"), (130, "50"), (140, "49"), (150, "51")];
+    let steps = hourly(&readings, &[], 3, Definition { scale: 0.5, ..Definition::default() });
+    assert_eq!(each(&steps, |step| step.increase), [Some(6.0), None, Some(24.5)]);
+}
+
+#[test]
+fn negative_scale_swaps_the_extremes() {
+    let steps = hourly(&[(0, "1"), (30, "3")], &[], 1, Definition { scale: -2.0, ..Definition::default() });
+    let numbers = steps.steps[0].numbers.unwrap();
+    assert_eq!([numbers.min, numbers.mean, numbers.max], [-6.0, -4.0, -2.0]);
+}
+
+#[test]
+fn brief_state_is_kept_among_many_changes() {
+    let mut readings: Vec<(i64, &str)> = (0..50).map(|minute| (minute, ["on", "off"][minute as usize % 2])).collect();
+    readings[30].1 = "jammed";
+    let steps = hourly(&readings, &[], 1, Definition::default());
+    let changes = changes(&steps);
+    assert!(changes.len() <= 8 && changes.contains(&(30, "jammed")), "{changes:?}");
+    assert_eq!(changes.last(), Some(&(49, "off")));
+}
+
+proptest! {
+    #[test]
+    fn merge_is_exact_or_says_that_it_is_not(
+        readings in prop::collection::vec((0..20_i64, prop::sample::select(vec!["1", "8", "-3", "null", "a", "b"])), 1..8),
+    ) {
+        let mut samples: Vec<Sample> = readings.into_iter().map(sample).collect();
+        let mut merged = Summary::of(&samples[0]);
+        for sample in &samples[1..] {
+            merged.merge(&Summary::of(sample));
+        }
+        samples.sort_by_key(|sample| sample.at_ms);
+        let (_, exact) = summarize(&samples, |_| 0).remove(0);
+
+        let always_exact = |summary: &Summary| {
+            let numbers = summary.numbers.map(|numbers| (numbers.count, numbers.min, numbers.max));
+            let held = (summary.held_number(), summary.held_state().map(str::to_owned));
+            (summary.first_ms, summary.last_ms, summary.samples, numbers, held)
+        };
+        prop_assert_eq!(always_exact(&merged), always_exact(&exact));
+        if !merged.is_approximate {
+            prop_assert_eq!(merged, exact);
+        }
+    }
+}

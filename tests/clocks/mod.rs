@@ -1,0 +1,1 @@
+//! Tests what gateways and servers do when their clocks, or those of their devices, are wrong.
