@@ -110,7 +110,7 @@ impl Authenticator {
         validation.validate_aud = false;
         let token = std::str::from_utf8(token).map_err(|_| LoginError::Invalid)?;
         let claims = jsonwebtoken::decode::<Claims>(token, key, &validation).map_err(|_| LoginError::Invalid)?.claims;
-        let now = Duration::from_millis(u64::try_from(self.clock.credential_ms()).unwrap_or(0));
+        let now = Duration::from_millis(u64::try_from(self.clock.own_ms()).unwrap_or(0));
         if claims.nbf.is_some_and(|nbf| now.as_secs() < nbf) {
             return Err(LoginError::NotYetValid);
         }

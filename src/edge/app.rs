@@ -48,7 +48,7 @@ use tidegate_config::edge::Trace;
 use tidegate_downlink::agent::Status;
 use tidegate_downlink::link::{self, Link};
 use tidegate_identity::Authenticator;
-use tidegate_membership::{InProcessCloud, Membership};
+use tidegate_membership::{InProcessCloud, Membership, MembershipContext};
 use tidegate_mqtt::broker::Source;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
@@ -355,8 +355,8 @@ fn agent_context(
     let publisher = Arc::new(edge.broker.clone());
     let links = edge.uplink.links().clone();
     let traffic = edge.uplink.counter(LinkUser::Control);
-    let membership =
-        Membership::start(&edge.tasks, &source.local, edge.outbox.clone(), links, traffic, own_cloud, metrics);
+    let context = MembershipContext { outbox: edge.outbox.clone(), links, traffic, clock: clock.clone(), own_cloud };
+    let membership = Membership::start(&edge.tasks, &source.local, context, metrics);
     AgentContext {
         tasks: edge.tasks.clone(),
         edge,

@@ -1,1 +1,4 @@
 //! Tests what gateways and servers do when their clocks, or those of their devices, are wrong.
+
+mod data_limits;
+mod gateway_time;

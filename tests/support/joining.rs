@@ -192,7 +192,7 @@ pub fn fake_token_with(keys: &Keys, revoked: &[PublicKey]) -> String {
 fn serve(stream: &TcpStream, bundle: &str) -> io::Result<()> {
     let mut input = BufReader::new(stream);
     read_body(&mut input)?;
-    respond(stream, &json!(Greeting { challenge: String::new(), bundle: Some(bundle.to_owned()) }))?;
+    respond(stream, &json!(Greeting { challenge: String::new(), bundle: Some(bundle.to_owned()), time: None }))?;
     let request = JoinRequest::verify(&read_body(&mut input)?).map_err(io::Error::other)?;
     let credentials = Credentials {
         gateway: request.gateway,

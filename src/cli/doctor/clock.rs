@@ -66,9 +66,9 @@ fn check_with<'u>(
         Some((url, skew)) => skew_finding(skew, url),
         None => Finding::ok(NAME, format!("{}; no server was reachable for comparison", text(now))),
     }];
-    if machine::time_sync_daemon().is_none() && !machine::is_container() {
+    if !clock.is_synchronized() && !machine::is_container() {
         let why = "the clock drifts by seconds per day, and starts in 1970 on a board without a battery-backed clock";
-        findings.push(Finding::warning("time sync", "no time synchronization service is running", why, REMEDY));
+        findings.push(Finding::warning("time sync", "no time service has synchronized the clock", why, REMEDY));
     }
     findings
 }

@@ -112,6 +112,7 @@ pub trait TrafficSource: std::fmt::Debug + Send + Sync {
 pub struct Links {
     lanes: Arc<Mutex<BTreeMap<String, LinkStatus>>>,
     duplicate_identity: Arc<Notify>,
+    lane_connected: Arc<Notify>,
     failures: watch::Sender<Option<BrokerFailure>>,
     renewal_ended: Arc<Notify>,
     tag_generation: watch::Sender<String>,
@@ -124,7 +125,11 @@ impl Links {
         let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
         let link = lanes.entry(lane.to_owned()).or_default();
         let was_known = link.duplicate_identity.is_some();
+        let was_up = link.state == LinkState::Up;
         change(link);
+        if !was_up && link.state == LinkState::Up {
+            self.lane_connected.notify_one();
+        }
         if !was_known && link.duplicate_identity.is_some() {
             self.duplicate_identity.notify_one();
         }
@@ -192,6 +197,11 @@ impl Links {
 
     pub fn membership(&self) -> Option<MembershipStatus> {
         self.membership.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Completes when a lane has connected since this last completed. Only one task may wait.
+    pub async fn lane_connected(&self) {
+        self.lane_connected.notified().await;
     }
 
     /// Completes when a lane has found a duplicate identity since this last completed. Only one task may wait.

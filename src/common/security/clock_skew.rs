@@ -17,7 +17,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::sys::clock::EARLIEST_S;
+use crate::sys::clock::{Clock, EARLIEST_S};
 
 /// Server certificate verifier that tolerates a system clock that is behind.
 #[derive(Debug)]
@@ -29,17 +29,18 @@ impl SkewTolerantServerVerifier {
     }
 }
 
-/// Client certificate verifier that tolerates a system clock that is behind.
+/// Client certificate verifier that tolerates a system clock that is behind, and prefers a trusted time to it.
 #[derive(Debug)]
 pub struct SkewTolerantClientVerifier {
     verifier: Arc<dyn ClientCertVerifier>,
+    clock: Clock,
     /// Whether the clock warning has been logged, so that it is not repeated for every device.
     warned: AtomicBool,
 }
 
 impl SkewTolerantClientVerifier {
-    pub fn new(verifier: Arc<dyn ClientCertVerifier>) -> Self {
-        Self { verifier, warned: AtomicBool::new(false) }
+    pub fn new(verifier: Arc<dyn ClientCertVerifier>, clock: Clock) -> Self {
+        Self { verifier, clock, warned: AtomicBool::new(false) }
     }
 }
 
@@ -121,6 +122,8 @@ impl ClientCertVerifier for SkewTolerantClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        let trusted_ms = self.clock.trusted_ms().and_then(|trusted_ms| u64::try_from(trusted_ms).ok());
+        let now = trusted_ms.map_or(now, |trusted_ms| UnixTime::since_unix_epoch(Duration::from_millis(trusted_ms)));
         let adjusted = validation_time(now, std::iter::once(end_entity).chain(intermediates));
         let verified = self.verifier.verify_client_cert(end_entity, intermediates, adjusted)?;
         if adjusted > now && !self.warned.swap(true, Ordering::Relaxed) {

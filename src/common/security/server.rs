@@ -133,7 +133,7 @@ impl ServerTls {
     /// A gateway that is restarted after years, or whose clock is wrong, must still serve its listeners without TLS.
     pub fn load(config: impl Into<Tls>, clock: &Clock) -> Result<Self, ServerTlsError> {
         let config = config.into();
-        let current = read(&config)?;
+        let current = read(&config, clock)?;
         for error in current.validity_errors(clock) {
             tracing::error!("clients will reject the TLS certificate: {error}");
         }
@@ -234,7 +234,7 @@ impl ServerTls {
 /// Validates the files named in `[tls]`. Returns a warning for each certificate that has expired or is not valid yet,
 /// which would not prevent startup.
 pub fn check(config: impl Into<Tls>, clock: &Clock) -> Result<Vec<String>, ServerTlsError> {
-    Ok(read(&config.into())?.validity_errors(clock))
+    Ok(read(&config.into(), clock)?.validity_errors(clock))
 }
 
 impl TlsState {
@@ -282,7 +282,7 @@ impl Watcher {
     }
 
     fn load(&mut self) {
-        let read = read(&self.shared.config).map_err(|e| e.to_string()).and_then(|new| {
+        let read = read(&self.shared.config, &self.shared.clock).map_err(|e| e.to_string()).and_then(|new| {
             let current = self.shared.current();
             // Do not replace a valid certificate with one that has expired or is not valid yet.
             match (new.validity_errors(&self.shared.clock), current.validity_errors(&self.shared.clock)) {
@@ -318,7 +318,7 @@ crate::metrics! {
     }
 }
 
-fn read(config: &Tls) -> Result<LoadedTls, ServerTlsError> {
+fn read(config: &Tls, clock: &Clock) -> Result<LoadedTls, ServerTlsError> {
     let (Some(certificate_file), Some(key_file)) = (&config.certificate_file, &config.key_file) else {
         return Err(ServerTlsError::NotConfigured);
     };
@@ -331,7 +331,7 @@ fn read(config: &Tls) -> Result<LoadedTls, ServerTlsError> {
         ),
     })?;
     let mut expiries: Vec<Expiry> = Expiry::of(certificate_file, &chain).into_iter().collect();
-    let verifier = verifier(config, &mut expiries)?;
+    let verifier = verifier(config, clock, &mut expiries)?;
     let versions: &[&rustls::SupportedProtocolVersion] = match config.min_version {
         TlsVersion::V12 => &[&version::TLS13, &version::TLS12],
         TlsVersion::V13 => &[&version::TLS13],
@@ -369,7 +369,11 @@ fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerTlsError> {
     Ok(chain)
 }
 
-fn verifier(config: &Tls, expiries: &mut Vec<Expiry>) -> Result<Arc<dyn ClientCertVerifier>, ServerTlsError> {
+fn verifier(
+    config: &Tls,
+    clock: &Clock,
+    expiries: &mut Vec<Expiry>,
+) -> Result<Arc<dyn ClientCertVerifier>, ServerTlsError> {
     let (Some(path), mode) = (&config.client_ca_file, config.client_certificates) else {
         return Ok(Arc::new(NoClientAuth));
     };
@@ -381,7 +385,7 @@ fn verifier(config: &Tls, expiries: &mut Vec<Expiry>) -> Result<Arc<dyn ClientCe
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
     let builder = if mode == ClientCertificates::Optional { builder.allow_unauthenticated() } else { builder };
     let verifier = builder.build().map_err(|e| ServerTlsError::Setup(e.to_string()))?;
-    Ok(Arc::new(SkewTolerantClientVerifier::new(verifier)))
+    Ok(Arc::new(SkewTolerantClientVerifier::new(verifier, clock.clone())))
 }
 
 #[cfg(test)]

@@ -2,9 +2,12 @@
 //!
 //! A gateway's clock may read 1970 after boot and jump later. Use it only for timestamps: decisions about event
 //! delivery must never depend on it.
+//!
+//! A clock is *trusted* while a time service keeps it right. A gateway can also get a trusted time from its server.
+//! Other times are remembered as the time of the boot that they imply, so they advance with the running time.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike as _, Timelike as _};
@@ -26,9 +29,6 @@ pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
 /// Clocks that differ by at most this many milliseconds count as agreeing.
 pub const SKEW_MS_MAX: i64 = 60_000;
 
-/// The value of [`PastTimes::boot_ms`] until a trusted clock has told the time.
-const UNKNOWN: i64 = i64::MIN;
-
 /// The date and time of day in the gateway's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalTime {
@@ -42,44 +42,50 @@ pub struct LocalTime {
     pub minute: u16,
 }
 
+impl LocalTime {
+    /// Returns `unix_ms` in the machine's time zone (`TZ`, /etc/localtime), or `None` if it is not plausible.
+    pub fn of(unix_ms: i64) -> Option<Self> {
+        let time = DateTime::from_timestamp_millis(unix_ms)?.with_timezone(&chrono::Local);
+        (unix_ms >= EARLIEST_MS).then(|| Self {
+            day: time.num_days_from_ce(),
+            month: 12 * time.year() + time.month0() as i32, // at most 11
+            day_of_month: time.day0() as u8,                // at most 30
+            minute: (60 * time.hour() + time.minute()) as u16, // at most 1439
+        })
+    }
+}
+
+/// The way in which a clock is known to be wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClockFault {
+    Unset,
+    /// The clock is this far ahead of the trusted time, or behind it if the number is negative.
+    Offset {
+        ahead_ms: i64,
+    },
+    /// The clock has started this far before a time that had already passed.
+    Stale {
+        behind_ms: i64,
+    },
+}
+
 /// A source of wall-clock time. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Clock(Source, Arc<PastTimes>);
+pub struct Clock(Source, Arc<Mutex<BootTimes>>);
 
-/// Lower bounds for the current time, in Unix milliseconds. Expiry checks use them when the wall clock jumps back.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KnownTime {
-    /// The last plausible time of this machine's clock, plus the running time since.
-    pub own_ms: i64,
-    /// Like `own_ms`, but while the clock is not set, the timestamp of a signed command can also advance it.
-    pub estimate_ms: i64,
-    /// The newest timestamp of a signed command, capped at the wall clock time when it arrived.
-    pub confirmed_ms: i64,
-}
-
-/// The [`KnownTime`] that all clones of a clock share.
-#[derive(Debug)]
-struct PastTimes {
-    started: Instant,
-    /// The value of [`KnownTime::own_ms`] at `started`.
-    own_start_ms: AtomicI64,
-    /// The value of [`KnownTime::estimate_ms`] at `started`.
-    estimate_start_ms: AtomicI64,
-    confirmed_ms: AtomicI64,
-    /// When the machine booted, according to the last trusted clock.
-    boot_ms: AtomicI64,
-}
-
-impl PastTimes {
-    fn new() -> Arc<Self> {
-        let [own_start_ms, estimate_start_ms, confirmed_ms] = [0; 3].map(AtomicI64::new);
-        let boot_ms = AtomicI64::new(UNKNOWN);
-        Arc::new(Self { started: Instant::now(), own_start_ms, estimate_start_ms, confirmed_ms, boot_ms })
-    }
-
-    fn running_ms(&self) -> i64 {
-        signed_millis(self.started.elapsed())
-    }
+/// When the machine booted according to each source, in Unix milliseconds. All clones of a clock share them.
+#[derive(Debug, Default)]
+struct BootTimes {
+    trusted_ms: Option<i64>,
+    is_trusted_from_server: bool,
+    /// By the wall clock, when it was last read. A change shows that somebody has set the clock.
+    wall_ms: Option<i64>,
+    /// By the last plausible wall clock, or by the time that an earlier process has saved.
+    own_ms: Option<i64>,
+    /// By the server's last answer, whether its clock is right or not.
+    server_ms: Option<i64>,
+    /// By the newest time in a signed command.
+    signed_ms: Option<i64>,
 }
 
 #[derive(Clone, Debug)]
@@ -88,8 +94,9 @@ enum Source {
     Manual(Arc<ManualSource>),
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ManualSource {
+    started: Instant,
     unix_ms: Arc<AtomicI64>,
     /// Running time that a test has let pass, on top of the real one.
     skipped_ms: AtomicI64,
@@ -98,14 +105,19 @@ struct ManualSource {
 
 impl Clock {
     pub fn system() -> Self {
-        Self(Source::System, PastTimes::new())
+        Self(Source::System, Arc::default())
     }
 
     /// Creates a manual clock fixed at `unix_ms`. Tests change the time through the returned atomic.
     pub fn set_to(unix_ms: i64) -> (Self, Arc<AtomicI64>) {
         let time_ms = Arc::new(AtomicI64::new(unix_ms));
-        let source = ManualSource { unix_ms: time_ms.clone(), ..ManualSource::default() };
-        (Self(Source::Manual(Arc::new(source)), PastTimes::new()), time_ms)
+        let source = ManualSource {
+            started: Instant::now(),
+            unix_ms: time_ms.clone(),
+            skipped_ms: AtomicI64::new(0),
+            is_synchronized: AtomicBool::new(false),
+        };
+        (Self(Source::Manual(Arc::new(source)), Arc::default()), time_ms)
     }
 
     /// Lets time pass on a manual clock, so that [`Self::unix_ms`] and [`Self::running_ms`] advance together.
@@ -129,7 +141,9 @@ impl Clock {
     pub fn running_ms(&self) -> i64 {
         match &self.0 {
             Source::System => kernel_clock::since_boot_ms(),
-            Source::Manual(source) => self.1.running_ms() + source.skipped_ms.load(Ordering::Relaxed),
+            Source::Manual(source) => {
+                signed_millis(source.started.elapsed()) + source.skipped_ms.load(Ordering::Relaxed)
+            }
         }
     }
 
@@ -153,13 +167,57 @@ impl Clock {
             self.observe_trusted(unix_ms, running_ms);
             return Some(unix_ms);
         }
-        let boot_ms = self.1.boot_ms.load(Ordering::Relaxed);
-        (boot_ms != UNKNOWN).then(|| boot_ms.saturating_add(running_ms))
+        self.boot_times().trusted_ms.map(|boot_ms| boot_ms.saturating_add(running_ms))
     }
 
     /// Records that a trusted clock showed `unix_ms` when [`Self::running_ms`] was `running_ms`.
     pub fn observe_trusted(&self, unix_ms: i64, running_ms: i64) {
-        self.1.boot_ms.store(unix_ms.saturating_sub(running_ms), Ordering::Relaxed);
+        let mut boot = self.boot_times();
+        boot.trusted_ms = Some(unix_ms.saturating_sub(running_ms));
+        boot.is_trusted_from_server = false;
+    }
+
+    /// Records that the server's clock showed `unix_ms` when [`Self::running_ms`] was `running_ms`.
+    ///
+    /// A server that is not trusted can only take its own earlier word back, and only if this clock agrees with it.
+    pub fn observe_server(&self, unix_ms: i64, running_ms: i64, is_trusted: bool) {
+        let server_ms = unix_ms.saturating_sub(running_ms);
+        let wall_ms = self.wall_boot_ms();
+        let is_synchronized = self.is_synchronized();
+        let mut boot = self.boot_times();
+        boot.server_ms = Some(server_ms);
+        if is_synchronized {
+            return;
+        }
+        if is_trusted {
+            boot.trusted_ms = Some(server_ms);
+            boot.is_trusted_from_server = true;
+            return;
+        }
+        let is_contradicted = boot.trusted_ms.is_some_and(|trusted_ms| !agree(trusted_ms, server_ms));
+        if boot.is_trusted_from_server && is_contradicted && agree(wall_ms, server_ms) {
+            boot.trusted_ms = None;
+            boot.own_ms = None;
+        }
+    }
+
+    /// Returns what the server's clock shows now, if it has answered this process. That may be wrong.
+    pub fn server_ms(&self) -> Option<i64> {
+        self.boot_times().server_ms.map(|boot_ms| boot_ms.saturating_add(self.running_ms()))
+    }
+
+    /// Returns how this clock is wrong, if that is known. A clock that only lacks a time service has no fault.
+    pub fn fault(&self) -> Option<ClockFault> {
+        let trusted_ms = self.trusted_ms();
+        let own_ms = self.own_ms();
+        let wall_ms = self.unix_ms();
+        match trusted_ms {
+            _ if wall_ms < EARLIEST_MS => Some(ClockFault::Unset),
+            Some(trusted_ms) if agree(wall_ms, trusted_ms) => None,
+            Some(trusted_ms) => Some(ClockFault::Offset { ahead_ms: wall_ms.saturating_sub(trusted_ms) }),
+            None if own_ms - wall_ms > SKEW_MS_MAX => Some(ClockFault::Stale { behind_ms: own_ms - wall_ms }),
+            None => None,
+        }
     }
 
     /// Returns the milliseconds since the Unix epoch, negative for earlier times.
@@ -174,48 +232,68 @@ impl Clock {
         }
     }
 
-    /// Returns the Unix time in milliseconds against which the credentials of devices expire.
+    /// Returns when the machine booted according to the wall clock. The value changes when somebody sets the clock.
+    pub fn wall_boot_ms(&self) -> i64 {
+        self.unix_ms().saturating_sub(self.running_ms())
+    }
+
+    /// Returns the time of this machine's clock, which does not fall back to 1970 or to the date of an image.
     ///
-    /// It does not fall back to 1970. It ignores signed times, so that a signer whose clock is ahead cannot lock out
-    /// the devices.
+    /// Only setting the clock to a plausible time moves it back.
+    pub fn own_ms(&self) -> i64 {
+        let mut boot = self.boot_times();
+        let running_ms = self.running_ms();
+        let wall_ms = self.unix_ms();
+        let wall_boot_ms = wall_ms.saturating_sub(running_ms);
+        let was_set = boot.wall_ms.replace(wall_boot_ms).is_some_and(|before_ms| !agree(before_ms, wall_boot_ms));
+        let known_ms = boot.own_ms.map_or(wall_ms, |boot_ms| boot_ms.saturating_add(running_ms));
+        let is_stale = !was_set && known_ms.saturating_sub(wall_ms) > SKEW_MS_MAX;
+        if wall_ms < EARLIEST_MS || is_stale {
+            return known_ms.max(wall_ms);
+        }
+        boot.own_ms = Some(wall_boot_ms);
+        wall_ms
+    }
+
+    /// Returns the last known time: the trusted one, or else [`Self::own_ms`]. Costs a system call.
+    ///
+    /// The credentials of devices expire against it. It ignores signed times, so that a signer whose clock is ahead
+    /// cannot lock out the devices.
     pub fn credential_ms(&self) -> i64 {
-        self.known_time().own_ms
+        let own_ms = self.own_ms();
+        self.trusted_ms().unwrap_or(own_ms)
     }
 
     /// Returns the Unix time in milliseconds against which signed messages expire.
     ///
-    /// Unlike [`Clock::unix_ms`], it does not fall back to 1970, which would make everything valid again.
+    /// It is the last known time. While the clock is unset or stale, the server's time can advance it.
     pub fn expiry_ms(&self) -> i64 {
-        let KnownTime { estimate_ms, confirmed_ms, .. } = self.known_time();
-        estimate_ms.max(confirmed_ms)
+        let known_ms = self.credential_ms();
+        if self.trusted_ms().is_some() || self.fault().is_none() {
+            return known_ms;
+        }
+        let boot = self.boot_times();
+        let signer_ms = boot.server_ms.or(boot.signed_ms);
+        signer_ms.map_or(known_ms, |boot_ms| boot_ms.saturating_add(self.running_ms()).max(known_ms))
     }
 
-    /// Returns the times to save for the next start. A plausible wall clock replaces all but the confirmed time.
-    pub fn known_time(&self) -> KnownTime {
-        let wall_ms = self.unix_ms();
-        let past = &self.1;
-        let [own_ms, estimate_ms] = [&past.own_start_ms, &past.estimate_start_ms].map(|start_ms| {
-            if wall_ms >= EARLIEST_MS {
-                start_ms.store(wall_ms - past.running_ms(), Ordering::Relaxed);
-                wall_ms
-            } else {
-                start_ms.load(Ordering::Relaxed).saturating_add(past.running_ms()).max(wall_ms)
-            }
-        });
-        KnownTime { own_ms, estimate_ms, confirmed_ms: past.confirmed_ms.load(Ordering::Relaxed) }
-    }
-
-    /// Raises the known times to at least `known`.
-    pub fn raise_to(&self, known: KnownTime) {
-        let running_ms = self.1.running_ms();
-        self.1.own_start_ms.fetch_max(known.own_ms.saturating_sub(running_ms), Ordering::Relaxed);
-        self.1.estimate_start_ms.fetch_max(known.estimate_ms.saturating_sub(running_ms), Ordering::Relaxed);
-        self.1.confirmed_ms.fetch_max(known.confirmed_ms, Ordering::Relaxed);
+    /// Continues from the last known time of an earlier process.
+    ///
+    /// `wall_boot_ms` is that process's [`Self::wall_boot_ms`], if it ran in this boot.
+    pub fn resume(&self, known_ms: i64, wall_boot_ms: Option<i64>) {
+        let mut boot = self.boot_times();
+        boot.own_ms = Some(known_ms.saturating_sub(self.running_ms()));
+        boot.wall_ms = wall_boot_ms;
     }
 
     /// Records that a trusted key signed something at `signed_ms`, which shows that this time has passed.
     pub fn observe_signed(&self, signed_ms: i64) {
-        self.raise_to(KnownTime { own_ms: 0, estimate_ms: signed_ms, confirmed_ms: signed_ms.min(self.unix_ms()) });
+        let mut boot = self.boot_times();
+        boot.signed_ms = boot.signed_ms.max(Some(signed_ms.saturating_sub(self.running_ms())));
+    }
+
+    fn boot_times(&self) -> MutexGuard<'_, BootTimes> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the milliseconds since the Unix epoch, or 0 for earlier times.
@@ -223,16 +301,9 @@ impl Clock {
         u64::try_from(self.unix_ms()).unwrap_or(0)
     }
 
-    /// Returns the time in the machine's time zone (`TZ`, /etc/localtime), or `None` if the clock has not been set.
+    /// Returns the trusted time, or else this clock's, in the machine's time zone. Returns `None` if it has neither.
     pub fn local(&self) -> Option<LocalTime> {
-        let now = self.unix_ms();
-        let time = DateTime::from_timestamp_millis(now)?.with_timezone(&chrono::Local);
-        (now >= EARLIEST_MS).then(|| LocalTime {
-            day: time.num_days_from_ce(),
-            month: 12 * time.year() + time.month0() as i32, // at most 11
-            day_of_month: time.day0() as u8,                // at most 30
-            minute: (60 * time.hour() + time.minute()) as u16, // at most 1439
-        })
+        LocalTime::of(self.trusted_ms().unwrap_or_else(|| self.unix_ms()))
     }
 
     /// Returns the nanoseconds since the Unix epoch at the system's resolution, or 0 for earlier times.
@@ -246,6 +317,25 @@ impl Clock {
             Source::Manual(_) => self.unix_ms_or_zero().saturating_mul(1_000_000),
         }
     }
+}
+
+/// Returns whether two times differ by at most [`SKEW_MS_MAX`].
+pub fn agree(one_ms: i64, other_ms: i64) -> bool {
+    one_ms.abs_diff(other_ms) <= SKEW_MS_MAX.unsigned_abs()
+}
+
+/// Describes how far a clock is ahead of another, such as "3 days ahead of" or "5 minutes behind".
+pub fn describe_offset(ahead_ms: i64) -> String {
+    let seconds = ahead_ms.unsigned_abs() / 1000;
+    let rounded = |unit_s: u64| (seconds + unit_s / 2) / unit_s;
+    let amount = match seconds {
+        0..120 => format!("{seconds} seconds"),
+        120..7_200 => format!("{} minutes", rounded(60)),
+        7_200..172_800 => format!("{} hours", rounded(3_600)),
+        _ => format!("{} days", rounded(86_400)),
+    };
+    let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
+    format!("{amount} {direction}")
 }
 
 #[cfg(test)]
@@ -262,21 +352,69 @@ mod tests {
         assert!(clock.local().is_some_and(|local| local.minute < 24 * 60));
     }
 
+    const DAY_MS: i64 = 86_400_000;
+
+    fn noon(day: i64) -> i64 {
+        EARLIEST_MS + day * DAY_MS + DAY_MS / 2
+    }
+
+    fn day(unix_ms: i64) -> i64 {
+        (unix_ms - EARLIEST_MS) / DAY_MS
+    }
+
     #[test]
-    fn clock_for_expiry_checks_never_falls_behind_last_signed_timestamp() {
-        const DAY_MS: i64 = 86_400_000;
+    fn clock_for_expiry_checks_follows_signed_times_only_while_it_is_unset() {
         let (clock, hand) = Clock::set_to(0);
         let day_at = |wall_ms: i64| {
             hand.store(wall_ms, Ordering::Relaxed);
-            (clock.expiry_ms() - EARLIEST_MS) / DAY_MS
+            day(clock.expiry_ms())
         };
-        let noon = |day: i64| EARLIEST_MS + day * DAY_MS + DAY_MS / 2;
         assert_eq!([noon(900), noon(30), 0, noon(30)].map(day_at), [900, 30, 30, 30]);
-        clock.observe_signed(noon(20));
-        assert_eq!([noon(1), 0, noon(30)].map(day_at), [20, 20, 30]);
-        // A signer whose clock is ahead cannot move a clock that is set.
         clock.observe_signed(noon(900));
-        assert_eq!(day_at(noon(31)), 31);
+        assert_eq!([noon(31), 0].map(day_at), [31, 900]);
+        // The signer's clock was ahead, and is corrected.
+        clock.observe_server(noon(40), clock.running_ms(), false);
+        assert_eq!(day_at(0), 40);
+    }
+
+    #[test]
+    fn stale_clock_makes_nothing_valid_again_until_it_is_set() {
+        let (clock, hand) = Clock::set_to(noon(1));
+        clock.resume(noon(30), None);
+        assert_eq!([clock.credential_ms(), clock.expiry_ms()].map(day), [30, 30]);
+        assert!(matches!(clock.fault(), Some(ClockFault::Stale { .. })));
+        hand.store(noon(20), Ordering::Relaxed);
+        assert_eq!((day(clock.credential_ms()), clock.fault()), (20, None));
+    }
+
+    #[test]
+    fn clock_that_was_set_between_two_starts_in_one_boot_is_not_stale() {
+        let (clock, _) = Clock::set_to(noon(1));
+        clock.resume(noon(400), Some(noon(400)));
+        assert_eq!(day(clock.credential_ms()), 1);
+    }
+
+    #[test]
+    fn trusted_time_replaces_a_remembered_future() {
+        let (clock, _) = Clock::set_to(noon(400));
+        clock.resume(noon(500), None);
+        clock.observe_signed(noon(600));
+        clock.observe_server(noon(3), clock.running_ms(), false);
+        assert_eq!((clock.trusted_ms(), day(clock.credential_ms())), (None, 500));
+        clock.observe_server(noon(3), clock.running_ms(), true);
+        assert_eq!([clock.credential_ms(), clock.expiry_ms()].map(day), [3, 3]);
+        let Some(ClockFault::Offset { ahead_ms }) = clock.fault() else { panic!("{:?}", clock.fault()) };
+        assert_eq!(describe_offset(ahead_ms), "397 days ahead of");
+    }
+
+    #[test]
+    fn corrected_server_takes_its_wrong_time_back() {
+        let (clock, _) = Clock::set_to(noon(3));
+        clock.observe_server(noon(400), clock.running_ms(), true);
+        clock.observe_server(noon(7), clock.running_ms(), false);
+        assert_eq!(clock.trusted_ms().map(day), Some(400));
+        clock.observe_server(noon(3), clock.running_ms(), false);
+        assert_eq!((clock.trusted_ms(), day(clock.credential_ms())), (None, 3));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Read-only information about the host: name, memory, file system types and time synchronization.
+//! Read-only information about the host: name, memory, file system types and boot ID.
 
 use std::io;
 use std::path::Path;
@@ -32,20 +32,10 @@ impl MemoryInfo {
     }
 }
 
-/// Process names of time synchronization daemons, as the kernel reports them (truncated to 15 characters).
-const TIME_SYNC_DAEMONS: [&str; 6] = ["chronyd", "ntpd", "systemd-timesyn", "ntpsec", "openntpd", "ptp4l"];
-
-/// File that systemd-timesyncd creates once it has synchronized the clock.
-const SYNCHRONIZED: &str = "/run/systemd/timesync/synchronized";
-
-/// Returns the name of the time synchronization daemon on this machine, if one is visible.
-pub fn time_sync_daemon() -> Option<String> {
-    if Path::new(SYNCHRONIZED).exists() {
-        return Some("systemd-timesyncd".to_owned());
-    }
-    let processes = std::fs::read_dir("/proc").ok()?.flatten();
-    let mut names = processes.filter_map(|entry| std::fs::read_to_string(entry.path().join("comm")).ok());
-    names.find(|name| TIME_SYNC_DAEMONS.contains(&name.trim())).map(|name| name.trim().to_owned())
+/// Returns the ID that the kernel draws at each boot.
+pub fn boot_id() -> Option<String> {
+    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(text.trim().to_owned())
 }
 
 /// Returns whether this process runs in a container, where the host manages the clock and memory and other processes

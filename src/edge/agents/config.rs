@@ -64,11 +64,11 @@ use self::witness::Checks;
 use super::models::Models;
 use super::startup::{AgentContext, ConfigInput, StartupPlan};
 use tidegate_common::event::Event;
-use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock::{Clock, EARLIEST_S, agree};
 use tidegate_common::sys::sd_notify;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::metrics::ConfigMetrics;
-use tidegate_downlink::agent::{Inbox, StartupConfig, Status, status, trusted_now};
+use tidegate_downlink::agent::{Inbox, StartupConfig, Status, status};
 use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{Action, AssignmentNumber, ConfigSource, Input};
 use tidegate_fleet::artifact::TrustStore;
@@ -96,6 +96,8 @@ pub struct ConfigAgent<G: Reconfigurable> {
     reporter: Reporter,
     status: Status,
     clock: Clock,
+    /// The [`Clock::wall_boot_ms`] that the last heartbeat has shown.
+    reported_boot_ms: i64,
     /// The group for background jobs. The control link runs in another one, and outlives them.
     tasks: Tasks,
 }
@@ -183,6 +185,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             models: ModelReports::from_receiver(model_agent.started),
             reporter,
             status,
+            reported_boot_ms: clock.wall_boot_ms(),
             clock,
             tasks,
         };
@@ -338,7 +341,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             gateway: self.local.config().gateway.id.clone(),
             incarnation: self.edge.incarnation().to_owned(),
             process: self.reporter.process().to_owned(),
-            at_ms: trusted_now(&self.clock).and_then(|now| u64::try_from(now.unix_ms()).ok()),
+            at_ms: Some(self.clock.unix_ms_or_zero()).filter(|now_ms| *now_ms >= 1000 * EARLIEST_S),
             committed,
             trial,
             accepted: self.reader.inbox().accepted(),
@@ -348,6 +351,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     /// Sends a heartbeat if one is due, and any overdue reports. Then schedules the next check.
     async fn report_presence(&mut self) {
         self.assign_pending_models().await;
+        self.local.membership().check_time();
+        // The cloud compares the time of the last heartbeat with its own, so it must learn that the clock was set.
+        if !agree(self.reported_boot_ms, self.clock.wall_boot_ms()) {
+            self.reported_boot_ms = self.clock.wall_boot_ms();
+            self.reporter.request_presence();
+        }
         let facts = HeartbeatFacts {
             uptime: self.trial.uptime(),
             models: self.models.statuses(),

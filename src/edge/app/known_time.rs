@@ -1,48 +1,56 @@
-//! Keeps the last known time in a file, so that a start in 1970 does not make expired credentials and commands valid.
+//! Keeps the last known time in a file, so that a start in the past makes no expired credential or command valid.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
-use tidegate_common::sys::clock::{Clock, EARLIEST_MS, KnownTime};
+use tidegate_common::sys::clock::{Clock, EARLIEST_MS};
+use tidegate_common::sys::machine;
 use tidegate_common::sys::state_file::StateFormat;
 
-/// Name of the file in the data directory. It holds the three numbers of a [`KnownTime`].
+/// Name of the file in the data directory. It holds a [`SavedTime`].
 const FILE: &str = "known-time";
-const FORMAT: StateFormat = StateFormat::new("known-time", 1, 128);
+const FORMAT: StateFormat = StateFormat::new("known-time", 1, 256);
 
-/// Interval for checking whether the clock has been set or a signed time has arrived.
+/// Interval for checking whether the clock has been set or a trusted time has arrived.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How far the time must move before it is saved again. The interval is long to limit SD card wear.
 const SAVE_AFTER_MS: u64 = 600_000;
 
-/// Raises `clock` to the saved time, with blocking I/O. A missing or damaged file counts as the earliest plausible
-/// time.
+#[derive(Default, Serialize, Deserialize)]
+struct SavedTime {
+    known_ms: i64,
+    /// These two show whether somebody has set the clock while the gateway was stopped.
+    boot_id: Option<String>,
+    wall_boot_ms: i64,
+}
+
+/// Lets `clock` continue from the saved time, with blocking I/O. A missing or damaged file counts as the earliest
+/// plausible time.
 pub(super) fn restore(data_dir: &Path, clock: &Clock) {
-    let [own_ms, estimate_ms, confirmed_ms]: [i64; 3] = FORMAT.load(&data_dir.join(FILE)).unwrap_or_default();
-    clock.raise_to(KnownTime {
-        own_ms: own_ms.max(EARLIEST_MS),
-        estimate_ms: estimate_ms.max(EARLIEST_MS),
-        confirmed_ms: confirmed_ms.max(0),
-    });
+    let saved: SavedTime = FORMAT.load(&data_dir.join(FILE)).unwrap_or_default();
+    let is_same_boot = saved.boot_id.is_some() && saved.boot_id == machine::boot_id();
+    clock.resume(saved.known_ms.max(EARLIEST_MS), is_same_boot.then_some(saved.wall_boot_ms));
 }
 
 /// Saves the known time now, whenever it has moved by [`SAVE_AFTER_MS`], and once more when `stopping` is canceled.
 pub(super) async fn keep_saved(data_dir: PathBuf, clock: Clock, stopping: CancellationToken) {
+    let boot_id = machine::boot_id();
     let mut saved_ms = 0;
     loop {
         let is_last = stopping.is_cancelled();
-        let KnownTime { own_ms, estimate_ms, confirmed_ms } = clock.known_time();
-        if is_last || estimate_ms.abs_diff(saved_ms) >= SAVE_AFTER_MS {
+        let known_ms = clock.credential_ms();
+        if is_last || known_ms.abs_diff(saved_ms) >= SAVE_AFTER_MS {
             let path = data_dir.join(FILE);
-            let times = [own_ms, estimate_ms, confirmed_ms];
-            if let Err(reason) = run_blocking(move || FORMAT.write_in_place(&path, &times)).await {
+            let time = SavedTime { known_ms, boot_id: boot_id.clone(), wall_boot_ms: clock.wall_boot_ms() };
+            if let Err(reason) = run_blocking(move || FORMAT.write_in_place(&path, &time)).await {
                 tracing::debug!(reason = reason.to_string(), "cannot save the current time; retrying in ten minutes");
             }
-            saved_ms = estimate_ms;
+            saved_ms = known_ms;
         }
         if is_last {
             return;

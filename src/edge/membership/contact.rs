@@ -12,10 +12,12 @@ use tokio::time::{sleep, timeout};
 
 use super::dialog::{self, Surroundings};
 use super::exchange::{Connection, ContactError, InProcessCloud, TrustedConnection};
+use super::server_time::{self, TimedConnection};
 use super::state::{Outcome, State};
 use super::store::{Store, StoreError, new_key};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::CaCertificate;
 use tidegate_fleet::join::{Credentials, Greeting, JoinReply};
@@ -36,6 +38,8 @@ pub struct Contact<'a> {
     pub own_cloud: Option<Arc<dyn InProcessCloud>>,
     /// Whether a request was sent, which the cloud may have acted on.
     pub has_sent: bool,
+    /// Whether the gateway has got all that the server can say about the time.
+    pub has_time: bool,
 }
 
 /// The parts of a running gateway that a contact uses.
@@ -44,6 +48,7 @@ pub struct RunningGateway<'a> {
     /// The signal that makes the gateway apply the saved settings.
     pub settings_changed: &'a Notify,
     pub links: &'a Links,
+    pub clock: &'a Clock,
 }
 
 impl Contact<'_> {
@@ -64,26 +69,27 @@ impl Contact<'_> {
 }
 
 impl Surroundings for Contact<'_> {
-    type Connection = Connection;
-    type TrustedConnection = TrustedConnection;
+    type Connection = TimedConnection<Connection>;
+    type TrustedConnection = TimedConnection<TrustedConnection>;
 
-    async fn greet(&self, address: &str, state: &State) -> Result<(Connection, Greeting), ContactError> {
-        let mut connection = match &self.own_cloud {
-            Some(cloud) => Connection::InProcess(cloud.clone()),
-            None if state.expects_tls() => Connection::open(address, &self.config.uplink, self.traffic).await?,
-            None => Connection::open_loopback(address).await?,
-        };
-        let greeting = connection.greet(&state.bundle_version()).await?;
-        Ok((connection, greeting))
+    async fn greet(&self, address: &str, state: &State) -> Result<(Self::Connection, Greeting), ContactError> {
+        let own_cloud = self.own_cloud.as_ref();
+        let mut connection = Connection::to_cloud(address, state, own_cloud, &self.config.uplink, self.traffic).await?;
+        let clock = self.gateway.map_or_else(Clock::system, |gateway| gateway.clock.clone());
+        let (greeting, sample) = server_time::greet(&mut connection, state, &clock).await?;
+        Ok((TimedConnection { connection, sample }, greeting))
     }
 
-    fn verify(connection: Connection, cas: &[CaCertificate]) -> Result<TrustedConnection, ContactError> {
-        connection.verify(cas)
+    fn verify(timed: Self::Connection, cas: &[CaCertificate]) -> Result<Self::TrustedConnection, ContactError> {
+        Ok(TimedConnection { connection: timed.connection.verify(cas)?, sample: timed.sample })
     }
 
-    async fn send(&mut self, connection: TrustedConnection, request: String) -> Result<JoinReply, ContactError> {
+    async fn send(&mut self, timed: Self::TrustedConnection, request: String) -> Result<JoinReply, ContactError> {
+        if let Some(gateway) = self.gateway {
+            self.has_time = timed.sample.record(gateway.clock);
+        }
         self.has_sent = true;
-        let reply = connection.send(request).await?;
+        let reply = timed.connection.send(request).await?;
         if let JoinReply::Granted(Credentials { token: Some(token), tag_generation, .. }) = &reply
             && !self.lanes_use_older_secret(tag_generation)
         {
@@ -101,7 +107,7 @@ impl Surroundings for Contact<'_> {
     }
 
     async fn pause_lanes(&self) -> Result<(), ContactError> {
-        let Some(RunningGateway { settings_changed, links }) = self.gateway else { return Ok(()) };
+        let Some(RunningGateway { settings_changed, links, .. }) = self.gateway else { return Ok(()) };
         settings_changed.notify_one();
         let paused = async {
             while links.snapshot().values().any(|link| link.state != LinkState::Off) {

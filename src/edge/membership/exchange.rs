@@ -26,6 +26,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use super::state::State;
 use super::store::StoreError;
 use tidegate_common::net::{ByteCounter, DialError};
 use tidegate_common::security::clock_skew::SkewTolerantServerVerifier;
@@ -101,6 +102,21 @@ pub struct Http {
 pub struct TrustedConnection(Connection);
 
 impl Connection {
+    /// Connects to the server at `address` in the way that `state` expects, unless the cloud is in this process.
+    pub async fn to_cloud(
+        address: &str,
+        state: &State,
+        own_cloud: Option<&Arc<dyn InProcessCloud>>,
+        uplink: &Uplink,
+        traffic: &ByteCounter,
+    ) -> Result<Self, ContactError> {
+        match own_cloud {
+            Some(cloud) => Ok(Self::InProcess(cloud.clone())),
+            None if state.expects_tls() => Self::open(address, uplink, traffic).await,
+            None => Self::open_loopback(address).await,
+        }
+    }
+
     /// Connects to a cloud on this machine, without TLS and without a proxy.
     pub async fn open_loopback(address: &str) -> Result<Self, ContactError> {
         if !is_loopback(address) {
@@ -238,6 +254,10 @@ fn unexpected_response(address: &str, head: &hyper::http::response::Parts, body:
 }
 
 impl TrustedConnection {
+    pub fn into_inner(self) -> Connection {
+        self.0
+    }
+
     pub async fn send(self, request: String) -> Result<JoinReply, ContactError> {
         match self.0 {
             Connection::Tls { mut http, .. } | Connection::Loopback(mut http) => {

@@ -98,6 +98,7 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
         gateway: None,
         own_cloud: None,
         has_sent: false,
+        has_time: false,
     };
     let has_token = true;
     let mut before = store::load(dir, has_token)?;

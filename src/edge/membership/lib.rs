@@ -8,6 +8,8 @@
 //! `dialog` decides whom to ask, `state` what a reply means, and `schedule` when to ask again. Nothing here changes the
 //! running gateway: the config agent applies what the store has written.
 //!
+//! Each contact also brings the server's time. `server_time` asks only for that, when `time_schedule` says so.
+//!
 //! Architecture invariants:
 //! - A key is on disk before a request names it, and a repeated request changes nothing. No crash registers twice.
 //! - Nothing secret is sent before a root key has vouched for the server's CA, or for a loopback address without one.
@@ -20,9 +22,11 @@ mod exchange;
 mod hardware;
 mod join;
 pub mod schedule;
+mod server_time;
 pub mod state;
 mod store;
 mod task;
+mod time_schedule;
 
 #[cfg(test)]
 mod tests;
@@ -30,4 +34,4 @@ mod tests;
 pub use exchange::{ContactError, InProcessCloud};
 pub use join::{JoinError, JoinOptions, JoinResult, join, store_token};
 pub use store::StoreError;
-pub use task::{Membership, prepare, status};
+pub use task::{Membership, MembershipContext, prepare, status};

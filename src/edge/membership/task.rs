@@ -8,31 +8,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::{Notify, watch};
-use tokio::time::{sleep_until, timeout_at};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::contact::{Contact, RunningGateway, blocking};
-use super::exchange::{ContactError, InProcessCloud};
+use super::exchange::{Connection, ContactError, InProcessCloud};
 use super::hardware;
 use super::join::choose_name;
 use super::schedule::{Delivery, Schedule};
+use super::server_time;
 use super::state::{Applicant, BundleError, Outcome, State};
 use super::store::{self, Store, StoreError, new_key};
+use super::time_schedule::{Confidence, Occasion, TimeSchedule};
 use tidegate_common::net::{self, ByteCounter, Changes, RetrySchedule};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::{BrokerFailure, LinkState, Links, MembershipStatus};
+use tidegate_common::sys::clock::{Clock, agree};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::LocalConfig;
-use tidegate_config::edge::Gateway;
+use tidegate_config::edge::{Gateway, Profile};
 use tidegate_fleet::artifact::chain::CHAIN_BUNDLES_MAX;
 use tidegate_fleet::artifact::{BundleChain, Envelope, Rejection};
 use tidegate_storage::outbox::{self, Outbox};
 
 /// How long the gateway waits for a `tidegate join` that holds the lock. It tries again later.
 const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+
+/// The longest time for which a signed message waits for the server's time.
+const TIME_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum number of occasions to ask for the time that wait for the task. Further ones are dropped.
+const OCCASIONS_MAX: usize = 8;
 
 tidegate_common::metrics! {
     struct RenewalMetrics {
@@ -49,20 +58,32 @@ pub struct Membership {
     offered: watch::Sender<Vec<Envelope>>,
     changed: Arc<Notify>,
     restart: CancellationToken,
+    time_checks: Option<mpsc::Sender<TimeCheck>>,
+}
+
+/// The parts of the running gateway that the task uses.
+pub struct MembershipContext {
+    pub outbox: Outbox,
+    /// Shows the task's status.
+    pub links: Links,
+    /// Counts the task's bytes.
+    pub traffic: ByteCounter,
+    /// Gets the server's time.
+    pub clock: Clock,
+    pub own_cloud: Option<Arc<dyn InProcessCloud>>,
+}
+
+struct TimeCheck {
+    occasion: Occasion,
+    /// Is dropped when the check has ended.
+    _done: oneshot::Sender<()>,
 }
 
 impl Membership {
-    /// Starts the task. It shows its status in `links`, and counts its bytes in `traffic`.
-    pub fn start(
-        tasks: &Tasks,
-        local: &LocalConfig,
-        outbox: Outbox,
-        links: Links,
-        traffic: ByteCounter,
-        own_cloud: Option<Arc<dyn InProcessCloud>>,
-        metrics: &Metrics,
-    ) -> Self {
-        let handle = Self::default();
+    pub fn start(tasks: &Tasks, local: &LocalConfig, context: MembershipContext, metrics: &Metrics) -> Self {
+        let MembershipContext { outbox, links, traffic, clock, own_cloud } = context;
+        let (time_sender, time_checks) = mpsc::channel(OCCASIONS_MAX);
+        let handle = Self { time_checks: Some(time_sender), ..Self::default() };
         let stopping = tasks.stopping().clone();
         let task = Task {
             local: local.clone(),
@@ -71,6 +92,8 @@ impl Membership {
                 RetrySchedule::between(local.config().uplink.retry_min(), local.config().uplink.retry_max),
                 Instant::now(),
             ),
+            time_schedule: TimeSchedule::default(),
+            clock,
             outbox,
             links,
             traffic,
@@ -78,7 +101,7 @@ impl Membership {
             metrics: RenewalMetrics::new(metrics),
             log_throttle: LogThrottle::default(),
         };
-        let running = task.run(handle.local.subscribe(), handle.offered.subscribe());
+        let running = task.run(handle.local.subscribe(), handle.offered.subscribe(), time_checks);
         tasks.spawn_contained("membership", async move {
             stopping.run_until_cancelled(running).await;
         });
@@ -97,6 +120,31 @@ impl Membership {
             offered.push(envelope);
             offered.drain(..offered.len().saturating_sub(CHAIN_BUNDLES_MAX));
         });
+    }
+
+    /// Makes the task ask the server for the time, unless the clock is known to be right.
+    pub fn control_link_connected(&self) {
+        self.request_time_check(Occasion::Connected);
+    }
+
+    /// Makes the task ask the server for the time if that is due. Call it every minute while the gateway is connected.
+    pub fn check_time(&self) {
+        self.request_time_check(Occasion::Check);
+    }
+
+    /// Asks the server for the time, and completes when the clock has it, or after at most ten seconds.
+    pub async fn confirm_time(&self) {
+        // The caller goes on with the time that the gateway has.
+        let _ = timeout(TIME_WAIT_MAX, self.request_time_check(Occasion::Message)).await;
+    }
+
+    /// Returns a receiver that completes when the check has ended.
+    fn request_time_check(&self, occasion: Occasion) -> oneshot::Receiver<()> {
+        let (done, ended) = oneshot::channel();
+        if let Some(checks) = &self.time_checks {
+            let _ = checks.try_send(TimeCheck { occasion, _done: done });
+        }
+        ended
     }
 
     /// Completes when the settings on disk may have changed since this last completed. Only one task may wait.
@@ -183,6 +231,8 @@ struct Task {
     local: LocalConfig,
     changed: Arc<Notify>,
     schedule: Schedule,
+    time_schedule: TimeSchedule,
+    clock: Clock,
     outbox: Outbox,
     links: Links,
     traffic: ByteCounter,
@@ -197,16 +247,18 @@ struct Signals {
     offers: watch::Receiver<Vec<Envelope>>,
     /// The last failure of a lane that new credentials may end.
     failures: watch::Receiver<Option<BrokerFailure>>,
+    time_checks: mpsc::Receiver<TimeCheck>,
 }
 
 impl Task {
-    async fn run(mut self, reloads: watch::Receiver<Option<LocalConfig>>, offers: watch::Receiver<Vec<Envelope>>) {
-        let mut signals = Signals { reloads, offers, failures: self.links.failures() };
-        let first_contact = self.first_contact_at();
-        // Until then, only offered bundles are handled.
-        while let Ok(Ok(())) = timeout_at(first_contact.into(), signals.offers.changed()).await {
-            self.accept_offered(&mut signals.offers).await;
-        }
+    async fn run(
+        mut self,
+        reloads: watch::Receiver<Option<LocalConfig>>,
+        offers: watch::Receiver<Vec<Envelope>>,
+        time_checks: mpsc::Receiver<TimeCheck>,
+    ) {
+        let mut signals = Signals { reloads, offers, failures: self.links.failures(), time_checks };
+        self.wait_for_first_contact(&mut signals).await;
         loop {
             // The request tells the cloud which generation of tag secrets the lanes use. It is read before the contact,
             // so that the wait below notices when the lanes switch to a secret that this very contact has brought.
@@ -223,6 +275,19 @@ impl Task {
         }
     }
 
+    async fn wait_for_first_contact(&mut self, signals: &mut Signals) {
+        let first_contact = self.first_contact_at();
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep_until(first_contact.into()) => return,
+                Ok(()) = signals.offers.changed() => self.accept_offered(&mut signals.offers).await,
+                () = self.links.lane_connected() => self.check_time(Occasion::Connected).await,
+                Some(check) = signals.time_checks.recv() => self.check_time(check.occasion).await,
+            }
+        }
+    }
+
     /// Waits until a contact is due, or the configuration is reloaded. Breaks if neither can happen any more.
     ///
     /// A change in `generations` means that the lanes have taken a new tag secret. That calls for another contact,
@@ -234,7 +299,7 @@ impl Task {
         mut generations: watch::Receiver<String>,
         has_tags: bool,
     ) -> ControlFlow<()> {
-        let Signals { reloads, offers, failures } = signals;
+        let Signals { reloads, offers, failures, time_checks } = signals;
         let mut network = Changes::default();
         loop {
             // Without a membership or a token, no contact is due, and only a reload ends the wait.
@@ -250,6 +315,8 @@ impl Task {
                     return ControlFlow::Continue(());
                 }
                 Ok(()) = offers.changed(), if due.is_some() => self.accept_offered(offers).await,
+                () = self.links.lane_connected(), if due.is_some() => self.check_time(Occasion::Connected).await,
+                Some(check) = time_checks.recv() => self.check_time(check.occasion).await,
                 // The next three may move the contact forward.
                 Ok(()) = failures.changed(), if due.is_some() => {
                     if let Some(failure) = *failures.borrow_and_update() {
@@ -296,6 +363,57 @@ impl Task {
         self.changed.notify_one();
     }
 
+    /// Asks the server for the time if `occasion` calls for that.
+    async fn check_time(&mut self, occasion: Occasion) {
+        let uplink = &self.local.config().uplink;
+        let has_limit = uplink.max_per_day.or(uplink.max_per_month).is_some();
+        let is_metered = has_limit || uplink.profile == Profile::Metered;
+        let confidence = self.confidence();
+        if self.schedule.due.is_none() || !self.time_schedule.check(occasion, confidence, is_metered, Instant::now()) {
+            return;
+        }
+        let result = self.ask_time().await;
+        if let Err(error) = &result {
+            tracing::debug!(error = error.text, "cannot get the time from the server");
+        }
+        self.time_schedule.asked(result.is_ok(), Instant::now());
+    }
+
+    fn confidence(&self) -> Confidence {
+        let clock = &self.clock;
+        let differs_from_server = clock.server_ms().is_some_and(|server_ms| !agree(server_ms, clock.unix_ms()));
+        if clock.fault().is_some() {
+            Confidence::Doubtful
+        } else if clock.trusted_ms().is_some() {
+            Confidence::Right
+        } else if differs_from_server {
+            Confidence::Doubtful
+        } else {
+            Confidence::Untrusted
+        }
+    }
+
+    /// Gets the time from the first address that works. The error is that of the last address.
+    async fn ask_time(&self) -> Result<(), ContactError> {
+        self.traffic.available(1).map_err(ContactError::new)?;
+        let config = self.local.config();
+        let data_dir = config.gateway.data_dir.clone();
+        let mut result = Err(ContactError::new("the gateway has not joined"));
+        let Some(state) = blocking(move || store::load(&data_dir, false)).await? else { return result };
+        for address in state.addresses() {
+            let connecting =
+                Connection::to_cloud(&address, &state, self.own_cloud.as_ref(), &config.uplink, &self.traffic);
+            result = match connecting.await {
+                Ok(connection) => server_time::ask(connection, &address, &state, &self.clock).await,
+                Err(error) => Err(error),
+            };
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
     /// Joins or renews, saves the result, and schedules the next contact.
     async fn contact_cloud(&mut self, lanes_generation: String) {
         let local = self.local.clone();
@@ -324,15 +442,19 @@ impl Task {
             config,
             hardware: &hardware,
             traffic: &self.traffic,
-            gateway: Some(RunningGateway { settings_changed: &self.changed, links: &self.links }),
+            gateway: Some(RunningGateway { settings_changed: &self.changed, links: &self.links, clock: &self.clock }),
             own_cloud: self.own_cloud.clone(),
             has_sent: false,
+            has_time: false,
         };
         // A data limit without a single byte left holds the contact back, unless it is overdue.
         let result = match self.traffic.available(1) {
             Err(reason) if !self.schedule.overrides_data_limit(Instant::now()) => Err(ContactError::new(reason)),
             _ => contact.run(&mut state).await,
         };
+        if contact.has_time {
+            self.time_schedule.asked(true, Instant::now());
+        }
         let gateway = config.gateway.clone();
         let saved = state.clone();
         let has_new_token = match blocking(move || save_and_find_token(&store, &gateway, &saved)).await {

@@ -343,7 +343,7 @@ async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
     let (address, ca) = (listener.local_addr().unwrap().to_string(), CaCertificate(real.cert.der().to_vec()));
     let token = JoinToken { address: address.clone(), ca: ca.fingerprint(), ..token(1) };
     let bundle = Some(signed(&TrustBundle { cas: vec![ca], ..bundle(1, &address) }, 1).encode());
-    let greeting = serde_json::to_string(&Greeting { challenge: "c".to_owned(), bundle }).unwrap();
+    let greeting = serde_json::to_string(&Greeting { challenge: "c".to_owned(), bundle, time: None }).unwrap();
     let impostor = async || {
         let mut stream =
             tokio_rustls::TlsAcceptor::from(tls.clone()).accept(listener.accept().await.unwrap().0).await.unwrap();
@@ -363,8 +363,16 @@ async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
 
     let store = Arc::new(Store::lock(dir.path(), Duration::ZERO).unwrap());
     let (config, traffic) = (local.config(), &Default::default());
-    let mut contact =
-        Contact { store: &store, config, hardware: "a", traffic, gateway: None, own_cloud: None, has_sent: false };
+    let mut contact = Contact {
+        store: &store,
+        config,
+        hardware: "a",
+        traffic,
+        gateway: None,
+        own_cloud: None,
+        has_sent: false,
+        has_time: false,
+    };
     let mut state = apply(None, &token, NameChoice::Generated);
     assert!(tokio::join!(contact.run(&mut state), impostor()).0.unwrap_err().is_untrusted);
     assert!(state.fleet.is_none(), "the task saves the state also after an error");

@@ -132,6 +132,37 @@ pub struct DataUsage {
     undated: [Duration; 2],
     #[serde(skip)]
     counted: Option<Instant>,
+    /// Bytes since the date was last trusted. They may belong to a later period than the one that has counted them.
+    #[serde(default)]
+    unconfirmed_bytes: u64,
+}
+
+impl DataUsage {
+    /// Moves the usage to the day and month of `date`, without starting a new period.
+    pub fn move_to(&mut self, date: LocalTime) {
+        self.day = date.day;
+        self.month = date.month;
+    }
+
+    /// Moves the usage to `date`, which a trusted clock has shown. A new period keeps the bytes that may be its own.
+    pub fn catch_up(&mut self, date: LocalTime) {
+        if date.day > self.day {
+            self.day_bytes = self.day_bytes.min(self.unconfirmed_bytes);
+        }
+        if date.month > self.month {
+            self.month_bytes = self.month_bytes.min(self.unconfirmed_bytes);
+        }
+        self.move_to(date);
+    }
+
+    pub fn is_confirmed(&self) -> bool {
+        self.unconfirmed_bytes == 0
+    }
+
+    /// Records that all bytes so far were counted in the right period.
+    pub fn confirm(&mut self) {
+        self.unconfirmed_bytes = 0;
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -222,6 +253,7 @@ impl DataBudget {
         }
         self.used.day_bytes += bytes;
         self.used.month_bytes += bytes;
+        self.used.unconfirmed_bytes += bytes;
         self.since_start += bytes;
     }
 

@@ -20,6 +20,7 @@ mod address_allowlist;
 mod ascii;
 #[doc(hidden)] // public for the model-based test of copies, like `resume`
 pub mod batch;
+mod budget_calendar;
 mod bulk;
 mod cluster_monitor;
 mod data_budget;

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::budget_calendar::{BudgetCalendar, Step, TimeSample};
 use super::data_budget::{DataBudget, DataLimits, DataUsage, PauseReason};
 use super::schedule::{LaneLoad, LaneShare, Schedule, SendGrant};
 use tidegate_common::net::{ByteCounter, DataLimit};
@@ -31,6 +32,9 @@ const FORMAT: StateFormat = StateFormat::new("link-usage", 1, 1 << 20);
 
 /// Minimum time between two writes of [`FILE`].
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
+
+/// Running time after which a calendar without a trusted time is saved again, in milliseconds. A crash loses it.
+const CALENDAR_SAVE_MS: u64 = 3_600_000;
 
 /// Maximum time for which the last save waits for the lanes, which go on sending for a moment.
 const LANES_STOP_MAX: Duration = Duration::from_secs(6);
@@ -62,6 +66,9 @@ pub struct SharedSchedule {
 struct ScheduleState {
     schedule: Schedule,
     link: DataBudget,
+    calendar: BudgetCalendar,
+    /// The time of the calendar in the file.
+    saved_calendar_ms: Option<i64>,
     /// Per-lane state, indexed like the lanes in `schedule`.
     lanes: Vec<LaneBudget>,
     control: Counted,
@@ -101,6 +108,8 @@ impl Counted {
 struct Usage {
     link: DataUsage,
     lanes: BTreeMap<String, DataUsage>,
+    #[serde(default)]
+    calendar_ms: Option<i64>,
 }
 
 /// A lane's handle for requesting uplink bandwidth from the scheduler and reporting its traffic. Cheap to clone.
@@ -249,10 +258,10 @@ impl DataLimit for UserLimit {
         if state.link.limits.is_empty() {
             return Ok(u64::MAX);
         }
-        let now = state.count(&self.shared.clock);
+        let date = state.count(&self.shared.clock);
         let remaining = match self.user {
-            LinkUser::Control => state.link.remaining_for_control(needed, now),
-            LinkUser::Background => state.link.remaining(needed, now),
+            LinkUser::Control => state.link.remaining_for_control(needed, date),
+            LinkUser::Background => state.link.remaining(needed, self.shared.clock.local()),
         };
         Ok(remaining?)
     }
@@ -270,9 +279,11 @@ impl ScheduleState {
     /// Loads the saved data usage. Blocking is acceptable, because this reads a few hundred bytes once.
     fn load_usage(&mut self, data_dir: &Path) {
         let file = data_dir.join(FILE);
-        let Usage { link, lanes } = FORMAT.load(&file).unwrap_or_default();
+        let Usage { link, lanes, calendar_ms } = FORMAT.load(&file).unwrap_or_default();
         self.link.used = link;
         self.saved = lanes;
+        self.calendar = BudgetCalendar::resume(calendar_ms);
+        self.saved_calendar_ms = calendar_ms;
         self.file = Some(file);
     }
 
@@ -300,10 +311,29 @@ impl ScheduleState {
         self.budgets().any(|budget| budget.limits.limits_volume())
     }
 
-    /// Adds the recent traffic of all users to the budgets, and returns the time to which it was counted.
+    fn usages(&mut self) -> impl Iterator<Item = &mut DataUsage> {
+        let of_lanes = self.lanes.iter_mut().map(|lane| &mut lane.budget.used);
+        of_lanes.chain(self.saved.values_mut()).chain([&mut self.link.used])
+    }
+
+    /// Advances the calendar, and returns its date. The usage follows the date if that has jumped.
+    fn advance_calendar(&mut self, sample: TimeSample) -> Option<LocalTime> {
+        let step = self.calendar.advance(sample);
+        let date = LocalTime::of(self.calendar.now_ms()?)?;
+        match step {
+            Step::Running => {}
+            Step::Jump => self.usages().for_each(|usage| usage.move_to(date)),
+            Step::Confirmation => self.usages().for_each(|usage| usage.catch_up(date)),
+        }
+        Some(date)
+    }
+
+    /// Adds the recent traffic of all users to the budgets, and returns the date to which it was counted.
     fn count(&mut self, clock: &Clock) -> Option<LocalTime> {
-        let now = clock.local();
-        let mut is_due = false;
+        let sample =
+            TimeSample { running_ms: clock.running_ms(), wall_ms: clock.unix_ms(), trusted_ms: clock.trusted_ms() };
+        let now = self.advance_calendar(sample);
+        let mut is_due = self.limits_volume() && self.has_unsaved_time(sample);
         if now.is_none() {
             for budget in self.lanes.iter_mut().map(|lane| &mut lane.budget).chain([&mut self.link]) {
                 is_due |= budget.advance_undated(Instant::now()) && budget.limits.limits_volume();
@@ -317,6 +347,9 @@ impl ScheduleState {
         }
         self.link.count(regular, now);
         self.link.count_control(self.control.take_new(), now);
+        if sample.trusted_ms.is_some() {
+            self.usages().for_each(DataUsage::confirm);
+        }
         if !self.needs_saving && (is_due || self.budgets().any(DataBudget::needs_saving)) {
             self.needs_saving = true;
             self.save_due.notify_one();
@@ -324,12 +357,24 @@ impl ScheduleState {
         now
     }
 
+    /// Returns whether a crash would lose a confirmation, a step back, or running time without a trusted clock.
+    fn has_unsaved_time(&self, sample: TimeSample) -> bool {
+        if sample.trusted_ms.is_some() && !self.link.used.is_confirmed() {
+            return true;
+        }
+        let (Some(now_ms), Some(saved_ms)) = (self.calendar.now_ms(), self.saved_calendar_ms) else { return false };
+        let is_recovered = sample.trusted_ms.is_some() && now_ms >= saved_ms;
+        !is_recovered && now_ms.abs_diff(saved_ms) >= CALENDAR_SAVE_MS
+    }
+
     /// Returns how many more bytes the lane may send.
     fn remaining(&mut self, number: usize, clock: &Clock) -> Result<u64, PauseReason> {
         if self.link.limits.is_empty() && self.lanes[number].budget.limits.is_empty() {
             return Ok(u64::MAX);
         }
-        let now = self.count(clock);
+        self.count(clock);
+        // Quiet hours follow the clock, not the calendar of the limits.
+        let now = clock.local();
         let lane = &self.lanes[number];
         let of_lane = lane.budget.remaining(1, now)?;
         if lane.is_exempt {
@@ -345,7 +390,9 @@ impl ScheduleState {
             return None;
         }
         let lanes = self.lanes.iter_mut().map(|lane| (lane.name.clone(), lane.budget.save(is_last))).collect();
-        let text = FORMAT.encode_json(&Usage { link: self.link.save(is_last), lanes });
+        let calendar_ms = self.calendar.now_ms();
+        self.saved_calendar_ms = calendar_ms;
+        let text = FORMAT.encode_json(&Usage { link: self.link.save(is_last), lanes, calendar_ms });
         Some((self.file.clone()?, text))
     }
 }
@@ -409,6 +456,8 @@ impl ScheduleHandle {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicI64, Ordering};
+
     use super::*;
 
     #[test]
@@ -446,6 +495,105 @@ mod tests {
         config.uplink.max_per_month = None;
         turns.configure(&config);
         assert_eq!(telemetry.check_not_paused(), Ok(()));
+    }
+
+    const DAY_MS: i64 = 86_400_000;
+    /// The middle of January 2027.
+    const NOW_MS: i64 = 1_800_000_000_000;
+
+    /// A gateway whose lane may send 100,000 bytes per month.
+    struct Board {
+        schedule: SharedSchedule,
+        lane: ScheduleHandle,
+        clock: Clock,
+        wall_ms: Arc<AtomicI64>,
+    }
+
+    impl Board {
+        fn boot(dir: &Path, wall_ms: i64) -> Self {
+            let mut config = EdgeConfig::default();
+            config.gateway.data_dir = dir.to_owned();
+            config.lanes[0].max_per_month = Some(100_000);
+            let (clock, wall_ms) = Clock::set_to(wall_ms);
+            let schedule = SharedSchedule::new(clock.clone());
+            schedule.configure(&config);
+            Self { lane: schedule.handle(&config.lanes[0].name), schedule, clock, wall_ms }
+        }
+
+        fn set_clock(&self, wall_ms: i64, is_synchronized: bool) {
+            self.wall_ms.store(wall_ms, Ordering::Relaxed);
+            self.clock.set_synchronized(is_synchronized);
+        }
+
+        /// Counts `bytes`, and returns whether the lane may send more.
+        fn send(&self, bytes: u64) -> bool {
+            self.lane.traffic.add(bytes);
+            self.lane.check_not_paused().is_ok()
+        }
+
+        /// Writes what is due, as the running gateway does, and cuts the power.
+        fn crash(self) {
+            if let Some((file, text)) = self.schedule.state().unsaved(false) {
+                files::replace(&file, &text).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn no_boot_and_no_jump_restarts_the_monthly_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let board = Board::boot(dir.path(), NOW_MS - 200 * DAY_MS);
+        assert!(!board.send(100_000));
+        board.crash();
+        for boot_ms in [NOW_MS - 200 * DAY_MS, 0, NOW_MS + 400 * DAY_MS] {
+            let board = Board::boot(dir.path(), boot_ms);
+            assert!(!board.send(0));
+            for (days, is_synchronized) in [(40, false), (0, true), (400, true), (-90, true), (0, true)] {
+                board.set_clock(NOW_MS + days * DAY_MS, is_synchronized);
+                assert!(!board.send(1), "booted at {boot_ms}, and moved by {days} days");
+            }
+            board.crash();
+        }
+    }
+
+    #[test]
+    fn month_ends_on_time_after_a_clock_that_was_ahead_is_corrected() {
+        let dir = tempfile::tempdir().unwrap();
+        let board = Board::boot(dir.path(), NOW_MS + 400 * DAY_MS);
+        assert!(!board.send(100_000));
+        board.set_clock(NOW_MS, true);
+        assert!(!board.send(0));
+        board.clock.skip_ms(20 * DAY_MS);
+        assert!(board.send(0));
+    }
+
+    #[test]
+    fn month_that_began_during_the_downtime_keeps_the_bytes_since_the_boot() {
+        let dir = tempfile::tempdir().unwrap();
+        let board = Board::boot(dir.path(), NOW_MS);
+        board.set_clock(NOW_MS, true);
+        assert!(board.send(60_000));
+        board.crash();
+        let board = Board::boot(dir.path(), 0);
+        assert!(board.send(30_000));
+        board.set_clock(NOW_MS + 20 * DAY_MS, true);
+        assert!(board.send(69_000));
+        assert!(!board.send(1_000));
+    }
+
+    #[test]
+    fn month_ends_by_running_time_on_a_board_that_always_boots_with_one_date() {
+        let dir = tempfile::tempdir().unwrap();
+        let is_open_after_a_day = |day| {
+            let board = Board::boot(dir.path(), NOW_MS);
+            board.send(if day == 0 { 100_000 } else { 0 });
+            board.clock.skip_ms(DAY_MS);
+            let is_open = board.send(0);
+            board.crash();
+            is_open
+        };
+        let day = (0..40).position(is_open_after_a_day);
+        assert!(matches!(day, Some(15..=17)), "{day:?}");
     }
 
     #[test]

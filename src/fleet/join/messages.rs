@@ -27,6 +27,17 @@ pub struct Greeting {
     /// The chain of trust bundles, one DSSE envelope per line, unless the client has the version of its newest one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<ServerTime>,
+}
+
+/// The server's clock when it answered. Only the TLS connection shows that it is authentic and fresh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct ServerTime {
+    pub unix_ms: i64,
+    /// Whether a time service keeps the clock right.
+    pub is_synchronized: bool,
 }
 
 /// The body of `POST /v1/join`, in a DSSE envelope that `key` has signed.

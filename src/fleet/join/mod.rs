@@ -3,7 +3,7 @@
 //! ```text
 //! gateway                                                       cloud
 //!   GET  /v1/join?bundle=VERSION   ─────────────────────────►
-//!        ◄── Greeting: a challenge, and the chain of trust bundles unless VERSION is the newest
+//!        ◄── Greeting: a challenge, the time, and the chain of trust bundles unless VERSION is the newest
 //!   verifies the bundle with a root key, and only then the TLS certificate with the bundle's CAs
 //!   POST /v1/join   JoinRequest, JoinRequestError, signed with the gateway's key ─►
 //!        ◄── JoinReply: credentials, or why not
@@ -23,7 +23,7 @@ mod tests;
 
 pub use crate::artifact::Fingerprint;
 pub use messages::{
-    Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinRequestError, MESSAGE_BYTES_MAX, PATH,
+    Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinRequestError, MESSAGE_BYTES_MAX, PATH, ServerTime,
 };
 pub use secret::SharedSecret;
 pub use tag::{BatchContent, TAG_PROPERTY};

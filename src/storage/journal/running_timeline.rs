@@ -45,9 +45,11 @@ impl RunningTimeline {
     }
 
     /// Returns the current time for deadlines from before this start. It is later than [`RunningTimeline::now`] if the
-    /// wall clock was set after the start, and has revealed more downtime.
+    /// wall clock was set after the start, and has revealed more downtime. A clock that is ahead of the trusted time
+    /// reveals none.
     pub fn now_with_all_downtime(&self) -> Millis {
-        self.line.with_all_downtime(self.clock.unix_ms()).unwrap_or(0).max(self.now())
+        let wall_ms = self.clock.unix_ms().min(self.clock.trusted_ms().unwrap_or(i64::MAX));
+        self.line.with_all_downtime(wall_ms).unwrap_or(0).max(self.now())
     }
 
     /// Returns a clock reading for the caller to save in the journal, at most once every 10 seconds. Saved readings let

@@ -73,7 +73,7 @@ impl Server {
 
     pub fn greet(&self, known: &str) -> Greeting {
         let bundle = (self.disk.bundle.full_version() != known).then(|| self.disk.chain.encode());
-        Greeting { challenge: self.seal().challenge(self.now_ms), bundle }
+        Greeting { challenge: self.seal().challenge(self.now_ms), bundle, time: None }
     }
 
     pub fn join(&mut self, request: &JoinRequest, from: IpAddr) -> JoinReply {

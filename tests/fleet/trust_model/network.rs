@@ -50,7 +50,7 @@ impl Surroundings for Link<'_> {
             return Ok((connection, server.greet(&state.bundle_version())));
         }
         let mut thief = thief.borrow_mut();
-        let greeting = Greeting { challenge: String::new(), bundle: Some(thief.chain_for(state).encode()) };
+        let greeting = Greeting { challenge: String::new(), bundle: Some(thief.chain_for(state).encode()), time: None };
         Ok((Connection { is_owner: false, cas: thief.cas.clone() }, greeting))
     }
 

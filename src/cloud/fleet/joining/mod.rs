@@ -39,7 +39,7 @@ use super::state::membership::record::{Change, Join, Permit};
 use super::topics::{ControlTopics, KeysTopic, Replica, RequestError, Topic};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_fleet::join::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinRequestError};
+use tidegate_fleet::join::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinRequestError, ServerTime};
 
 /// Time after which a gateway renews again if its permissions could not be checked. It renews earlier by itself if a
 /// broker denies it.
@@ -120,7 +120,9 @@ impl Joining {
         let secrets = self.secrets.as_ref().ok_or(JoinError::Off)?;
         let signed = secrets.bundle_file.current();
         let bundle = (signed.bundle.full_version() != known).then(|| signed.chain.encode());
-        Ok(Greeting { challenge: secrets.seal.challenge(self.replica.now_ms()), bundle })
+        let clock = &self.replica.clock;
+        let time = ServerTime { unix_ms: clock.unix_ms(), is_synchronized: clock.is_synchronized() };
+        Ok(Greeting { challenge: secrets.seal.challenge(self.replica.now_ms()), bundle, time: Some(time) })
     }
 
     /// Answers `POST /v1/join`.

@@ -4,6 +4,7 @@ use crate::fleet::state::ControlState;
 use crate::fleet::state::membership::Standing;
 use crate::fleet::state::reports::{RejectedMessage, ReportedState};
 use crate::fleet::state::rollout::GatewayName;
+use tidegate_common::sys::clock::describe_offset;
 use tidegate_fleet::health::{Problem, Severity};
 
 /// Difference between the clocks of gateway and cloud from which it is a problem, in milliseconds.
@@ -56,9 +57,16 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
         return Vec::new();
     };
     let mut problems = reported.health.as_ref().map(|health| health.problems.clone()).unwrap_or_default();
-    if let Some(offset_ms) = reported.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MS_MAX) {
-        let detail = format!("It differs from the cloud's by {} s. Check its time server.", offset_ms / 1000);
-        problems.push(Problem::warning("clock-wrong", "The clock is wrong", detail));
+    // A gateway that knows that its clock is wrong says so itself. Otherwise either clock may be the wrong one.
+    let knows_fault = problems.iter().any(|problem| problem.code == "clock-wrong");
+    let offset_ms = reported.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MS_MAX);
+    if let Some(offset_ms) = offset_ms.filter(|_| !knows_fault) {
+        let detail = format!(
+            "the gateway's clock is {} the server's, and either may be the wrong one; run \"tidegate doctor\" on \
+             both, and give each a time service",
+            describe_offset(offset_ms)
+        );
+        problems.push(Problem::warning("clock-wrong", "The clocks of gateway and server differ", detail));
     }
     if let Err(error) = state.layers().next_change(gateway) {
         problems.push(Problem::warning(

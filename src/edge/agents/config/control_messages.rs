@@ -13,7 +13,7 @@ use tidegate_downlink::agent::inbox::{InboxOutcome, InboxRequest};
 use tidegate_downlink::agent::store::PendingModels;
 use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{AssignmentNumber, Input, OfferedConfig};
-use tidegate_fleet::artifact::{Action, DesiredState, GatewayRequest, ModelAssignment, Sha256Digest};
+use tidegate_fleet::artifact::{Action, DesiredState, GatewayRequest, ModelAssignment, Rejection, Sha256Digest};
 use tidegate_fleet::report::MODELS_NOT_STORED;
 use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
@@ -26,6 +26,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         match event {
             LinkEvent::Connected { generation } if generation == self.control.generation() => {
                 self.control.note_connected();
+                self.local.membership().control_link_connected();
                 self.reporter.link_up();
                 self.confirm_connection().await;
             }
@@ -162,8 +163,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if !self.reader.is_open() || !self.storage.is_open() {
             return;
         }
-        let settled = self.trial.record().settled;
-        let InboxOutcome { request, rejections } = self.reader.read(&message, settled, expiry_now(&self.clock));
+        let InboxOutcome { request, rejections } = self.read_inbox_message(&message).await;
         for rejection in rejections {
             self.report_rejection(rejection.code(), &rejection.to_string());
         }
@@ -183,6 +183,20 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
             InboxRequest::Nothing => {}
         }
+    }
+
+    /// Verifies a message. If it seems to have expired, the server's time gets the last word.
+    async fn read_inbox_message(&mut self, message: &ReceivedMessage) -> InboxOutcome {
+        let settled = self.trial.record().settled;
+        let outcome = self.reader.read(message, settled, expiry_now(&self.clock));
+        let expired_at = outcome.rejections.iter().find_map(|rejection| match rejection {
+            Rejection::Expired { expires_at, .. } => Some(*expires_at),
+            _ => None,
+        });
+        let Some(expired_at) = expired_at else { return outcome };
+        self.local.membership().confirm_time().await;
+        let now = expiry_now(&self.clock);
+        if now < expired_at { self.reader.read(message, settled, now) } else { outcome }
     }
 
     /// Saves a verified assignment, and offers its document to the trial.

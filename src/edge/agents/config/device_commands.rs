@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 
 use crate::agents::startup::AgentContext;
@@ -30,6 +31,11 @@ impl CommandQueue {
         let (rejected_sender, rejected) = mpsc::channel(COMMANDS_MAX);
         let (request_sender, requests) = mpsc::channel(1);
         let membership = context.membership.clone();
+        let time_source = context.membership.clone();
+        let confirm_time = move || {
+            let membership = time_source.clone();
+            async move { membership.confirm_time().await }.boxed()
+        };
         let receiver = CommandReceiver {
             commands: context.commands.clone(),
             gateway: gateway.to_owned(),
@@ -38,6 +44,7 @@ impl CommandQueue {
             rejected: rejected_sender,
             requests: request_sender,
             offer_bundle: Box::new(move |envelope| membership.offer_bundle(envelope)),
+            confirm_time: Box::new(confirm_time),
         };
         let stopping = context.tasks.stopping().clone();
         context.tasks.spawn_contained("commands from the cloud", receiver.run(commands, stopping));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -16,7 +16,7 @@ use tidegate_commands::command::{Outcome, Status};
 use tidegate_commands::core::CommandRef;
 use tidegate_commands::{CommandError, CommandRejection, Commands, Request};
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock::{Clock, SKEW_MS_MAX};
 use tidegate_common::sys::random;
 use tidegate_fleet::artifact::{Action, Command, Envelope, GatewayRequest, PayloadKind, Rejection, TrustStore};
 
@@ -67,6 +67,8 @@ pub struct CommandReceiver {
     pub requests: mpsc::Sender<GatewayRequest>,
     /// Takes a trust bundle that is not verified yet.
     pub offer_bundle: Box<dyn Fn(Envelope) + Send + Sync>,
+    /// Asks the server for the time, and completes when the clock has it, or after a limit.
+    pub confirm_time: Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
 impl CommandReceiver {
@@ -92,6 +94,9 @@ impl CommandReceiver {
         if messages.iter().any(has_unknown_signer) {
             let _ = tokio::time::timeout(BUNDLE_WAIT_MAX, self.wait_for_bundle(batch, incoming)).await;
             messages = self.verify_all(batch);
+        }
+        if messages.iter().flatten().any(|message| self.doubts_time(message)) {
+            (self.confirm_time)().await;
         }
         let has_waited = |command: &Command| self.clock.expiry_ms() - command.issued_at.unix_ms() > QUEUED_MS_MIN;
         if messages.iter().any(|message| matches!(message, Ok(Message::Command(command)) if has_waited(command))) {
@@ -126,13 +131,37 @@ impl CommandReceiver {
         // A request may ask about a command before it.
         for message in messages {
             match message {
-                Ok(Message::Request(request)) if expiry_now(&self.clock) < request.expires_at => {
+                Ok(Message::Request(request)) if self.is_current(&request) => {
                     let _ = self.requests.send(request).await;
+                }
+                Ok(Message::Request(request)) => {
+                    tracing::info!(request = request.action.describe(), "dropped a request that has expired");
                 }
                 Ok(Message::Bundle(envelope)) => (self.offer_bundle)(envelope),
                 _ => {}
             }
         }
+    }
+
+    /// Returns whether the gateway should not judge `message` before it has asked the server for the time.
+    fn doubts_time(&self, message: &Message) -> bool {
+        let lifetime = match message {
+            Message::Command(command) => command.issued_at.unix_ms() - SKEW_MS_MAX..command.expires_at.unix_ms(),
+            Message::Request(request) => request.issued_at.unix_ms() - SKEW_MS_MAX..request.expires_at.unix_ms(),
+            Message::Bundle(_) => return false,
+        };
+        let has_no_comparison = self.clock.trusted_ms().is_none() && self.clock.server_ms().is_none();
+        has_no_comparison || !lifetime.contains(&self.clock.expiry_ms())
+    }
+
+    /// Returns whether `request` has not expired, by the gateway's time or by the clock of the server that made it.
+    ///
+    /// An operator needs requests most while it is unclear which clock is wrong. A command does not get this benefit
+    /// of the doubt, because a device that acts late can do harm.
+    fn is_current(&self, request: &GatewayRequest) -> bool {
+        let lifetime = request.issued_at.unix_ms() - SKEW_MS_MAX..request.expires_at.unix_ms();
+        let is_current_on_server = self.clock.server_ms().is_some_and(|server_ms| lifetime.contains(&server_ms));
+        is_current_on_server || expiry_now(&self.clock) < request.expires_at
     }
 
     /// Adds messages to `batch` and offers the trust bundles among them, until all its signers are known.
@@ -250,7 +279,6 @@ fn code(refused: &CommandRejection) -> &'static str {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use futures_util::future::BoxFuture;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -303,6 +331,7 @@ mod tests {
         let told = ids.iter().map(order).collect();
         let orders = CommandReceiver {
             requests: mpsc::channel(1).0,
+            confirm_time: Box::new(|| async {}.boxed()),
             offer_bundle: Box::new(drop),
             commands: commands.clone(),
             gateway: "press-7".to_owned(),
@@ -361,6 +390,7 @@ mod tests {
         };
         let receiver = CommandReceiver {
             requests: mpsc::channel(1).0,
+            confirm_time: Box::new(|| async {}.boxed()),
             offer_bundle: Box::new(move |_| drop(set_trust.send_replace(next_trust.clone()))),
             commands: commands.clone(),
             gateway: "press-7".to_owned(),
@@ -380,6 +410,7 @@ mod tests {
         let (dir, key) = (tempfile::tempdir().unwrap(), SecretKey::from_seed(&[3; 32]).unwrap());
         let receiver = CommandReceiver {
             requests: mpsc::channel(1).0,
+            confirm_time: Box::new(|| async {}.boxed()),
             offer_bundle: Box::new(drop),
             commands: open(dir.path()),
             gateway: "press-7".to_owned(),

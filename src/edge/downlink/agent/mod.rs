@@ -14,19 +14,12 @@ pub mod status;
 pub mod store;
 
 use tidegate_common::event::time::Timestamp;
-use tidegate_common::sys::clock::{Clock, EARLIEST_MS};
+use tidegate_common::sys::clock::Clock;
 
 pub use inbox::Inbox;
 pub use startup::{StartupConfig, choose_startup_config, inbox as open_inbox};
 pub use status::Status;
 pub use store::ConfigStore;
-
-/// Returns the current time, or `None` if the clock is obviously wrong, for example after a boot without an RTC
-/// battery.
-pub fn trusted_now(clock: &Clock) -> Option<Timestamp> {
-    let now_ms = clock.unix_ms();
-    (now_ms >= EARLIEST_MS).then(|| Timestamp::from_unix_ms(now_ms))
-}
 
 /// Returns the time against which signed messages expire.
 ///

@@ -9,6 +9,7 @@ use super::{HttpContext, admin};
 use crate::inference::Inference;
 use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
+use tidegate_common::sys::clock::{Clock, ClockFault, describe_offset};
 use tidegate_common::sys::machine::FileSystem;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
@@ -103,6 +104,7 @@ impl Samples {
 pub fn check(gateway: &HttpContext) -> Health {
     let vitals = &gateway.vitals;
     let now_ms = gateway.clock.unix_ms();
+    let known_s = gateway.clock.credential_ms() / 1000;
     let links = gateway.links.snapshot();
     let samples = Samples(gateway.metrics.text().unwrap_or_default());
     let free_bytes = vitals.data_dir.as_deref().and_then(|dir| files::free_bytes(dir).ok());
@@ -110,12 +112,13 @@ pub fn check(gateway: &HttpContext) -> Health {
     for lane in gateway.outbox.status() {
         problems.extend(lane_problems(vitals, &lane, &links.get(&lane.lane).cloned().unwrap_or_default(), now_ms));
     }
+    problems.extend(clock_problem(&gateway.clock));
     problems.extend(disk_problems(gateway, &samples, free_bytes));
     problems.extend(device_problems(gateway, &samples));
     problems.extend(vitals.data_dir.as_deref().and_then(quarantine_problem));
     let certificates = certificates(gateway, &samples);
     for (file, expires_s) in &certificates {
-        problems.extend(match expires_s - now_ms / 1000 {
+        problems.extend(match expires_s - known_s {
             ..0 => Some(Problem::error("certificate-expiry", "A certificate has expired", file)),
             left @ ..EXPIRY_WARNING_S => Some(Problem::warning(
                 "certificate-expiry",
@@ -128,7 +131,7 @@ pub fn check(gateway: &HttpContext) -> Health {
     // A joined gateway renews its own token.
     let mut tokens =
         samples.of("uplink_token_expiry_timestamp_seconds").filter(|_| gateway.links.membership().is_none());
-    if let Some((_, end_s)) = tokens.find(|(_, end_s)| *end_s > 0.0 && *end_s as i64 - now_ms / 1000 < EXPIRY_WARNING_S)
+    if let Some((_, end_s)) = tokens.find(|(_, end_s)| *end_s > 0.0 && *end_s as i64 - known_s < EXPIRY_WARNING_S)
         && vitals.unchanged_for("token".into(), end_s as u64) > DAY
     {
         problems.push(Problem::warning(
@@ -149,7 +152,7 @@ pub fn check(gateway: &HttpContext) -> Health {
     });
     Health {
         problems,
-        link_error: errors.max().filter(|(at_ms, _)| now_ms - at_ms < 3_600_000).map(|(_, error)| error),
+        link_error: errors.filter(|(at_ms, _)| now_ms.abs_diff(*at_ms) < 3_600_000).max().map(|(_, error)| error),
         free_bytes,
         // A start and its downloads say little about a day.
         flash_bytes_per_day: Some(gateway.outbox.wear())
@@ -163,6 +166,23 @@ pub fn check(gateway: &HttpContext) -> Health {
         bundle: None,
         device_lists: lists.collect(),
     }
+}
+
+fn clock_problem(clock: &Clock) -> Option<Problem> {
+    const REMEDY: &str = "run \"sudo timedatectl set-ntp true\" on the gateway, or give it a real-time clock";
+    let (summary, amount) = match clock.fault()? {
+        ClockFault::Unset => {
+            let behind = describe_offset(clock.unix_ms() - clock.expiry_ms());
+            ("The clock is not set", format!("{behind} the last known time"))
+        }
+        ClockFault::Offset { ahead_ms } => {
+            ("The clock is wrong", format!("{} the time of a synchronized clock", describe_offset(ahead_ms)))
+        }
+        ClockFault::Stale { behind_ms } => {
+            ("The clock is wrong", format!("{} the time that the gateway last saved", describe_offset(-behind_ms)))
+        }
+    };
+    Some(Problem::warning("clock-wrong", summary, format!("it is {amount}; {REMEDY}")))
 }
 
 fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -> Vec<Problem> {
