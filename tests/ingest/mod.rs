@@ -6,6 +6,7 @@ mod decoders;
 mod device_commands;
 mod http;
 mod modbus;
+mod names;
 mod payloads;
 mod presets;
 mod third_parties;

@@ -265,7 +265,8 @@ fn clients_of_local_proxy_have_no_local_privileges() {
     assert!(default.process.log().contains("a proxy forwards clients"), "{}", default.process.log_tail());
 }
 
-const GATEWAY_ATTRIBUTES: [&str; 6] = ["retained", "tgscore", "decodeerror", "tgsenttime", "commandstatus", "tglane"];
+const GATEWAY_ATTRIBUTES: [&str; 8] =
+    ["retained", "tgscore", "decodeerror", "tgsenttime", "commandstatus", "tglane", "tgseries", "tgusedfields"];
 
 /// Returns a CloudEvent with all of [`GATEWAY_ATTRIBUTES`].
 fn forged(id: &str) -> String {

@@ -606,6 +606,10 @@ fn invalid_mapping_config_is_rejected() {
         ("{d}/#", "subject = \"{d\"", "3:11", "is not part of a {name}"),
         ("{d}/#", "subject = \"{d}}\"", "3:11", "is not part of a {name}"),
         ("{d}/#", "subject = \"{{d}\"", "3:11", "is not part of a {name}"),
+        ("{d}/#", "series = \"{x}\"", "3:10", "write {/x} for a field"),
+        ("{d}/#", "subject = \"{/a~2}\"", "3:11", "is not a valid JSON pointer"),
+        ("{d}/#", "subject = \"{/1}{/2}{/3}{/4}{/5}{/6}{/7}{/8}{/9}\"", "3:11", "names 9 fields, the limit is 8"),
+        ("{d}/#", "type = \"{/kind}\"\npayload = \"json-array\"", "3:8", "share a lane; set lane"),
         ("{d}/#", "lane = \"none\"", "3:8", "there is no lane"),
     ] {
         let errors = refused(topic, more);

@@ -9,9 +9,15 @@ use tidegate_common::event::{RESERVED_NAMES, content, trace};
 /// Name of the extension attribute that holds the MQTT topic of the original message.
 pub const TOPIC_EXTENSION: &str = "mqtttopic";
 
+/// Name of the extension attribute that lists the fields from which a mapping takes names or the time, as a JSON array
+/// of pointers. These fields give no readings.
+pub const USED_FIELDS: &str = "tgusedfields";
+
 /// Attributes that only the gateway sets.
-const GATEWAY_ATTRIBUTES: [&str; 17] = [
+const GATEWAY_ATTRIBUTES: [&str; 19] = [
     TOPIC_EXTENSION,
+    USED_FIELDS,
+    content::SERIES,
     content::RESPONSE_TOPIC,
     content::CORRELATION_DATA,
     content::CORRELATION_BASE64,

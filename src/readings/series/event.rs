@@ -31,15 +31,21 @@ pub struct EventView<'e> {
 #[derive(Debug, Default, Deserialize)]
 #[serde(bound(deserialize = "'de: 'e"))]
 pub struct Extensions<'e> {
+    /// The component of an Azure device that has sent the event.
+    pub component: Option<Text<'e>>,
     pub mqtttopic: Option<Text<'e>>,
     pub tgclock: Option<Text<'e>>,
     pub tgmodel: Option<Text<'e>>,
     pub tgreceived: Option<Text<'e>>,
     pub tgscore: Option<Text<'e>>,
+    /// The name that a mapping has given to the event's series.
+    pub tgseries: Option<Text<'e>>,
     pub tgshadowmodel: Option<Text<'e>>,
     pub tgshadowscore: Option<Text<'e>>,
     /// A JSON object with the units of some of the event's values.
     pub tgunits: Option<Text<'e>>,
+    /// A JSON array of pointers to the fields from which a mapping has taken names or the time.
+    pub tgusedfields: Option<Text<'e>>,
 }
 
 /// The effect that a wrong clock has had on the time of a reading.

@@ -1,20 +1,24 @@
-//! Finds the readings in the formats that name their own values: Sparkplug, Influx line protocol and SenML. [pure]
+//! Finds the readings in the formats that name their own values. [pure]
+//!
+//! These are Sparkplug, Influx line protocol, SenML, and the messages of Neuron and of Teltonika routers.
 //!
 //! Each `visit_` function sets the name, time and unit in the [`Walk`], and then lets it turn a value into readings.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use super::EventView;
-use super::json::{Object, Text, text};
+use super::json::{self, Object, Text, text};
 use super::preset::PresetRule;
-use super::senml::{self, UnknownRecordError};
+use super::senml::{Pack, UnknownRecordError};
 use super::walk::{DEPTH_MAX, Omission, Walk};
 
 /// The type under which `presets.toml` lists the units of Telegraf's measurements.
 const INFLUX_RULE: &str = "influx line protocol";
+
+/// The values of a metric's property `Quality` that mean "bad" and "stale" (Sparkplug 3.0 §6.4.10).
+const UNUSABLE_QUALITIES: [&str; 2] = ["0", "500"];
 
 /// A Sparkplug message as the gateway has decoded it, or a template within one.
 #[derive(Deserialize)]
@@ -22,6 +26,9 @@ const INFLUX_RULE: &str = "influx line protocol";
 struct SparkplugMessage<'j> {
     device: Option<Text<'j>>,
     metrics: Vec<Object<'j>>,
+    /// Whether the template only declares a type, so that its values measure nothing.
+    #[serde(default)]
+    is_definition: bool,
 }
 
 /// A line of the Influx line protocol as the gateway has decoded it.
@@ -58,11 +65,15 @@ fn visit_metrics(walk: &mut Walk<'_, '_>, metrics: &[Object<'_>], depth: usize) 
         }
         walk.push_name('/', &name);
         walk.time = metric.get_time("timestamp").unwrap_or(outer_time);
-        walk.unit = engineering_unit(metric);
+        let properties = metric.get_object("properties");
+        walk.unit = properties.as_ref().and_then(|all| all.get_string("engUnit")).map(String::from);
+        let quality = properties.as_ref().and_then(|all| all.get("Quality"));
         if !value.starts_with('{') {
-            walk.visit_value(value, depth + 1);
+            let is_unusable = quality.is_some_and(|quality| UNUSABLE_QUALITIES.contains(&quality));
+            walk.visit_value(if is_unusable { "null" } else { value }, depth + 1);
         } else if depth < DEPTH_MAX
             && let Ok(template) = serde_json::from_str::<SparkplugMessage<'_>>(value)
+            && !template.is_definition
         {
             visit_metrics(walk, &template.metrics, depth + 1);
         }
@@ -73,11 +84,6 @@ fn visit_metrics(walk: &mut Walk<'_, '_>, metrics: &[Object<'_>], depth: usize) 
 /// Returns whether a metric belongs to Sparkplug itself, and measures nothing.
 fn is_protocol_metric(name: &str) -> bool {
     name == "bdSeq" || name.starts_with("Node Control/") || name.starts_with("Device Control/")
-}
-
-fn engineering_unit(metric: &Object<'_>) -> Option<String> {
-    let unit = metric.get_object("properties")?.get_string("engUnit")?;
-    Some(unit.into_owned())
 }
 
 /// Returns `None` if the data is not a decoded line. `root` is the same data as an object.
@@ -114,14 +120,61 @@ fn format_tags(line: &InfluxLine<'_>, device: &str) -> String {
     if tags.is_empty() { String::new() } else { format!("{{{}}}", tags.join(",")) }
 }
 
+/// Returns `root` if it is an upload of EMQ Neuron, which only the event's type can tell.
+pub fn neuron_message<'o, 'j>(event: &EventView<'_>, root: Option<&'o Object<'j>>) -> Option<&'o Object<'j>> {
+    root.filter(|root| event.ty.starts_with("neuron.") && (root.has("values") || root.has("tags")))
+}
+
+/// Names each tag's series after the tag, in the values format and in the tags format. An error ends the tag's value.
+pub fn visit_neuron(walk: &mut Walk<'_, '_>, message: &Object<'_>) {
+    let mut visit_tag = |name: &str, value: &str| {
+        name.clone_into(&mut walk.name);
+        walk.visit_value(value, 1);
+    };
+    if let Some(values) = message.get_object("values") {
+        values.fields().for_each(|(name, value)| visit_tag(name, value));
+    }
+    if let Some(errors) = message.get_object("errors") {
+        errors.keys().for_each(|name| visit_tag(name, "null"));
+    }
+    let tags = json::parse_array(message.get("tags").unwrap_or_default());
+    for tag in tags.iter().filter_map(|tag| Object::parse(tag.get())) {
+        if let Some(name) = tag.get_string("name") {
+            visit_tag(&name, tag.get("value").unwrap_or("null"));
+        }
+    }
+}
+
+/// Returns the JSON text of `data` in a Modbus record of a Teltonika router. The record may lie under its input's name.
+pub fn teltonika_registers<'j>(event: &EventView<'_>, root: Option<&Object<'j>>) -> Option<&'j str> {
+    let root = root.filter(|_| event.ty.starts_with("teltonika."))?;
+    root.get("data").or_else(|| root.only_object()?.get("data"))
+}
+
+/// Visits the registers, which are a text such as `[21]` or `21,22`. The record's other fields describe the request.
+pub fn visit_teltonika(walk: &mut Walk<'_, '_>, registers: &str) {
+    if !walk.has_name() {
+        "data".clone_into(&mut walk.name);
+    }
+    let text = json::parse_string(registers).unwrap_or(registers.into());
+    let array = format!("[{}]", text.trim().trim_start_matches('[').trim_end_matches(']'));
+    match json::parse_array(&array).as_slice() {
+        [] => walk.visit_value(registers, 1),
+        [single] => walk.visit_value(single.get(), 1),
+        _ => walk.visit_value(&array, 1),
+    }
+}
+
 /// Uses the name, time and unit of each record in a SenML pack.
-pub fn visit_senml(walk: &mut Walk<'_, '_>, records: &[&RawValue]) {
+pub fn visit_senml(walk: &mut Walk<'_, '_>, pack: &Pack<'_>) {
     let outer_length = walk.name.len();
-    let resolved = senml::resolve(records, walk.time, |measurement| {
-        walk.push_name('.', &measurement.name);
+    let resolved = pack.resolve(walk.time, |measurement| {
+        if !measurement.name.is_empty() {
+            walk.push_name('.', &measurement.name);
+        }
         walk.time = measurement.time;
         walk.unit = measurement.unit;
-        if !walk.name.is_empty() {
+        if walk.has_name() {
             walk.visit_value(&measurement.json, 1);
         }
         walk.name.truncate(outer_length);

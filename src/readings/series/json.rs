@@ -65,6 +65,12 @@ impl<'j> Object<'j> {
         Self::parse(self.get(key)?)
     }
 
+    /// Returns the value of the only field, if it is an object.
+    pub fn only_object(&self) -> Option<Self> {
+        let value: &'j RawValue = self.0.values().next().filter(|_| self.0.len() == 1)?;
+        Self::parse(value.get())
+    }
+
     /// Returns a time that is given in Unix milliseconds.
     pub fn get_time(&self, key: &'static str) -> Option<Timestamp> {
         let unix_ms = self.get(key)?.parse().ok()?;
@@ -79,6 +85,11 @@ pub fn parse_string(json: &str) -> Option<Cow<'_, str>> {
     }
     let Text(text) = serde_json::from_str(json).ok()?;
     Some(text)
+}
+
+/// Returns whether `json` is an array that starts with an object.
+pub fn is_array_of_objects(json: &str) -> bool {
+    json.strip_prefix('[').is_some_and(|elements| elements.trim_ascii_start().starts_with('{'))
 }
 
 /// Returns no elements if `json` is not an array.

@@ -22,6 +22,7 @@ mod json;
 mod preset;
 mod senml;
 mod table;
+mod used_fields;
 mod walk;
 
 /// The series of a model's alarms, scores and shadow scores consist of these prefixes and the model's name.
@@ -66,14 +67,16 @@ pub fn for_each_reading(event: &EventView<'_>, visit: &mut dyn FnMut(Reading<'_>
     }
     let placement = Placement::of(event);
     visit_scores(event, &placement, visit);
-    let data = event.data?;
+    let data = event.data?.trim_ascii();
     if is_alarm(event) {
         // An alarm's data only repeats its score.
         return None;
     }
-    let root = Object::parse(data);
+    let data = used_fields::remove(data, event);
+    let root = Object::parse(&data);
     let mut walk = Walk::new(event, placement, rule, root.as_ref(), visit);
-    visit_data(&mut walk, event, data, root.as_ref());
+    walk.prefix = prefix_from_attributes(event);
+    visit_data(&mut walk, event, &data, root.as_ref());
     walk.omission
 }
 
@@ -86,17 +89,21 @@ fn visit_data(walk: &mut Walk<'_, '_>, event: &EventView<'_>, data: &str, root: 
         formats::visit_sparkplug(walk, data);
     } else if let Some(line) = formats::parse_influx(data, root) {
         formats::visit_influx(walk, &line, event.device);
-    } else if let Some(root) = root {
+    } else if let Some(message) = formats::neuron_message(event, root) {
+        formats::visit_neuron(walk, message);
+    } else if let Some(registers) = formats::teltonika_registers(event, root) {
+        formats::visit_teltonika(walk, registers);
+    } else if root.is_some() || json::is_array_of_objects(data) {
         walk.name = prefix_of_fields(event, walk.rule);
-        walk.visit_object(root, ROOT_DEPTH);
-    } else if data.starts_with("[{") {
-        walk.name = prefix_of_fields(event, walk.rule);
-        match senml::parse_pack(data, event.content_type) {
-            Some(records) => formats::visit_senml(walk, &records),
-            None => walk.visit_value(data, ROOT_DEPTH),
+        match (senml::Pack::parse(data, root, event.content_type), root) {
+            (Some(pack), _) => formats::visit_senml(walk, &pack),
+            (None, Some(root)) => walk.visit_object(root, ROOT_DEPTH),
+            (None, None) => walk.visit_value(data, ROOT_DEPTH),
         }
     } else {
-        walk.name = name_of_single_value(event, walk.rule);
+        if event.extensions.tgseries.is_none() {
+            walk.name = name_of_single_value(event, walk.rule);
+        }
         walk.visit_value(data, ROOT_DEPTH);
     }
 }
@@ -184,11 +191,23 @@ fn visit_scores(event: &EventView<'_>, placement: &Placement, visit: &mut dyn Fn
     }
 }
 
+/// Returns the name that a mapping has given to the event's series, followed by Azure's component. It is often empty.
+fn prefix_from_attributes(event: &EventView<'_>) -> String {
+    let mut prefix = text(&event.extensions.tgseries).to_owned();
+    if let Some(Text(component)) = event.extensions.component.as_ref().filter(|_| event.ty.starts_with("azure.")) {
+        if !prefix.is_empty() {
+            prefix.push('.');
+        }
+        prefix.push_str(component);
+    }
+    prefix
+}
+
 /// Returns what the series' names start with if the data has fields. The prefix is often empty.
 fn prefix_of_fields(event: &EventView<'_>, rule: Option<&PresetRule>) -> String {
     match rule {
         Some(rule) if rule.named_by_type => name_from_type(event, rule),
-        None if is_unmapped_mqtt(event) => name_from_topic(event),
+        None if is_unmapped_mqtt(event) && event.extensions.tgseries.is_none() => name_from_topic(event),
         _ => String::new(),
     }
 }

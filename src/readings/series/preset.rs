@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use serde::Deserialize;
 
+use super::json::Object;
 use tidegate_common::event::pattern::matches;
 
 /// How the data of some event types becomes series. In a pattern, `*` matches any characters.
@@ -27,9 +28,14 @@ pub struct PresetRule {
     skip: Vec<String>,
     /// Prefixes to remove from a field's name to get the name of its series.
     strip: Vec<String>,
-    /// Pairs of a pattern for series and their unit. The first match counts. The unit `$NAME` stands for the value of
-    /// the field NAME.
+    /// Pairs of a pattern for fields and their unit. The first match counts. The unit `$NAME` stands for the value of
+    /// the field NAME, and an empty one for no unit.
     units: Vec<(String, String)>,
+    /// Pairs of a pattern for fields and the text with which the product says that it has no value. The text `$NAME`
+    /// stands for any value while the field NAME is true.
+    no_value: Vec<(String, String)>,
+    /// The field whose text is a JSON object with more fields.
+    pub json_in_text: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -55,7 +61,18 @@ impl PresetRule {
         Some(self.strip.iter().find_map(|start| field.strip_prefix(start.as_str())).unwrap_or(field))
     }
 
-    pub fn unit(&self, series: &str) -> Option<&str> {
-        self.units.iter().find(|(pattern, _)| matches(pattern, series)).map(|(_, unit)| unit.as_str())
+    pub fn unit(&self, field: &str) -> Option<&str> {
+        self.units.iter().find(|(pattern, _)| matches(pattern, field)).map(|(_, unit)| unit.as_str())
+    }
+
+    /// Returns whether the product says that `field`, whose value is `text`, has no value. `root` is the whole data.
+    pub fn is_no_value(&'static self, field: &str, text: &str, root: Option<&Object<'_>>) -> bool {
+        self.no_value.iter().any(|(pattern, marker)| {
+            let is_marked = match marker.strip_prefix('$') {
+                Some(flag) => root.and_then(|root| root.get(flag)) == Some("true"),
+                None => marker == text,
+            };
+            is_marked && matches(pattern, field)
+        })
     }
 }

@@ -16,7 +16,7 @@ pub const DEPTH_MAX: usize = 6;
 /// A longer array of unnamed values is a waveform, not a set of quantities.
 const UNNAMED_ELEMENTS_MAX: usize = 100;
 /// Fields with longer names are left out.
-const NAME_BYTES_MAX: usize = 250;
+pub const NAME_BYTES_MAX: usize = 250;
 
 /// The keys of a quantity that describes itself. The short ones are those of SenML.
 const NAME_KEYS: [&str; 2] = ["name", "n"];
@@ -61,6 +61,8 @@ impl std::fmt::Display for Omission {
 
 /// A position in the data. `name`, `time` and `unit` apply to the next value that is visited.
 pub struct Walk<'w, 'j> {
+    /// What the names of all series start with. The preset's rule does not see it.
+    pub prefix: String,
     pub name: String,
     pub time: Timestamp,
     pub unit: Option<String>,
@@ -85,6 +87,7 @@ impl<'w, 'j> Walk<'w, 'j> {
         visit: &'w mut dyn FnMut(Reading<'_>),
     ) -> Self {
         Self {
+            prefix: String::new(),
             name: String::new(),
             time: event.time,
             unit: None,
@@ -100,6 +103,10 @@ impl<'w, 'j> Walk<'w, 'j> {
 
     pub fn omit(&mut self, omission: Omission) {
         self.omission.get_or_insert(omission);
+    }
+
+    pub fn has_name(&self) -> bool {
+        !self.prefix.is_empty() || !self.name.is_empty()
     }
 
     /// Appends `part` to the name. The caller truncates the name again when it leaves that part of the data.
@@ -124,8 +131,13 @@ impl<'w, 'j> Walk<'w, 'j> {
             }
             Some(b'[') => self.visit_array(json, depth),
             Some(b'"') => {
-                if let Some(string) = json::parse_string(json) {
-                    let text = string.trim();
+                let Some(string) = json::parse_string(json) else { return };
+                let text = string.trim();
+                if self.rule.is_some_and(|rule| rule.json_in_text.as_ref() == Some(&self.name)) {
+                    if let Some(object) = Object::parse(text) {
+                        self.visit_object(&object, depth);
+                    }
+                } else {
                     self.emit(text, Value::of_string(text));
                 }
             }
@@ -143,7 +155,7 @@ impl<'w, 'j> Walk<'w, 'j> {
             self.time = outer_time;
             return;
         }
-        match Quantity::parse(object, &self.name) {
+        match Quantity::parse(object, &self.prefix, &self.name) {
             Some(quantity) => self.visit_quantity(object, &quantity, depth),
             None => {
                 for (key, value) in object.fields() {
@@ -156,7 +168,7 @@ impl<'w, 'j> Walk<'w, 'j> {
     fn exceeded_limit(&self, depth: usize) -> Option<Omission> {
         if self.readings_left == 0 {
             Some(Omission::TooManyReadings)
-        } else if self.name.len() > NAME_BYTES_MAX {
+        } else if self.prefix.len() + self.name.len() > NAME_BYTES_MAX {
             Some(Omission::LongName)
         } else if depth > DEPTH_MAX {
             Some(Omission::DeepField { name: self.name.clone() })
@@ -215,7 +227,10 @@ impl<'w, 'j> Walk<'w, 'j> {
         };
         let Some(series) = series else { return };
 
-        let preset_unit = self.rule.and_then(|rule| rule.unit(series));
+        let is_marker = self.rule.is_some_and(|rule| rule.is_no_value(&self.name, text, self.root));
+        let value = if is_marker { Value::Missing } else { value };
+        // Some devices use a quantity's usual name for a setting such as "on".
+        let preset_unit = self.rule.filter(|_| value != Value::State).and_then(|rule| rule.unit(&self.name));
         // In a preset, the unit `$NAME` stands for the value of the field NAME.
         let unit = if let Some(field) = preset_unit.and_then(|unit| unit.strip_prefix('$')) {
             self.root.and_then(|root| unit_in_field(root, field))
@@ -225,7 +240,8 @@ impl<'w, 'j> Walk<'w, 'j> {
         };
         self.readings_left -= 1;
         let (time, time_quality) = self.placement.place(self.time);
-        (self.visit)(Reading { series, unit: unit.as_deref(), time, time_quality, text, value });
+        let series = with_prefix(&self.prefix, series);
+        (self.visit)(Reading { series: &series, unit: unit.as_deref(), time, time_quality, text, value });
     }
 }
 
@@ -237,11 +253,13 @@ struct Quantity<'j> {
 }
 
 impl<'j> Quantity<'j> {
-    /// `path` is the name under which the object was found. An object with a path and a unit needs no name.
-    fn parse(object: &Object<'j>, path: &str) -> Option<Self> {
+    /// `path` is the name under which the object was found. An object with a path and a unit needs no name, and neither
+    /// does the whole data if a mapping has given it the name `prefix`.
+    fn parse(object: &Object<'j>, prefix: &str, path: &str) -> Option<Self> {
         let name = object.first_key_of(&NAME_KEYS).and_then(|key| object.get_string(key));
         let unit = object.first_key_of(&UNIT_KEYS).and_then(|key| object.get_string(key));
-        let is_described = name.is_some() || (unit.is_some() && !path.is_empty());
+        let is_named_by_mapping = path.is_empty() && !prefix.is_empty() && (unit.is_some() || object.has("value"));
+        let is_described = name.is_some() || (unit.is_some() && !path.is_empty()) || is_named_by_mapping;
         if !is_described {
             return None;
         }
@@ -266,6 +284,14 @@ impl DeclaredUnits {
         }
         self.0.get(series).map(String::as_str)
     }
+}
+
+fn with_prefix<'n>(prefix: &str, name: &'n str) -> Cow<'n, str> {
+    if prefix.is_empty() {
+        return Cow::Borrowed(name);
+    }
+    let separator = if name.is_empty() || name.starts_with('[') { "" } else { "." };
+    Cow::Owned(format!("{prefix}{separator}{name}"))
 }
 
 /// Returns whether an array's element has its own name or time, so that its index does not belong in the name.

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod exports;
+mod names;
 mod retention;
 mod senml;
 mod unreadable_state;

@@ -21,8 +21,8 @@ section! {
         /// The first levels of the preset's topics, if the product is configured with other ones than its default.
         base_topic: Option<String> = None, key(Optional(TopicFilter)).example("\"plant-7/zigbee\"");
         /// MQTT topic filter of the mapping. Must be set unless `preset` is. A named level such as {device} matches
-        /// like + and can be used in `type` and `subject`. One level may be written {device...} to match one or more
-        /// levels.
+        /// like + and can be used in `type`, `subject` and `series`. One level may be written {device...} to match
+        /// one or more levels.
         /// Messages published through the Dapr API have the topic $dapr/PUBSUB/TOPIC, which only filters
         /// that start with $dapr/ match.
         topic: String = "#".into(), key(TopicFilter).example("\"plants/{plant}/{device}/telemetry\"");
@@ -33,11 +33,15 @@ section! {
         /// Template for the event type. It can contain the named levels of the topic, {topic} for the whole topic with
         /// "." instead of "/", and {client} for the client ID or bridge name. {sender} is the name of the authenticated
         /// device, or else {client}. {user} is like {sender}, but an anonymous client with a user name gets a hash of
-        /// it.
+        /// it. A JSON pointer such as {/kind} stands for that field of the data. With a question mark, as in {/id?}, the
+        /// field may be absent, and is then left out with the text before it. See docs/reference/decoders.md.
         r#type: Option<String> = None, key(Optional(Text(1024))).default_note("mqtt.message").example("\"telemetry\"");
         /// Template for the event subject. Events with the same subject stay in order. If not set, the subject is the
         /// {device} level of the topic, or else the name of the sending device, or else the topic.
         subject: Option<String> = None, key(Optional(Text(1024))).example("\"{plant}.{device}\"");
+        /// Template for the name of the series in charts and exports, which is stored in the attribute `tgseries`. It
+        /// names a single value, or the field "value". The names of other fields start with it.
+        series: Option<String> = None, key(Optional(Text(1024))).example("\"{/name}\"");
         /// Whether `subject` is checked against the sender's name and its `speaks_for` list in the devices file. Any
         /// other subject gets the sender's name in front, as in "hub/press-7". If false, every device that may publish
         /// to the topic can speak as any subject that the mapping yields.
@@ -51,8 +55,9 @@ section! {
         /// which also happens for any message with the content type application/cloudevents+json. "sparkplug-b"
         /// decodes Sparkplug B into JSON. "influx" turns each line of Influx line protocol into a JSON event.
         /// "json-array" makes one event of each object in a JSON array, and leaves other payloads as they are.
-        /// "thingsboard-gateway" makes one event for each reading that a ThingsBoard gateway reports. A payload that
-        /// these cannot decode is stored unchanged, with the reason in the attribute `decodeerror`.
+        /// "thingsboard-gateway" makes one event for each reading that a ThingsBoard gateway reports, and
+        /// "teltonika" for each record of a router's Data to Server. A payload that these cannot decode is stored
+        /// unchanged, with the reason in the attribute `decodeerror`.
         payload: Payload = Payload::Data, key(OneOf(&[
             ("data", Payload::Data),
             ("cloudevents", Payload::CloudEvents),
@@ -60,6 +65,7 @@ section! {
             ("influx", Payload::Influx),
             ("json-array", Payload::JsonArray),
             ("thingsboard-gateway", Payload::ThingsBoardGateway),
+            ("teltonika", Payload::Teltonika),
         ]));
         /// Unit of the timestamps in Influx lines. Used only with payload = "influx".
         precision: Precision = Precision::NANOSECONDS, key(OneOf(Precision::NAMES));
@@ -114,4 +120,6 @@ pub enum Payload {
     JsonArray,
     /// The payload is a message of ThingsBoard's gateway API. Each device in it gets an event with its own subject.
     ThingsBoardGateway,
+    /// The payload is a message of a Teltonika router's Data to Server. Each record in it becomes an event.
+    Teltonika,
 }

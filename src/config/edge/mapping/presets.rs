@@ -67,7 +67,7 @@ pub(crate) fn expand_all(tables: &[Mapping], reader: &ConfigReader<'_>) -> Vec<M
 
 /// Expands a `[[mapping]]` table that names a preset into that preset's mappings. Other tables are returned unchanged.
 ///
-/// Keys set in the table override those of the preset's upstream mappings. The table's `type` or `subject` template
+/// Keys set in the table override those of the preset's upstream mappings. Each of the table's templates
 /// applies only to mappings whose topic has every level that this template uses.
 ///
 /// `index` is the table's position among the `[[mapping]]` tables.
@@ -77,7 +77,12 @@ pub(crate) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -
     };
     let is_set = |key| reader.is_set(KeyPath::in_table::<Mapping>(index, key));
     for mapping in mappings.iter_mut().filter(|mapping| mapping.upstream) {
-        for (field, given) in [(&mut mapping.r#type, &table.r#type), (&mut mapping.subject, &table.subject)] {
+        let templates = [
+            (&mut mapping.r#type, &table.r#type),
+            (&mut mapping.subject, &table.subject),
+            (&mut mapping.series, &table.series),
+        ];
+        for (field, given) in templates {
             if given.as_deref().is_some_and(|template| check_template(template, &mapping.topic).is_ok()) {
                 field.clone_from(given);
             }

@@ -5,8 +5,8 @@
 use super::filter::Filter;
 use super::filter::level_named;
 use super::presets;
-use super::template::{check_named_levels, check_template};
-use crate::edge::{EdgeConfig, IdentityMode, Lane, Mapping};
+use super::template::{check_named_levels, check_template, count_fields};
+use crate::edge::{EdgeConfig, IdentityMode, Lane, Mapping, Payload};
 use crate::syntax::reader::{ConfigReader, KeyPath};
 use crate::syntax::value_error::ValueError;
 
@@ -35,12 +35,16 @@ pub(crate) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
             reader.error(key, error.to_string());
             continue;
         }
-        for (name, template) in [("type", &table.r#type), ("subject", &table.subject)] {
+        for (name, template) in [("type", &table.r#type), ("subject", &table.subject), ("series", &table.series)] {
             if let Some(template) = template
                 && let Err(error) = check_template_fits(template, table, &expanded)
             {
                 reader.error(key(name), error.to_string());
             }
+        }
+        if expanded.iter().any(may_need_several_lanes) {
+            let text = "has a field, but all events that are decoded from one message share a lane; set lane";
+            reader.error(key("type"), text.to_owned());
         }
         if config.identity.mode == Some(IdentityMode::Required) {
             warn_of_foreign_subject(table, index, reader);
@@ -53,6 +57,12 @@ pub(crate) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
             reader.warn(key("topic"), text);
         }
     }
+}
+
+/// Returns whether the events of one message can have different types, by which their lanes would be chosen.
+fn may_need_several_lanes(mapping: &Mapping) -> bool {
+    let is_decoded = !matches!(mapping.payload, Payload::Data | Payload::CloudEvents);
+    is_decoded && mapping.lane.is_none() && mapping.r#type.as_deref().is_some_and(|ty| count_fields(ty) > 0)
 }
 
 /// Checks that at least one of the `expanded` mappings of `table` has all levels that `template` uses.

@@ -77,6 +77,10 @@ impl PublishCall {
             let ms = i64::try_from(ttl).unwrap_or(i64::MAX).saturating_mul(1000);
             set(EXPIRATION, Timestamp::from_unix_ms(self.now.unix_ms().saturating_add(ms)).to_string());
         }
+        if let Some(names) = &self.mapped.names {
+            // The caller authorizes the subject of every event.
+            names.apply(&mut event, self.mapped.subject.as_deref().or(self.subject.as_deref()), &|_| {});
+        }
         event.check().map_err(|error| invalid(error.to_string()))?;
         Ok(event)
     }

@@ -3,7 +3,8 @@
 //! Such an event is mapped as if it had arrived on the topic `$dapr/<pubsub>/<topic>`. A filter must name that first
 //! level, so `#` and `+/orders` match only device messages. MQTT clients cannot publish to these topics.
 
-use super::{Mapper, Sender};
+use super::{Mapper, Names, Sender};
+use crate::dapr::envelope;
 use tidegate_config::edge::Payload;
 
 /// Prefix added to Dapr topic names, so that the `[[mapping]]` rules can match them like MQTT topics.
@@ -19,6 +20,8 @@ pub struct DaprMapping {
     /// Whether the body is parsed as a CloudEvent regardless of its content type.
     pub is_cloudevent: bool,
     pub content_type: Option<String>,
+    /// The names that need the data.
+    pub names: Option<Box<Names>>,
 }
 
 impl Mapper {
@@ -37,6 +40,7 @@ impl Mapper {
             subject: target.subject.as_ref().map(|t| t.fill(found, sender)),
             is_cloudevent: target.payload == Payload::CloudEvents,
             content_type: text(&target.content_type),
+            names: target.names(found, sender, envelope::TYPE),
         })
     }
 }

@@ -13,14 +13,17 @@
 
 pub mod dapr;
 mod message;
+mod names;
 pub mod properties;
 mod template;
 mod topic_properties;
 
 pub use message::{ClientIdError, FallbackId, MappingError, MessageView, event, source};
+pub use names::Names;
 pub use topic_properties::TopicProperties;
 
 use template::{Template, dotted};
+use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
 use tidegate_common::event::topic::is_reserved;
 use tidegate_config::edge::{Lane, Mapping, Payload, Precision, RetainedPolicy, UnmappedPolicy};
 use tidegate_config::filter::{Filter, Match, level_named};
@@ -72,6 +75,8 @@ pub struct UpstreamRoute<'m> {
     pub payload: Payload,
     pub precision: Precision,
     pub time_fields: &'m [String],
+    /// The names that need the data. Until they are applied, `ty` and `subject` are the defaults.
+    pub names: Option<Box<Names>>,
 }
 
 /// The compiled `[[mapping]]` rules and lane topic filters of the configuration.
@@ -81,7 +86,7 @@ pub struct Mapper {
     /// The lanes that have `mqtt` topic filters, in configuration order.
     lanes: Vec<(Vec<Filter>, Box<str>)>,
     unmapped: UnmappedPolicy,
-    /// Whether any rule has a payload format other than [`Payload::Data`], or a time field.
+    /// Whether any rule has a payload format other than [`Payload::Data`], or reads fields.
     has_decoders: bool,
 }
 
@@ -106,6 +111,18 @@ struct Target {
     payload: Payload,
     precision: Precision,
     time_fields: Vec<String>,
+    /// Has the templates for type and subject instead of `ty` and `subject`, if they use fields.
+    names: Option<NameTemplates>,
+}
+
+/// The templates from which the [`Names`] of each message are made.
+#[derive(Clone, Debug)]
+struct NameTemplates {
+    ty: Option<Template>,
+    subject: Option<Template>,
+    series: Option<Template>,
+    field_count: usize,
+    used_fields: Option<String>,
 }
 
 impl Rule {
@@ -117,11 +134,19 @@ impl Rule {
 impl Target {
     fn new(mapping: &Mapping) -> Self {
         let topic = &mapping.topic;
-        let device = level_named(topic, "device").map(|_| "{device}");
+        let mut ty = mapping.r#type.as_deref().map(|text| Template::new(text, topic).with_dots());
+        let mut subject = mapping.subject.as_deref().map(|text| Template::new(text, topic));
+        let names = NameTemplates::new(
+            ty.take_if(|template| template.has_fields()),
+            subject.take_if(|template| template.has_fields()),
+            mapping,
+        );
+        let device = level_named(topic, "device").map(|_| Template::new("{device}", topic));
         Self {
             lane: mapping.lane.as_deref().map(Into::into),
-            ty: mapping.r#type.as_deref().map(|text| Template::new(text, topic).with_dots()),
-            subject: mapping.subject.as_deref().or(device).map(|text| Template::new(text, topic)),
+            ty,
+            subject: subject.or(device),
+            names,
             verify_subject: mapping.verify_subject,
             topic_properties: mapping.topic_properties,
             content_type: mapping.content_type.as_deref().map(Into::into),
@@ -130,6 +155,40 @@ impl Target {
             time_fields: mapping.time_field.clone(),
             retained: mapping.retained,
         }
+    }
+
+    /// Returns how often the data is searched for a field.
+    fn searches(&self) -> usize {
+        usize::from(!self.time_fields.is_empty()) + self.names.as_ref().map_or(0, |names| names.field_count)
+    }
+
+    fn names(&self, found: Match<'_>, sender: Sender<'_>, default_type: &'static str) -> Option<Box<Names>> {
+        let templates = self.names.as_ref()?;
+        let fill = |template: &Option<Template>| Some(template.as_ref()?.fill_except_fields(found, sender));
+        Some(Box::new(Names {
+            ty: fill(&templates.ty),
+            subject: fill(&templates.subject),
+            series: fill(&templates.series),
+            default_type,
+            used_fields: templates.used_fields.clone(),
+        }))
+    }
+}
+
+impl NameTemplates {
+    /// Returns `None` if there is no template.
+    fn new(ty: Option<Template>, subject: Option<Template>, mapping: &Mapping) -> Option<Self> {
+        let series = mapping.series.as_deref().map(|text| Template::new(text, &mapping.topic));
+        if ty.is_none() && subject.is_none() && series.is_none() {
+            return None;
+        }
+        let mut pointers: Vec<&str> =
+            [&ty, &subject, &series].into_iter().flatten().flat_map(Template::pointers).collect();
+        let field_count = pointers.len();
+        pointers.extend(mapping.time_field.iter().map(String::as_str));
+        let used_fields = serde_json::to_string(&pointers).ok();
+        let used_fields = used_fields.filter(|json| field_count > 0 && json.len() <= ATTRIBUTE_BYTES_MAX);
+        Some(Self { ty, subject, series, field_count, used_fields })
     }
 }
 
@@ -142,11 +201,14 @@ impl Mapper {
             target: m.upstream.then(|| Target::new(m)),
         };
         let filters = |lane: &Lane| lane.mqtt.iter().map(|f| Filter::new(f)).collect::<Vec<_>>();
+        let rules: Vec<Rule> = mappings.iter().map(rule).collect();
+        let mut targets = rules.iter().filter_map(|rule| rule.target.as_ref());
+        let has_decoders = targets.any(|target| target.payload != Payload::Data || target.searches() > 0);
         Self {
-            rules: mappings.iter().map(rule).collect(),
+            rules,
             lanes: lanes.iter().filter(|l| !l.mqtt.is_empty()).map(|l| (filters(l), l.name.as_str().into())).collect(),
             unmapped,
-            has_decoders: mappings.iter().any(|m| m.payload != Payload::Data || !m.time_field.is_empty()),
+            has_decoders,
         }
     }
 
@@ -170,14 +232,16 @@ impl Mapper {
             payload: target.payload,
             precision: target.precision,
             time_fields: &target.time_fields,
+            names: target.names(found, sender, TYPE_DEFAULT),
         })
     }
 
-    /// Returns the format of the payloads on `topic`, and whether their time is read. Faster than [`Self::route`].
-    pub fn payload(&self, topic: &str) -> (Payload, bool) {
+    /// Returns the format of the payloads on `topic`, and how often each is searched for a field. Faster than
+    /// [`Self::route`].
+    pub fn payload(&self, topic: &str) -> (Payload, usize) {
         let rules = if self.has_decoders { &self.rules[..] } else { &[] };
         let target = rules.iter().find_map(|rule| rule.find(topic)).and_then(|(rule, _)| rule.target.as_ref());
-        target.map_or((Payload::Data, false), |target| (target.payload, !target.time_fields.is_empty()))
+        target.map_or((Payload::Data, 0), |target| (target.payload, target.searches()))
     }
 
     /// Returns whether replayed retained messages on `topic` stay local.
@@ -208,6 +272,7 @@ impl Mapper {
             payload: Payload::Data,
             precision: Precision::NANOSECONDS,
             time_fields: &[],
+            names: None,
         })
     }
 

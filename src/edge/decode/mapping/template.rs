@@ -1,5 +1,8 @@
 //! Expands the `{name}` placeholders in mapping templates from a message's topic and sender. [pure]
+//!
+//! A placeholder such as `{/id}` stands for a field of the data, which [`super::names`] fills later.
 
+use super::names::{Field, NamePart, NameTemplate};
 use super::{Sender, dapr};
 use tidegate_config::filter::{Match, level_named};
 
@@ -17,6 +20,7 @@ enum TemplatePart {
     Sender,
     /// The device's name, or else the hash of its user name, or else the client ID.
     User,
+    Field(Field),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +33,13 @@ impl Template {
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some((before, name, after)) = next_name(rest) {
+            rest = after;
+            if name.starts_with('/') {
+                let pointer = name.strip_suffix('?').unwrap_or(name).to_owned();
+                let field = Field { pointer, is_optional: name.ends_with('?'), separator: before.to_owned() };
+                parts.push(TemplatePart::Field(field));
+                continue;
+            }
             if !before.is_empty() {
                 parts.push(TemplatePart::Text(before.into()));
             }
@@ -40,7 +51,6 @@ impl Template {
                 ("user", None) => TemplatePart::User,
                 (_, None) => TemplatePart::Text(format!("{{{name}}}").into()),
             });
-            rest = after;
         }
         if !rest.is_empty() {
             parts.push(TemplatePart::Text(rest.into()));
@@ -58,21 +68,53 @@ impl Template {
         self
     }
 
-    /// Expands the template for one message.
+    /// Returns the JSON pointers of the fields that the template uses.
+    pub fn pointers(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|part| match part {
+            TemplatePart::Field(field) => Some(field.pointer.as_str()),
+            _ => None,
+        })
+    }
+
+    pub fn has_fields(&self) -> bool {
+        self.pointers().next().is_some()
+    }
+
+    /// Expands a template without fields for one message.
     pub fn fill(&self, found: Match<'_>, sender: Sender<'_>) -> String {
         let mut out = String::new();
         for part in &self.0 {
-            match part {
-                TemplatePart::Text(text) => out.push_str(text),
-                TemplatePart::Level(level) => out.push_str(found.level(*level)),
-                TemplatePart::DottedLevel(level) => push_dotted(&mut out, found.level(*level)),
-                TemplatePart::Topic => push_dotted(&mut out, dapr::app_topic(found.topic)),
-                TemplatePart::Sender | TemplatePart::User if !sender.device.is_empty() => out.push_str(sender.device),
-                TemplatePart::User if !sender.user_hash.is_empty() => out.push_str(sender.user_hash),
-                TemplatePart::Client | TemplatePart::Sender | TemplatePart::User => out.push_str(sender.client),
-            }
+            part.push_to(&mut out, found, sender);
         }
         out
+    }
+
+    /// Expands everything but the fields for one message.
+    pub fn fill_except_fields(&self, found: Match<'_>, sender: Sender<'_>) -> NameTemplate {
+        let fill = |part: &TemplatePart| {
+            if let TemplatePart::Field(field) = part {
+                return NamePart::Field(field.clone());
+            }
+            let mut text = String::new();
+            part.push_to(&mut text, found, sender);
+            NamePart::Text(text)
+        };
+        NameTemplate(self.0.iter().map(fill).collect())
+    }
+}
+
+impl TemplatePart {
+    fn push_to(&self, out: &mut String, found: Match<'_>, sender: Sender<'_>) {
+        match self {
+            Self::Text(text) => out.push_str(text),
+            Self::Level(level) => out.push_str(found.level(*level)),
+            Self::DottedLevel(level) => push_dotted(out, found.level(*level)),
+            Self::Topic => push_dotted(out, dapr::app_topic(found.topic)),
+            Self::Sender | Self::User if !sender.device.is_empty() => out.push_str(sender.device),
+            Self::User if !sender.user_hash.is_empty() => out.push_str(sender.user_hash),
+            Self::Client | Self::Sender | Self::User => out.push_str(sender.client),
+            Self::Field(_) => {}
+        }
     }
 }
 

@@ -78,6 +78,7 @@ fn first_matching_mapping_wins() {
         UpstreamRoute {
             precision: tidegate_config::edge::Precision::NANOSECONDS,
             time_fields: &[],
+            names: None,
             lane: Some("fast"),
             ty: "t.speed".into(),
             subject: "1.press".into(),

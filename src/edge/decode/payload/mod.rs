@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::mapping::Names;
 use crate::permits::{DENSE_BYTE_COST, DecodePermits};
 use error::{DecodeError, Result};
 use sparkplug::Sparkplug;
@@ -74,6 +75,8 @@ pub struct MessageContext<'a> {
     pub is_will: bool,
     /// Callback that rewrites a CloudEvent subject from the payload if the sender is not authorized to use it.
     pub confine: &'a dyn Fn(&mut String),
+    /// The names to give to each decoded event, and the subject of an event that states none.
+    pub names: Option<(&'a Names, &'a str)>,
     pub now: Timestamp,
     pub precision: Precision,
     /// JSON pointers to the sender's time.
@@ -99,7 +102,7 @@ pub struct Decoders {
 impl Decoders {
     /// Converts `raw`, whose data is the payload of a message, into one or more events.
     ///
-    /// If there are several, each fits the outbox. They keep the type, so they share a lane.
+    /// If there are several, each fits the outbox. They share the lane of `raw`.
     pub fn decode(&self, format: Payload, raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
         let mut events = self.convert(format, raw, context);
         for event in events.iter_mut().filter(|event| event.time_is_ours && !context.time_fields.is_empty()) {
@@ -108,6 +111,15 @@ impl Decoders {
                 Some(Err(unusable)) => set_extension(event, (SENT_TIME.to_owned(), unusable.sent), context),
                 None => {}
             }
+        }
+        let topic = &*context.message.topic;
+        let error = events.iter().flat_map(|event| &event.extensions).find(|(name, _)| name == DECODE_ERROR);
+        if let Some((_, reason)) = error.filter(|_| self.errors.should_log(topic)) {
+            tracing::warn!(
+                topic,
+                reason,
+                "cannot fully decode a payload; storing the event with a `decodeerror` attribute"
+            );
         }
         events
     }
@@ -123,30 +135,36 @@ impl Decoders {
             Payload::SparkplugB => self.sparkplug.decode(&raw, context, bytes_max()).map(|event| vec![event]),
             Payload::JsonArray => split::array(&raw, context, bytes_max()),
             Payload::ThingsBoardGateway => split::by_device(&raw, context, bytes_max()),
+            Payload::Teltonika => split::by_input(&raw, context, bytes_max()),
             Payload::Influx => influx_events(&raw, context, bytes_max()),
         };
-        let fitting = decoded.and_then(|events| {
+        let named = decoded.and_then(|events| with_names(events, context, bytes_max()));
+        let fitting = named.and_then(|events| {
             if events.iter().all(|event| context.fits(event)) {
                 Ok(events)
             } else {
                 Err(DecodeError::TooLarge { bytes_max: usize::try_from(context.event_bytes_max).unwrap_or(usize::MAX) })
             }
         });
-        let events = fitting.unwrap_or_else(|reason| {
+        fitting.unwrap_or_else(|reason| {
             set_extension(&mut raw, error_extension(&reason.to_string()), context);
             vec![raw]
-        });
-        let topic = &*context.message.topic;
-        let error = events.iter().flat_map(|event| &event.extensions).find(|(name, _)| name == DECODE_ERROR);
-        if let Some((_, reason)) = error.filter(|_| self.errors.should_log(topic)) {
-            tracing::warn!(
-                topic,
-                reason,
-                "cannot fully decode a payload; storing the event with a `decodeerror` attribute"
-            );
-        }
-        events
+        })
     }
+}
+
+/// Names each event after its own data. The names count toward `bytes_max`.
+fn with_names(mut events: Vec<Event>, context: &MessageContext<'_>, bytes_max: usize) -> Result<Vec<Event>> {
+    let Some((names, default_subject)) = context.names else { return Ok(events) };
+    let mut bytes = 0;
+    for event in &mut events {
+        names.apply(event, Some(default_subject), context.confine);
+        bytes += record::encoded_len(event);
+        if bytes > bytes_max {
+            return Err(DecodeError::TooLarge { bytes_max });
+        }
+    }
+    Ok(events)
 }
 
 /// Converts each line into an event. An invalid line among valid ones becomes an event with the line as text.

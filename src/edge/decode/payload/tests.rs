@@ -66,6 +66,7 @@ fn decode_with(
         is_bridged: sender == "site",
         is_will: sender == "gone",
         confine: &|_| {},
+        names: None,
         now,
         precision,
         time_fields: &["/ts".to_owned()],
@@ -386,5 +387,33 @@ proptest! {
                 None => prop_assert!(event.data == payload && error(&event).is_some()),
             }
         }
+    }
+}
+
+/// Returns the data of the events that `payload` becomes.
+fn parts(format: Payload, payload: &str) -> Vec<Bytes> {
+    let events = decode(&Decoders::default(), format, "hub", "t", payload.as_bytes());
+    events.into_iter().map(|event| event.data).collect()
+}
+
+#[test]
+fn teltonika_records_keep_the_name_of_their_input() {
+    let message = r#"{"Modbus":[{"data":"[1]"}, {"data":nan}],"GPS":{"speed":3},"serial":"7"}"#;
+    let expected =
+        [r#"{"Modbus":{"data":"[1]"}}"#, r#"{"Modbus":{"data":nan}}"#, r#"{"GPS":{"speed":3}}"#, r#"{"serial":"7"}"#];
+    assert_eq!(parts(Payload::Teltonika, message), expected);
+    assert_eq!(parts(Payload::Teltonika, r#"[{"data":1},{"data":2}]"#), [r#"{"data":1}"#, r#"{"data":2}"#]);
+    for whole in [r#"{"name":"t","data":[1]}"#, "{}", "not JSON"] {
+        assert_eq!(parts(Payload::Teltonika, whole), [whole]);
+    }
+}
+
+#[test]
+fn json_array_splits_senml_only_if_it_has_no_base_fields() {
+    for pack in [r#"[{"bn":"a/"},{"n":"t","v":1}]"#, r#"[{"n":"a","v":1},{"bt":-5,"n":"b","v":1}]"#] {
+        assert_eq!(parts(Payload::JsonArray, pack), [pack]);
+    }
+    for array in [r#"[{"n":"a","v":1},{"n":"b","v":1}]"#, r#"[{"bt":3.3},{"bt":3.2}]"#] {
+        assert_eq!(parts(Payload::JsonArray, array).len(), 2, "{array}");
     }
 }

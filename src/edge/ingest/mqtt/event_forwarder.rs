@@ -309,6 +309,23 @@ impl MessageOrigin {
         }
     }
 
+    /// Checks a subject that `event` has stated itself. `claimed` is the topic's subject before it was confined.
+    fn check_subject(
+        &self,
+        event: &mut Event,
+        topic_subject: String,
+        claimed: Option<&str>,
+        qos: QoS,
+    ) -> Result<(), ForwardError> {
+        if claimed.is_some() && event.subject.as_deref() == claimed {
+            // A CloudEvent that only repeats its topic's subject is stored like any other message on that topic.
+            event.subject = Some(topic_subject);
+        } else if event.subject.as_ref() != Some(&topic_subject) {
+            self.apply_subject_rule(event, topic_subject, qos)?;
+        }
+        Ok(())
+    }
+
     fn apply_subject_rule(&self, event: &mut Event, topic_subject: String, qos: QoS) -> Result<(), ForwardError> {
         match &self.subject_rule {
             SubjectRule::UseTopic | SubjectRule::Will(_) => event.subject = Some(topic_subject),
@@ -462,8 +479,8 @@ impl ForwardingRules {
 
     /// Returns the cost of [`Self::events`] for `message`, which decides whether it needs a decode permit.
     pub fn cost(&self, message: &AppMessage) -> usize {
-        let (format, reads_time) = self.mapper.payload(&message.topic);
-        payload::cost(format, message) + if reads_time { message.payload.len() } else { 0 }
+        let (format, searches) = self.mapper.payload(&message.topic);
+        payload::cost(format, message).saturating_add(searches.saturating_mul(message.payload.len()))
     }
 
     /// Returns the number of bytes by which decoding can enlarge `message`.
@@ -532,48 +549,68 @@ impl ForwardingRules {
         let format = route.payload;
         let precision = route.precision;
         let time_fields = route.time_fields;
+        let verify_subject = route.verify_subject;
+        let confine = &|subject: &mut String| {
+            if verify_subject {
+                origin.confine(subject, topic);
+            }
+        };
+        let names = route.names.take().map(|names| (names, route.subject.clone()));
+        let mut names = names.as_ref().map(|(names, default_subject)| (&**names, default_subject.as_str()));
         let now = Timestamp::from_unix_ms(self.clock.unix_ms());
         let mut event = mapping::event(route, view, source, now, id)?;
-        if claimed.is_some() && event.subject == claimed {
-            // A CloudEvent that only repeats its topic's subject is stored like any other message on that topic.
-            event.subject = Some(topic_subject);
-        } else if event.subject.as_ref() != Some(&topic_subject) {
-            origin.apply_subject_rule(&mut event, topic_subject, message.qos)?;
-        }
+        origin.check_subject(&mut event, topic_subject, claimed.as_deref(), message.qos)?;
         if origin.age == Age::Replay {
             retained::mark(&mut event);
         }
-        self.device_activity.record(event.key());
+        // Data that needs no decoding is named here, so that its type can choose the lane.
+        let is_decoded = !matches!(format, Payload::Data | Payload::CloudEvents);
+        if let Some((names, default_subject)) = names.take_if(|_| !is_decoded) {
+            names.apply(&mut event, Some(default_subject), confine);
+        }
+        if names.is_none() {
+            self.device_activity.record(event.key());
+        }
         let writer = self.lanes.choose(lane, &event.ty);
-        let sent = message.properties.as_deref();
         let bytes_max = writer.record_bytes_max();
-        trace::attach(sent.and_then(|p| trace::from_properties(&p.user)).as_ref(), &mut event, bytes_max);
-        if let Some(in_topic) = &in_topic {
-            in_topic.attach(&mut event, bytes_max);
-        }
-        if let Some(sent) = sent {
-            properties::attach(&mut event, sent, view.user.iter().any(|(name, _)| name == "specversion"), bytes_max);
-        }
+        attach_properties(&mut event, message.properties.as_deref(), in_topic.as_ref(), view, bytes_max);
         let is_bridged = matches!(origin.subject_rule, SubjectRule::Trust);
         let is_will = matches!(origin.subject_rule, SubjectRule::Will(_));
         let sender = origin.sender();
-        let confine = &|subject: &mut String| drop(origin.confine(subject, topic));
         let context = MessageContext {
             message,
             sender,
             is_bridged,
             is_will,
             confine,
+            names,
             now,
             precision,
             time_fields,
             event_bytes_max: bytes_max,
         };
         let events = self.decoders.decode(format, event, &context);
-        if format == Payload::ThingsBoardGateway {
+        if format == Payload::ThingsBoardGateway || names.is_some() {
             events.iter().for_each(|event| self.device_activity.record(event.key()));
         }
         Ok(Some(MessageEvents { writer, events, depends_on_order: format == Payload::SparkplugB }))
+    }
+}
+
+/// Adds the trace context and the properties of a message and its topic, as far as `event` stays within `bytes_max`.
+fn attach_properties(
+    event: &mut Event,
+    sent: Option<&Properties>,
+    in_topic: Option<&mapping::TopicProperties>,
+    view: MessageView<'_>,
+    bytes_max: u64,
+) {
+    trace::attach(sent.and_then(|p| trace::from_properties(&p.user)).as_ref(), event, bytes_max);
+    if let Some(in_topic) = in_topic {
+        in_topic.attach(event, bytes_max);
+    }
+    if let Some(sent) = sent {
+        properties::attach(event, sent, view.user.iter().any(|(name, _)| name == "specversion"), bytes_max);
     }
 }
 

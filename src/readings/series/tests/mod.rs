@@ -2,6 +2,10 @@
 
 use super::*;
 
+mod names;
+mod presets;
+mod senml;
+
 /// The attributes of an event besides its type.
 #[derive(serde::Deserialize)]
 #[serde(bound(deserialize = "'de: 'j"))]
