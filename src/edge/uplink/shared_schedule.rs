@@ -526,7 +526,7 @@ mod tests {
         }
 
         /// Counts `bytes`, and returns whether the lane may send more.
-        fn send(&self, bytes: u64) -> bool {
+        fn send(&self, bytes: usize) -> bool {
             self.lane.traffic.add(bytes);
             self.lane.check_not_paused().is_ok()
         }
