@@ -55,8 +55,8 @@ const CLOUD: House = House {
 const CONFIG: House = House {
     folder: "src/config",
     depth: 0,
-    rooms: &["syntax", "shared", "edge", "cloud", "load", "documents", "mode", "generate", "tests"],
-    single_files: &["load", "mode", "generate"],
+    rooms: &["syntax", "shared", "edge", "cloud", "load", "documents", "mode", "generate", "descriptions", "tests"],
+    single_files: &["load", "mode", "generate", "descriptions"],
     has_top_code: true,
 };
 

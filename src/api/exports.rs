@@ -1,5 +1,7 @@
 //! The progress of an export: `/v1/exports`. [pure]
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 /// Response of `GET /v1/exports/{export}`.
@@ -16,4 +18,10 @@ pub struct Progress {
     pub error: Option<String>,
     /// Says why older events are not included.
     pub note: Option<String>,
+}
+
+/// Puts an apostrophe before a text that a spreadsheet would run as a formula.
+pub fn spreadsheet_text(text: &str) -> Cow<'_, str> {
+    let is_formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
+    if is_formula { format!("'{text}").into() } else { text.into() }
 }

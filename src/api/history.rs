@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use tidegate_config::labels::Labels;
+
 /// Response of `GET /v1/devices`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
@@ -35,6 +37,8 @@ pub struct DeviceView {
     pub device: String,
     /// Empty for events of other producers.
     pub gateway: String,
+    /// The labels that operators have given it. The label `name` is the name that people see.
+    pub labels: Labels,
     /// When its last event was stored, in Unix milliseconds.
     pub seen_ms: i64,
     /// The last event's time minus its arrival, if they are more than a minute apart.
@@ -54,6 +58,8 @@ pub struct SeriesView {
     pub label: Option<String>,
     pub unit: Option<String>,
     pub is_counter: bool,
+    /// The time of the first reading, whatever the range.
+    pub first_ms: i64,
     /// The last reading, whatever the range: its time, its text as it was sent, and its number. A boolean is 1 or 0.
     pub at_ms: i64,
     pub text: String,

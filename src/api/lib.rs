@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub mod alerts;
 pub mod audit;
+pub mod descriptions;
 pub mod documents;
 pub mod exports;
 pub mod gateways;

@@ -9,8 +9,10 @@
 //! 4. `load` turns a file into a configuration. It knows both files, to report a key that is in the wrong one.
 //! 5. `documents` lays pushed documents over a gateway's local configuration, and compares the results.
 //! 6. [`mode`] tells the two files apart, and [`generate`] writes the reference files.
+//! 7. [`descriptions`] reads and writes the file with a fleet's `[[series]]` tables and labels of devices.
 
 pub mod cloud;
+pub mod descriptions;
 mod documents;
 pub mod edge;
 pub mod generate;
@@ -27,7 +29,7 @@ pub use edge::mapping::filter;
 pub use edge::{EdgeConfig, inference, joined, modbus};
 pub use load::JoinedError;
 pub use mode::Mode;
-pub use shared::log;
+pub use shared::{labels, log, series};
 pub use syntax::document::CONFIG_DIR;
 pub use syntax::env::{Env, EnvFileError, PASSPHRASE_VARIABLE};
 pub use syntax::names::{gateway_name, to_gateway_name};

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     /// Limit on the total size of both pages' files, because the binary has a size budget.
-    const BYTES_MAX: usize = 140 << 10;
+    const BYTES_MAX: usize = 145 << 10;
 
     fn text(page: Page, path: &str) -> String {
         String::from_utf8(page.respond(path, None).unwrap().into_body().to_vec()).unwrap()

@@ -85,6 +85,11 @@ pub fn documents_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/documents")
 }
 
+/// Returns the topic with the changes of the `[[series]]` tables and of the devices' labels.
+pub fn descriptions_topic(tenant: &str) -> String {
+    format!("persistent://{tenant}/{ROLLOUTS}/descriptions")
+}
+
 /// Returns the topic used for leader election. It has no messages: the process with the exclusive producer is the
 /// leader.
 pub fn leader_topic(tenant: &str) -> String {

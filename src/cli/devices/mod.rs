@@ -5,7 +5,9 @@
 mod central;
 mod command;
 mod edit;
+mod labels;
 mod modbus;
+mod series;
 
 use std::fmt;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -56,6 +58,12 @@ Exit codes: 0 success; 64 invalid command line or file; 70 internal error; 75 te
 pub enum DevicesCommand {
     #[command(flatten)]
     Credentials(CredentialCommand),
+    /// Change a device's labels, such as its name and place
+    #[command(after_long_help = labels::AFTER)]
+    Set(labels::SetArgs),
+    /// Give series a label, unit or scale, or mark them as counters
+    #[command(subcommand, after_long_help = series::AFTER)]
+    Series(series::SeriesCommand),
     /// Send, list or cancel commands for devices
     #[command(subcommand)]
     Command(command::Action),
@@ -171,6 +179,8 @@ impl From<NoRandomness> for CliError {
 pub fn run(command: &DevicesCommand) -> ExitCode {
     match command {
         DevicesCommand::Credentials(command) => exit_code(manage_credentials(command)),
+        DevicesCommand::Set(args) => exit_code(labels::set(args)),
+        DevicesCommand::Series(command) => exit_code(series::run(command)),
         DevicesCommand::Command(action) => command::run(action),
         DevicesCommand::Modbus(command) => exit_code(modbus::run(command)),
     }

@@ -69,7 +69,7 @@ pub enum ArgumentError {
     Url,
 }
 
-fn label(text: &str) -> Result<(String, String), ArgumentError> {
+pub fn label(text: &str) -> Result<(String, String), ArgumentError> {
     let (name, value) = text.split_once('=').ok_or(ArgumentError::Label)?;
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -85,21 +85,49 @@ pub fn condition(text: &str) -> Result<(String, String), ArgumentError> {
 
 /// Parses the start of a range of time into RFC 3339. Without a zone, a time is in this machine's.
 pub fn range_start(text: &str) -> Result<String, ArgumentError> {
-    range_bound(text, 0)
+    Ok(Bound::start(text)?.in_local_zone()?.to_string())
 }
 
 /// Like [`range_start`], but a date includes that whole day.
 pub fn range_end(text: &str) -> Result<String, ArgumentError> {
-    range_bound(text, 1)
+    Ok(Bound::end(text)?.in_local_zone()?.to_string())
 }
 
-/// A date stands for the midnight that is `days_later` days after its start.
-fn range_bound(text: &str, days_later: u64) -> Result<String, ArgumentError> {
-    if let Ok(time) = Timestamp::parse(text) {
-        return Ok(time.to_string());
+/// One end of a range of time.
+#[derive(Clone, Copy, Debug)]
+pub enum Bound {
+    Exact(Timestamp),
+    /// A date and a time without a zone.
+    Civil(NaiveDateTime),
+}
+
+impl Bound {
+    pub fn start(text: &str) -> Result<Self, ArgumentError> {
+        Self::parse(text, 0)
     }
-    let unix_ms = time_ago_ms(text).or_else(|| local_time_ms(text, days_later)).ok_or(ArgumentError::Time)?;
-    Ok(Timestamp::from_unix_ms(unix_ms).to_string())
+
+    /// Like [`Self::start`], but a date includes that whole day.
+    pub fn end(text: &str) -> Result<Self, ArgumentError> {
+        Self::parse(text, 1)
+    }
+
+    /// A date stands for the midnight that is `days_later` days after its start.
+    fn parse(text: &str, days_later: u64) -> Result<Self, ArgumentError> {
+        let exact = Timestamp::parse(text).ok().or_else(|| time_ago_ms(text).map(Timestamp::from_unix_ms));
+        exact.map(Self::Exact).or_else(|| civil_time(text, days_later).map(Self::Civil)).ok_or(ArgumentError::Time)
+    }
+
+    /// Takes a time without a zone to be in this machine's.
+    pub fn in_local_zone(self) -> Result<Timestamp, ArgumentError> {
+        let civil = match self {
+            Self::Exact(time) => return Ok(time),
+            Self::Civil(civil) => civil,
+        };
+        let local = |civil: NaiveDateTime| Local.from_local_datetime(&civil).earliest();
+        // Summer time skips an hour, and in some countries midnight with it.
+        let time = local(civil).or_else(|| local(civil + TimeDelta::hours(1))).ok_or(ArgumentError::Time)?;
+        Ok(Timestamp::from_unix_ms(time.timestamp_millis()))
+    }
 }
 
 /// Parses a duration, and returns the time that long ago in Unix milliseconds.
@@ -108,18 +136,12 @@ fn time_ago_ms(text: &str) -> Option<i64> {
     Some(Clock::system().unix_ms().saturating_sub(duration_ms))
 }
 
-/// Parses a date or a time in this machine's zone into Unix milliseconds.
-fn local_time_ms(text: &str, days_later: u64) -> Option<i64> {
-    let naive = if let Ok(date) = NaiveDate::parse_from_str(text, "%Y-%m-%d") {
-        date.checked_add_days(Days::new(days_later))?.and_hms_opt(0, 0, 0)?
-    } else {
-        let parse = |format| NaiveDateTime::parse_from_str(&text.replacen(' ', "T", 1), format).ok();
-        parse("%Y-%m-%dT%H:%M").or_else(|| parse("%Y-%m-%dT%H:%M:%S"))?
-    };
-    let local = |naive: NaiveDateTime| Local.from_local_datetime(&naive).earliest();
-    // Summer time skips an hour, and in some countries midnight with it.
-    let time = local(naive).or_else(|| local(naive + TimeDelta::hours(1)))?;
-    Some(time.timestamp_millis())
+fn civil_time(text: &str, days_later: u64) -> Option<NaiveDateTime> {
+    if let Ok(date) = NaiveDate::parse_from_str(text, "%Y-%m-%d") {
+        return date.checked_add_days(Days::new(days_later))?.and_hms_opt(0, 0, 0);
+    }
+    let parse = |format| NaiveDateTime::parse_from_str(&text.replacen(' ', "T", 1), format).ok();
+    parse("%Y-%m-%dT%H:%M").or_else(|| parse("%Y-%m-%dT%H:%M:%S"))
 }
 
 /// Parses a URL option, which must use the `http` or `https` scheme.

@@ -1,5 +1,7 @@
 //! Serves the history of devices, exports and alerts.
 
+use std::sync::Arc;
+
 use hyper::StatusCode;
 use hyper::header::{self, HeaderValue};
 use tokio_stream::wrappers::ReceiverStream;
@@ -9,7 +11,7 @@ use super::body::parse_json;
 use super::response::{Problem, Query, RequestSummary, json, typed};
 use super::{ApiContext, AuthorizedRequest, no_handler, stream};
 use crate::alerts;
-use crate::export::{EARLIEST_MS, Export, Exports, Format, LATEST_MS, Plan};
+use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
 use crate::history::query::Selection;
 use crate::keeper::{Answer, Question};
 use tidegate_api::List;
@@ -30,7 +32,7 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
         ("GET", ["devices"]) => Question::Devices(selection(query)?),
         ("GET", ["series"]) => Question::Series(device_selection(query)?),
         ("GET", ["events"]) => Question::Events(device_selection(query)?),
-        ("GET", ["export"]) => return export(&shared.exports, query),
+        ("GET", ["export"]) => return export(shared, query),
         ("GET", ["exports", id]) => {
             let progress =
                 shared.exports.progress(id).ok_or_else(|| Problem::not_found("this process has no such export"))?;
@@ -110,6 +112,7 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
         gateway,
         device: device.unwrap_or_default(),
         name: name.unwrap_or_default(),
+        also_found: Vec::new(),
         offset,
         from_ms,
         to_ms,
@@ -118,7 +121,7 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
     })
 }
 
-fn export(exports: &Exports, query: &Query) -> Result<Response, Problem> {
+fn export(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
     let (format, content_type) = match query.get("format").unwrap_or("csv") {
         "csv" => (Format::Csv, "text/csv; charset=utf-8"),
         "parquet" => (Format::Parquet, "application/vnd.apache.parquet"),
@@ -132,8 +135,12 @@ fn export(exports: &Exports, query: &Query) -> Result<Response, Problem> {
     let [from, to] = time_range(query)?;
     let from = from.unwrap_or(Timestamp::from_unix_ms(EARLIEST_MS));
     let to = to.unwrap_or(Timestamp::from_unix_ms(LATEST_MS));
-    let Export { id, body } = exports
-        .start(Plan { filter: stream::filter(query)?, series, from, to, format, tables: std::sync::Arc::default() })
+    let filter = stream::filter(query)?;
+    // Whole events need no tables, so they can be exported while the broker is down.
+    let tables = if format == Format::Ndjson { Arc::default() } else { shared.control.descriptions.current()?.tables };
+    let Export { id, body } = shared
+        .exports
+        .start(Plan { filter, series, from, to, format, tables })
         .map_err(|error| Problem::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

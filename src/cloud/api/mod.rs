@@ -57,6 +57,7 @@ use tidegate_console::Page;
 mod access_control;
 mod audit;
 mod body;
+mod descriptions;
 mod fleet;
 mod history;
 mod join;
@@ -351,6 +352,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
         ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             shared.control.replica.is_starting()
         }
+        ["descriptions" | "export"] => shared.control.replica.is_starting(),
         _ => false,
     };
     let until = tokio::time::Instant::now() + WAIT_MAX;
@@ -393,6 +395,7 @@ async fn dispatch<B: Buf>(
         ["devices" | "series" | "events" | "export" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, &body.bytes)).await
         }
+        ["descriptions"] => Box::pin(descriptions::handle(shared, authorized, &body.bytes)).await,
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await

@@ -13,8 +13,8 @@ use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use tidegate_api::operators::Role;
 use tidegate_api::{
-    List, Page, ProblemDocument, alerts, audit, documents, exports, gateways, history, in_use, members, models,
-    operators, replays, requests, rollouts, status,
+    List, Page, ProblemDocument, alerts, audit, descriptions, documents, exports, gateways, history, in_use, members,
+    models, operators, replays, requests, rollouts, status,
 };
 use tidegate_common::openapi::{self, AddSchema, reference};
 use tidegate_fleet::artifact::envelope::WireEnvelope;
@@ -75,6 +75,11 @@ fn event_operations() -> Vec<Operation> {
         Operation::new("GET /v1/events", "Returns a device's last stored events between two times")
             .returns::<history::EventPage>(200)
             .fails(404),
+        Operation::new("GET /v1/descriptions", "Returns the series tables and the labels of devices")
+            .returns::<descriptions::DescriptionsView>(200),
+        Operation::new("POST /v1/descriptions", "Replaces the series tables, or changes labels of devices")
+            .takes::<descriptions::DescriptionsChange>()
+            .returns::<descriptions::ChangedDescriptions>(200),
         Operation::new("GET /v1/export", "Streams the stored events between two times as csv, parquet or ndjson")
             .returns_media(200, "*/*"),
         Operation::new("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is")

@@ -17,6 +17,9 @@ const GATEWAY_LIST_BYTES_MAX: usize = 8 << 20;
 /// few group names.
 const ACTION_BYTES_MAX: usize = 64 << 10;
 
+/// Maximum body size of a change of tables and labels, in bytes. It fits all of them, and one message of the broker.
+const DESCRIPTIONS_BYTES_MAX: usize = 3 << 20;
+
 /// Maximum body size of a request to join, in bytes. It fits a receipt with the most groups and labels.
 const JOIN_BYTES_MAX: usize = 32 << 10;
 
@@ -81,6 +84,8 @@ pub static ROUTES: &[Route] = &[
     view("/v1/devices", &["gateway", "name", "offset"]),
     view("/v1/series", &["gateway", "device", "name", "offset", "from", "to", "step", "time_zone"]),
     view("/v1/events", &["gateway", "device", "from", "to"]),
+    view("/v1/descriptions", &[]),
+    post("/v1/descriptions", DESCRIPTIONS_BYTES_MAX),
     view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", PATHS]),
     view("/v1/exports/{export}", &[]),
     view("/v1/alerts", &[]),

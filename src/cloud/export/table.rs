@@ -11,6 +11,7 @@ use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::parser::parse_message_type;
 
+use tidegate_api::exports::spreadsheet_text;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::series::{Reading, SeriesKey, TimeQuality, Value};
 
@@ -82,10 +83,8 @@ impl<W: Write> Csv<W> {
         Ok(Self(writer))
     }
 
-    /// Puts an apostrophe before a text that a spreadsheet would run as a formula.
     fn write_text(&mut self, text: &str) -> csv::Result<()> {
-        let is_formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
-        if is_formula { self.0.write_field(format!("'{text}")) } else { self.0.write_field(text) }
+        self.0.write_field(spreadsheet_text(text).as_bytes())
     }
 }
 

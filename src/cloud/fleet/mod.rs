@@ -14,7 +14,7 @@
 //!
 //! | room | job |
 //! |---|---|
-//! | `state` | Folds the messages of the topics into members, reports, documents and rollouts. Pure. |
+//! | `state` | Folds the messages of the topics into members, reports, documents, descriptions and rollouts. Pure. |
 //! | `topics` | Reads and writes the topics, saves snapshots, and follows the trust bundle. |
 //! | `joining` | Gives gateways their names, credentials and permissions, and takes them away. |
 //! | `rollouts` | Accepts documents and rollouts, and runs the rollouts in the leader. |
@@ -62,7 +62,7 @@ use self::rollouts::operator_requests::RolloutRequests;
 use self::rollouts::sender::Sender;
 use self::rollouts::uploads::DocumentUploads;
 use self::topics::{ControlTopics, Replica, TopicInputs};
-pub use self::topics::{RequestError, SetupError, Topic, TopicState};
+pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, TopicState};
 use self::views::Views;
 use self::views::metrics::FleetGauges;
 use self::views::models::ModelViews;
@@ -88,6 +88,7 @@ pub struct Control {
     pub(crate) rollouts: Arc<RolloutRequests>,
     pub(crate) requests: Arc<GatewayRequests>,
     pub(crate) device_lists: Arc<DeviceLists>,
+    pub(crate) descriptions: Arc<DescriptionsTopic>,
     pub(crate) models: Models,
     pub(crate) views: Arc<Views>,
     pub(crate) model_views: Arc<ModelViews>,
@@ -159,6 +160,7 @@ impl Control {
             rollouts: Arc::new(RolloutRequests::new(&topics, checks)),
             requests,
             device_lists,
+            descriptions: topics.descriptions.clone(),
             views: Arc::new(Views::new(&topics, election, permissions)),
             model_views: Arc::new(ModelViews::new(&topics, &models)),
             models,

@@ -91,7 +91,8 @@ impl History {
 pub fn device_view(device: DeviceRow, total: i64, series: Vec<SeriesView>) -> DeviceView {
     let DeviceRow { name, gateway, seen_ms, clock_offset_ms, omission, omission_ms, .. } = device;
     let omission = omission.filter(|_| omission_ms.is_some_and(|at_ms| (seen_ms - at_ms).abs() < OMISSION_SHOWN_MS));
-    DeviceView { device: name, gateway, seen_ms, clock_offset_ms, omission, total, series }
+    // The keeper adds the labels.
+    DeviceView { device: name, gateway, labels: Default::default(), seen_ms, clock_offset_ms, omission, total, series }
 }
 
 /// Fills in the ends of the range that the query leaves open. `values` has the times of the device's values.

@@ -128,6 +128,7 @@ impl<'d> Drawing<'d> {
             label: self.definition.label.map(str::to_owned),
             unit: self.definition.unit.or(unit.as_deref()).filter(|unit| !unit.is_empty()).map(str::to_owned),
             is_counter: self.definition.is_counter,
+            first_ms: self.series.first_ms,
             at_ms: last.at_ms,
             text: last.text.clone(),
             number: value.number().map(|number| self.definition.scaled(number)),

@@ -16,6 +16,7 @@ use super::part::Part;
 use super::{History, HistoryError};
 use tidegate_api::history::{DevicePage, DeviceView, EventPage, WrongClock};
 use tidegate_common::event::Timestamp;
+use tidegate_readings::series::{SeriesTable, SeriesTables};
 
 const DEVICES_PER_PAGE: i64 = 50;
 const EVENTS_PER_PAGE: usize = 20;
@@ -34,6 +35,9 @@ pub struct Selection {
     pub device: String,
     /// Text that the names of the listed devices or series must contain.
     pub name: String,
+    /// The gateways and names of the devices that the keeper has found by their labels.
+    #[serde(skip)]
+    pub also_found: Vec<[String; 2]>,
     /// Number of devices or series to skip.
     pub offset: u32,
     pub from_ms: Option<i64>,
@@ -55,7 +59,7 @@ impl History {
         let request = PageRequest { search: &selection.name, offset: selection.offset, limit: DEVICES_PER_PAGE };
         let now_ms = self.clock.unix_ms();
         self.with_database(|database| {
-            let devices = database.catalog().devices(selection.gateway.as_deref(), request)?;
+            let devices = database.catalog().devices(selection.gateway.as_deref(), request, &selection.also_found)?;
             let mut items = Vec::new();
             for device in devices.rows {
                 items.push(view_with_trends(database, device, now_ms)?);
@@ -76,6 +80,16 @@ impl History {
 
     pub fn devices_last_seen(&self, filter: &LastSeenFilter<'_>) -> Result<Vec<DeviceRow>, HistoryError> {
         self.with_database(|database| database.catalog().devices_last_seen(filter))
+    }
+
+    /// Returns whether the patterns of `table` match a series.
+    pub fn has_series_of(&self, table: &SeriesTable) -> Result<bool, HistoryError> {
+        self.with_database(|database| database.catalog().has_series_of(table))
+    }
+
+    /// Returns whether charts are drawn with `tables` by now.
+    pub fn applies(&self, tables: &SeriesTables) -> bool {
+        self.with_database(|database| Ok(database.tables())).is_ok_and(|applied| *applied == *tables)
     }
 
     /// Returns when the last event of `gateway` was stored.

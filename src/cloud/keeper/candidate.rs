@@ -16,6 +16,7 @@ use super::question::DirectoryError;
 use super::services::Services;
 use super::{Keeper, Role};
 use crate::alerts::Conditions;
+use crate::fleet::DescriptionsTopic;
 use crate::store::lane_monitor::LaneMonitor;
 use tidegate_common::sys::files::{self, DirLock};
 
@@ -34,6 +35,7 @@ pub struct Candidate {
     /// The monitor of that sink's first lane.
     pub first_lane: LaneMonitor,
     pub conditions: Conditions,
+    pub descriptions: Arc<DescriptionsTopic>,
     pub stopping: CancellationToken,
 }
 
@@ -64,18 +66,20 @@ impl Candidate {
     fn lock_and_open(&self) -> io::Result<Option<(Services, DirLock)>> {
         files::create_dir_durable(&self.dir)?;
         let Some(lock) = DirLock::take(&self.dir)? else { return Ok(None) };
-        let services = Services::open(&self.dir, &self.sink_dir, self.keeper.config(), self.keeper.clock());
+        let topic = self.descriptions.clone();
+        let services = Services::open(&self.dir, &self.sink_dir, self.keeper.config(), self.keeper.clock(), topic);
         Ok(Some((services, lock)))
     }
 
     async fn serve(&self, services: Services, lock: DirLock) {
         self.keeper.set_role(Role::Keeper(services.clone()));
-        services.run(lock, self.conditions.clone(), self.wait_for_stop_or_takeover()).await;
+        services.run(lock, self.conditions.clone(), self.update_tables_until_stop_or_takeover(&services)).await;
         self.keeper.set_role(Role::NotKeeper);
     }
 
-    async fn wait_for_stop_or_takeover(&self) {
+    async fn update_tables_until_stop_or_takeover(&self, services: &Services) {
         while self.first_lane.is_owner() && !self.stopping.is_cancelled() {
+            services.described.update_tables();
             self.stopping.run_until_cancelled(sleep(POLL_INTERVAL)).await;
         }
     }

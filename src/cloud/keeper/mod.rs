@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use self::candidate::Candidate;
 use self::question::DirectoryError;
-pub use self::question::{Answer, AnswerError, Question};
+pub use self::question::{Answer, AnswerError, Question, TablesOutcome, TablesQuestion};
 use self::relay::Relay;
 use self::services::Services;
 use crate::alerts::Conditions;
@@ -25,6 +25,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 
 mod candidate;
+mod described;
 mod question;
 mod relay;
 mod services;
@@ -82,6 +83,7 @@ impl Keeper {
                 dir,
                 sink_dir: sink.dir.clone(),
                 first_lane: first_lane.clone(),
+                descriptions: control.descriptions.clone(),
                 conditions: Conditions::new(config, control, monitors.clone()),
                 stopping: tasks.stopping().clone(),
             };

@@ -14,6 +14,7 @@ use crate::history::HistoryError;
 use crate::history::query::Selection;
 use crate::topics::WriteError;
 use tidegate_api::alerts::Silence;
+use tidegate_readings::series::SeriesTable;
 
 /// A request to the API that only the keeper can serve.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -22,11 +23,30 @@ pub enum Question {
     Devices(Selection),
     Series(Selection),
     Events(Selection),
+    /// Waits until history applies a change of the `[[series]]` tables. The answer is a [`TablesOutcome`].
+    Tables(TablesQuestion),
     Alerts,
     /// Adds a silence.
     Silence(Silence),
     /// Ends the silence with this ID.
     Unsilence(String),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct TablesQuestion {
+    /// The version of the descriptions after the change.
+    pub version: u64,
+    /// The tables that the change has added or changed.
+    pub new_tables: Vec<SeriesTable>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TablesOutcome {
+    pub is_applied: bool,
+    /// The new tables that match no series.
+    pub unmatched: Vec<SeriesTable>,
+    /// When the oldest stored file was begun, in Unix milliseconds.
+    pub stored_from_ms: Option<i64>,
 }
 
 /// The body of the API's response. It is already JSON, so any process can pass it on.

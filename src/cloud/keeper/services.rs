@@ -12,8 +12,10 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::described::DescribedHistory;
 use super::question::{Answer, AnswerError, Question};
 use crate::alerts::{Alerts, Conditions};
+use crate::fleet::DescriptionsTopic;
 use crate::history::History;
 use crate::history::follower::{self, StopSignal};
 use tidegate_common::sys::clock::Clock;
@@ -28,15 +30,25 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Services {
     pub history: Arc<History>,
+    pub described: DescribedHistory,
     alerts: Arc<Alerts>,
 }
 
 impl Services {
     /// The caller must hold the lock on `dir`. History follows the files in `sink_dir`. Blocks on disk I/O.
-    pub fn open(dir: &Path, sink_dir: &Path, config: &CloudConfig, clock: &Clock) -> Self {
+    pub fn open(
+        dir: &Path,
+        sink_dir: &Path,
+        config: &CloudConfig,
+        clock: &Clock,
+        topic: Arc<DescriptionsTopic>,
+    ) -> Self {
         let history = History::new(dir.to_owned(), sink_dir.to_owned(), config.history.clone(), clock.clone());
         let alerts = Alerts::open(dir, config, clock.clone());
-        Self { history: Arc::new(history), alerts: Arc::new(alerts) }
+        let history = Arc::new(history);
+        let described = DescribedHistory { history: history.clone(), topic };
+        described.update_tables();
+        Self { history, described, alerts: Arc::new(alerts) }
     }
 
     /// Runs until `stop` completes, or one of the services fails.
@@ -65,12 +77,13 @@ impl Services {
     /// Blocks on disk I/O.
     pub fn answer(&self, question: Question) -> Result<Answer, AnswerError> {
         match question {
-            Question::Devices(selection) => Answer::of(&self.history.devices(&selection)?),
+            Question::Devices(selection) => Answer::of(&self.described.devices(selection)?),
             Question::Events(selection) => Answer::of(&self.history.events(&selection)?),
-            Question::Series(selection) => match self.history.chart(&selection)? {
+            Question::Series(selection) => match self.described.chart(&selection)? {
                 Some(chart) => Answer::of(&chart),
                 None => Err(AnswerError::UnknownDevice(selection.device)),
             },
+            Question::Tables(question) => Answer::of(&self.described.follow_change(question)?),
             Question::Alerts => Answer::of(&self.alerts.view()),
             Question::Silence(silence) => {
                 self.alerts.add_silence(silence.clone())?;
@@ -87,7 +100,7 @@ impl Services {
     ///
     /// The thread holds `lock`, so no other process opens the database before it is closed here.
     fn start_follower(&self, lock: DirLock, stop: CancellationToken) -> io::Result<oneshot::Receiver<()>> {
-        let Self { history, alerts } = self.clone();
+        let Self { history, alerts, .. } = self.clone();
         let stop = BlockingStop { token: stop, runtime: Handle::current() };
         let (ended_sender, ended) = oneshot::channel();
         tasks::background_thread("history", move || {

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::overlay::{Header, PushedDocument, check_alone};
+pub use crate::shared::labels::Labels;
 use crate::syntax::names::gateway_name;
 use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
 use crate::syntax::table::Section;
@@ -31,9 +32,6 @@ pub(crate) const VARIABLES: &str = "variables";
 
 /// Starts each line of a merged document that names the origin of a key.
 const SOURCE_MARK: &str = "# source: ";
-
-/// A gateway's labels, by name.
-pub type Labels = BTreeMap<String, String>;
 
 /// The place of a document among those of a gateway. Layers apply in this order, and groups by name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

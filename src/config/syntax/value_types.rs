@@ -97,6 +97,18 @@ pub(crate) fn wrong_type(value: &DeValue<'_>, expected: &str) -> Vec<ValueError>
     vec![ValueError::new(format!("is {found}"), format!("write {expected}"))]
 }
 
+/// Returns a number in decimal digits, or `None` for another value. TOML also has hexadecimal, octal and binary ones.
+pub(crate) fn decimal_text(value: &DeValue<'_>) -> Option<String> {
+    match value {
+        DeValue::Float(number) => Some(number.as_str().to_owned()),
+        DeValue::Integer(number) => match i128::from_str_radix(number.as_str(), number.radix()) {
+            Ok(parsed) => Some(parsed.to_string()),
+            Err(_) => Some(number.to_string()),
+        },
+        _ => None,
+    }
+}
+
 /// Formats `text` as a TOML string.
 pub(crate) fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
@@ -224,15 +236,10 @@ impl<T: Copy + PartialOrd + Display + FromStr> ValueType for Count<T> {
     }
 
     fn parse_toml(&self, value: &DeValue<'_>) -> Result<T, Vec<ValueError>> {
-        let DeValue::Integer(number) = value else {
-            return Err(wrong_type(value, &self.expected()));
-        };
-        // TOML also has hexadecimal, octal and binary integers, but `parse_text` reads only decimal ones.
-        let decimal = match i128::from_str_radix(number.as_str(), number.radix()) {
-            Ok(parsed) => parsed.to_string(),
-            Err(_) => number.to_string(),
-        };
-        Ok(self.parse_text(&decimal)?)
+        match decimal_text(value) {
+            Some(decimal) if value.is_integer() => Ok(self.parse_text(&decimal)?),
+            _ => Err(wrong_type(value, &self.expected())),
+        }
     }
 
     fn render(&self, value: &T) -> Option<String> {
@@ -258,12 +265,8 @@ impl ValueType for Float {
     }
 
     fn parse_toml(&self, value: &DeValue<'_>) -> Result<f64, Vec<ValueError>> {
-        let text = match value {
-            DeValue::Float(number) => number.as_str(),
-            DeValue::Integer(number) => number.as_str(),
-            other => return Err(wrong_type(other, &self.expected())),
-        };
-        Ok(self.parse_text(text)?)
+        let text = decimal_text(value).ok_or_else(|| wrong_type(value, &self.expected()))?;
+        Ok(self.parse_text(&text)?)
     }
 
     fn render(&self, value: &f64) -> Option<String> {

@@ -9,11 +9,11 @@ export const again = () => dispatchEvent(new Event("again"));
  * @param {string} name
  * @param {Values} [query]
  */
-export const link = (page, name, query) =>
+export const link = (page, name, query, text = name) =>
   h(
     "a",
     { href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` },
-    name || "(no name)",
+    text || "(no name)",
   );
 
 /**
@@ -30,6 +30,12 @@ export const button = (action, label, more) =>
  */
 export const field = (label, attributes) =>
   h("label", {}, `${label} `, h("input", { autocomplete: "off", spellcheck: "false", ...attributes }));
+
+/** @param {Values} labels */
+export const labelText = (labels) =>
+  Object.entries(labels)
+    .map(([name, value]) => `${name}=${value}`)
+    .join(", ");
 
 /** @param {...Child} all */
 export const notes = (...all) =>

@@ -13,23 +13,18 @@ import {
   number,
   serverNow,
   show,
+  state,
   table,
   token,
 } from "./common.js";
-import { again, askGateway, button, confirm, field, link, notes, onAction, showAnswer } from "./actions.js";
-import { last, plot, trend } from "./plot.js";
+import { again, askGateway, button, confirm, field, labelText, link, notes, onAction, showAnswer } from "./actions.js";
+import { DAY, HOUR, MINUTE, last, plot, trend } from "./plot.js";
 
 const EXAMPLE =
   `curl -H 'content-type: application/json' -d '{"temperature":21.5}' ` +
   "http://127.0.0.1:8800/v1/devices/sensor-1/events";
 /** @type {Record<string, number>} */
-const RANGES = {
-  "1 hour": 3600e3,
-  "24 hours": 86400e3,
-  "7 days": 7 * 86400e3,
-  "30 days": 30 * 86400e3,
-  "1 year": 365 * 86400e3,
-};
+const RANGES = { "1 hour": HOUR, "24 hours": DAY, "7 days": 7 * DAY, "30 days": 30 * DAY, "1 year": 365 * DAY };
 
 /** @param {number} ms */
 const iso = (ms) => new Date(ms).toISOString();
@@ -40,9 +35,39 @@ const params = (values) =>
   new URLSearchParams(
     Object.entries(values).filter(([, value]) => value !== undefined && value !== null && value !== ""),
   );
-/** @param {DevicePage | Chart} answer */
-const behind = (answer) =>
-  answer.behind_bytes > 1e6 && `History is catching up, with ${bytes(answer.behind_bytes)} of stored events to go.`;
+
+/**
+ * Returns the notes about history as a whole.
+ * @param {DevicePage | Chart} answer
+ */
+const historyNotes = ({ problem, clock_jump: jump, behind_bytes: behind, quarantined: files }) => [
+  problem,
+  jump,
+  behind > 1e6 && `History is catching up, with ${bytes(behind)} of stored events to go.`,
+  files.length > 0 &&
+    `Old values or silences may be missing, because ${files.join(", ")} could not be read. ` +
+      "Restore a backup, or delete the file.",
+];
+
+/** @param {number} offset */
+const clockError = (offset) => `${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}`;
+
+/**
+ * Renders a last value, which no longer holds once its device is silent.
+ * @param {Series} series
+ * @param {number} seen
+ */
+function lastValue(series, seen) {
+  const isOld = serverNow - seen > series.silent_after_ms;
+  return h("b", { class: isOld && "old" }, isOld && series.has_value && "was ", last(series));
+}
+
+/**
+ * Returns the device's own name if it has another one for people, and its other labels.
+ * @param {Api["Device"] | Chart} device
+ */
+const details = ({ device, labels: { name, ...others } }) =>
+  [name && device, labelText(others)].filter(Boolean).join(", ");
 
 /**
  * Renders a page of `/v1/devices`.
@@ -50,29 +75,34 @@ const behind = (answer) =>
  * @param {string} none
  */
 export function deviceTable({ items }, none, withGateway = true) {
-  /** @param {Series} series */
-  const value = (series) =>
+  /** @type {(series: Series, seen: number) => HTMLElement} */
+  const value = (series, seen) =>
     h(
       "span",
       { class: "value" },
-      h("span", { class: "soft" }, series.name),
+      h("span", { class: "soft" }, series.label ?? series.name),
       " ",
-      h("b", {}, last(series)),
+      lastValue(series, seen),
       trend(series),
     );
   /** @param {Api["Device"]} device */
   const row = (device) => ({
     key: JSON.stringify([device.device, device.gateway]),
     cells: [
-      link("devices", device.device, { gateway: device.gateway }),
+      [
+        link("devices", device.device, { gateway: device.gateway }, device.labels.name),
+        " ",
+        h("small", { class: "soft" }, details(device)),
+      ],
       ...(withGateway ? [device.gateway ? link("gateways", device.gateway) : "–"] : []),
       h(
         "div",
         { class: "values" },
-        device.series.map(value),
+        device.series.map((series) => value(series, device.seen_ms)),
         device.total > device.series.length &&
           h("span", { class: "soft" }, `${number(device.total - device.series.length)} more`),
         !device.total && "–",
+        device.clock_offset_ms !== null && state("warn", `time ${clockError(device.clock_offset_ms)}`),
       ),
       ago(device.seen_ms, serverNow),
     ],
@@ -106,15 +136,9 @@ function pager(offset, { total, page }) {
   );
 }
 
-/** @param {DevicePage | Chart} answer */
-const quarantined = ({ quarantined: files }) =>
-  files.length > 0 &&
-  `Old values or silences may be missing, because ${files.join(", ")} could not be read. ` +
-    "Restore a backup, or delete the file.";
-
 /** @type {OpenPage} */
 export function devices(view, _, query) {
-  const search = field("Search devices or gateways", { id: "search", type: "search", value: query.get("name") ?? "" });
+  const search = field("Search names and labels", { id: "search", type: "search", value: query.get("name") ?? "" });
   const section = h(
     "section",
     {},
@@ -140,12 +164,16 @@ export function devices(view, _, query) {
     const crowded =
       answer.crowded.length > 0 &&
       `New devices or series of ${answer.crowded.join(", ")} are left out. Raise history.max_bytes.`;
+    const wrong = answer.wrong_clocks.map((one) => `${one.device} (${clockError(one.clock_offset_ms)})`);
+    const clocks =
+      wrong.length > 0 &&
+      `Check the clocks of ${wrong.join(", ")}. A device that is behind may only be sending old events.`;
     const start = !answer.total &&
       !name && [
         h("p", {}, "No device has sent anything yet. Try this on the gateway's machine, and it appears here:"),
         h("pre", {}, h("code", {}, EXAMPLE)),
       ];
-    show($("notes"), notes(answer.problem, behind(answer), crowded, quarantined(answer)), start);
+    show($("notes"), notes(...historyNotes(answer), crowded, clocks), start);
     show($("devices"), !start && deviceTable(answer, "No device matches the search."), pager(offset, answer));
   };
   return { look, everyMs: 2000 };
@@ -236,7 +264,7 @@ export function device(view, [name], query) {
   const look = async () => {
     const mine = (serial += 1);
     const when = range.span
-      ? { from: iso(serverNow - range.span) }
+      ? { from: iso(liveStart(range.span)) }
       : range.from && range.to
         ? { from: iso(range.from), to: iso(range.to) }
         : {};
@@ -244,7 +272,15 @@ export function device(view, [name], query) {
     if (query.has("gateway")) selected.set("gateway", query.get("gateway"));
     /** @param {object} more */
     const of = (more) => `${selected}&${params(more)}`;
-    const answer = await ask(`/v1/series?${of({ name: $("filter").value.trim(), offset, ...when })}`);
+    const wantedPage = { name: $("filter").value.trim(), offset, ...when };
+    const answer = await ask(`/v1/series?${of(wantedPage)}`);
+    const bars = counterSteps(answer);
+    if (bars) {
+      // The first answer's steps remain if the cloud refuses these, as for a zone that it does not know.
+      const second = await ask(`/v1/series?${of({ ...wantedPage, ...bars })}`).catch(() => answer);
+      const counters = new Map(second.series.filter((one) => one.is_counter).map((one) => [one.name, one]));
+      answer.series = answer.series.map((series) => counters.get(series.name) ?? series);
+    }
     if (mine !== serial || !page.isConnected) return;
     chart = answer;
     drawHead(chart, range);
@@ -254,24 +290,18 @@ export function device(view, [name], query) {
     layout = wanted;
     chart.series.forEach((series, at) => {
       const [title, target] = /** @type {HTMLCollectionOf<HTMLElement>} */ ($("charts").children[at].children);
+      const remarks = [
+        series.is_counter && `increase per ${duration(series.step_ms / 1000)}, `,
+        (series.is_counter || serverNow - series.at_ms > 2 * MINUTE) && ["last reading ", ago(series.at_ms, serverNow)],
+      ];
       show(
         title,
-        h(
-          "span",
-          {},
-          series.name,
-          " ",
-          h("small", { class: "soft" }, serverNow - series.at_ms > 120e3 && ago(series.at_ms, serverNow)),
-        ),
-        h("b", {}, last(series)),
+        h("span", { title: series.name }, series.label ?? series.name, " ", h("small", { class: "soft" }, remarks)),
+        lastValue(series, chart.seen_ms),
       );
       plot(target, series, chart.from_ms, chart.to_ms, zoom);
     });
-    show(
-      $("pages"),
-      pager(offset, chart),
-      hint(chart.total ? "Drag across a chart to zoom in." : "No series to show. History reads JSON and text."),
-    );
+    show($("pages"), pager(offset, chart), legend(chart));
     if (performance.now() - listed < 10e3 && listed) return;
     listed = performance.now();
     const { items } = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
@@ -296,18 +326,61 @@ export function device(view, [name], query) {
 }
 
 /**
+ * Returns the start of the last `span` milliseconds. The cloud would read stored events for a start within its steps.
+ * @param {number} span
+ */
+function liveStart(span) {
+  const step = span > 7 * DAY ? HOUR : span > DAY ? 15 * MINUTE : MINUTE;
+  return Math.floor((serverNow - span) / step) * step;
+}
+
+/**
+ * Returns the query for the bars of counters: local days in a week or more, and hours in a day or more.
+ * @param {Chart} chart
+ */
+function counterSteps({ series, from_ms: from, to_ms: to }) {
+  if (to - from < DAY || !series.some((one) => one.is_counter)) return null;
+  const isDaily = to - from >= 7 * DAY;
+  const start = isDaily ? new Date(from).setHours(0, 0, 0, 0) : new Date(from).setMinutes(0, 0, 0);
+  return { from: iso(start), step: isDaily ? "1d" : "1h", time_zone: Intl.DateTimeFormat().resolvedOptions().timeZone };
+}
+
+/** @param {Chart} chart */
+function legend({ total, series }) {
+  if (!total) return hint("No series to show. History reads JSON and text.");
+  return hint(
+    "Drag across a chart to zoom in. A dashed line is a value that holds while nothing new arrives.",
+    series.some((one) => one.approximate.length) &&
+      " Gray steps are approximate, because their events are too many to read or no longer stored.",
+    series.some((one) => one.uncertain.length) &&
+      " Red steps have readings whose time is uncertain, from a wrong clock.",
+  );
+}
+
+/** @param {Chart} chart */
+function clockNote({ clock_offset_ms: offset, seen_ms: seen }) {
+  if (offset === null) return null;
+  const isUnset = seen + offset < Date.UTC(2001, 0);
+  const effect =
+    offset > 0 || isUnset
+      ? "so it is drawn at its arrival. Check the clocks of device and gateway."
+      : "and it is drawn at that time. Either the device's clock is slow, or it is sending old events.";
+  return `The last event's time is ${clockError(offset)}, ${effect}`;
+}
+
+/**
  * @param {Chart} chart
  * @param {TimeRange} range
  */
 function drawHead(chart, range) {
-  const offset = chart.clock_offset_ms;
   show(
     $("title"),
-    chart.device || "(no name)",
+    chart.labels.name || chart.device || "(no name)",
     " ",
     h(
       "small",
       {},
+      details(chart) && `${details(chart)}, `,
       chart.gateway && ["on ", link("gateways", chart.gateway), ", "],
       "last event ",
       ago(chart.seen_ms, serverNow),
@@ -319,17 +392,8 @@ function drawHead(chart, range) {
       button("range", label, { "data-key": label, "aria-pressed": String(ms === range.span) }),
     ),
   );
-  show(
-    $("notes"),
-    notes(
-      chart.problem,
-      behind(chart),
-      quarantined(chart),
-      offset &&
-        `The last event's time is ${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}, ` +
-          "so it is drawn at its arrival. Check the clocks of device and gateway.",
-    ),
-  );
+  const omission = chart.omission && `A part of this device's events gives no readings: ${chart.omission}`;
+  show($("notes"), notes(...historyNotes(chart), clockNote(chart), omission));
   for (const id of /** @type {const} */ (["from", "to"]))
     if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(chart[`${id}_ms`]);
   $("commands-part").hidden = !chart.gateway;

@@ -19,7 +19,7 @@ import {
   state,
   table,
 } from "./common.js";
-import { askGateway, button, confirm, link, onAction, showAnswer } from "./actions.js";
+import { askGateway, button, confirm, labelText, link, onAction, showAnswer } from "./actions.js";
 import { deviceTable } from "./devices.js";
 import { configuration, named, presence, problems } from "./fleet.js";
 import { changes } from "./records.js";
@@ -264,12 +264,7 @@ function about(gateway) {
       gateway.health?.link_error && ["Last link error", gateway.health.link_error],
       ["Software", gateway.software ? `version ${gateway.software}` : "unknown"],
       ["Groups", gateway.groups.join(", ") || "none"],
-      Object.keys(labels).length > 0 && [
-        "Labels",
-        Object.entries(labels)
-          .map(([key, value]) => `${key}=${value}`)
-          .join(", "),
-      ],
+      labelText(labels) && ["Labels", labelText(labels)],
       (machines.length > 1 || machines[0]?.new_name) && [
         "Machines",
         machines.map((machine, at) =>

@@ -1,10 +1,12 @@
-// Draws a series over a range of time: numbers as a line within their band, states as a strip.
+// Draws a series over a range of time: numbers as a step line within their band, counters as bars, states as a strip.
 // A pointer or the arrow keys show values. Dragging, or the key +, zooms.
 
-import { count, h, show, svg } from "./common.js";
+import { count, h, serverNow, show, svg } from "./common.js";
 
 const [LEFT, RIGHT, TOP, BOTTOM, HEIGHT] = [52, 8, 8, 22, 150];
-const [MINUTE, HOUR, DAY] = [60e3, 3600e3, 86400e3];
+/** The least width of a state or a mark, in pixels, so that one minute shows in a day. */
+const VISIBLE = 3;
+export const [MINUTE, HOUR, DAY] = [60e3, 3600e3, 86400e3];
 // prettier-ignore
 const TICKS = [
   1e3, 5e3, 15e3, MINUTE, 5 * MINUTE, 15 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR,
@@ -20,7 +22,7 @@ const [days, months] = [format({ weekday: "short", day: "numeric", month: "short
  * Formats a value with at most `digits` significant digits: 21.5, 101.3K, 1.2e+30
  * @param {number} value
  */
-export function short(value, digits = 7) {
+function short(value, digits = 7) {
   const size = Math.abs(value);
   if (size >= 1e15 || (size > 0 && size < 1e-4)) return value.toExponential(digits > 5 ? 3 : 0);
   return value.toLocaleString("en", {
@@ -31,12 +33,6 @@ export function short(value, digits = 7) {
 
 /** @type {(row: Point | StateChange) => number} */
 const timeOf = ([time]) => time;
-/** @type {(point: Point) => number} */
-const minOf = ([, min]) => min;
-/** @type {(point: Point) => number} */
-const meanOf = ([, , mean]) => mean;
-/** @type {(point: Point) => number} */
-const maxOf = ([, , , max]) => max;
 
 /** @param {Series} series */
 const isBoolean = (series) => series.text === "true" || series.text === "false";
@@ -50,23 +46,19 @@ const withUnit = (series, text) => (series.unit ? `${text} ${series.unit}` : tex
  * Formats a series' last value.
  * @param {Series} series
  */
-export const last = (series) =>
-  series.text === "null"
-    ? "–"
-    : withUnit(
-        series,
-        series.number === null || isBoolean(series)
-          ? series.text
-          : short(series.number, Math.abs(series.number) >= 1e7 ? 15 : 7),
-      );
+export function last(series) {
+  if (!series.has_value) return "no value";
+  if (series.number === null || isBoolean(series)) return withUnit(series, series.text);
+  return withUnit(series, short(series.number, Math.abs(series.number) >= 1e7 ? 15 : 7));
+}
 
 /**
- * Returns three round values that span the points. They need not include zero.
- * @param {Point[]} points
+ * Returns three round values that span `values`. They need not include zero.
+ * @param {number[]} values
  */
-function axis(points) {
-  const min = Math.min(...points.map(minOf));
-  const max = Math.max(...points.map(maxOf));
+function axis(values) {
+  const min = Math.min(...values);
+  const max = Math.max(...values);
   const half = max / 2 - min / 2 || Math.abs(max) / 50 || 1;
   const step = 10 ** Math.floor(Math.log10(half));
   const margin = min === max ? half : 0;
@@ -84,15 +76,29 @@ function axis(points) {
 const scale = (low, high, top, size) => (value) => top + ((high / 2 - value / 2) / (high / 2 - low / 2 || 1)) * size;
 
 /**
- * Splits the points where the device was silent for much longer than usual.
- * @param {Point[]} points
+ * Returns each step of a series with its end. A local day can be an hour longer or shorter than `step_ms`.
+ * @param {Series} series
+ * @param {number} to
+ * @returns {Step[]}
  */
-function runs(points) {
-  const gaps = points.slice(1).map(([time], at) => time - timeOf(points[at]));
-  const longest = Math.max(MINUTE, 5 * [...gaps].sort((a, b) => a - b)[gaps.length >> 1]);
-  /** @type {Point[][]} */
+const stepsOf = ({ points, step_ms: length }, to) =>
+  points.map(([start, min, mean, max, readings], index) => {
+    const [next] = points[index + 1] ?? [Infinity];
+    const end = next - start < 1.5 * length ? next : Math.min(start + length, to);
+    return { start, end, min, mean, max, readings };
+  });
+
+/**
+ * Groups the steps that follow each other without a gap.
+ * @param {Step[]} steps
+ */
+function runs(steps) {
+  /** @type {Step[][]} */
   const all = [];
-  points.forEach((point, at) => (at && gaps[at - 1] <= longest ? all.at(-1).push(point) : all.push([point])));
+  for (const step of steps) {
+    if (all.at(-1)?.at(-1).end === step.start) all.at(-1).push(step);
+    else all.push([step]);
+  }
   return all;
 }
 
@@ -102,7 +108,7 @@ function runs(points) {
  */
 export function trend({ points }) {
   if (points.length < 2) return null;
-  const means = points.map(meanOf);
+  const means = points.map(([, , mean]) => mean);
   const y = scale(Math.min(...means), Math.max(...means), 2, 14);
   const from = timeOf(points[0]);
   const to = timeOf(points.at(-1));
@@ -134,59 +140,53 @@ function ticks(from, to, x, width) {
 }
 
 /**
+ * Draws a series that has numbers, with its axis.
  * @param {Series} series
  * @param {Scale} x
- * @param {number} width
+ * @param {number} to
  */
-function numbers(series, x, width) {
-  const isOnOff = isBoolean(series);
-  const values = isOnOff ? [0, 1] : axis(series.points);
+function numbers(series, x, to) {
+  const steps = stepsOf(series, to);
+  const increases = series.increases.map(([, increase]) => increase);
+  const isOnOff = isBoolean(series) && !series.is_counter;
+  const extremes = series.is_counter ? [0, ...increases] : steps.flatMap(({ min, max }) => [min, max]);
+  const values = isOnOff ? [0, 1] : axis(extremes);
   const y = scale(values[0], values.at(-1), TOP, HEIGHT - TOP - BOTTOM);
   const grid = values.map((value) => [
-    svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value) }),
+    svg("line", { class: "grid", x1: LEFT, x2: x(to), y1: y(value), y2: y(value) }),
     svg(
       "text",
       { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" },
       isOnOff ? String(value === 1) : short(value, 5),
     ),
   ]);
-  /**
-   * @param {Point[]} run
-   * @param {(point: Point) => number} valueOf
-   */
-  const path = (run, valueOf) =>
-    run
-      .map((point, at) =>
-        isOnOff && at
-          ? `H${x(timeOf(point)).toFixed(1)}V${y(valueOf(point)).toFixed(1)}`
-          : `${at ? "L" : ""}${x(timeOf(point)).toFixed(1)},${y(valueOf(point)).toFixed(1)}`,
-      )
-      .join("");
-  const parts = isOnOff ? [series.points] : runs(series.points);
-  const lines = parts.filter((run) => run.length > 1);
-  const dots = parts
-    .filter((run) => run.length === 1 || run === parts.at(-1))
-    .map((run) => svg("circle", { cx: x(timeOf(run.at(-1))), cy: y(meanOf(run.at(-1))), r: 2.5 }));
-  const band =
-    !isOnOff &&
-    svg("path", {
-      class: "area",
-      d: lines.map((run) => `M${path(run, maxOf)}L${path([...run].reverse(), minOf)}Z`).join(""),
-    });
-  const peaks = svg("path", {
-    class: "peaks",
-    d: parts
-      .filter((run) => run.length === 1 || isOnOff)
-      .flat()
-      .map(([time, min, , max]) => `M${x(time)},${y(min)}V${y(max)}`)
-      .join(""),
-  });
+  if (!series.is_counter) return [grid, line(steps, x, y)];
+  const bars = steps.map(({ start, end }, at) => `M${x(start)},${y(0)}V${y(increases[at])}H${x(end)}V${y(0)}Z`);
+  return [grid, svg("path", { class: "area bars", d: bars.join("") })];
+}
+
+/**
+ * Draws the means as a step line, dashed where nothing has arrived for more than an hour.
+ * @param {Step[]} steps
+ * @param {Scale} x
+ * @param {Scale} y
+ */
+function line(steps, x, y) {
+  const quiet = runs(steps.filter((step) => !step.readings)).filter((run) => run.at(-1).end - run[0].start > HOUR);
+  const quietSteps = new Set(quiet.flat());
+  /** @type {(run: Step[], key: "min" | "mean" | "max") => string[]} */
+  const corners = (run, key) =>
+    run.flatMap((step) => [step.start, step.end].map((at) => `${x(at).toFixed(1)},${y(step[key]).toFixed(1)}`));
+  /** @param {Step[]} run */
+  const means = (run) => `M${corners(run, "mean").join("L")}`;
+  /** @param {Step[]} run */
+  const band = (run) => `M${corners(run, "max").join("L")}L${corners(run, "min").reverse().join("L")}Z`;
+  const active = runs(steps.filter((step) => !quietSteps.has(step)));
   return [
-    grid,
-    band,
-    peaks,
-    svg("path", { class: "edge", d: lines.map((run) => `M${path(run, meanOf)}`).join("") }),
-    dots,
+    svg("path", { class: "area", d: active.map(band).join("") }),
+    svg("path", { class: "edge", d: active.map(means).join("") }),
+    svg("path", { class: "edge quiet", d: quiet.map(means).join("") }),
+    svg("circle", { cx: x(steps.at(-1).end), cy: y(steps.at(-1).mean), r: 2.5 }),
   ];
 }
 
@@ -196,41 +196,61 @@ function numbers(series, x, width) {
  * @param {number} to
  */
 function states(series, x, to) {
-  const names = [...new Set(series.states.map(([, name]) => name))].sort();
-  return series.states.map(([at, name], index) => {
+  const names = [...new Set(series.states.map(([, name]) => name))].sort().filter((name) => name !== null);
+  const strips = series.states.map(([at, name], index) => {
     const [until] = series.states[index + 1] ?? [to];
-    const [left, right] = [x(at), x(until)];
-    const label =
-      right - left > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: HEIGHT / 2 - 2 }, name);
-    return [
-      svg("rect", {
-        class: `strip s${names.indexOf(name) % 4}`,
-        x: left,
-        width: Math.max(1, right - left),
-        y: HEIGHT / 2 - 26,
-        height: 38,
-      }),
-      label,
-    ];
+    return { name, left: x(at), width: x(until) - x(at) };
   });
+  // The short ones come last, so that no neighbor covers them.
+  const drawn = strips.filter(({ name }) => name !== null).sort((a, b) => b.width - a.width);
+  return drawn.map(({ name, left, width }) => [
+    svg("rect", {
+      class: width < VISIBLE ? "brief" : `strip s${names.indexOf(name) % 4}`,
+      x: left,
+      width: Math.max(VISIBLE, width),
+      y: HEIGHT / 2 - 26,
+      height: 38,
+    }),
+    width > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: HEIGHT / 2 - 2 }, name),
+  ]);
 }
+
+/** The lists of a series' steps that are shaded. */
+const DOUBTS = /** @type {const} */ (["approximate", "uncertain"]);
+
+/**
+ * @param {Series} series
+ * @param {Scale} x
+ * @param {number} to
+ */
+const shades = (series, x, to) =>
+  DOUBTS.map((doubt) =>
+    series[doubt].map((start) => {
+      const width = Math.max(VISIBLE, x(Math.min(start + series.step_ms, to)) - x(start));
+      return svg("rect", { class: doubt, x: x(start), width, y: TOP, height: HEIGHT - TOP - BOTTOM });
+    }),
+  );
 
 /**
  * @param {Series} series
  * @param {Point | StateChange} row
  */
 function words(series, row) {
-  const time = `${days(timeOf(row))}, ${(series.step_ms < MINUTE ? seconds : minutes)(timeOf(row))}`;
-  if (row.length === 2) {
-    const [, state] = row;
-    return `${time}: ${state}`;
-  }
-  const [, min, mean, max, readings] = row;
-  if (isBoolean(series))
-    return `${time}: ${min === max ? min === 1 : `true in ${Math.round(100 * mean)}% of the readings`}`;
-  if (readings <= 1) return `${time}: ${withUnit(series, short(mean, 15))}`;
-  const spread = `${short(min)} to ${short(max)}, ${count(readings, "reading")}`;
-  return `${time}: ${withUnit(series, short(mean, 5))} (${spread})`;
+  const start = timeOf(row);
+  const time = `${days(start)}, ${(series.step_ms < MINUTE ? seconds : minutes)(start)}`;
+  const doubts = DOUBTS.filter((doubt) => series[doubt].includes(start));
+  return [`${time}: ${row.length === 2 ? (row[1] ?? "no value") : summary(series, row)}`, ...doubts].join(", ");
+}
+
+/**
+ * @param {Series} series
+ * @param {Point} point
+ */
+function summary(series, [start, min, mean, max, readings]) {
+  if (series.is_counter) return `+${withUnit(series, short(new Map(series.increases).get(start)))}`;
+  if (isBoolean(series)) return min === max ? String(min === 1) : `true for ${short(100 * mean, 2)}% of the time`;
+  if (min === max) return `${withUnit(series, short(max, 15))}${readings ? "" : " (no new reading)"}`;
+  return `${withUnit(series, short(mean, 5))} (${short(min)} to ${short(max)}, ${count(readings, "reading")})`;
 }
 
 /**
@@ -257,9 +277,9 @@ export function plot(target, series, from, to, zoom) {
   const rows = series.points.length ? series.points : series.states;
   shown.set(target, { ...shown.get(target), series, rows, x, time, from, to, zoom });
   const body = series.points.length
-    ? numbers(series, x, width)
+    ? numbers(series, x, to)
     : rows.length
-      ? states(series, x, to)
+      ? states(series, x, Math.min(to, Math.max(serverNow, series.at_ms)))
       : svg("text", { x: width / 2, y: HEIGHT / 2, "text-anchor": "middle" }, "no values in this time");
   const marks = [
     svg("rect", { class: "picked", y: TOP, height: HEIGHT - TOP - BOTTOM, width: 0 }),
@@ -268,11 +288,12 @@ export function plot(target, series, from, to, zoom) {
   const drawing = svg(
     "svg",
     { class: "chart", viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true" },
+    shades(series, x, to),
     body,
     ticks(from, to, x, width),
     marks,
   );
-  const label = `${series.name}. Now: ${last(series)}. The arrow keys move through time, and + and - zoom.`;
+  const label = `${series.label ?? series.name}. Last: ${last(series)}. The arrow keys move through time, and + and - zoom.`;
   show(
     target,
     h("figure", { tabindex: "0", role: "img", "aria-label": label }, drawing),
@@ -310,30 +331,23 @@ function listen(target) {
     const middle = at ?? (from + to) / 2;
     if (factor) zoom(middle - factor * (to - from), middle + factor * (to - from));
     else if (rows.length) {
-      const index = at === undefined ? Infinity : nearest(rows, at) + step;
+      const index = at === undefined ? Infinity : indexAt(rows, at) + step;
       set({ at: timeOf(rows[Math.max(0, Math.min(rows.length - 1, index))]) });
     }
   });
 }
 
 /**
- * Returns the index of the point that is closest to `at`, or of the state that holds then.
+ * Returns the index of the step or the state that has begun last at the time `at`.
  * @param {Plot["rows"]} rows
  * @param {number} at
  */
-const nearest = (rows, at) =>
-  rows.reduce(
-    (best, row, index) =>
-      (row.length === 2 ? timeOf(row) <= at : Math.abs(timeOf(row) - at) < Math.abs(timeOf(rows[best]) - at))
-        ? index
-        : best,
-    0,
-  );
+const indexAt = (rows, at) => Math.max(0, rows.filter((row) => timeOf(row) <= at).length - 1);
 
 /** @param {HTMLElement} target */
 function mark(target) {
   const { series, rows, x, at, start } = shown.get(target);
-  const row = at === undefined ? undefined : rows[nearest(rows, at)];
+  const row = at === undefined ? undefined : rows[indexAt(rows, at)];
   /**
    * @param {string} selector
    * @param {Attributes} attributes

@@ -50,6 +50,8 @@ interface Confirmation {
 type Point = Api["Series"]["points"][number];
 /** A change of state: time in milliseconds, and the state's name. */
 type StateChange = Api["Series"]["states"][number];
+/** A point with names, and with the end of its step. */
+type Step = { start: number; end: number; min: number; mean: number; max: number; readings: number };
 type Scale = (value: number) => number;
 type Zoom = (fromMs: number, toMs: number) => unknown;
 type TimeRange = { span?: number; from?: number; to?: number };

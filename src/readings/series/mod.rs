@@ -12,7 +12,8 @@ use tidegate_common::event::Timestamp;
 pub use self::event::{EventView, Extensions, SET_CLOCK_MS_MIN, TimeQuality};
 pub use self::json::{Text, text};
 pub use self::table::{
-    Definition, Marker, SILENT_AFTER_MS_DEFAULT, SILENT_AFTER_MS_MIN, SeriesKey, SeriesTable, SeriesTables,
+    Definition, MARKERS_MAX, Marker, SILENT_AFTER_MS_DEFAULT, SILENT_AFTER_MS_MIN, SeriesKey, SeriesTable,
+    SeriesTables, TABLES_MAX, TableError,
 };
 pub use self::walk::Omission;
 

@@ -1,6 +1,8 @@
 //! The `[[series]]` tables, which say what a payload does not. They change readings, never the stored events. [pure]
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 
 use super::{Reading, Value};
 use tidegate_common::event::pattern::matches;
@@ -10,6 +12,14 @@ use tidegate_common::event::pattern::matches;
 pub const SILENT_AFTER_MS_DEFAULT: i64 = 25 * 3_600_000;
 /// The shortest such time. A value therefore always holds within the longest summary that history keeps.
 pub const SILENT_AFTER_MS_MIN: i64 = 3_600_000;
+/// The longest such time.
+const SILENT_AFTER_MS_MAX: i64 = 3650 * 86_400_000;
+/// Maximum number of tables. Each series is compared with all of them.
+pub const TABLES_MAX: usize = 1000;
+/// Maximum number of markers in one table. Each reading is compared with all of them.
+pub const MARKERS_MAX: usize = 16;
+/// Maximum length of a pattern, a label, a unit or a marker.
+const TEXT_BYTES_MAX: usize = 256;
 
 /// All tables, in order. For each key, the last table that matches a series and sets the key counts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -25,26 +35,47 @@ pub struct SeriesTable {
     pub device: String,
     pub series: String,
     /// The name that people see.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
     /// The unit after scaling. It replaces the one that the device states.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub unit: Option<String>,
     /// The factor by which each number is multiplied. It is finite, and not 0.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "exact_scale")]
     pub scale: Option<f64>,
     /// The values, before scaling, with which the device says that it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub no_value: Option<Vec<Marker>>,
     /// Whether the series counts up and is reset now and then, so that its steps have an increase.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub counter: Option<bool>,
     /// The value ends when its device has sent no reading for this many milliseconds, which is at least an hour.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub silent_after_ms: Option<i64>,
 }
 
 /// A value that means "no value", such as -127 or "unavailable".
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(untagged)]
 pub enum Marker {
     Number(f64),
     Text(String),
+}
+
+/// An invalid value in a table. The message follows the name of its [key](Self::key).
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum TableError {
+    #[error("is not one line of at most {TEXT_BYTES_MAX} bytes; shorten it")]
+    Text { key: &'static str },
+    #[error("is {0}; write a finite number other than 0, such as 0.1")]
+    Scale(f64),
+    #[error("has {0} values; write at most {MARKERS_MAX}")]
+    MarkerCount(usize),
+    #[error("has the number {0}; write a finite number, or the text that the device sends in quotes")]
+    MarkerNumber(f64),
+    #[error("is out of range; write a duration from 1h to 3650d")]
+    SilentAfter,
 }
 
 /// The names that identify a series.
@@ -87,6 +118,76 @@ impl SeriesTable {
     pub fn matches(&self, key: SeriesKey<'_>) -> bool {
         matches(&self.series, key.series) && matches(&self.device, key.device) && matches(&self.gateway, key.gateway)
     }
+
+    pub fn has_same_patterns(&self, other: &Self) -> bool {
+        self.gateway == other.gateway && self.device == other.device && self.series == other.series
+    }
+
+    pub fn check(&self) -> Result<(), TableError> {
+        check_text("gateway", &self.gateway)?;
+        check_text("device", &self.device)?;
+        check_text("series", &self.series)?;
+        check_text("label", self.label.as_deref().unwrap_or_default())?;
+        check_text("unit", self.unit.as_deref().unwrap_or_default())?;
+        if let Some(scale) = self.scale.filter(|scale| !scale.is_normal()) {
+            return Err(TableError::Scale(scale));
+        }
+        if self.silent_after_ms.is_some_and(|ms| !(SILENT_AFTER_MS_MIN..=SILENT_AFTER_MS_MAX).contains(&ms)) {
+            return Err(TableError::SilentAfter);
+        }
+        let markers = self.no_value.as_deref().unwrap_or_default();
+        if markers.len() > MARKERS_MAX {
+            return Err(TableError::MarkerCount(markers.len()));
+        }
+        for marker in markers {
+            match marker {
+                Marker::Number(number) if !number.is_finite() => return Err(TableError::MarkerNumber(*number)),
+                Marker::Number(_) => {}
+                Marker::Text(text) => check_text("no_value", text)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl TableError {
+    /// Returns the key as a TOML file spells it.
+    pub fn key(&self) -> &'static str {
+        match self {
+            Self::Text { key } => key,
+            Self::Scale(_) => "scale",
+            Self::MarkerCount(_) | Self::MarkerNumber(_) => "no_value",
+            Self::SilentAfter => "silent_after",
+        }
+    }
+}
+
+/// Reads JSON only. serde_json 1.0 reads some numbers with an error in the last bit, and such a marker would match no
+/// reading.
+impl<'de> Deserialize<'de> for Marker {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
+        let raw = Box::<RawValue>::deserialize(json)?;
+        if let Ok(number) = raw.get().parse() {
+            return Ok(Self::Number(number));
+        }
+        serde_json::from_str(raw.get()).map(Self::Text).map_err(|_| D::Error::custom("expected a number or a text"))
+    }
+}
+
+/// Reads the number as exactly as a [`Marker`], so that the same file applied twice changes nothing.
+fn exact_scale<'de, D: Deserializer<'de>>(json: D) -> Result<Option<f64>, D::Error> {
+    match Option::deserialize(json)? {
+        Some(Marker::Number(scale)) => Ok(Some(scale)),
+        Some(Marker::Text(_)) => Err(D::Error::custom("expected a number")),
+        None => Ok(None),
+    }
+}
+
+fn check_text(key: &'static str, text: &str) -> Result<(), TableError> {
+    if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
+        return Err(TableError::Text { key });
+    }
+    Ok(())
 }
 
 impl Default for SeriesTable {
@@ -166,6 +267,14 @@ mod tests {
         assert_eq!(definition.unless_marker(Value::Number(85.0), "85.00"), Value::Missing);
         assert_eq!(definition.unless_marker(Value::State, "unavailable"), Value::Missing);
         assert_eq!(definition.unless_marker(Value::Number(8.5), "8.5"), Value::Number(8.5));
+    }
+
+    #[test]
+    fn numbers_of_a_table_are_read_back_from_json_exactly() {
+        let no_value = [3.4028235e38, 9.91e37, -3.4028234663852886e38, 1.1754944e-38].map(Marker::Number).to_vec();
+        let table = SeriesTable { scale: Some(1.0 / 3.6e6), no_value: Some(no_value), ..SeriesTable::default() };
+        let json = serde_json::to_string(&table).unwrap();
+        assert_eq!(tidegate_common::json::from_str::<SeriesTable>(&json).unwrap(), table);
     }
 
     #[test]

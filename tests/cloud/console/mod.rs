@@ -4,6 +4,7 @@
 //! requests.
 
 mod browser;
+mod charts;
 mod pages;
 mod site;
 

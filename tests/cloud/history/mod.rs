@@ -1,10 +1,12 @@
 //! Tests history, alerts, exports and retention of a running cloud.
 
 mod alerts;
+mod descriptions;
 mod exports;
 mod names;
 mod retention;
 mod senml;
+mod step_exports;
 mod unreadable_state;
 
 use std::time::{Duration, Instant};

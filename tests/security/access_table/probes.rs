@@ -99,6 +99,7 @@ pub const ROWS: [(&str, &[Probe]); 23] = [
         &[
             Http(Cloud, "POST /v1/gateways/press-7/devices/sensor-3/commands", COMMAND),
             Http(Cloud, "POST /v1/replays", r#"{"lane":"telemetry","target":"count"}"#),
+            Http(Cloud, "POST /v1/descriptions", "{}"),
             StoreDocument { is_signed: true },
         ],
     ),

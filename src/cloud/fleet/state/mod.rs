@@ -1,10 +1,11 @@
-//! Builds the control plane's state from the rollout log, the documents, the keys topic and the gateway
-//! reports. [pure]
+//! Builds the control plane's state from the rollout log, the documents, the keys topic, the descriptions and the
+//! gateway reports. [pure]
 //!
 //! A gateway is *fresh* while the leader has yet to look at it. A report makes it fresh, and so does a change that may
 //! call for another assignment or device list.
 
 mod ahead;
+pub mod descriptions;
 pub mod device_lists;
 pub mod documents;
 pub mod layers;
@@ -20,6 +21,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use self::ahead::AheadCheck;
+use self::descriptions::Descriptions;
 use self::device_lists::DeviceListCheck;
 use self::documents::{DocumentUpdate, Documents, UploadInfo};
 use self::layers::Layers;
@@ -45,6 +47,7 @@ pub struct ControlState {
     pub rollouts: Rollouts,
     pub recent: RecentChanges,
     pub documents: Documents,
+    pub descriptions: Descriptions,
     pub fleet: Fleet,
     pub members: Members,
     pub keys: Keys,

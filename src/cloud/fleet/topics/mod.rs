@@ -4,6 +4,7 @@
 //! process has read the message back.
 
 mod bundle_file;
+mod descriptions;
 mod documents;
 mod error;
 mod keys;
@@ -19,6 +20,7 @@ mod trust;
 use std::sync::Arc;
 
 pub use self::bundle_file::{BundleFile, SignedBundle};
+pub use self::descriptions::DescriptionsTopic;
 pub use self::documents::{DocumentsTopic, FetchError};
 pub use self::error::{AppendError, RequestError, SetupError};
 pub use self::keys::KeysTopic;
@@ -49,6 +51,7 @@ pub struct ControlTopics {
     pub log: Arc<RolloutLog>,
     pub documents: Arc<DocumentsTopic>,
     pub keys: Arc<KeysTopic>,
+    pub descriptions: Arc<DescriptionsTopic>,
     pub reports: Arc<ReportsTopic>,
 }
 
@@ -82,11 +85,13 @@ impl ControlTopics {
         let keys = start_writer("control keys", names::keys_topic(&replica.tenant));
         let log = start_writer("control log", names::rollouts_topic(&replica.tenant));
         let documents = start_writer("control documents", names::documents_topic(&replica.tenant));
+        let descriptions = start_writer("control descriptions", names::descriptions_topic(&replica.tenant));
         Ok(Self {
             trust: Arc::new(Trust::new(replica.clone(), config, inputs.controller_key, inputs.bundle_file)),
             log: Arc::new(RolloutLog::new(replica.clone(), log)),
             documents: Arc::new(DocumentsTopic::new(replica.clone(), documents)),
             keys: Arc::new(KeysTopic::new(replica.clone(), keys, config, inputs.generation)?),
+            descriptions: Arc::new(DescriptionsTopic::new(replica.clone(), descriptions)),
             reports: Arc::new(ReportsTopic::new(replica.clone(), config, inputs.lanes, metrics)),
             replica,
         })

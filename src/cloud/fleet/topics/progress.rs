@@ -2,11 +2,14 @@
 
 use std::time::Instant;
 
+use super::error::RequestError;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
     Log,
     Documents,
     Keys,
+    Descriptions,
     /// All partitions of the reports.
     Reports,
 }
@@ -17,6 +20,7 @@ pub enum ReaderId {
     Log,
     Documents,
     Keys,
+    Descriptions,
     Reports { partition: usize },
 }
 
@@ -42,6 +46,7 @@ pub struct ReadProgress {
     pub log: TopicProgress,
     pub documents: TopicProgress,
     pub keys: TopicProgress,
+    pub descriptions: TopicProgress,
     /// One for each partition. Never empty.
     pub reports: Vec<TopicProgress>,
 }
@@ -53,6 +58,7 @@ impl Topic {
             Self::Log => "the rollout log",
             Self::Documents => "the documents topic",
             Self::Keys => "the keys topic",
+            Self::Descriptions => "the descriptions topic",
             Self::Reports => "the reports topic",
         }
     }
@@ -64,6 +70,7 @@ impl Default for ReadProgress {
             log: TopicProgress::default(),
             documents: TopicProgress::default(),
             keys: TopicProgress::default(),
+            descriptions: TopicProgress::default(),
             reports: vec![TopicProgress::default()],
         }
     }
@@ -75,6 +82,7 @@ impl ReadProgress {
             Topic::Log => self.log.clone(),
             Topic::Documents => self.documents.clone(),
             Topic::Keys => self.keys.clone(),
+            Topic::Descriptions => self.descriptions.clone(),
             Topic::Reports => TopicProgress {
                 is_read: self.reports.iter().all(|partition| partition.is_read),
                 is_current: self.reports.iter().all(|partition| partition.is_current),
@@ -82,6 +90,17 @@ impl ReadProgress {
                 problem: self.reports.iter().find_map(|partition| partition.problem.clone()),
             },
         }
+    }
+
+    /// Fails until `topic` has been read to its end once.
+    pub fn require_read(&self, topic: Topic) -> Result<(), RequestError> {
+        let name = topic.name();
+        let text = match self.of(topic) {
+            TopicProgress { is_read: true, .. } => return Ok(()),
+            TopicProgress { problem: Some(problem), .. } => format!("{name} cannot be read: {problem}"),
+            _ => format!("the cloud is starting, and still reads {name}"),
+        };
+        Err(RequestError::Unavailable(text))
     }
 
     /// Returns whether every topic has been read to its end at least once.
@@ -98,6 +117,7 @@ impl ReadProgress {
             ReaderId::Log => Some(&mut self.log),
             ReaderId::Documents => Some(&mut self.documents),
             ReaderId::Keys => Some(&mut self.keys),
+            ReaderId::Descriptions => Some(&mut self.descriptions),
             ReaderId::Reports { partition } => self.reports.get_mut(partition),
         }
     }
@@ -109,6 +129,6 @@ impl ReadProgress {
     }
 
     fn readers(&self) -> impl Iterator<Item = &TopicProgress> {
-        [&self.log, &self.documents, &self.keys].into_iter().chain(&self.reports)
+        [&self.log, &self.documents, &self.keys, &self.descriptions].into_iter().chain(&self.reports)
     }
 }

@@ -43,6 +43,7 @@ impl Session {
             Box::pin(self.read_keys()),
             Box::pin(self.read_log()),
             Box::pin(self.read_documents()),
+            Box::pin(self.read_descriptions()),
             Box::pin(self.read_reports()),
         );
     }
@@ -86,6 +87,15 @@ impl Session {
             }
         };
         self.follow(ReaderId::Documents, None, apply).await;
+    }
+
+    async fn read_descriptions(&self) {
+        let apply = |entry: Option<Entry>| {
+            if let Some(entry) = entry {
+                self.topics.descriptions.apply(&entry);
+            }
+        };
+        self.follow(ReaderId::Descriptions, None, apply).await;
     }
 
     /// Reads all partitions of the reports, and adds a reader whenever there is a new partition.
@@ -160,6 +170,7 @@ impl Session {
             ReaderId::Log => names::rollouts_topic(tenant),
             ReaderId::Documents => names::documents_topic(tenant),
             ReaderId::Keys => names::keys_topic(tenant),
+            ReaderId::Descriptions => names::descriptions_topic(tenant),
             ReaderId::Reports { partition } => shard::reports_topic(tenant, partition),
         }
     }

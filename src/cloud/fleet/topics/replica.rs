@@ -90,13 +90,7 @@ impl Replica {
 
     /// Fails until `topic` has been read to its end once.
     pub fn require_read(&self, topic: Topic) -> Result<(), RequestError> {
-        let name = topic.name();
-        let text = match self.topic_state(topic) {
-            TopicState::Read => return Ok(()),
-            TopicState::Reading => format!("the cloud is starting, and still reads {name}"),
-            TopicState::Problem(problem) => format!("{name} cannot be read: {problem}"),
-        };
-        Err(RequestError::Unavailable(text))
+        self.lock().progress.require_read(topic)
     }
 
     /// Records that `reader` has reached the end of its topic.

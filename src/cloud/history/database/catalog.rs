@@ -7,7 +7,7 @@ use rusqlite::{Connection, Result, Row, params};
 use super::retention::CROWDED_MS;
 use super::{select_all, select_one};
 use crate::history::batch::LastValue;
-use tidegate_readings::series::SeriesKey;
+use tidegate_readings::series::{SeriesKey, SeriesTable};
 use tidegate_readings::steps::TimeSpan;
 
 /// Maximum number of gateways or devices that a notice names.
@@ -72,17 +72,25 @@ pub struct LastSeenFilter<'p> {
 }
 
 impl Catalog<'_> {
-    /// Lists the devices of one gateway, or of all. The search also applies to the gateway's name.
-    pub fn devices(&self, gateway: Option<&str>, page: PageRequest<'_>) -> Result<Page<DeviceRow>> {
+    /// Lists the devices of one gateway, or of all. The search also applies to the gateway's name. `also_found` has the
+    /// gateways and names of further devices that count as matches.
+    pub fn devices(
+        &self,
+        gateway: Option<&str>,
+        page: PageRequest<'_>,
+        also_found: &[[String; 2]],
+    ) -> Result<Page<DeviceRow>> {
         // With two separate conditions, SQLite can use the index if there is a gateway.
         let is_of_gateway = if gateway.is_some() { "gateway = ?1" } else { "?1 is null" };
         let has_text = "?2 = '' or instr(lower(name), lower(?2)) or instr(lower(gateway), lower(?2))";
-        let matches = format!("from devices where {is_of_gateway} and ({has_text})");
+        let is_also_found = "(gateway, name) in (select value ->> 0, value ->> 1 from json_each(?3))";
+        let matches = format!("from devices where {is_of_gateway} and ({has_text} or {is_also_found})");
+        let also_found = serde_json::json!(also_found).to_string();
 
         let count = format!("select count(*) {matches}");
-        let total = self.sql.query_row(&count, params![gateway, page.search], |row| row.get(0))?;
-        let list = format!("select * {matches} order by name, gateway limit ?3 offset ?4");
-        let values = params![gateway, page.search, page.limit, page.offset];
+        let total = self.sql.query_row(&count, params![gateway, page.search, also_found], |row| row.get(0))?;
+        let list = format!("select * {matches} order by name, gateway limit ?4 offset ?5");
+        let values = params![gateway, page.search, also_found, page.limit, page.offset];
         Ok(Page { rows: select_all(self.sql, &list, values, DeviceRow::from_row)?, total })
     }
 
@@ -99,6 +107,14 @@ impl Catalog<'_> {
         let device_glob = to_glob(filter.device_pattern);
         let values = params![filter.seen_ms.start(), filter.seen_ms.end(), gateway_glob, device_glob, filter.limit];
         select_all(self.sql, query, values, DeviceRow::from_row)
+    }
+
+    /// Returns whether the patterns of `table` match a series.
+    pub fn has_series_of(&self, table: &SeriesTable) -> Result<bool> {
+        let query = "select exists (select 1 from devices cross join series on series.device = devices.id
+                     where gateway glob ? and devices.name glob ? and series.name glob ?)";
+        let globs = [&table.gateway, &table.device, &table.series].map(|pattern| to_glob(pattern));
+        self.sql.query_row(query, globs, |row| row.get(0))
     }
 
     /// Returns when the last event of `gateway` was stored.

@@ -10,16 +10,12 @@ use serde::{Deserialize, Serialize};
 use crate::fleet::state::rollout::{GROUPS_MAX, GatewayName};
 use crate::topics::Cut;
 use tidegate_config::ValueError;
+use tidegate_config::labels::{self, LABELS_MAX, LabelError};
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
 use tidegate_pulsar::names::Shard;
 
 const FORMAT_VERSION: u32 = 1;
-
-/// Limits of a gateway's labels. With them, a request that carries a receipt stays below 32 KiB.
-const LABELS_MAX: usize = 32;
-const LABEL_NAME_BYTES_MAX: usize = 64;
-const LABEL_VALUE_BYTES_MAX: usize = 128;
 
 /// Number of hexadecimal digits of a token's digest that form its ID.
 const TOKEN_ID_DIGITS: usize = 12;
@@ -124,11 +120,8 @@ pub enum ProfileError {
     TooLarge,
     #[error("invalid group: {0}")]
     Group(#[from] ValueError),
-    #[error(
-        "invalid label; use a name of 1 to {LABEL_NAME_BYTES_MAX} letters, digits and -_./, and a value of at most \
-         {LABEL_VALUE_BYTES_MAX} bytes on one line"
-    )]
-    Label,
+    #[error(transparent)]
+    Label(#[from] LabelError),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -253,11 +246,10 @@ impl Profile {
     /// Returns this profile after a [`Change::Described`].
     #[must_use]
     pub fn changed(&self, groups: Option<&[String]>, labels: &BTreeMap<String, String>) -> Self {
-        let mut changed = Self { groups: groups.unwrap_or(&self.groups).to_vec(), labels: self.labels.clone() };
+        let mut changed =
+            Self { groups: groups.unwrap_or(&self.groups).to_vec(), labels: labels::changed(&self.labels, labels) };
         changed.groups.sort();
         changed.groups.dedup();
-        changed.labels.extend(labels.clone());
-        changed.labels.retain(|_, value| !value.is_empty());
         changed
     }
 
@@ -268,13 +260,7 @@ impl Profile {
         for group in &self.groups {
             tidegate_config::gateway_name(group)?;
         }
-        let is_valid = |(name, value): (&String, &String)| {
-            (1..=LABEL_NAME_BYTES_MAX).contains(&name.len())
-                && name.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_./".contains(&c))
-                && value.len() <= LABEL_VALUE_BYTES_MAX
-                && !value.contains(char::is_control)
-        };
-        if self.labels.iter().all(is_valid) { Ok(()) } else { Err(ProfileError::Label) }
+        Ok(labels::check(&self.labels)?)
     }
 
     /// Returns the estimated memory use in bytes.

@@ -1,16 +1,20 @@
 //! `tidegate export`: writes stored events to a file, as CSV, Parquet or NDJSON.
 
+#[cfg(feature = "cloud")]
+mod steps;
+
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Read};
+use std::io::{self, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::shared::args::{condition, range_end, range_start};
+use crate::shared::args::{Bound, condition};
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::terminal::{data_output, print_error};
 use crate::shared::text::pluralize;
 use tidegate_api::exports::Progress;
+use tidegate_config::units::parse_duration;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -22,6 +26,7 @@ device, series, value, text and unit. NDJSON has the whole events.
   tidegate export --device press-7 --from 24h --out press.csv
   tidegate export --series pressure --from 2026-12-22 --to 2026-12-22 --out tuesday.csv
   tidegate export --from 30d --where '$.temperature>=70' --out hot.parquet
+  tidegate export --device meter --step 1d --time-zone Europe/Berlin
   tidegate export --from 1h --format ndjson | jq .data
 
 Dates and times without a zone are in this machine's, and --to DATE includes that day. The console's page Devices has
@@ -38,11 +43,18 @@ pub struct ExportArgs {
     #[arg(long, value_name = "NAME")]
     series: Option<String>,
     /// Start, such as 24h, 2026-12-22 or "2026-12-22 08:00" [default: the oldest event]
-    #[arg(long, value_name = "TIME", value_parser = range_start)]
-    from: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = Bound::start)]
+    from: Option<Bound>,
     /// End, in the same forms [default: the newest event]
-    #[arg(long, value_name = "TIME", value_parser = range_end)]
-    to: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = Bound::end)]
+    to: Option<Bound>,
+    /// One CSV row per series and step, such as 15min, 1h or 1d, with minimum, mean, maximum and a counter's increase
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(requires = "device", conflicts_with_all = ["ty", "conditions"])]
+    step: Option<Duration>,
+    /// Time zone of the steps, and of --from and --to, such as Europe/Berlin [default: this machine's]
+    #[arg(long, value_name = "ZONE", requires = "step")]
+    time_zone: Option<String>,
     /// Only events from this gateway
     #[arg(long)]
     gateway: Option<String>,
@@ -66,14 +78,23 @@ const FORMATS: [&str; 3] = ["csv", "parquet", "ndjson"];
 
 pub fn run(args: &ExportArgs) -> Result<(), CliError> {
     let format = args.format.as_deref().map_or_else(|| format_of(args.out.as_deref()), Ok)?;
+    if let Some(step) = args.step {
+        if format != "csv" {
+            return Err(CliError::usage(format!("--step cannot write {format}; use csv")));
+        }
+        return export_steps(args, step);
+    }
     if format == "parquet" && args.out.is_none() && io::stdout().is_terminal() {
         return Err(CliError::usage("Parquet is not text; pass --out FILE"));
     }
+    let in_rfc_3339 = |bound: Bound| bound.in_local_zone().map(|time| time.to_string()).map_err(CliError::usage);
+    let from = args.from.map(in_rfc_3339).transpose()?;
+    let to = args.to.map(in_rfc_3339).transpose()?;
     let named = [
         ("device", &args.device),
         ("series", &args.series),
-        ("from", &args.from),
-        ("to", &args.to),
+        ("from", &from),
+        ("to", &to),
         ("gateway", &args.gateway),
         ("type", &args.ty),
     ];
@@ -84,7 +105,7 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
     let cloud = args.at.client()?;
     let (location, mut bytes) = cloud.download("GET", &format!("/v1/export?{}", query.join("&")), "")?;
     let copied = std::thread::scope(|scope| {
-        let copy = scope.spawn(move || save(&mut bytes, args.out.as_deref()));
+        let copy = scope.spawn(move || save(args.out.as_deref(), |out| io::copy(&mut bytes, out).map(drop)));
         let mut shown = Instant::now();
         while !copy.is_finished() {
             std::thread::sleep(POLL_INTERVAL);
@@ -121,6 +142,18 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
     Ok(())
 }
 
+#[cfg(feature = "cloud")]
+fn export_steps(args: &ExportArgs, step: Duration) -> Result<(), CliError> {
+    steps::run(args, step)
+}
+
+/// The time zones would make the program for gateways larger.
+#[cfg(not(feature = "cloud"))]
+fn export_steps(args: &ExportArgs, _step: Duration) -> Result<(), CliError> {
+    let option = if args.time_zone.is_some() { "--time-zone" } else { "--step" };
+    Err(CliError::usage(format!("the program for gateways has no time zones for {option}; use the full program")))
+}
+
 fn format_of(out: Option<&Path>) -> Result<&'static str, CliError> {
     match out.and_then(Path::extension).map(|end| end.to_string_lossy().to_lowercase()).as_deref() {
         None | Some("csv") => Ok("csv"),
@@ -138,19 +171,18 @@ fn is_local(error: &io::Error) -> bool {
     matches!(error.kind(), NotFound | PermissionDenied | StorageFull | ReadOnlyFilesystem | IsADirectory)
 }
 
-fn save(bytes: &mut impl Read, out: Option<&Path>) -> io::Result<()> {
+fn save(out: Option<&Path>, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
     let Some(out) = out else {
         let mut out = data_output();
-        return io::copy(bytes, &mut out).and_then(|_| out.flush());
+        return write(&mut out).and_then(|()| out.flush());
     };
     let named = |e: io::Error| io::Error::new(e.kind(), format!("cannot write {}: {e}", out.display()));
     // A rename would replace a device or a pipe, such as /dev/stdout.
     if fs::metadata(out).is_ok_and(|found| !found.is_file()) {
-        return io::copy(bytes, &mut File::create(out).map_err(named)?).map(drop);
+        return write(&mut File::create(out).map_err(named)?);
     }
     let partial = out.with_file_name(format!(".tidegate-{}.partial", tidegate_common::sys::random::hex16()));
-    let saved =
-        io::copy(bytes, &mut File::create_new(&partial).map_err(named)?).and_then(|_| fs::rename(&partial, out));
+    let saved = write(&mut File::create_new(&partial).map_err(named)?).and_then(|()| fs::rename(&partial, out));
     saved.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 

@@ -1,0 +1,43 @@
+//! `tidegate devices set`: changes the labels of a device in the cloud.
+
+use crate::shared::args::label;
+use crate::shared::cloud_client::CloudArgs;
+use crate::shared::devices::gateway_of;
+use crate::shared::error::CliError;
+use crate::shared::terminal::print;
+use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange};
+
+pub const AFTER: &str = "\
+The console shows a device's labels, and its search finds them. The label `name` is the name that people see.
+
+  tidegate devices set freezer-2 --label 'name=Fish freezer' --label place=Berlin
+  tidegate devices set freezer-2 --gateway store-7 --label place=
+
+`tidegate devices series list` prints all labels, and `tidegate devices series apply` sets them from a file.";
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct SetArgs {
+    /// Name of the device
+    device: String,
+    /// Its gateway [default: the only one that has a device of this name]
+    #[arg(long)]
+    gateway: Option<String>,
+    /// Label of the device, or NAME= to delete one; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = label, required = true)]
+    label: Vec<(String, String)>,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+pub fn set(args: &SetArgs) -> Result<(), CliError> {
+    let cloud = args.at.client()?;
+    let gateway = match &args.gateway {
+        Some(gateway) => gateway.clone(),
+        None => gateway_of(&cloud, &args.device)?,
+    };
+    let mut change = DescriptionsChange::default();
+    change.labels.entry(gateway.clone()).or_default().insert(args.device.clone(), args.label.iter().cloned().collect());
+    let _: ChangedDescriptions = cloud.post("/v1/descriptions", &change)?;
+    print(&format!("changed {} of gateway {gateway}\n", args.device));
+    Ok(())
+}
