@@ -20,6 +20,7 @@ use crate::roles::{RECEIVE_BYTES, Roles};
 use crate::store::{Pool, Space, Store, lock};
 use crate::topic::{Action, Policies, Topic, TopicRow};
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::{files, random};
 use tidegate_config::cloud;
@@ -73,6 +74,12 @@ impl Broker {
             // A killed process may have created a file without syncing its name.
             files::sync_dir(&dir).map_err(failed)?;
         }
+        let retention_clock = RetentionClock::open(&settings.dir, clock.clone());
+        let ages = retention_clock.ages();
+        for segment in segments.values().flatten().filter(|segment| ages.is_in_future(segment.stamp_ms())) {
+            // After a failure, the segment only starts to age again with each start.
+            let _ = ages.restamp(&segment.path());
+        }
         let saved_ledger = catalog.get::<u64>(&Kind::NextLedger.of(""));
         let after_segments = segments.values().flatten().map(|segment| segment.ledger + 1).max();
         let next_ledger = saved_ledger.unwrap_or(1).max(after_segments.unwrap_or(0));
@@ -86,6 +93,7 @@ impl Broker {
             readers: Pool::new("broker read", READER_THREADS).map_err(unavailable)?,
             dir,
             clock,
+            retention_clock,
             disk_errors: Default::default(),
         };
         let broker = Self {

@@ -50,12 +50,20 @@ async fn retain(broker: Arc<Broker>) {
     let store = &broker.store;
     let log = LogThrottle::default();
     let mut last_trim = Instant::now();
+    let mut has_logged_jump = false;
     loop {
         let _ = tokio::time::timeout(TICK, store.space.pressure.notified()).await;
         empty_trash(&broker).await;
         let dir = store.dir.clone();
         if let Ok(free) = store.readers.run(move || files::free_bytes(&dir)).await {
             store.space.set_free(free);
+        }
+        let shared_store = store.clone();
+        if let Ok(jump) = store.readers.run(move || Ok(shared_store.retention_clock.jump())).await {
+            if let Some(jump) = jump.filter(|_| !has_logged_jump) {
+                tracing::warn!("{jump}");
+            }
+            has_logged_jump = jump.is_some();
         }
         if last_trim.elapsed() >= RETENTION_EVERY {
             for topic in broker.topics("") {

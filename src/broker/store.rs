@@ -14,6 +14,7 @@ use crate::refusal::Refusal;
 use crate::roles::Roles;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::{files, tasks};
 
 /// Size at which a segment is full, in bytes. A topic's last segment is read when the topic is first used.
@@ -37,6 +38,7 @@ pub struct Store {
     /// Threads that read, so that consumers with a backlog never delay a receipt.
     pub readers: Pool,
     pub clock: Clock,
+    pub retention_clock: RetentionClock,
     pub disk_errors: LogThrottle,
 }
 

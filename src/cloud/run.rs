@@ -32,6 +32,7 @@ use tidegate_common::observe::spans::{self, Collector};
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, machine, random};
@@ -81,12 +82,11 @@ pub struct RunningCloud {
 impl RunningCloud {
     /// Starts the cloud side, which is ready once the API listens. It does not wait for Pulsar: an outage shows in the
     /// status line and is no reason for a restart.
-    pub fn start(config: &CloudConfig, listener: api::Listener) -> Result<Self, AppError> {
+    pub fn start(config: &CloudConfig, listener: api::Listener, clock: Clock) -> Result<Self, AppError> {
         let tasks = Tasks::new();
         // The export of spans stops after all other tasks, so that it gets their last spans.
         let spans = Tasks::new();
         let http = listener.local_addr();
-        let clock = Clock::system();
         let metrics = Metrics::of_process(&clock);
         spans::start(&spans, collector(config, http.port()), &clock, &metrics);
         let (monitors, control) = start(&tasks, config, listener, clock, &metrics)?;
@@ -122,7 +122,11 @@ pub fn start(
 ) -> Result<(Arc<[LaneMonitor]>, Control), StartError> {
     config.sinks.iter().try_for_each(create_sink_directory)?;
     let monitors = new_monitors(config, &clock);
-    let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
+    // The parts that cannot do without this directory report the error.
+    let _ = files::create_data_dir(&config.cloud.data_dir);
+    let retention_clock = Arc::new(RetentionClock::open(&config.cloud.data_dir, clock.clone()));
+    retention::watch_clock(tasks, retention_clock.clone(), monitors.first().cloned());
+    let control = Control::start(tasks, config, monitors.clone(), &clock, retention_clock.clone(), metrics)?;
     let replays = Replays::new(tasks, config, control.senders.clone(), &clock)?;
     let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
     let tls = load_tls(tasks, config, &clock, metrics)?;
@@ -135,6 +139,7 @@ pub fn start(
         tasks,
         config,
         clock: &clock,
+        retention_clock: &retention_clock,
         monitors: &monitors,
         metrics: &cloud_metrics,
         senders: &control.senders,
@@ -195,6 +200,7 @@ struct SinkStarter<'s> {
     tasks: &'s Tasks,
     config: &'s CloudConfig,
     clock: &'s Clock,
+    retention_clock: &'s Arc<RetentionClock>,
     monitors: &'s Arc<[LaneMonitor]>,
     metrics: &'s CloudMetrics,
     senders: &'s Senders,
@@ -212,7 +218,7 @@ impl SinkStarter<'_> {
             uploaded_lanes.push((monitor.clone(), consume.metrics.clone(), lock.clone()));
             self.start_lane(sink, lane, consume, lock)?;
         }
-        retention::start(self.tasks, sink, self.monitors, self.clock);
+        retention::start(self.tasks, sink, self.monitors, self.retention_clock);
         if let Sink::Files(files) = sink {
             let uploader = Uploader { config: files.clone(), lanes: uploaded_lanes };
             self.tasks.spawn_contained("completed files", uploader.run(self.tasks.stopping().clone()));

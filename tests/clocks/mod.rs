@@ -1,4 +1,7 @@
 //! Tests what gateways and servers do when their clocks, or those of their devices, are wrong.
 
+mod certificates;
 mod data_limits;
 mod gateway_time;
+mod remembered_times;
+mod retention;

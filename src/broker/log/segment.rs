@@ -69,6 +69,11 @@ impl Segment {
         self.dir.join(format!("{:016x}-{}-{}.log", self.topic, self.ledger, self.base))
     }
 
+    /// Returns the time of the last write as a retention clock takes it.
+    pub fn stamp_ms(&self) -> i64 {
+        self.modified_ms.cast_signed()
+    }
+
     fn salt(&self) -> u64 {
         self.topic ^ self.ledger
     }

@@ -1,7 +1,5 @@
 //! Tests what survives restarts, retention, deletion and the limit on disk space.
 
-use std::sync::atomic::Ordering;
-
 use pulsar::message::proto::command_ack::AckType;
 
 use super::*;
@@ -85,7 +83,7 @@ async fn broker_retention_deletes_old_segments_unless_retention_is_infinite() {
     assert!(!trim(Trim::ForSpace).await && !trim(Trim::Expired).await);
     site.admin("POST", RETENTION, r#"{"retentionTimeInMinutes":60,"retentionSizeInMB":-1}"#);
     assert!(!trim(Trim::Expired).await);
-    site.time_ms.fetch_add(3_600_000, Ordering::Relaxed);
+    site.clock.skip_ms(3_600_000);
     while trim(Trim::Expired).await {}
     assert_eq!(site.consumer().await.receive().await.0, 3, "the open segment stays");
 }

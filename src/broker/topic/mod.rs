@@ -231,14 +231,16 @@ impl Topic {
     }
 
     /// Returns the time of the last write to the oldest segment, if that segment may be deleted.
-    pub fn trimmable(&self, reason: Trim) -> Option<u64> {
+    pub fn trimmable(&self, reason: Trim) -> Option<i64> {
         let state = &mut *self.lock();
         let now_ms = self.store.clock.unix_ms_or_zero();
         if state.policies.retention.minutes >= 0 {
-            state.log.open_since_ms.take_if(|since_ms| now_ms.saturating_sub(*since_ms) > OPEN_MS_MAX);
+            state.log.open_since_ms.take_if(|since_ms| now_ms.abs_diff(*since_ms) > OPEN_MS_MAX);
         }
+        let ages = self.store.retention_clock.ages();
+        state.restamp_future_segments(&ages);
         let oldest = state.log.segments.first()?;
-        state.may_trim(self, reason, now_ms).then_some(oldest.modified_ms)
+        state.may_trim(self, reason, &ages).then(|| ages.written_ms(oldest.stamp_ms()))
     }
 
     /// Deletes the oldest segment if that is allowed, and returns whether it did.
@@ -256,11 +258,11 @@ impl Topic {
     }
 
     fn delete_oldest(self: &Arc<Self>, reason: Trim) -> io::Result<bool> {
-        let now_ms = self.store.clock.unix_ms_or_zero();
+        let ages = self.store.retention_clock.ages();
         let holds_snapshot = |state: &State| state.log.segments[0].ledger >= state.log.snapshot_ledger;
         let mut state = self.lock();
         // First save the deduplication state and the highest ledger ID in a newer segment.
-        let needs_snapshot = state.may_trim(self, reason, now_ms) && holds_snapshot(&state);
+        let needs_snapshot = state.may_trim(self, reason, &ages) && holds_snapshot(&state);
         state.needs_snapshot |= needs_snapshot;
         drop(state);
         if needs_snapshot {
@@ -268,7 +270,7 @@ impl Topic {
         }
         let _files = lock(&self.files);
         let mut state = self.lock();
-        if !state.may_trim(self, reason, now_ms) || holds_snapshot(&state) {
+        if !state.may_trim(self, reason, &ages) || holds_snapshot(&state) {
             return Ok(false);
         }
         let oldest = state.log.segments.remove(0);

@@ -255,6 +255,8 @@ impl Topic {
     fn record_write(&self, state: &mut State, mut segment: Segment, bytes: u64) {
         let log = &mut state.log;
         let now_ms = self.store.clock.unix_ms_or_zero();
+        // The retention clock must see each wrong time that becomes a stamp.
+        self.store.retention_clock.ages();
         self.store.space.count((bytes - segment.bytes).cast_signed());
         if log.segments.pop_if(|last| last.ledger == segment.ledger).is_none() {
             log.open_since_ms = Some(now_ms);

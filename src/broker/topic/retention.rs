@@ -2,15 +2,18 @@
 //! acknowledged always stays.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::{State, Topic};
 use crate::catalog::Kind;
 use crate::roles::{PROTECTED_MS, Usage};
 use crate::store::Store;
+use tidegate_common::sys::duration::millis;
+use tidegate_common::sys::retention_clock::DataAges;
 
 /// Time for which a segment stays without any retention. Pulsar keeps a ledger open at least this long, so clients
 /// are used to reading recent messages that no subscription holds.
-const GRACE_MS: u64 = 10 * 60 * 1000;
+const GRACE: Duration = Duration::from_secs(10 * 60);
 
 /// The reason to delete a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,8 +28,15 @@ pub enum Trim {
 }
 
 impl State {
+    /// Lets the segments from a clock that was ahead start to age. They would hold back all later ones.
+    pub(super) fn restamp_future_segments(&mut self, ages: &DataAges) {
+        for segment in self.log.segments.iter_mut().filter(|segment| ages.is_in_future(segment.stamp_ms())) {
+            segment.modified_ms = u64::try_from(ages.latest_ms).unwrap_or(0);
+        }
+    }
+
     /// Returns whether the oldest segment of `topic` may be deleted. If it is not loaded, `true` means "maybe".
-    pub(super) fn may_trim(&self, topic: &Topic, reason: Trim, now_ms: u64) -> bool {
+    pub(super) fn may_trim(&self, topic: &Topic, reason: Trim, ages: &DataAges) -> bool {
         let is_loaded = topic.loaded.initialized();
         let Some(oldest) = self.log.segments.first() else { return false };
         let end = self.log.end_of(0);
@@ -40,12 +50,13 @@ impl State {
         let bytes = u64::try_from(retention.megabytes).ok().map(|megabytes| megabytes.saturating_mul(1 << 20));
         match reason {
             Trim::Expired if is_last && self.log.open_since_ms.is_some() => false,
-            Trim::Expired if time_ms == Some(0) => now_ms.saturating_sub(oldest.modified_ms) >= GRACE_MS,
+            Trim::Expired if time_ms == Some(0) => ages.age(oldest.stamp_ms()) >= GRACE,
             Trim::Expired => {
-                let age_ms = now_ms.saturating_sub(oldest.modified_ms);
+                let age_ms = millis(ages.age(oldest.stamp_ms()));
+                // This follows the system clock, because a jump must not suspend the size limit.
+                let is_recent = topic.store.clock.unix_ms_or_zero().abs_diff(oldest.modified_ms) < PROTECTED_MS;
                 // One role must not push the recent events of others over a lane's size limit. Lanes are partitioned.
-                let is_protected =
-                    age_ms < PROTECTED_MS && topic.name.index() >= 0 && topic.store.roles.is_disk_shared();
+                let is_protected = is_recent && topic.name.index() >= 0 && topic.store.roles.is_disk_shared();
                 time_ms.is_some_and(|time_ms| age_ms >= time_ms)
                     || bytes.is_some_and(|bytes| !is_protected && self.log.bytes() - oldest.bytes >= bytes)
             }

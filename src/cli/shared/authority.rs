@@ -14,6 +14,7 @@ use rustls_pki_types::pem::PemObject as _;
 use super::error::CliError;
 use super::files::replace;
 use tidegate_common::security::certificates::Expiry;
+use tidegate_common::security::clock_skew::AUTHORITY_NAME;
 use tidegate_common::sys::clock::{Clock, MIN_PLAUSIBLE_MS};
 use tidegate_common::sys::{files, random};
 use tidegate_storage::service_user;
@@ -98,7 +99,7 @@ impl CertificateAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         // Use a random name: two CAs with the same name confuse clients that trust both.
-        params.distinguished_name.push(DnType::CommonName, format!("Tidegate authority {}", &random::hex16()[..8]));
+        params.distinguished_name.push(DnType::CommonName, format!("{AUTHORITY_NAME}{}", &random::hex16()[..8]));
         set_validity(&mut params, now, CA_DAYS);
         let key = KeyPair::generate().map_err(CliError::internal)?;
         let made = params.self_signed(&key).map_err(CliError::internal)?;

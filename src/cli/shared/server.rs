@@ -40,8 +40,11 @@ impl Server {
     /// Starts the broker before the cloud side, whose first connections then succeed without a retry.
     pub async fn start(config: &CloudConfig, mut listener: api::Listener) -> Result<Self, AppError> {
         let renewal = Renewal::at_start(config);
-        let broker = if config.is_embedded { Some(start_broker(config, listener.share()).await?) } else { None };
-        let cloud = RunningCloud::start(config, listener)?;
+        // The cloud dates the tokens that the broker judges, so both must count on from the same time in 1970.
+        let clock = Clock::system();
+        let broker =
+            if config.is_embedded { Some(start_broker(config, &clock, listener.share()).await?) } else { None };
+        let cloud = RunningCloud::start(config, listener, clock)?;
         if let Some(broker) = &broker {
             broker.register_metrics(&cloud.metrics);
         }
@@ -64,8 +67,8 @@ impl Server {
     }
 }
 
-async fn start_broker(config: &CloudConfig, shared: SharedPort) -> Result<RunningBroker, AppError> {
-    let broker = tidegate_broker::start_sharing(config, &Clock::system(), Some(shared)).await?;
+async fn start_broker(config: &CloudConfig, clock: &Clock, shared: SharedPort) -> Result<RunningBroker, AppError> {
+    let broker = tidegate_broker::start_sharing(config, clock, Some(shared)).await?;
     let config = config.clone();
     let provision = move || provision::provision(&config, 0, false, Duration::ZERO, &mut ProgressLog);
     let Err(e) = tokio::task::spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };

@@ -19,6 +19,7 @@ use super::error::CliError;
 use super::server_files::{first_certificate, issuer_of};
 use tidegate_common::security::certificates::Expiry;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::file_watch::{self, FileWatcher, ReloadTrigger};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
@@ -97,9 +98,8 @@ impl ServerCertificate {
         }
         let _lock = self.lock()?;
         self.finish_new_ca()?;
-        let expiry = |file: &Path| Expiry::of(file, &[first_certificate(file)?]);
-        let Some(current) = expiry(&self.files.certificate) else { return Ok(None) };
-        let Some(authority) = expiry(&self.dir().join(CA_FILE)) else { return Ok(None) };
+        let Some(current) = expiry_of(&self.files.certificate) else { return Ok(None) };
+        let Some(authority) = expiry_of(&self.dir().join(CA_FILE)) else { return Ok(None) };
         if !self.can_be_renewed() {
             return Ok(None);
         }
@@ -175,11 +175,16 @@ impl ServerCertificate {
     }
 }
 
+fn expiry_of(file: &Path) -> Option<Expiry> {
+    Expiry::of(file, &[first_certificate(file)?])
+}
+
 /// Renews the certificates of a cloud process. A failure is only logged, because it has months to be fixed.
 pub struct Renewal {
     certificates: Vec<ServerCertificate>,
     files: FileWatcher,
     checked: Instant,
+    clock_steps: ClockSteps,
 }
 
 impl Renewal {
@@ -187,21 +192,31 @@ impl Renewal {
     pub fn at_start(config: &CloudConfig) -> Self {
         let certificates = ServerCertificate::all_of(config);
         let files = FileWatcher::new(certificates.iter().map(|server| server.files.certificate.clone()));
-        let mut renewal = Self { certificates, files, checked: Instant::now() };
+        let clock_steps = ClockSteps::new(Clock::system());
+        let mut renewal = Self { certificates, files, checked: Instant::now(), clock_steps };
         renewal.check();
         renewal
     }
 
-    /// Keeps checking until `tasks` stops: every hour, when a certificate changes, and on SIGHUP.
+    /// Keeps checking until `tasks` stops: every hour, when a certificate changes, on SIGHUP, and when the clock is
+    /// set to a date at which a certificate is not valid. That certificate may have been issued by the wrong clock.
     pub fn watch(mut self, tasks: &Tasks) -> io::Result<()> {
         if self.certificates.is_empty() {
             return Ok(());
         }
         file_watch::start(tasks, "certificate renewal", move |trigger| {
-            if self.files.changed() || trigger == ReloadTrigger::Requested || self.checked.elapsed() >= CHECK_EVERY {
+            let is_outdated = self.clock_steps.take_ms().is_some() && !self.are_all_valid();
+            let is_due = trigger == ReloadTrigger::Requested || self.checked.elapsed() >= CHECK_EVERY;
+            if self.files.changed() || is_outdated || is_due {
                 self.check();
             }
         })
+    }
+
+    fn are_all_valid(&self) -> bool {
+        let now_s = Clock::system().unix_ms() / 1000;
+        let mut expiries = self.certificates.iter().filter_map(|server| expiry_of(&server.files.certificate));
+        expiries.all(|expiry| expiry.validity_error(now_s).is_none())
     }
 
     fn check(&mut self) {

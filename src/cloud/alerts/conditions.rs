@@ -31,6 +31,8 @@ const FORECAST_INTERVAL: Duration = Duration::from_secs(60);
 const SUMMARY_BYTES_MAX: usize = 500;
 /// Stands in for a sink's name in the alert about history itself.
 const HISTORY_AS_SINK: &str = "_history";
+/// Does the same in the alert about a jump of the clock, which holds back the deletion in all sinks.
+const CLOCK_AS_SINK: &str = "_clock";
 
 /// The condition of each gateway, by its name.
 type Gateways = BTreeMap<String, GatewayCondition>;
@@ -156,6 +158,9 @@ impl Conditions {
             if let Some(problem) = status.problems.get(retention::PART) {
                 let summary = format!("the sink {} {}", status.sink, problem.text);
                 add_finding(&mut findings, rule, sink_key(rule, &status.sink), &summary);
+            }
+            if let Some(problem) = status.problems.get(retention::CLOCK_PART) {
+                add_finding(&mut findings, rule, sink_key(rule, CLOCK_AS_SINK), &problem.text);
             }
         }
         // After a restart, an alert must stay until the sink has tried to delete again.

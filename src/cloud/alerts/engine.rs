@@ -127,6 +127,11 @@ impl Engine {
 
     /// Makes the changes that the passing of time causes. History has all readings stored before `complete_ms`.
     pub fn advance(&mut self, rules: &[AlertRule], now_ms: i64, complete_ms: i64) {
+        // A time from a clock that was ahead would keep an alert from firing and from ending.
+        for alert in self.alerts.values_mut().filter(|alert| alert.last_ms > now_ms + SKEW_MS_MAX) {
+            alert.last_ms = now_ms;
+            alert.since_ms = alert.since_ms.min(now_ms);
+        }
         for rule in rules {
             let alerts: Vec<Alert> = self.open_alerts_of(&rule.name, None).cloned().collect();
             for alert in &alerts {
@@ -177,6 +182,14 @@ impl Engine {
         }
         self.silences.push(silence);
         Ok(())
+    }
+
+    /// Moves the ends of the silences with these `ids` along with a clock that was set `step_ms` forward.
+    pub fn shift_silences(&mut self, ids: &BTreeSet<String>, step_ms: i64) {
+        for silence in self.silences.iter_mut().filter(|silence| ids.contains(&silence.id)) {
+            silence.until_ms += step_ms;
+            self.needs_saving = true;
+        }
     }
 
     pub fn remove_silence(&mut self, id: &str) -> Option<Silence> {

@@ -6,6 +6,7 @@
 //! ```
 //! The state lives in memory, and the file is only a copy. A full disk can therefore still be reported.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -24,6 +25,7 @@ use crate::history::follower::{BatchObserver, LastValueLookup};
 use tidegate_api::alerts::{AlertsView, OpenAlert, RuleView, Silence, State};
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_config::CloudConfig;
@@ -59,8 +61,16 @@ pub struct Alerts {
     senders: Vec<Sender>,
     clock: Clock,
     engine: Mutex<Engine>,
+    /// Locked after `engine`.
+    new_silences: Mutex<NewSilences>,
     /// Locked during a whole save, so that an older snapshot cannot replace a newer one.
     file: Mutex<SnapshotFile>,
+}
+
+/// The silences that this process has added. Their ends are on its clock, so they move when that is set.
+struct NewSilences {
+    ids: BTreeSet<String>,
+    clock_steps: ClockSteps,
 }
 
 struct SnapshotFile {
@@ -80,6 +90,7 @@ impl Alerts {
         Self {
             rules,
             senders: config.receivers.iter().cloned().map(Sender::new).collect(),
+            new_silences: Mutex::new(NewSilences { ids: BTreeSet::new(), clock_steps: ClockSteps::new(clock.clone()) }),
             clock,
             engine: Mutex::new(engine),
             file: Mutex::new(SnapshotFile { path, is_failing: false }),
@@ -119,7 +130,11 @@ impl Alerts {
             let rules = self.rules.iter().map(|rule| rule.name.clone()).collect();
             return Err(SilenceError::UnknownRule { pattern: silence.rule, rules });
         }
-        lock(&self.engine).add_silence(silence)?;
+        let mut engine = lock(&self.engine);
+        self.follow_clock(&mut engine);
+        lock(&self.new_silences).ids.insert(silence.id.clone());
+        engine.add_silence(silence)?;
+        drop(engine);
         self.save();
         Ok(())
     }
@@ -153,6 +168,10 @@ impl Alerts {
         let results = conditions.check(&self.rules, history, now_ms);
 
         let mut engine = lock(&self.engine);
+        if self.follow_clock(&mut engine) {
+            // The findings and `now_ms` may be from before the step.
+            return;
+        }
         for (rule, findings) in results {
             engine.reconcile(rule, findings, now_ms);
         }
@@ -165,6 +184,15 @@ impl Alerts {
         if needs_saving {
             self.save();
         }
+    }
+
+    /// Keeps the remaining time of the new silences if the clock was set. Returns whether it was.
+    fn follow_clock(&self, engine: &mut Engine) -> bool {
+        let mut new = lock(&self.new_silences);
+        new.ids = engine.silences().iter().filter_map(|silence| new.ids.get(&silence.id).cloned()).collect();
+        let Some(step_ms) = new.clock_steps.take_ms() else { return false };
+        engine.shift_silences(&new.ids, step_ms);
+        true
     }
 
     fn snapshot_for_saving(&self) -> Snapshot {

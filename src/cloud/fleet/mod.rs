@@ -71,6 +71,7 @@ use crate::store::senders::Senders;
 use crate::topics::FanoutWriter;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 
@@ -101,6 +102,7 @@ impl Control {
         config: &CloudConfig,
         lanes: Arc<[LaneMonitor]>,
         clock: &Clock,
+        retention_clock: Arc<RetentionClock>,
         metrics: &Metrics,
     ) -> Result<Self, SetupError> {
         let controller_key = config.control.controller_key.as_deref().map(topics::read_controller_key).transpose()?;
@@ -146,7 +148,7 @@ impl Control {
         tasks.spawn_contained("control permissions", permissions.clone().run(stop.clone()));
         tasks.spawn_contained("control tag secrets", tag_secrets::run(topics.keys.clone(), stop.clone()));
         tasks.spawn_contained("control snapshots", topics.reports.clone().save_snapshots(stop.clone()));
-        tasks.spawn_contained("control metrics", gauges.run(stop.clone()));
+        tasks.spawn_contained("control metrics", gauges.run(retention_clock, stop.clone()));
         let models = Models::start(tasks, config, &topics, metrics);
 
         Ok(Self {

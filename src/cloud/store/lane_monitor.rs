@@ -131,7 +131,7 @@ pub fn blocking_problem(lane: &LaneStatus) -> Option<&Problem> {
 
 /// Returns whether a problem of the component `part` keeps events from being stored.
 fn is_blocking(part: &str) -> bool {
-    part != bucket::PART && part != retention::PART
+    part != bucket::PART && part != retention::PART && part != retention::CLOCK_PART
 }
 
 impl LaneMonitor {

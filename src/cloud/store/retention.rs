@@ -4,6 +4,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -12,14 +13,20 @@ use tokio_util::sync::CancellationToken;
 use super::lane_monitor::LaneMonitor;
 use super::sinks::postgres::{self, ExpiryError};
 use super::stored::{self, StoredFile};
-use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock::SKEW_MS_MAX;
+use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::files;
+use tidegate_common::sys::retention_clock::{DataAges, RetentionClock};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::cloud::{FilesSink, Sink};
 
 /// The component under which a lane's status shows that old events cannot be deleted. No sink can have this name.
 pub const PART: &str = "old events";
+/// The component under which it shows that a jump of the clock holds deletion back.
+pub const CLOCK_PART: &str = "system clock";
 
+/// Interval at which the clock is watched. A wrong time that lasts less long can go unnoticed.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// A limit is enforced in steps of this share, because only completed files are deleted.
 const STEPS: u32 = 8;
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
@@ -54,15 +61,33 @@ pub fn with_small_files(config: &FilesSink) -> FilesSink {
     }
 }
 
+/// Starts the task that keeps `clock` up to date, and shows its jumps as a problem of `monitor`. Blocks on disk I/O.
+pub fn watch_clock(tasks: &Tasks, clock: Arc<RetentionClock>, monitor: Option<LaneMonitor>) {
+    let show_jump = move || match (clock.jump(), &monitor) {
+        (Some(jump), Some(monitor)) => monitor.set_problem(CLOCK_PART, jump.to_string()),
+        (None, Some(monitor)) => monitor.clear_problem(CLOCK_PART),
+        (_, None) => {}
+    };
+    // After a restart, an alert must not be resolved before the first look.
+    show_jump();
+    let stopping = tasks.stopping().clone();
+    tasks.spawn_contained("retention clock", async move {
+        while stopping.run_until_cancelled(tokio::time::sleep(CLOCK_INTERVAL)).await.is_some() {
+            // The panic hook logs a panic.
+            let _ = tokio::task::spawn_blocking(show_jump.clone()).await;
+        }
+    });
+}
+
 /// Starts the task that enforces the limits of `sink`. Several processes may do that at once.
 ///
 /// A failure is a problem of each of the sink's lanes in `monitors`.
-pub fn start(tasks: &Tasks, sink: &Sink, monitors: &[LaneMonitor], clock: &Clock) {
+pub fn start(tasks: &Tasks, sink: &Sink, monitors: &[LaneMonitor], clock: &Arc<RetentionClock>) {
     let monitors = monitors.iter().filter(|monitor| monitor.sink() == sink.name()).cloned().collect();
     tasks.spawn_contained("retention", run(sink.clone(), monitors, clock.clone(), tasks.stopping().clone()));
 }
 
-async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Clock, stopping: CancellationToken) {
+async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Arc<RetentionClock>, stopping: CancellationToken) {
     let (keep_for, max_bytes) = match &sink {
         Sink::Files(files) => (files.keep_for, files.max_bytes),
         Sink::Postgres(table) => (table.keep_for, None),
@@ -75,10 +100,10 @@ async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Clock, stopping: Can
     let mut pause = interval.min(SHORT_INTERVAL_MAX);
     while stopping.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         let task_sink = sink.clone();
-        let now_ms = clock.unix_ms();
+        let task_clock = clock.clone();
         let task_stopping = stopping.clone();
         let runtime = Handle::current();
-        let deleting = tokio::task::spawn_blocking(move || delete(&task_sink, now_ms, &runtime, &task_stopping));
+        let deleting = tokio::task::spawn_blocking(move || delete(&task_sink, &task_clock, &runtime, &task_stopping));
         // The panic hook has logged a panic.
         let Ok(deleted) = deleting.await else { continue };
         if stopping.is_cancelled() {
@@ -95,31 +120,48 @@ async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Clock, stopping: Can
     }
 }
 
-fn delete(sink: &Sink, now_ms: i64, runtime: &Handle, stopping: &CancellationToken) -> Result<(), RetentionError> {
+fn delete(
+    sink: &Sink,
+    clock: &RetentionClock,
+    runtime: &Handle,
+    stopping: &CancellationToken,
+) -> Result<(), RetentionError> {
     match sink {
         Sink::Files(files) => {
-            delete_files(files, now_ms).map_err(|source| RetentionError::Files { dir: files.dir.clone(), source })
+            delete_files(files, clock).map_err(|source| RetentionError::Files { dir: files.dir.clone(), source })
         }
-        Sink::Postgres(table) => Ok(postgres::expire(table, runtime, stopping)?),
+        Sink::Postgres(table) => Ok(postgres::expire(table, &clock.ages(), runtime, stopping)?),
         Sink::ClickHouse(_) => Ok(()),
     }
 }
 
-fn delete_files(config: &FilesSink, now_ms: i64) -> io::Result<()> {
+fn delete_files(config: &FilesSink, clock: &RetentionClock) -> io::Result<()> {
     let mut all = stored::all_files(&config.dir)?;
-    all.sort_by_key(|file| file.written_ms);
+    // This comes after the listing, so that no new file lies in its future.
+    let ages = clock.ages();
+    restamp_future_files(&mut all, &ages);
+    let all = stored::sort_by_time(all, |file| ages.written_ms(file.written_ms));
     let mut bytes: u64 = all.iter().map(|file| file.bytes).sum();
     for file in all.iter().filter(|file| !file.is_open) {
-        let is_old =
-            config.keep_for.is_some_and(|time| i128::from(now_ms - file.written_ms) > time.as_millis() as i128);
+        let is_old = config.keep_for.is_some_and(|time| ages.age(file.written_ms) > time);
         if !is_old && config.max_bytes.is_none_or(|max| bytes <= max) {
-            break;
+            continue;
         }
         files::remove_if_exists(&file.dir.join(&file.name))?;
         bytes -= file.bytes;
         tracing::debug!(sink = config.name, file = file.key(), "deleted a file beyond the sink's limits");
     }
     Ok(())
+}
+
+/// Lets the files from a clock that was ahead start to age.
+fn restamp_future_files(all: &mut [StoredFile], ages: &DataAges) {
+    for file in all.iter_mut().filter(|file| !file.is_open && ages.is_in_future(file.written_ms)) {
+        file.written_ms = ages.latest_ms;
+        if let Err(error) = ages.restamp(&file.dir.join(&file.name)) {
+            tracing::warn!(file = file.key(), %error, "cannot correct the time of a file, so it is kept for longer");
+        }
+    }
 }
 
 /// How a files sink fills its disk.
@@ -138,8 +180,12 @@ impl Forecast {
     }
 
     fn new(config: &FilesSink, all: &[StoredFile], free_bytes: u64, now_ms: i64) -> Self {
-        let recent = || all.iter().filter(|file| now_ms - file.written_ms < GROWTH_WINDOW_MS_MAX);
-        let since_ms = recent().map(|file| file.begun_ms().unwrap_or(file.written_ms)).min().unwrap_or(now_ms);
+        let window_ms = now_ms - GROWTH_WINDOW_MS_MAX..=now_ms + SKEW_MS_MAX;
+        let recent = || all.iter().filter(|file| window_ms.contains(&file.written_ms));
+        // An earlier time in a name is from a clock that was behind.
+        let earliest_ms = window_ms.start() - signed_millis(config.rotate_after);
+        let begun_ms = |file: &StoredFile| file.begun_ms().filter(|ms| *ms >= earliest_ms).unwrap_or(file.written_ms);
+        let since_ms = recent().map(begun_ms).min().unwrap_or(now_ms);
         let per_ms =
             recent().map(|file| file.bytes).sum::<u64>() as f64 / (now_ms - since_ms).max(GROWTH_WINDOW_MS_MIN) as f64;
         let limits =
@@ -191,5 +237,45 @@ mod tests {
             let keep_for = Some(Duration::from_secs(days * 86_400));
             assert_eq!(forecast(FilesSink { keep_for, max_bytes, ..FilesSink::default() }).is_urgent(), is_urgent);
         }
+    }
+
+    #[test]
+    fn forecast_ignores_the_times_of_a_wrong_clock() {
+        let now_ms = Timestamp::parse("2026-12-03T00:00:00Z").unwrap().unix_ms();
+        let file = |name: &str, bytes, written_ms| StoredFile {
+            name: name.to_owned(),
+            dir: "a".into(),
+            bytes,
+            written_ms,
+            is_open: false,
+        };
+        let all = [
+            file("2026-12-01T00-00-00Z-000001.ndjson.zst", 100_000_000, now_ms),
+            file("1970-01-01T00-00-00Z-000002.ndjson.zst", 100_000_000, now_ms),
+            file("2032-01-01T00-00-00Z-000003.ndjson.zst", 900_000_000, 2 * now_ms),
+        ];
+        assert_eq!(Forecast::new(&FilesSink::default(), &all, 1 << 30, now_ms).bytes_per_day / 1_000_000, 100);
+    }
+
+    #[test]
+    fn size_limit_deletes_by_file_number_whatever_the_clock_said() {
+        let dir = tempfile::tempdir().unwrap();
+        let lane = dir.path().join("lane");
+        std::fs::create_dir(&lane).unwrap();
+        let (clock, _) = tidegate_common::sys::clock::Clock::set_to(1_800_000_000_000);
+        let mut names = Vec::new();
+        for (number, unix_s) in (1..).zip([1_700_000_000_u32, 2_000_000_000, 1_700_000_001, 5]) {
+            let name = crate::store::sinks::files::file_name(1000 * i64::from(unix_s), number);
+            let file = std::fs::File::create(lane.join(&name)).unwrap();
+            file.set_len(100).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(unix_s.into())).unwrap();
+            names.push(name);
+        }
+        let listed = || Vec::from_iter(stored::all_files(dir.path()).unwrap().into_iter().map(|file| file.name));
+        assert_eq!(listed(), names);
+
+        let config = FilesSink { dir: dir.path().to_owned(), max_bytes: Some(200), ..FilesSink::default() };
+        delete_files(&config, &RetentionClock::open(dir.path(), clock)).unwrap();
+        assert_eq!(listed(), names[2..]);
     }
 }

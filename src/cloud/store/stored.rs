@@ -81,7 +81,7 @@ impl<'l> StoredEvent<'l> {
 /// A completed file, or the committed part of an open one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredFile {
-    /// The name that it has once it is completed. Names sort by the time at which their files were begun.
+    /// The name that it has once it is completed.
     pub name: String,
     /// The lane's directory.
     pub dir: PathBuf,
@@ -101,6 +101,11 @@ impl StoredFile {
     pub fn begun_ms(&self) -> Option<i64> {
         let (date, time) = self.name.get(..20)?.split_once('T')?;
         Timestamp::parse(&format!("{date}T{}", time.replace('-', ":"))).ok().map(Timestamp::unix_ms)
+    }
+
+    /// Returns the number at the end of the name, which rises within a lane.
+    fn number(&self) -> Option<u64> {
+        self.name.strip_suffix(files::EXTENSION)?.rsplit('-').next()?.parse().ok()
     }
 
     /// Returns `false` if the file has other bytes at `offset` than those that begin a frame (RFC 8878, 3.1.1).
@@ -187,7 +192,21 @@ pub fn all_files(sink: &Path) -> io::Result<Vec<StoredFile>> {
     }
     found.sort_unstable_by(|a, b| (&a.name, &a.dir, b.bytes).cmp(&(&b.name, &b.dir, a.bytes)));
     found.dedup_by(|a, b| (&a.name, &a.dir) == (&b.name, &b.dir));
-    Ok(found)
+    Ok(sort_by_time(found, |file| file.begun_ms().unwrap_or(file.written_ms)))
+}
+
+/// Merges the lanes by `time_ms`. Each lane's files are in the order of their numbers, because a clock can be wrong.
+pub fn sort_by_time(mut all: Vec<StoredFile>, time_ms: impl Fn(&StoredFile) -> i64) -> Vec<StoredFile> {
+    all.sort_by_cached_key(|file| (file.dir.clone(), file.number()));
+    let mut timed: Vec<(i64, StoredFile)> = Vec::with_capacity(all.len());
+    for file in all.into_iter().rev() {
+        let next_in_lane = timed.last().filter(|(_, next)| next.dir == file.dir);
+        let next_ms = next_in_lane.map_or(i64::MAX, |(next_ms, _)| *next_ms);
+        timed.push((time_ms(&file).min(next_ms), file));
+    }
+    timed.reverse();
+    timed.sort_by_key(|(time_ms, _)| *time_ms);
+    timed.into_iter().map(|(_, file)| file).collect()
 }
 
 fn written_ms(file: &fs::Metadata) -> i64 {

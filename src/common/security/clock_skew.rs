@@ -5,6 +5,9 @@
 //! the newest `notBefore` in the chain. A CA's signature on a certificate shows that its `notBefore` has passed. A
 //! certificate is therefore never rejected as *not yet* valid. An expired one is accepted only while the clock is
 //! wrong, and only if it expired between the adjusted time and the real time.
+//!
+//! A gateway ignores all dates of its fleet's server, if Tidegate made the CA. A clock that is ahead would otherwise
+//! cut it off from the only server that can tell it the time. The trust bundle ends the trust in that CA.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,14 +22,45 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::sys::clock::{Clock, EARLIEST_S};
 
+/// The start of the common name of each CA that Tidegate makes.
+pub const AUTHORITY_NAME: &str = "Tidegate authority ";
+
 /// Server certificate verifier that tolerates a system clock that is behind.
 #[derive(Debug)]
-pub struct SkewTolerantServerVerifier(Arc<WebPkiServerVerifier>);
+pub struct SkewTolerantServerVerifier {
+    verifier: Arc<WebPkiServerVerifier>,
+    /// Has only the CAs whose certificates are valid at any date.
+    undated: Option<Arc<WebPkiServerVerifier>>,
+}
 
 impl SkewTolerantServerVerifier {
     pub fn new(roots: RootCertStore, provider: Arc<CryptoProvider>) -> Result<Self, VerifierBuilderError> {
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().map(Self)
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
+        Ok(Self { verifier, undated: None })
     }
+
+    /// Returns a verifier for the CAs of a trust bundle. It ignores the dates from those that Tidegate made.
+    pub fn of_bundle(cas: &[CertificateDer<'_>], provider: Arc<CryptoProvider>) -> Result<Self, VerifierBuilderError> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(cas.iter().cloned());
+        let mut undated_roots = RootCertStore::empty();
+        undated_roots.add_parsable_certificates(cas.iter().filter(|ca| is_made_by_tidegate(ca)).cloned());
+        // This fails without a CA.
+        let undated = Self::new(undated_roots, provider.clone()).ok().map(|undated| undated.verifier);
+        Ok(Self { undated, ..Self::new(roots, provider)? })
+    }
+}
+
+fn is_made_by_tidegate(ca: &CertificateDer<'_>) -> bool {
+    let Ok((_, ca)) = x509_parser::parse_x509_certificate(ca) else { return false };
+    ca.subject().iter_common_name().any(|name| name.as_str().is_ok_and(|name| name.starts_with(AUTHORITY_NAME)))
+}
+
+/// Returns the time from which `certificate` is valid.
+fn not_before(certificate: &CertificateDer<'_>) -> Option<UnixTime> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let unix_s = u64::try_from(certificate.validity().not_before.timestamp()).ok()?;
+    Some(UnixTime::since_unix_epoch(Duration::from_secs(unix_s)))
 }
 
 /// Client certificate verifier that tolerates a system clock that is behind, and prefers a trusted time to it.
@@ -56,10 +90,7 @@ fn warn_clock_behind(adjusted: UnixTime, now: UnixTime) {
 /// Returns the time at which to validate `chain`: the latest of `now`, [`EARLIEST_S`] and every `notBefore` in the
 /// chain.
 fn validation_time<'c>(now: UnixTime, chain: impl Iterator<Item = &'c CertificateDer<'c>>) -> UnixTime {
-    let begins = chain.filter_map(|der| {
-        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-        u64::try_from(certificate.validity().not_before.timestamp()).ok()
-    });
+    let begins = chain.filter_map(not_before).map(|time| time.as_secs());
     UnixTime::since_unix_epoch(Duration::from_secs(begins.fold(now.as_secs().max(EARLIEST_S), u64::max)))
 }
 
@@ -72,8 +103,15 @@ impl ServerCertVerifier for SkewTolerantServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if let Some(undated) = &self.undated
+            && let Some(begin) = not_before(end_entity)
+            && let Ok(verified) = undated.verify_server_cert(end_entity, &[], server_name, ocsp_response, begin)
+        {
+            return Ok(verified);
+        }
         let adjusted = validation_time(now, std::iter::once(end_entity).chain(intermediates));
-        let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, adjusted)?;
+        let verified =
+            self.verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, adjusted)?;
         if adjusted > now {
             warn_clock_behind(adjusted, now);
         }
@@ -86,7 +124,7 @@ impl ServerCertVerifier for SkewTolerantServerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, cert, dss)
+        self.verifier.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -95,11 +133,11 @@ impl ServerCertVerifier for SkewTolerantServerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, cert, dss)
+        self.verifier.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.verifier.supported_verify_schemes()
     }
 }
 
@@ -170,11 +208,37 @@ mod tests {
     }
 
     fn authority() -> CertifiedIssuer<'static, KeyPair> {
+        authority_named("an authority")
+    }
+
+    fn authority_named(name: &str) -> CertifiedIssuer<'static, KeyPair> {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.distinguished_name.push(DnType::CommonName, "an authority");
+        params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2090, 1, 1));
         CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn dates_are_ignored_only_for_a_ca_that_tidegate_made_and_the_bundle_names() {
+        let name = format!("{AUTHORITY_NAME}1");
+        let [ours, impostor, public] = [name.as_str(), name.as_str(), "a public authority"].map(authority_named);
+        let cas = [&ours, &public].map(|ca| ca.as_ref().der().clone());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let of_bundle = SkewTolerantServerVerifier::of_bundle(&cas, provider.clone()).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(cas);
+        let of_file = SkewTolerantServerVerifier::new(roots, provider).unwrap();
+        let accepts = |verifier: &SkewTolerantServerVerifier, ca, host: &'static str| {
+            let in_2100 = UnixTime::since_unix_epoch(Duration::from_secs(130 * 31_556_952));
+            let host = ServerName::try_from(host).unwrap();
+            verifier.verify_server_cert(&server(ca, 2030, 2031), &[], &host, &[], in_2100).is_ok()
+        };
+        assert!(accepts(&of_bundle, &ours, "pulsar.example"));
+        assert!(!accepts(&of_bundle, &ours, "other.example"));
+        assert!(!accepts(&of_bundle, &impostor, "pulsar.example"));
+        assert!(!accepts(&of_bundle, &public, "pulsar.example"));
+        assert!(!accepts(&of_file, &ours, "pulsar.example"));
     }
 
     #[test]

@@ -28,9 +28,18 @@ static CLIENTS: Mutex<Vec<CachedClient>> = Mutex::new(Vec::new());
 
 static SYSTEM_CAS: Mutex<Option<(Instant, Certificates)>> = Mutex::new(None);
 
+/// Who has chosen the CA certificates that a client trusts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CaSource {
+    Configuration,
+    /// See [`SkewTolerantServerVerifier::of_bundle`].
+    TrustBundle,
+}
+
 struct CachedClient {
     /// The files with the CA certificates, the client certificate and the key.
     paths: [Option<PathBuf>; 3],
+    source: CaSource,
     authorities: Certificates,
     identity: Option<Identity>,
     config: Arc<ClientConfig>,
@@ -71,20 +80,30 @@ pub fn client(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsError> {
 /// Like [`client`], but with an optional client certificate, given as the paths of the certificate chain and the
 /// private key.
 pub fn client_as(ca_file: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>, TlsError> {
+    client_trusting(CaSource::Configuration, ca_file, identity)
+}
+
+/// Like [`client_as`], for CA certificates from any `source`.
+pub fn client_trusting(
+    source: CaSource,
+    ca_file: Option<&Path>,
+    identity: Option<(&Path, &Path)>,
+) -> Result<Arc<ClientConfig>, TlsError> {
     let (certificate_file, key_file) = identity.unzip();
     let paths = [ca_file, certificate_file, key_file].map(|path| path.map(Path::to_owned));
     let authorities = authorities(ca_file)?;
     let identity = identity.map(|(certificate, key)| read_identity(certificate, key)).transpose()?;
     let mut clients = CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let cached = clients.iter().position(|client| client.paths == paths).map(|index| clients.remove(index));
+    let position = clients.iter().position(|client| client.paths == paths && client.source == source);
+    let cached = position.map(|index| clients.remove(index));
     let config = match cached {
         Some(cached) if cached.authorities == authorities && cached.identity == identity => cached.config,
-        _ => Arc::new(build(&authorities, identity.as_ref())?),
+        _ => Arc::new(build(source, &authorities, identity.as_ref())?),
     };
     if clients.len() == CLIENTS_MAX {
         clients.remove(0);
     }
-    clients.push(CachedClient { paths, authorities, identity, config: config.clone() });
+    clients.push(CachedClient { paths, source, authorities, identity, config: config.clone() });
     Ok(config)
 }
 
@@ -122,14 +141,21 @@ fn read_identity(certificate: &Path, key: &Path) -> Result<Identity, TlsError> {
     Ok((chain, PrivateKeyDer::from_pem_file(key).map_err(|e| failed(key, e))?))
 }
 
-fn build(authorities: &[CertificateDer<'static>], identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
+fn build(
+    source: CaSource,
+    authorities: &[CertificateDer<'static>],
+    identity: Option<&Identity>,
+) -> Result<ClientConfig, TlsError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities.iter().cloned());
     if authorities.is_empty() {
         roots.roots = webpki_roots::TLS_SERVER_ROOTS.to_vec();
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = SkewTolerantServerVerifier::new(roots, provider.clone())?;
+    let verifier = match source {
+        CaSource::Configuration => SkewTolerantServerVerifier::new(roots, provider.clone())?,
+        CaSource::TrustBundle => SkewTolerantServerVerifier::of_bundle(authorities, provider.clone())?,
+    };
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous() // required for any custom verifier; this one only adjusts the time
@@ -205,6 +231,6 @@ mod tests {
     #[test]
     fn tls_client_has_built_in_roots_on_a_system_without_ca_certificates() {
         // rustls refuses to build a verifier without roots.
-        build(&[], None).unwrap();
+        build(CaSource::Configuration, &[], None).unwrap();
     }
 }

@@ -3,6 +3,7 @@
 
 pub mod backoff;
 pub mod clock;
+pub mod clock_steps;
 pub mod command;
 pub mod crc32c;
 pub mod digest;

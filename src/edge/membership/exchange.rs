@@ -18,7 +18,7 @@ use hyper::{Method, Request, header};
 use hyper_util::rt::TokioIo;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -201,11 +201,10 @@ fn verify_certificate(
     name: &ServerName<'_>,
     cas: &[CaCertificate],
 ) -> Result<(), CertificateError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(cas.iter().map(|ca| CertificateDer::from(ca.0.as_slice())));
+    let cas: Vec<_> = cas.iter().map(|ca| CertificateDer::from(ca.0.as_slice())).collect();
     let provider = Arc::new(crypto::ring::default_provider());
     let verifier =
-        SkewTolerantServerVerifier::new(roots, provider).map_err(|e| CertificateError::UnusableCas(e.into()))?;
+        SkewTolerantServerVerifier::of_bundle(&cas, provider).map_err(|e| CertificateError::UnusableCas(e.into()))?;
     let (server, intermediates) = chain.split_first().ok_or(CertificateError::Missing)?;
     verifier.verify_server_cert(server, intermediates, name, &[], UnixTime::now())?;
     Ok(())

@@ -27,7 +27,7 @@ use super::requests;
 use crate::credentials::Credentials;
 pub use tidegate_common::listen::Io;
 use tidegate_common::net::{ByteCounter, CountingStream, DialError, Path, ProxyRule};
-use tidegate_common::security::tls;
+use tidegate_common::security::tls::{self, CaSource};
 use tidegate_config::edge;
 
 /// The name and version of our client, and of the embedded broker.
@@ -66,6 +66,7 @@ pub struct Connector {
     pub credentials: Credentials,
     /// File with the trusted CA certificates.
     pub ca_file: Option<PathBuf>,
+    pub ca_source: CaSource,
     /// Paths of the client certificate and its key. Without a token, the broker uses the certificate's name as the
     /// client's role.
     pub identity: Option<(PathBuf, PathBuf)>,
@@ -126,9 +127,12 @@ pub struct Connection {
 
 impl From<&edge::Uplink> for Connector {
     fn from(uplink: &edge::Uplink) -> Self {
+        let is_from_bundle =
+            uplink.ca_file.as_ref().is_some_and(|file| file.ends_with(tidegate_config::joined::CA_FILE));
         Self {
             credentials: Credentials::from(uplink),
             ca_file: uplink.ca_file.clone(),
+            ca_source: if is_from_bundle { CaSource::TrustBundle } else { CaSource::Configuration },
             identity: uplink.certificate_file.clone().zip(uplink.key_file.clone()),
             proxy: uplink.pulsar_proxy_rule(),
             connect_timeout: edge::Uplink::CONNECT_TIMEOUT,
@@ -144,6 +148,7 @@ impl Default for Connector {
         Self {
             credentials: Credentials::None,
             ca_file: None,
+            ca_source: CaSource::Configuration,
             identity: None,
             connect_timeout: Duration::from_secs(10),
             traffic: ByteCounter::default(),
@@ -202,7 +207,7 @@ impl Connector {
 
     pub(super) fn tls_config(&self) -> Result<Arc<rustls::ClientConfig>, LinkError> {
         let identity = self.identity.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
-        Ok(tls::client_as(self.ca_file.as_deref(), identity)?)
+        Ok(tls::client_trusting(self.ca_source, self.ca_file.as_deref(), identity)?)
     }
 
     async fn secure(&self, stream: CountingStream, address: &Address) -> Result<Box<dyn Io>, LinkError> {

@@ -170,10 +170,10 @@ fn broker_size_retention_deletes_oldest_acknowledged_messages_beyond_size_limit(
 #[test]
 fn time_retention_deletes_old_acknowledged_messages_and_keeps_sequence_id() {
     let dir = tempfile::tempdir().unwrap();
-    let (clock, now_ms) = Clock::set_to(Clock::system().unix_ms());
+    let (clock, _) = Clock::set_to(Clock::system().unix_ms());
     let server = start(dir.path(), MIB, &clock, (60, -1));
     let stored_after = |minutes: i64| {
-        now_ms.fetch_add(minutes * 60_000, SeqCst);
+        clock.skip_ms(minutes * 60_000);
         server.trim(TOPIC, Trim::Expired);
         server.stored(TOPIC)
     };
@@ -189,4 +189,30 @@ fn time_retention_deletes_old_acknowledged_messages_and_keeps_sequence_id() {
     let server = Server::start_with(dir.path(), MIB, &clock);
     publish(&server, 200..201);
     server.stop();
+}
+
+#[test]
+fn messages_expire_by_their_true_age_after_a_wrong_clock() {
+    const MINUTE_MS: i64 = 60_000;
+    let true_ms = Clock::system().unix_ms();
+    for error_ms in [400 * 24 * 60 * MINUTE_MS, -true_ms] {
+        let dir = tempfile::tempdir().unwrap();
+        let (clock, hand) = Clock::set_to(true_ms);
+        let server = start(dir.path(), MIB, &clock, (600, -1));
+        let stored_after = |minutes: i64| {
+            clock.skip_ms(minutes * MINUTE_MS);
+            server.trim(TOPIC, Trim::Expired);
+            server.stored(TOPIC)
+        };
+        publish(&server, 0..100);
+        hand.fetch_add(error_ms, SeqCst);
+        publish(&server, 100..300);
+        drain(&server, 0..300, 300, true);
+        assert_eq!(stored_after(11), Vec::from_iter(0..300), "{error_ms}");
+        hand.fetch_sub(error_ms, SeqCst);
+        assert_eq!(stored_after(0), Vec::from_iter(0..300), "{error_ms}");
+        assert_eq!(stored_after(580), Vec::from_iter(0..300), "{error_ms}");
+        assert!(stored_after(30).is_empty(), "{error_ms}");
+        server.stop();
+    }
 }

@@ -319,7 +319,9 @@ impl Joining {
     /// Creates a token for `role`, or returns `None` if the cloud creates no broker tokens.
     async fn broker_token(&self, secrets: &JoinSecrets, role: &str) -> Result<Option<String>, JoinError> {
         let Some(tokens) = &secrets.broker_tokens else { return Ok(None) };
-        let token = tokens.create(role, secrets.token_lifetime, self.replica.now_ms()).await.map_err(unavailable)?;
+        // The embedded broker judges tokens by this time, which does not fall back to 1970.
+        let now_ms = u64::try_from(self.replica.clock.own_ms()).unwrap_or(0);
+        let token = tokens.create(role, secrets.token_lifetime, now_ms).await.map_err(unavailable)?;
         Ok(Some(token))
     }
 }

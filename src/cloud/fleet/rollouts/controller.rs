@@ -16,6 +16,7 @@ use crate::fleet::state::reports::NEXT_S_MAX;
 use crate::fleet::state::rollout::{Author, Event, EventKind, EventRejection, UnixMs};
 use crate::fleet::topics::{AppendError, ControlTopics, LeaderTerm, Replica, RolloutLog, Topic, TopicProgress};
 use crate::topics::LeaderLease;
+use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_config::CloudConfig;
@@ -109,9 +110,15 @@ impl Controller {
 
     /// Drives the rollouts until an error ends the leadership.
     async fn run_term(&self, lease: &LeaderLease) -> Result<(), TermError> {
+        let mut clock_steps = ClockSteps::new(self.replica.clock.clone());
         let leader = self.claim_leadership(lease).await?;
         let mut memory = ControllerMemory::default();
         while self.is_leading() {
+            // The term's times go on from its start. The next term starts from the new time, and continues the soaks.
+            if let Some(step_ms) = clock_steps.take_ms() {
+                tracing::info!(step_ms, "the clock was set, so the rollout leader starts a new term");
+                break;
+            }
             for decision in self.due_events(&mut memory, leader.now_ms()) {
                 match self.log.append(leader.event(decision)).await? {
                     Err(e @ EventRejection::Fenced { .. }) => return Err(TermError::Fenced(e)),

@@ -73,7 +73,7 @@ impl AheadCheck<'_> {
         // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
         let (accepted_by_gateway, since_ms) =
             reported.accepted.unwrap_or_else(|| (reported.number(), reported.last_seen_ms));
-        if now_ms.saturating_sub(since_ms) < GRACE_MS {
+        if now_ms.abs_diff(since_ms) < GRACE_MS {
             return false;
         }
         let epoch = self.documents.trust().epoch();

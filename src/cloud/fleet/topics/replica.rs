@@ -12,6 +12,7 @@ use crate::fleet::state::ControlState;
 use crate::topics::{Cluster, LeaderLease, TopicError};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::duration::millis;
 use tidegate_config::CloudConfig;
 
@@ -23,6 +24,14 @@ pub struct Replica {
     /// Time after its last report for which a gateway counts as online, in milliseconds.
     pub present_ms: u64,
     shared: Mutex<SharedState>,
+    /// Locked after `shared`.
+    timeline: Mutex<Timeline>,
+}
+
+/// The part of the clock's time in which this process has been running.
+struct Timeline {
+    started_ms: u64,
+    clock_steps: ClockSteps,
 }
 
 /// The state, and the values that must be read or changed together with it.
@@ -49,17 +58,27 @@ pub struct LeaderTerm {
 
 impl Replica {
     pub(super) fn new(config: &CloudConfig, clock: Clock) -> Result<Self, TopicError> {
+        let timeline = Timeline { started_ms: clock.unix_ms_or_zero(), clock_steps: ClockSteps::new(clock.clone()) };
         Ok(Self {
             cluster: Cluster::of(&config.pulsar)?,
             tenant: config.pulsar.tenant.clone(),
             clock,
             present_ms: millis(config.control.present_for()),
             shared: Mutex::default(),
+            timeline: Mutex::new(timeline),
         })
     }
 
+    /// Locks the state. If the clock was set, the reports that this process has received keep their age.
     pub fn lock(&self) -> MutexGuard<'_, SharedState> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(step_ms) = timeline.clock_steps.take_ms() {
+            let stepped_at_ms = self.now_ms().saturating_add_signed(-step_ms);
+            shared.state.fleet.shift_times(&(timeline.started_ms..=stepped_at_ms), step_ms);
+            timeline.started_ms = timeline.started_ms.saturating_add_signed(step_ms);
+        }
+        shared
     }
 
     pub fn with<T>(&self, read: impl FnOnce(&ControlState) -> T) -> T {

@@ -17,6 +17,7 @@ use crate::fleet::state::membership::Members;
 use crate::fleet::state::reports::ReportedState;
 use crate::fleet::topics::Replica;
 use tidegate_common::observe::metrics::{Metrics, family};
+use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_fleet::health::Problem;
 
 /// Interval between updates of the fleet's gauges.
@@ -59,17 +60,17 @@ impl FleetGauges {
     }
 
     /// Periodically forgets silent gateways and updates the gauges, until `stop` is canceled.
-    pub async fn run(self, stop: CancellationToken) {
+    pub async fn run(self, retention_clock: Arc<RetentionClock>, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            self.update();
+            self.update(&retention_clock);
             stop.run_until_cancelled(tokio::time::sleep(UPDATE_INTERVAL)).await;
         }
     }
 
-    fn update(&self) {
+    fn update(&self, retention_clock: &RetentionClock) {
         let now_ms = self.replica.now_ms();
         let mut shared = self.replica.lock();
-        let forgotten = shared.state.forget_silent(now_ms);
+        let forgotten = shared.state.forget_silent(u64::try_from(retention_clock.ages().now_ms).unwrap_or(0));
         if forgotten > 0 {
             tracing::info!(
                 forgotten,

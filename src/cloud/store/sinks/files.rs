@@ -111,7 +111,8 @@ impl LaneFiles {
     fn reopen(&self, current: &CurrentFile) -> Result<OpenFile, FilesError> {
         let path = self.partial(&current.name);
         let file = OpenOptions::new().append(true).open(&path).map_err(failed("cannot open", &path))?;
-        let age = u64::try_from(self.clock.unix_ms().saturating_sub(current.opened_ms)).unwrap_or(0);
+        // A file from the future is completed like an old one. Each start would otherwise give it its full time again.
+        let age = self.clock.unix_ms().abs_diff(current.opened_ms);
         let rotate_at = Instant::now() + self.config.rotate_after.saturating_sub(Duration::from_millis(age));
         let crc = crc32fast::Hasher::new_with_initial(current.crc);
         Ok(OpenFile { file, path, length: current.committed, crc, rotate_at })
@@ -243,7 +244,7 @@ pub fn file_name(now_ms: i64, number: u64) -> String {
     format!("{started}-{number:06}{EXTENSION}")
 }
 
-/// Returns the names of a lane's completed files, oldest first.
+/// Returns the names of a lane's completed files, sorted.
 pub fn completed(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     let entries = match fs::read_dir(dir) {

@@ -22,6 +22,8 @@ pub struct AbsenceThresholds {
 /// until an operator promotes the wave.
 pub fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind> {
     let was_away = |gateway: &GatewayName, at_ms: UnixMs| match state.fleet.get(gateway) {
+        // The last report is from before the clock was corrected, so the gateway has not reported since.
+        Some(reported) if reported.is_from_future(times.now_ms) => true,
         Some(reported) => reported.last_seen_ms < at_ms && !reported.is_present(at_ms, times.present_ms),
         // No report is known. That proves an absence only if all reports since the assignment were read. An older
         // assignment was already judged by the leader of that time.
@@ -29,7 +31,7 @@ pub fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind>
     };
     let is_gone = |gateway: &&GatewayName| {
         let last_seen_ms = state.fleet.get(gateway).map_or(0, |reported| reported.last_seen_ms);
-        times.now_ms.saturating_sub(last_seen_ms) > times.absent_after_ms
+        times.now_ms.abs_diff(last_seen_ms) > times.absent_after_ms
             && state.rollouts.assignment(gateway).is_some_and(|assigned| was_away(gateway, assigned.at_ms))
     };
     let mut due = Vec::new();

@@ -249,7 +249,7 @@ impl Members {
             let new_name = token.spec.gateway.as_ref()?;
             let mover = token.spec.mover.as_ref()?;
             let is_unused = token.uses == 0;
-            let is_recent = now_ms < token.last_used_ms.saturating_add(RENAME_RECENT_MS);
+            let is_recent = now_ms.abs_diff(token.last_used_ms) < RENAME_RECENT_MS;
             (is_unused || is_recent || mover.is_whole_gateway()).then_some((new_name, mover))
         })
     }

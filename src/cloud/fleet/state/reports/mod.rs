@@ -9,6 +9,7 @@ pub mod processes;
 pub mod rejection;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::fleet::state::reports::processes::Processes;
 use crate::fleet::state::reports::rejection::ReportRejection;
 use crate::fleet::state::rollout::{self, GatewayName, Verdict, VerdictModel};
+use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::shorten;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
@@ -217,6 +219,23 @@ impl Fleet {
             self.forget(gateway);
         }
         gone
+    }
+
+    /// Moves the times within `received_ms` along with a clock that was set `step_ms` forward.
+    pub fn shift_times(&mut self, received_ms: &RangeInclusive<u64>, step_ms: i64) {
+        let shift = |time_ms: &mut u64| {
+            if received_ms.contains(time_ms) {
+                *time_ms = time_ms.saturating_add_signed(step_ms);
+            }
+        };
+        self.since_ms.iter_mut().for_each(shift);
+        for reported in self.gateways.values_mut().filter(|reported| received_ms.contains(&reported.last_seen_ms)) {
+            shift(&mut reported.last_seen_ms);
+            reported.accepted.iter_mut().for_each(|(_, since_ms)| shift(since_ms));
+            reported.processes.shift_times(step_ms);
+            // One of the two clocks has changed, so only the next heartbeat can tell.
+            reported.clock_offset_ms = None;
+        }
     }
 
     pub fn get(&self, gateway: &GatewayName) -> Option<&ReportedState> {
@@ -467,7 +486,13 @@ impl ReportedState {
     /// report interval.
     pub fn is_present(&self, now_ms: u64, present_for_ms: u64) -> bool {
         let two_intervals_ms = self.next_s.saturating_mul(2_000);
-        !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= present_for_ms.max(two_intervals_ms)
+        let is_recent = now_ms.saturating_sub(self.last_seen_ms) <= present_for_ms.max(two_intervals_ms);
+        !self.stopped && is_recent && !self.is_from_future(now_ms)
+    }
+
+    /// Returns whether the last report was received by a clock that was ahead. Its age is then unknown.
+    pub fn is_from_future(&self, now_ms: u64) -> bool {
+        self.last_seen_ms.saturating_sub(now_ms) > SKEW_MS_MAX.unsigned_abs()
     }
 
     /// Returns the success or failure of each configuration update that the gateway has reported on.

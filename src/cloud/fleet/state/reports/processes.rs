@@ -10,6 +10,9 @@ use tidegate_fleet::report::ReportBody;
 /// A process counts as ended once its second heartbeat in a row is this late, in milliseconds.
 const LATE_MAX_MS: u64 = 30_000;
 
+/// An end that is further away was computed by a clock that was ahead.
+const LEFT_MS_MAX: u64 = 3_000 * super::NEXT_S_MAX;
+
 /// Maximum number of processes kept per gateway. Two are enough to detect a clone, and the others allow for restarts.
 const PROCESSES_MAX: usize = 8;
 
@@ -57,6 +60,12 @@ impl Processes {
         }
     }
 
+    pub fn shift_times(&mut self, step_ms: i64) {
+        for process in &mut self.0 {
+            process.ends_ms = process.ends_ms.saturating_add_signed(step_ms);
+        }
+    }
+
     /// Returns the number of running processes that have run beside another one.
     pub fn concurrent(&self, now_ms: u64) -> usize {
         self.0.iter().filter(|process| process.is_concurrent && process.is_running(now_ms)).count()
@@ -65,7 +74,7 @@ impl Processes {
 
 impl Process {
     fn is_running(&self, now_ms: u64) -> bool {
-        now_ms < self.ends_ms
+        now_ms < self.ends_ms && self.ends_ms - now_ms <= LEFT_MS_MAX
     }
 }
 

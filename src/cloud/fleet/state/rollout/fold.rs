@@ -172,7 +172,7 @@ impl Rollouts {
                 rollout.on_leader_change(before_ms);
                 // There may have been no leader for a while, so restart the expiry period of all drafts.
                 if rollout.stage == Stage::Draft {
-                    rollout.created_ms = rollout.created_ms.max(event.at_ms);
+                    rollout.created_ms = event.at_ms;
                 }
             }
             self.epoch = *epoch;

@@ -14,6 +14,8 @@ use tokio_postgres::{Client, Error};
 use tokio_util::sync::CancellationToken;
 
 use super::session::{BEGIN, DbSession, Parameter, SessionError, query};
+use tidegate_common::sys::duration::signed_millis;
+use tidegate_common::sys::retention_clock::DataAges;
 use tidegate_config::cloud::PostgresSink;
 
 /// Number of rows above which a range is split. It bounds the time for which rows are locked.
@@ -37,6 +39,13 @@ const IS_EXPIRED: &str = "time >= $1 and time <= $2 and received_at < $3";
 
 type TimeRange = RangeInclusive<SystemTime>;
 
+/// Says which rows have expired.
+struct Cutoff {
+    time: SystemTime,
+    /// [`IS_EXPIRED`], without the rows that only look old because the clock was behind when they arrived.
+    condition: String,
+}
+
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cannot delete the rows older than keep_for from PostgreSQL at {url}: {source}; fix that, or the table keeps \
@@ -48,27 +57,49 @@ pub struct ExpiryError {
 }
 
 /// Deletes the events and the rejected events that are older than `keep_for`.
-pub fn expire(config: &PostgresSink, runtime: &Handle, stopping: &CancellationToken) -> Result<(), ExpiryError> {
-    expire_tables(config, runtime, stopping).map_err(|source| ExpiryError { url: config.url.clone(), source })
+pub fn expire(
+    config: &PostgresSink,
+    ages: &DataAges,
+    runtime: &Handle,
+    stopping: &CancellationToken,
+) -> Result<(), ExpiryError> {
+    expire_tables(config, ages, runtime, stopping).map_err(|source| ExpiryError { url: config.url.clone(), source })
 }
 
-fn expire_tables(config: &PostgresSink, runtime: &Handle, stopping: &CancellationToken) -> Result<(), SessionError> {
+fn expire_tables(
+    config: &PostgresSink,
+    ages: &DataAges,
+    runtime: &Handle,
+    stopping: &CancellationToken,
+) -> Result<(), SessionError> {
     let Some(keep_for) = config.keep_for else { return Ok(()) };
     let mut session = DbSession::open(config, runtime, stopping)?;
-    let cutoff = session.wait(async |client| cutoff(client, keep_for).await)?;
+    let cutoff = session.wait(async |client| cutoff(client, keep_for, ages).await)?;
     for table in [config.table.clone(), format!("{}_rejected", config.table)] {
-        let mut left = vec![UNIX_EPOCH - BEFORE_EPOCH_MAX..=cutoff];
+        let mut left = vec![UNIX_EPOCH - BEFORE_EPOCH_MAX..=cutoff.time];
         while let Some(range) = left.pop().filter(|_| !stopping.is_cancelled()) {
-            left.extend(session.wait(async |client| delete_or_split(client, &table, &range, cutoff).await)?);
+            left.extend(session.wait(async |client| delete_or_split(client, &table, &range, &cutoff).await)?);
         }
     }
     Ok(())
 }
 
-/// Returns the time before which rows have expired. It uses the database's clock, as `received_at` does.
-async fn cutoff(client: &Client, keep_for: Duration) -> Result<SystemTime, Error> {
-    let select = format!("select now() - interval '{} s'", keep_for.as_secs());
-    client.query_typed_one(&select, &[]).await?.try_get(0)
+/// A row must be old by the database's clock, which sets `received_at`, and by `ages`. Either clock can jump.
+async fn cutoff(client: &Client, keep_for: Duration, ages: &DataAges) -> Result<Cutoff, Error> {
+    let now = sql_time(ages.now_ms);
+    let select = format!("select least(now(), {now}) - interval '{} s'", keep_for.as_secs());
+    let time = client.query_typed_one(&select, &[]).await?.try_get(0)?;
+    let mut condition = IS_EXPIRED.to_owned();
+    for stamps_ms in ages.slow_stamps_since(ages.now_ms - signed_millis(keep_for)) {
+        let first = sql_time(*stamps_ms.start());
+        let last = sql_time(*stamps_ms.end());
+        condition += &format!(" and received_at not between {first} and {last}");
+    }
+    Ok(Cutoff { time, condition })
+}
+
+fn sql_time(unix_ms: i64) -> String {
+    format!("to_timestamp({unix_ms} / 1000.0)")
 }
 
 /// Deletes the expired rows in `range`, or returns the parts of it that are left to do, the oldest last.
@@ -76,7 +107,7 @@ async fn delete_or_split(
     client: &Client,
     table: &str,
     range: &TimeRange,
-    cutoff: SystemTime,
+    cutoff: &Cutoff,
 ) -> Result<Vec<TimeRange>, Error> {
     match try_delete(client, table, range, cutoff).await {
         // Each partition in the range takes locks, of which the server has a limited number.
@@ -87,17 +118,13 @@ async fn delete_or_split(
     }
 }
 
-async fn try_delete(
-    client: &Client,
-    table: &str,
-    range: &TimeRange,
-    cutoff: SystemTime,
-) -> Result<Vec<TimeRange>, Error> {
+async fn try_delete(client: &Client, table: &str, range: &TimeRange, cutoff: &Cutoff) -> Result<Vec<TimeRange>, Error> {
+    let Cutoff { time: cutoff, condition } = cutoff;
     let select = format!(
         "select count(*), min(time), max(time) \
-         from (select time from \"{table}\" where {IS_EXPIRED} limit {ROWS_MAX}) sample having count(*) > 0"
+         from (select time from \"{table}\" where {condition} limit {ROWS_MAX}) sample having count(*) > 0"
     );
-    let sample = query(client, &select, &bounds(range, &cutoff)).await?;
+    let sample = query(client, &select, &bounds(range, cutoff)).await?;
     let Some(sample) = sample.first() else { return Ok(Vec::new()) };
     let is_complete = sample.try_get::<_, i64>(0)? < ROWS_MAX;
     let found: TimeRange = sample.try_get(1)?..=sample.try_get(2)?;
@@ -105,8 +132,8 @@ async fn try_delete(
         return Ok(split(range, middle(&found)));
     }
     client.batch_execute(&format!("{BEGIN}; {NO_UNPACKING_LIMIT}")).await?;
-    let delete = format!("delete from \"{table}\" where {IS_EXPIRED}");
-    let deleted = client.execute_typed(&delete, &bounds(&found, &cutoff)).await;
+    let delete = format!("delete from \"{table}\" where {condition}");
+    let deleted = client.execute_typed(&delete, &bounds(&found, cutoff)).await;
     // After an error, this rolls back.
     let ended = client.batch_execute("commit").await;
     deleted?;
