@@ -46,8 +46,15 @@ fn restart_and_renew(server: &mut Server, time: &mut RunningTime, days: i64) {
     server.process.restart();
     server.wait_for("to renew and listen", PATIENCE, |process| {
         let log = &process.log()[log_before..];
-        log.contains("renewed the server's certificate") && log.contains("loaded the TLS")
+        log.contains("renewed the server's certificate") && log.contains("cloud started")
     });
+    // The server checks a certificate once more because it has changed. That must happen before the clock is right.
+    let loads = |log: String| log.matches("loaded the TLS").count();
+    for _ in 0..2 {
+        let loads_before = loads(server.log());
+        server.signal("HUP");
+        server.wait_for("to load its files again", PATIENCE, |process| loads(process.log()) >= loads_before + 2);
+    }
 }
 
 #[test]
