@@ -149,7 +149,7 @@ fn fill(url: &str, backlog: Backlog) {
                             let n = batch * BATCH + i;
                             let device = format!("device-{:03}", n % backlog.devices);
                             format!(
-                                r#"{{"specversion":"1.0","id":"{device}-{n}","source":"/devices/{device}","type":"reading","subject":"{device}","time":"2026-11-23T06:00:00.000Z","datacontenttype":"application/json","data":"{data}"}}"#
+                                r#"{{"specversion":"1.0","id":"{device}-{n}","source":"/devices/{device}","type":"reading","subject":"{device}","datacontenttype":"application/json","data":"{data}"}}"#
                             )
                         })
                         .collect();

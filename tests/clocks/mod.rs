@@ -2,6 +2,7 @@
 
 mod certificates;
 mod data_limits;
+mod event_times;
 mod gateway_time;
 mod remembered_times;
 mod retention;

@@ -97,7 +97,7 @@ pub fn event(n: u64, keys: u64, size: usize) -> Event {
         ty: "reading".to_owned(),
         subject: Some(format!("dev-{}", n % keys)),
         time: Timestamp::from_unix_ms(1_700_000_000_000 + n as i64),
-        time_is_ours: false,
+        time_is_ours: true, // a sender's time from 2023 would add `tgreceived` to every event
         datacontenttype: Some("application/json".to_owned()),
         dataschema: None,
         extensions: vec![("site".to_owned(), "plant-7".to_owned())],

@@ -302,7 +302,8 @@ mod tests {
     fn outbox_export_round_trips_event_with_maximum_extensions_or_own_lane_attribute() {
         let extension = |name: String| (name, "v".to_owned());
         let full = (0..EXTENSIONS_MAX).map(|i| extension(format!("e{i}"))).collect();
-        for extensions in [full, vec![extension(LANE_ATTRIBUTE.to_owned())]] {
+        let marked = [Vec::clone(&full), ["tgclock", "tgoriginaltime"].map(|name| extension(name.to_owned())).into()];
+        for extensions in [full, marked.concat(), vec![extension(LANE_ATTRIBUTE.to_owned())]] {
             let event = Event { extensions, ..sample("1") };
             assert_eq!(back(&event), event);
         }

@@ -9,6 +9,7 @@
 //! SDKs for JavaScript and Python set `time` when the event is created; the Go SDK fills in a missing time on every
 //! `Send`.
 
+use super::time::{CLOCK, ORIGINAL_TIME, RECEIVED_TIME};
 use super::trace::{TRACEPARENT, TRACESTATE};
 use super::{Event, EventRef, Timestamp};
 
@@ -43,7 +44,10 @@ pub const SERIES: &str = "tgseries";
 /// Attributes that duplicate detection ignores because they can differ between retries of the same event.
 ///
 /// For example, a client may start a new trace span for each retry.
-const VARIABLE: [&str; 12] = [
+const VARIABLE: [&str; 15] = [
+    CLOCK,
+    ORIGINAL_TIME,
+    RECEIVED_TIME,
     RETAINED,
     TRACEPARENT,
     TRACESTATE,
@@ -87,7 +91,7 @@ impl<'a> Content<'a> {
 
     /// Returns the content of a stored event for duplicate detection, once with `time` and once without.
     ///
-    /// Both are needed because the record does not show whether the sender or the gateway set the time.
+    /// Both are needed because the record of an older release does not show whether the sender or the gateway set the time.
     pub fn of_stored(event: &EventRef<'a>) -> [Self; 2] {
         let content_type = event.datacontenttype.unwrap_or_default();
         let schema = event.dataschema.unwrap_or_default();

@@ -22,7 +22,7 @@ pub use time::{TimeError, Timestamp};
 /// travel as Pulsar message properties.
 pub const ATTRIBUTE_BYTES_MAX: usize = 1024;
 
-/// Maximum number of extension attributes per event.
+/// Maximum number of extension attributes per event, without the [`time::CLOCK_ATTRIBUTES`].
 pub const EXTENSIONS_MAX: usize = 32;
 
 /// Maximum length of an extension attribute name. CloudEvents 1.0 ("Naming conventions") recommends at most 20
@@ -50,7 +50,7 @@ pub struct Event {
     pub time: Timestamp,
     /// Whether the sender omitted `time`, so that the gateway used the arrival time instead.
     ///
-    /// A retry of such an event gets a different time. This flag is not stored.
+    /// A retry of such an event gets a different time. Only [`record::peek_time`] reads this flag back.
     pub time_is_ours: bool,
     pub datacontenttype: Option<String>,
     /// URI of the schema that `data` conforms to.
@@ -101,7 +101,8 @@ impl Event {
                 required(name, value)?;
             }
         }
-        if self.extensions.len() > EXTENSIONS_MAX {
+        let counted = self.extensions.iter().filter(|(name, _)| !time::CLOCK_ATTRIBUTES.contains(&name.as_str()));
+        if self.extensions.len() > EXTENSIONS_MAX && counted.count() > EXTENSIONS_MAX {
             return Err(AttributeError::TooManyExtensions(self.extensions.len()));
         }
         for (i, (name, value)) in self.extensions.iter().enumerate() {

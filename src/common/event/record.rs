@@ -17,7 +17,19 @@ pub const VERSION: u8 = 1;
 
 const ABSENT: u16 = u16::MAX;
 const HEADER_BYTES: usize = 8;
+const FLAGS_OFFSET: usize = HEADER_BYTES + 1;
 const FLAG_ID_IS_OURS: u8 = 1;
+const FLAG_TIME_IS_OURS: u8 = 2;
+const FLAG_TIME_IS_SETTLED: u8 = 4;
+
+/// Where the time of a stored event comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TimeOrigin {
+    Sender,
+    Gateway,
+    /// The event is an import or a former dead letter, so it already has every correction that it will get.
+    Settled,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
@@ -99,7 +111,9 @@ pub fn encode(event: &Event, out: &mut Vec<u8>) {
     out.reserve(encoded_len(event));
     out.extend_from_slice(&[0; HEADER_BYTES]);
     out.push(VERSION);
-    out.push(if event.id_is_ours { FLAG_ID_IS_OURS } else { 0 });
+    let id_flag = if event.id_is_ours { FLAG_ID_IS_OURS } else { 0 };
+    let time_flag = if event.time_is_ours { FLAG_TIME_IS_OURS } else { 0 };
+    out.push(id_flag | time_flag);
     out.extend_from_slice(&event.time.unix_ns().to_le_bytes());
     for required in [&event.id, &event.source, &event.ty] {
         put(out, Some(required));
@@ -108,7 +122,7 @@ pub fn encode(event: &Event, out: &mut Vec<u8>) {
         put(out, optional.as_deref());
     }
     let extensions: usize = event.extensions.iter().map(|(n, v)| 4 + n.len() + v.len()).sum();
-    // check() bounds extensions to 32 × (64 + 1024 + 4) bytes.
+    // check() bounds extensions to 35 × (64 + 1024 + 4) bytes.
     out.extend_from_slice(&u16::try_from(extensions).unwrap_or(u16::MAX).to_le_bytes());
     for (name, value) in &event.extensions {
         put(out, Some(name));
@@ -126,6 +140,27 @@ pub fn peek_len(bytes: &[u8]) -> Option<usize> {
     let length = bytes.get(..4)?;
     // Saturate, because on 32-bit targets the sum could wrap around to a small length.
     Some((u32::from_le_bytes([length[0], length[1], length[2], length[3]]) as usize).saturating_add(4))
+}
+
+/// Returns the time of `record` and its origin, without verifying the checksum.
+pub fn peek_time(record: &[u8]) -> Option<(Timestamp, TimeOrigin)> {
+    let (flags, fields) = record.get(FLAGS_OFFSET..)?.split_first()?;
+    let origin = if flags & FLAG_TIME_IS_SETTLED != 0 {
+        TimeOrigin::Settled
+    } else if flags & FLAG_TIME_IS_OURS != 0 {
+        TimeOrigin::Gateway
+    } else {
+        TimeOrigin::Sender
+    };
+    Some((Timestamp::from_unix_ns(i64::from_le_bytes(*fields.first_chunk()?)), origin))
+}
+
+/// Gives `record` the origin [`TimeOrigin::Settled`]. A damaged record stays as it is.
+pub fn settle_time(record: &mut [u8]) {
+    let Ok((_, total)) = decode(record) else { return };
+    record[FLAGS_OFFSET] |= FLAG_TIME_IS_SETTLED;
+    let crc = crc32fast::hash(&record[HEADER_BYTES..total]);
+    record[4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Decodes the record at the start of `bytes` and returns the event and the record's length.

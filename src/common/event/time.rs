@@ -18,6 +18,9 @@ pub const ORIGINAL_TIME: &str = "tgoriginaltime";
 /// Extension attribute that holds when the gateway received the event, if the sender's time was far from that.
 pub const RECEIVED_TIME: &str = "tgreceived";
 
+/// The attributes that the gateway adds when an event leaves the outbox.
+pub const CLOCK_ATTRIBUTES: [&str; 3] = [CLOCK, ORIGINAL_TIME, RECEIVED_TIME];
+
 /// Start of the year 1900 in milliseconds since the Unix epoch. ClickHouse cannot store earlier times.
 const EVENT_TIME_MS_MIN: i64 = -2_208_988_800_000;
 

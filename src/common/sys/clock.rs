@@ -170,6 +170,13 @@ impl Clock {
         self.boot_times().trusted_ms.map(|boot_ms| boot_ms.saturating_add(running_ms))
     }
 
+    /// Returns when the machine booted according to the last trusted clock, without a system call.
+    ///
+    /// It knows of a synchronized clock only once [`Self::trusted_ms`] has seen it.
+    pub fn trusted_boot_ms(&self) -> Option<i64> {
+        self.boot_times().trusted_ms
+    }
+
     /// Records that a trusted clock showed `unix_ms` when [`Self::running_ms`] was `running_ms`.
     pub fn observe_trusted(&self, unix_ms: i64, running_ms: i64) {
         let mut boot = self.boot_times();

@@ -3,7 +3,7 @@
 //! Such an attribute is renamed, so that its event is still stored and no value is lost.
 
 use tidegate_common::event::data::DECODE_ERROR;
-use tidegate_common::event::time::SENT_TIME;
+use tidegate_common::event::time::{CLOCK, ORIGINAL_TIME, RECEIVED_TIME, SENT_TIME};
 use tidegate_common::event::{RESERVED_NAMES, content, trace};
 
 /// Name of the extension attribute that holds the MQTT topic of the original message.
@@ -14,7 +14,7 @@ pub const TOPIC_EXTENSION: &str = "mqtttopic";
 pub const USED_FIELDS: &str = "tgusedfields";
 
 /// Attributes that only the gateway sets.
-const GATEWAY_ATTRIBUTES: [&str; 19] = [
+const GATEWAY_ATTRIBUTES: [&str; 22] = [
     TOPIC_EXTENSION,
     USED_FIELDS,
     content::SERIES,
@@ -28,6 +28,9 @@ const GATEWAY_ATTRIBUTES: [&str; 19] = [
     content::SHADOW_SCORE,
     content::RETAINED,
     SENT_TIME,
+    CLOCK,
+    ORIGINAL_TIME,
+    RECEIVED_TIME,
     DECODE_ERROR,
     "tglane",
     "tgdata",

@@ -300,10 +300,11 @@ async fn feed(
     };
     let reading = async {
         loop {
-            let events = match linger.read(reader, next, READ_BYTES).await {
+            let mut events = match linger.read(reader, next, READ_BYTES).await {
                 Ok(events) => events,
                 Err(error) => break error,
             };
+            reader.stamp(&mut events).await;
             next = events.last().map_or(next, |e| e.seq + 1);
             let is_busy = events.len() >= BUSY_EVENTS && next > reader.last_durable();
             if chunks.send(events).await.is_err() {
@@ -508,6 +509,8 @@ mod tests {
             // A reopened outbox has nothing cached in memory.
             let outbox = testing::open(&config);
             let (mut reader, seen) = (outbox.reader("a").unwrap(), outbox.reader("a").unwrap());
+            // The first events that a process sends need a write, and so the blocking thread.
+            seen.stamp(&mut [StoredEvent { seq: 1, accepted_ms: Clock::system().unix_ms(), record: "".into() }]).await;
             let (chunks, mut read) = mpsc::channel(1);
             let (confirmed, through) = watch::channel(0);
             let mut feeding = std::pin::pin!(feed(&mut reader, 2, chunks, through));

@@ -118,7 +118,8 @@ impl Committer {
         let len = u32::try_from(new.len()).unwrap_or(u32::MAX);
         let tag = self.lane.settings.tag;
         let run = self.lane.runs.current().id;
-        let group = Group { tag, run, first, len, accepted_ms: self.lane.clock.unix_ms() };
+        let accepted_ms = self.lane.lane_clock.accept(first, len.into());
+        let group = Group { tag, run, first, len, accepted_ms };
         let blocks = block::pack(&group, self.lane.settings.codec.sealer(), records);
         let named = !fresh.is_empty();
         match self.segments.commit(&blocks, group.accepted_ms, named) {

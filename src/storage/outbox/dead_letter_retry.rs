@@ -87,6 +87,7 @@ impl Outbox {
         let no_lane = || RetryFailure::Permanent(format!("lane {} no longer exists", letter.lane));
         let mut batch = self.writer(&letter.lane).ok_or_else(no_lane)?.batch();
         batch.push_record(&opened.record).map_err(|e| RetryFailure::Permanent(format!("{e} (outbox.max_event)")))?;
+        batch.settle_times();
         let pending = batch.submit().map_err(RetryFailure::Transient)?;
         Ok(pending.await.map_err(RetryFailure::Transient)?.first)
     }

@@ -90,7 +90,12 @@ impl Import {
         let disk = |reason: String| AppendError::Disk { lane: lane.to_owned(), reason };
         let names: Vec<u8> = events.iter().flat_map(|event| event_hash(&Content::of(event))).collect();
         let writer = self.outbox.writer(lane).ok_or_else(|| disk("the lane does not exist".into()))?;
-        writer.append(events).await?;
+        let mut batch = writer.batch();
+        events.iter().try_for_each(|event| batch.push(event))?;
+        batch.settle_times();
+        if !batch.is_empty() {
+            batch.submit()?.await?;
+        }
         // The hashes can be written second: the outbox itself identifies these events until the gateway runs and
         // delivers them.
         let noted = self.hash_file.write_all(&names).and_then(|()| self.hash_file.sync_data());

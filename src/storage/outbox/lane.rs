@@ -20,6 +20,7 @@ use super::dead_letters::DeadLetters;
 use super::disk_budget::{DiskBudget, OutOfSpace};
 use super::eviction::Evictor;
 use super::eviction_policy::{EvictionCandidate, EvictionPolicy};
+use super::lane_clock::LaneClock;
 use super::loss_log::{self, Loss, LossLog, LossReason};
 use super::maintenance::MaintenanceSignal;
 use super::metadata::{SegmentSummary, add_loss, write_loss_log, write_reserve, write_runs};
@@ -86,6 +87,7 @@ pub struct OutboxLane {
     pub settings: Settings,
     pub runs: Arc<Runs>,
     pub clock: Clock,
+    pub lane_clock: Arc<LaneClock>,
     pub queue: Queue,
     pub budget: Arc<DiskBudget>,
     /// Disk usage per sender and device.
@@ -181,6 +183,7 @@ impl OutboxLane {
         settings: Settings,
         runs: Runs,
         clock: Clock,
+        lane_clock: LaneClock,
         budget: Arc<DiskBudget>,
         metrics: LaneMetrics,
         mark: CheckpointFile,
@@ -192,6 +195,7 @@ impl OutboxLane {
             name,
             runs: Arc::new(runs),
             clock,
+            lane_clock: Arc::new(lane_clock),
             queue: Queue::new(settings.commit_wait),
             budget,
             usage: LaneUsage::default(),
@@ -472,6 +476,11 @@ fn check_fair_share(sender: &str, used: u64, left: u64) -> Result<(), OutOfSpace
 impl LaneState {
     pub fn new(segments: VecDeque<SegmentInfo>, last: Seq, cursor: Cursor, loss_log: LossLog) -> Self {
         Self { segments, last, cursor, loss_log, ..Self::default() }
+    }
+
+    /// Returns the first sequence number that may still be on disk.
+    pub fn oldest(&self) -> Seq {
+        self.segments.front().map_or(self.last + 1, |oldest| oldest.first)
     }
 
     fn waiting(&self) -> u64 {

@@ -170,6 +170,8 @@ fn maintain(lane: &OutboxLane, LaneTimers { synced, written, prepare_failed_at: 
     }
     remove_drained(lane, under_pressure);
     let status = lane.status();
+    let oldest = lane.state().oldest();
+    lane.lane_clock.maintain(oldest, status.last);
     lane.metrics.export(&status, lane.clock.unix_ms());
     let state = lane.state();
     let is_failing = unprepared.is_some() || !state.stuck.is_empty() || status.refusing.is_some();

@@ -49,9 +49,9 @@ pub const OUTBOX_BYTES: u64 = 6 * PAGE_BYTES;
 
 /// Disk space budgeted for each lane's directory and bookkeeping files.
 ///
-/// In pages: its directory (1), the checkpoint (2), `reserve` (1), `routes` (1), `runs` (2), the loss log (6, see
-/// [`super::lane`]), and a temporary copy while a file is replaced (2).
-pub const LANE_BYTES: u64 = 15 * PAGE_BYTES;
+/// In pages: its directory (1), the checkpoint (2), `reserve` (1), `routes` (1), `runs` (2), `clock` (4), the loss log
+/// (6, see [`super::lane`]), and a temporary copy while a file is replaced (2).
+pub const LANE_BYTES: u64 = 19 * PAGE_BYTES;
 
 /// Prefix of the checksum field that ends each JSON line in the log of lost events.
 ///

@@ -8,6 +8,7 @@
 //! outbox/<lane>/mark                  checkpoint: last acknowledged and confirmed sequence number
 //! outbox/<lane>/reserve, ledger       sequence numbers never to reuse; the loss log
 //! outbox/<lane>/runs, routes          the latest runs; where the uplink delivers the lane
+//! outbox/<lane>/clock                 how wrong the clock was, by sequence number
 //! outbox/dead_letters/                events that Pulsar rejects permanently
 //! outbox/wear                         bytes written to disk by the last run
 //! outbox/imported_events              hashes of imported events
@@ -18,8 +19,9 @@
 //!
 //! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background. When the disk
 //! budget is exhausted, [`eviction`] removes the events that [`eviction_policy`] chooses, and [`loss_log`] records
-//! them. [`usage`] tracks disk usage per sender and device. [pure]: [`block`], [`cursor`], [`eviction_policy`],
-//! [`loss_log`], [`dedup_window`], [`runs`].
+//! them. [`usage`] tracks disk usage per sender and device. [`lane_clock`] corrects the times that a wrong clock gave.
+//! [pure]: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_epochs`],
+//! [`restamp`].
 //!
 //! Architecture invariants:
 //! - Only the outbox creates an [`AppendReceipt`], and a sender is acknowledged only with one. On the event path, only
@@ -43,6 +45,7 @@
 mod block;
 mod block_index;
 mod checkpoint;
+mod clock_epochs;
 mod codec;
 mod commit;
 mod commit_queue;
@@ -59,6 +62,7 @@ mod import;
 mod inspect;
 mod keys;
 mod lane;
+mod lane_clock;
 mod lane_scan;
 mod loss_log;
 mod maintenance;
@@ -69,6 +73,7 @@ mod older_files;
 mod reader;
 mod recovery;
 mod redelivery;
+mod restamp;
 mod room;
 mod runs;
 mod segment;
@@ -553,6 +558,9 @@ impl Inner {
             lane.drop_retired();
             if let Err(e) = lane.sync_checkpoint(true) {
                 tracing::warn!(lane = lane.name, error = %e, "cannot write the lane's checkpoint");
+            }
+            if was_running {
+                lane.lane_clock.close();
             }
             if was_running && lane.state().last >= lane.runs.current().first {
                 lane.save_runs(true);

@@ -8,8 +8,10 @@ use super::block_index::BlockIndex;
 use super::codec::Codec;
 use super::cursor::{Cursor, SeqRange};
 use super::inspect::{exists, lane_names};
+use super::lane_clock::read_epochs;
 use super::lane_scan::{LaneScan, ScannedSegment, scan_lane};
 use super::metadata::{Identity, SegmentSummary, is_damage};
+use super::restamp::restamp;
 use super::{DIR, OpenError, ReadError, Seq, StoredEvent, segment};
 use tidegate_common::event::record;
 use tidegate_common::sys::files::{DirLock, LockHolder};
@@ -122,7 +124,7 @@ impl OfflineOutbox {
     }
 
     /// Calls `seen` for each event of `lane`, starting at `from`, until it returns `Break`. Skips corrupt events, and
-    /// returns the ranges of those that were not delivered yet.
+    /// returns the ranges of those that were not delivered yet. The events have the corrections that are known so far.
     pub fn read(
         &self,
         lane: &str,
@@ -133,6 +135,7 @@ impl OfflineOutbox {
         let failed = |e: io::Error| ReadError { lane: lane.to_owned(), reason: e.to_string() };
         let found = self.scan(lane).map_err(failed)?;
         let cursor = found.cursor();
+        let epochs = read_epochs(&self.dir.join(lane));
         let mut damaged = DamageMap::of(&found);
         let from = if which == EventSelection::All { from } else { from.max(cursor.confirmed() + 1) };
         for segment in &found.segments {
@@ -145,7 +148,7 @@ impl OfflineOutbox {
                     if which == EventSelection::Waiting && cursor.is_gone(stored.seq) {
                         ControlFlow::Continue(())
                     } else {
-                        seen(stored)
+                        seen(restamp(stored, &epochs).as_ref().unwrap_or(stored))
                     }
                 })
             });

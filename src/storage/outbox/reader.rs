@@ -61,8 +61,7 @@ impl OutboxReader {
     /// Returns whether an event on disk may have the gateway name `gateway`. Confirmed ones count, since a rewind
     /// resends them.
     pub fn has_events_of(&self, gateway: &str) -> bool {
-        let state = self.lane.state();
-        self.lane.runs.has_name_from(gateway, state.segments.front().map_or(state.last + 1, |oldest| oldest.first))
+        self.lane.runs.has_name_from(gateway, self.lane.state().oldest())
     }
 
     /// Returns the next unconfirmed events at or after `from`, in order: at least one, and up to about `max_bytes`.
@@ -111,6 +110,12 @@ impl OutboxReader {
                 ReadSource::Pending => grew.await,
             }
         }
+    }
+
+    /// Corrects and marks the times of `events`, which must be ascending and about to be sent. They get the same times
+    /// in every resend. While the clock is in doubt, this waits a limited time for the true time. Cancel-safe.
+    pub async fn stamp(&self, events: &mut [StoredEvent]) {
+        self.lane.lane_clock.stamp(events).await;
     }
 
     /// Adds `events` to the read-ahead buffer, skipping those recorded as lost. If all are skipped, returns the

@@ -13,6 +13,7 @@ use super::dedup_window::{DedupWindow, ENTRIES_MAX, Fingerprint, Fingerprints, a
 use super::disk_budget::DiskBudget;
 use super::eviction;
 use super::lane::{LaneState, OutboxLane, SegmentInfo, Settings};
+use super::lane_clock::LaneClock;
 use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
 use super::maintenance::KEEP_BYTES_MAX;
@@ -69,9 +70,13 @@ pub fn open_lane(
     }
     let now_ms = clock.unix_ms();
     metrics.lose(LossReason::Damaged, record_losses(name, &dir, &mut found, now_ms));
-    let state = build_state(&found, now_ms);
+    let mut state = build_state(&found);
+    let lane_clock = LaneClock::open(&dir, clock, &state, settings.tagged_names.is_some());
+    for segment in &mut state.segments {
+        segment.newest = instant_ago(age_ms(segment.summary.newest_ms, lane_clock.now_ms_for(segment.summary.last)));
+    }
     budget.add(LANE_BYTES + state.segments.iter().map(|s| s.disk).sum::<u64>());
-    let (window, last) = rebuild_window(&state, &settings, now_ms, fingerprints);
+    let (window, last) = rebuild_window(&state, &settings, &lane_clock, fingerprints);
     let runs = start_run(&settings, &state).map_err(|e| failed("read", e))?;
     // The file exists twice while it is replaced.
     budget.add(2 * runs.old_bytes());
@@ -83,6 +88,7 @@ pub fn open_lane(
         settings,
         runs,
         clock,
+        lane_clock,
         budget.clone(),
         metrics,
         checkpoint,
@@ -197,13 +203,13 @@ fn quarantine_destroyed(dir: &Path, found: &LaneScan) -> io::Result<u64> {
     Ok(kept)
 }
 
-fn build_state(found: &LaneScan, now_ms: i64) -> LaneState {
+fn build_state(found: &LaneScan) -> LaneState {
     let segments = found.segments.iter().filter_map(|s| s.summary.clone().map(|seal| (s, seal)));
     let segments = segments.map(|(s, summary)| SegmentInfo {
         first: s.first,
         disk: s.disk,
         sealed: s.sealed,
-        newest: instant_ago(age_ms(summary.newest_ms, now_ms)),
+        newest: Instant::now(),
         summary,
         usage: Arc::default(),
     });
@@ -264,24 +270,24 @@ fn instant_ago(ms: i64) -> Instant {
 fn rebuild_window(
     state: &LaneState,
     settings: &Settings,
-    now_ms: i64,
+    lane_clock: &LaneClock,
     fingerprints: &Fingerprints,
 ) -> (DedupWindow, Vec<Fingerprint>) {
     let mut window = DedupWindow::new(settings.window, ENTRIES_MAX);
     let span_ms = signed_millis(settings.window);
     let recall_ms = span_ms.max(signed_millis(ID_RECOVERY_MIN));
-    let last_ms = state.segments.back().map_or(now_ms, |segment| segment.summary.newest_ms);
+    let last_ms = state.segments.back().map_or(0, |segment| segment.summary.newest_ms);
     let mut seen: Vec<Vec<IdentifiedEvent>> = Vec::new();
     let mut bytes = 0;
     let mut events = 0;
     for segment in state.segments.iter().rev() {
         let old = |now_ms| age_ms(segment.summary.newest_ms, now_ms);
-        let is_needed = old(now_ms) < span_ms || old(last_ms) < recall_ms;
+        let is_needed = old(lane_clock.now_ms_for(segment.summary.last)) < span_ms || old(last_ms) < recall_ms;
         if bytes >= KEEP_BYTES_MAX || events >= ENTRIES_MAX || !is_needed {
             break;
         }
         if segment.summary.named {
-            match identified_events(settings, segment, now_ms, fingerprints) {
+            match identified_events(settings, segment, lane_clock, fingerprints) {
                 Ok(names) => {
                     events += names.len();
                     seen.push(names);
@@ -320,7 +326,7 @@ struct IdentifiedEvent {
 fn identified_events(
     settings: &Settings,
     segment: &SegmentInfo,
-    now_ms: i64,
+    lane_clock: &LaneClock,
     fingerprints: &Fingerprints,
 ) -> io::Result<Vec<IdentifiedEvent>> {
     let mut index = BlockIndex::salvage(&settings.dir.join(segment::dir_name(segment.first)), settings.tag)?;
@@ -334,7 +340,7 @@ fn identified_events(
                 // The sender is not stored, so assume that each device sends its own events.
                 let sender = fingerprints.sender(event.key());
                 names.push(IdentifiedEvent {
-                    ago_ms: age_ms(stored.accepted_ms, now_ms),
+                    ago_ms: age_ms(stored.accepted_ms, lane_clock.now_ms_for(stored.seq)),
                     seq: stored.seq,
                     events: Content::of_stored(&event).map(|content| fingerprints.of_event(&content).by(sender)),
                     id: fingerprints.of(event.source, event.id),

@@ -141,6 +141,15 @@ impl Batch {
         Ok(())
     }
 
+    /// Exempts the events from corrections of their time. They were accepted earlier, under another clock epoch.
+    pub(super) fn settle_times(&mut self) {
+        let mut start = 0;
+        for end in self.ends.iter().copied() {
+            record::settle_time(&mut self.records[start..end]);
+            start = end;
+        }
+    }
+
     /// Replaces the events at the given indexes, which must be ascending. Ignores replacements that are too large or
     /// out of range.
     pub fn replace<'e>(&mut self, events: impl IntoIterator<Item = (usize, &'e Event)>) {

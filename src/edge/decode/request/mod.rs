@@ -27,7 +27,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use tidegate_common::event::data::{Data, Readable};
-use tidegate_common::event::time::SENT_TIME;
+use tidegate_common::event::time::{CLOCK_ATTRIBUTES, SENT_TIME};
 use tidegate_common::event::{EXTENSIONS_MAX, Event, Timestamp};
 use tidegate_common::sys::random;
 
@@ -127,7 +127,7 @@ impl PartialEvent {
             "dataschema" => self.dataschema.replace(value).is_some(),
             // `Event::check` would be too late: six bytes of JSON need a hundred in memory, and a small compressed body
             // can hold millions of attributes.
-            _ if self.extensions.len() == EXTENSIONS_MAX => {
+            _ if self.extensions.len() >= extensions_max(name) => {
                 return Err(SetAttributeError::TooManyExtensions);
             }
             // `Event::check` validates the name and detects duplicates.
@@ -139,6 +139,11 @@ impl PartialEvent {
         };
         if is_duplicate { Err(SetAttributeError::Duplicate { name: name.to_owned() }) } else { Ok(()) }
     }
+}
+
+/// Returns how many extension attributes may precede `name`. An export has those of the clock after all others.
+fn extensions_max(name: &str) -> usize {
+    if CLOCK_ATTRIBUTES.contains(&name) { EXTENSIONS_MAX + CLOCK_ATTRIBUTES.len() } else { EXTENSIONS_MAX }
 }
 
 impl Context {

@@ -1,6 +1,7 @@
 //! Tests the outbox end to end.
 
 mod bad_sectors;
+mod clocks;
 mod damage;
 mod dead_lettering;
 mod disk;

@@ -1,0 +1,400 @@
+//! Remembers which setting of the clock a lane's events were accepted under, and how wrong it was. [pure]
+//!
+//! A setting is identified by the time of boot that it implies: the wall clock minus the running time. That changes
+//! only when the clock is set. The true time of boot therefore corrects every event of this boot.
+//!
+//! Architecture invariant: nothing changes the time or the marks of an event that may have been sent.
+
+use serde::{Deserialize, Serialize};
+
+use super::Seq;
+use tidegate_common::sys::clock::{EARLIEST_MS, SKEW_MS_MAX};
+
+/// Maximum number of epochs. Beyond it, the events of an old one share the estimate of its predecessor.
+pub const EPOCHS_MAX: usize = 36;
+
+/// A smaller change of the clock begins no epoch. With [`ERROR_MS_MAX`], this keeps events within 2 s of the true time.
+const STEP_MS_MAX: u64 = 500;
+/// A smaller error of the clock is not corrected.
+const ERROR_MS_MAX: u64 = 1500;
+
+/// What the clocks show at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct TimeSample {
+    pub wall_ms: i64,
+    pub running_ms: i64,
+    /// When the machine booted according to a trusted clock, if one has told the time.
+    pub true_boot_ms: Option<i64>,
+}
+
+/// Consecutive events whose times are equally wrong. An epoch ends where the next one starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Epoch {
+    pub first: Seq,
+    /// The wall clock minus the running time, or `None` if the machine has booted since.
+    pub boot_ms: Option<i64>,
+    /// How far the clock was moved to reach this setting.
+    pub step_ms: i64,
+    /// The amount to add to a time of this clock.
+    pub shift_ms: i64,
+    pub certainty: Certainty,
+    /// Whether the gateway had joined a fleet.
+    pub is_joined: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Certainty {
+    /// A trusted clock gave the shift, which is 0 if the clock was right.
+    Known,
+    /// Nothing speaks for or against the clock.
+    Unconfirmed,
+    /// The clock may have been wrong, but there is no better time.
+    Doubtful,
+    /// The clock was wrong, and the shift is the best estimate.
+    Estimated,
+}
+
+/// The epochs of one lane, oldest first. The last one is that of new events.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Epochs {
+    epochs: Vec<Epoch>,
+    boot: Boot,
+    /// No later event has been sent. It is [`Seq::MAX`] while the lane sends, so that sending needs no writes.
+    sent_max: Seq,
+    /// The best estimate of the time at which this was saved.
+    saved_ms: i64,
+    /// Whether this machine's clock was ever seen to be wrong.
+    has_been_wrong: bool,
+    /// The last event that may have been sent.
+    #[serde(skip)]
+    sent: Seq,
+    /// The sequence number of the next event.
+    #[serde(skip)]
+    next: Seq,
+    #[serde(skip)]
+    is_joined: bool,
+    /// Whether the last sample had the true time.
+    #[serde(skip)]
+    is_told: bool,
+    /// Counts the changes that must be saved.
+    version: u64,
+}
+
+/// What is known about the current boot. The times of boot are in Unix milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Boot {
+    id: String,
+    true_ms: Option<i64>,
+    /// The time of boot by the last plausible clock, or else by the last known time.
+    believed_ms: i64,
+    /// A clock that implies an earlier boot is behind the last known time.
+    earliest_ms: i64,
+    /// The time that a clock which was set back must reach before it is plausible again.
+    set_back_from_ms: Option<i64>,
+}
+
+/// The state of a lane and its machine when the outbox is opened.
+#[derive(Clone, Debug)]
+pub struct Start {
+    /// Empty if the kernel does not tell it, which counts as a reboot.
+    pub boot_id: String,
+    pub last: Seq,
+    /// When the event `last` was accepted, if it is still on disk.
+    pub last_accepted_ms: Option<i64>,
+    /// A time that is known to have passed.
+    pub known_ms: i64,
+    pub is_joined: bool,
+}
+
+impl TimeSample {
+    fn boot_ms(&self) -> i64 {
+        self.wall_ms.saturating_sub(self.running_ms)
+    }
+}
+
+impl Certainty {
+    pub fn is_uncertain(self) -> bool {
+        matches!(self, Self::Doubtful | Self::Estimated)
+    }
+}
+
+impl Epochs {
+    /// Continues saved epochs in a new process.
+    pub fn resume(&mut self, start: Start, sample: TimeSample) {
+        self.is_joined = start.is_joined;
+        self.sent_max = if self.epochs.is_empty() { start.last } else { self.sent_max.min(start.last) };
+        self.sent = self.sent_max;
+        self.set_next(start.last + 1);
+        if start.boot_id.is_empty() || start.boot_id != self.boot.id {
+            self.begin_boot(start, sample);
+        } else if let Some(current) = self.epochs.last().copied().filter(|epoch| epoch.is_joined != self.is_joined) {
+            self.push(Epoch { first: self.next, is_joined: self.is_joined, ..current });
+        }
+        self.observe(sample);
+        self.version += 1;
+    }
+
+    /// Takes note of a step of the clock, and of the true time.
+    pub fn observe(&mut self, sample: TimeSample) {
+        if let Some(true_ms) = sample.true_boot_ms
+            && self.boot.true_ms.is_none_or(|old_ms| old_ms.abs_diff(true_ms) > STEP_MS_MAX)
+        {
+            self.learn(true_ms);
+        }
+        if self.is_told && sample.true_boot_ms.is_none() {
+            self.unlearn(sample.boot_ms());
+        }
+        self.is_told = sample.true_boot_ms.is_some();
+        if self.has_stepped(sample) {
+            self.begin_setting(sample);
+        } else if self.boot.set_back_from_ms.take_if(|from_ms| sample.wall_ms >= *from_ms).is_some()
+            && let Some(current) = self.epochs.last().copied().filter(|epoch| epoch.certainty == Certainty::Doubtful)
+        {
+            self.boot.earliest_ms = self.boot.believed_ms;
+            self.push(Epoch { first: self.next, certainty: Certainty::Unconfirmed, ..current });
+        }
+    }
+
+    /// Returns whether the clock was set since the current epoch began.
+    pub fn has_stepped(&self, sample: TimeSample) -> bool {
+        self.current_boot_ms().is_none_or(|boot_ms| boot_ms.abs_diff(sample.boot_ms()) > STEP_MS_MAX)
+    }
+
+    /// Sets the number of the next event. It moves back if a commit has failed.
+    pub fn set_next(&mut self, next: Seq) {
+        self.next = next;
+        if let Some(current) = self.epochs.last().copied().filter(|epoch| epoch.first > next) {
+            self.push(Epoch { first: next, ..current });
+        }
+    }
+
+    /// Declares that the events up to `last` are about to be sent.
+    pub fn mark_sent(&mut self, last: Seq) {
+        self.sent = self.sent.max(last);
+        if self.sent > self.sent_max {
+            self.sent_max = Seq::MAX;
+            self.version += 1;
+        }
+    }
+
+    /// Declares that the lane has stopped sending, so that the next process can still correct the waiting events.
+    pub fn mark_paused(&mut self) {
+        if self.sent_max != self.sent {
+            self.sent_max = self.sent;
+            self.version += 1;
+        }
+    }
+
+    /// Returns whether the true time could still change the event `seq`.
+    pub fn is_correctable(&self, seq: Seq) -> bool {
+        seq > self.sent && self.boot.true_ms.is_none()
+    }
+
+    /// Returns whether something suggests that an event which is not yet sent has a wrong time.
+    pub fn is_in_doubt(&self) -> bool {
+        self.has_been_wrong || self.epochs_from(self.sent + 1).iter().any(|epoch| epoch.certainty.is_uncertain())
+    }
+
+    /// Returns the epoch of the event `from`, if it has one, and all later epochs.
+    pub fn epochs_from(&self, from: Seq) -> &[Epoch] {
+        &self.epochs[self.epochs.partition_point(|epoch| epoch.first <= from).saturating_sub(1)..]
+    }
+
+    /// Returns what the clock that accepted the event `seq` would show now, had nobody set it.
+    pub fn now_ms_for(&self, seq: Seq, sample: TimeSample) -> i64 {
+        let boot_ms = epoch_of(&self.epochs, seq).and_then(|epoch| epoch.boot_ms);
+        boot_ms.map_or(sample.wall_ms, |boot_ms| boot_ms.saturating_add(sample.running_ms))
+    }
+
+    /// Forgets the epochs that end before the event `oldest`.
+    pub fn prune(&mut self, oldest: Seq) {
+        let unused = self.epochs.len() - self.epochs_from(oldest).len();
+        self.epochs.drain(..unused);
+    }
+
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns a value that is greater for a state that was saved later.
+    pub fn order(&self) -> (u64, i64) {
+        (self.version, self.saved_ms)
+    }
+
+    /// Returns the state to save at the running time `running_ms`.
+    pub fn to_save(&self, running_ms: i64) -> Self {
+        let boot_ms = self.boot.true_ms.unwrap_or(self.boot.believed_ms);
+        Self { saved_ms: boot_ms.saturating_add(running_ms), ..self.clone() }
+    }
+
+    fn current_boot_ms(&self) -> Option<i64> {
+        self.epochs.last()?.boot_ms
+    }
+
+    fn begin_boot(&mut self, start: Start, sample: TimeSample) {
+        // An event of an older epoch may have been sent with a time that has since proven wrong.
+        let last_epoch = self.epochs.last().filter(|epoch| epoch.first <= start.last);
+        let last_event_ms = last_epoch.zip(start.last_accepted_ms).map(|(epoch, ms)| ms.saturating_add(epoch.shift_ms));
+        let known_ms = self.saved_ms.max(start.known_ms).max(last_event_ms.unwrap_or(0)).max(EARLIEST_MS);
+        let is_plausible = sample.wall_ms >= EARLIEST_MS.max(known_ms - SKEW_MS_MAX);
+        let believed_ms = if is_plausible { sample.boot_ms() } else { known_ms - sample.running_ms };
+        self.boot = Boot { id: start.boot_id, believed_ms, earliest_ms: believed_ms, ..Boot::default() };
+        for epoch in &mut self.epochs {
+            epoch.boot_ms = None;
+        }
+        self.push(Epoch {
+            first: self.next,
+            boot_ms: Some(sample.boot_ms()),
+            step_ms: 0,
+            shift_ms: believed_ms - sample.boot_ms(),
+            certainty: if is_plausible { Certainty::Unconfirmed } else { Certainty::Estimated },
+            is_joined: self.is_joined,
+        });
+        // A trusted clock may yet show that the last known time was the wrong one.
+        if self.has_been_wrong || !is_plausible && sample.true_boot_ms.is_none() {
+            self.distrust_earlier_boots();
+        }
+    }
+
+    /// Corrects the unsent events of this boot, and the events to come.
+    fn learn(&mut self, true_ms: i64) {
+        self.boot.true_ms = Some(true_ms);
+        self.version += 1;
+        let error_ms = |epoch: &Epoch| epoch.boot_ms.map_or(0, |boot_ms| boot_ms.abs_diff(true_ms));
+        if self.epochs.iter().any(|epoch| error_ms(epoch) > SKEW_MS_MAX.unsigned_abs()) {
+            self.distrust_earlier_boots();
+        }
+        // A known time stays: the running time drifts, and stands still in a paused virtual machine.
+        self.revise_unsent(|epoch| match epoch.boot_ms {
+            Some(boot_ms) if epoch.certainty != Certainty::Known => corrected(epoch, boot_ms, true_ms),
+            _ => epoch,
+        });
+        if let Some(current) = self.epochs.last().copied()
+            && let Some(boot_ms) = current.boot_ms
+            && boot_ms.saturating_add(current.shift_ms).abs_diff(true_ms) > ERROR_MS_MAX
+        {
+            self.push(corrected(Epoch { first: self.next, ..current }, boot_ms, true_ms));
+        }
+    }
+
+    /// Returns to the gateway's own clock, because the server has taken its time back.
+    fn unlearn(&mut self, believed_ms: i64) {
+        let id = std::mem::take(&mut self.boot.id);
+        self.boot = Boot { id, believed_ms, earliest_ms: believed_ms, ..Boot::default() };
+        self.revise_unsent(|epoch| match epoch.boot_ms {
+            Some(boot_ms) if boot_ms.abs_diff(believed_ms) <= STEP_MS_MAX => {
+                Epoch { shift_ms: 0, certainty: Certainty::Unconfirmed, ..epoch }
+            }
+            Some(boot_ms) => {
+                Epoch { shift_ms: believed_ms.saturating_sub(boot_ms), certainty: Certainty::Estimated, ..epoch }
+            }
+            None => epoch,
+        });
+    }
+
+    /// Begins the epoch of a clock that has just been set.
+    fn begin_setting(&mut self, sample: TimeSample) {
+        let boot_ms = sample.boot_ms();
+        let epoch = Epoch {
+            first: self.next,
+            boot_ms: Some(boot_ms),
+            step_ms: self.current_boot_ms().map_or(0, |old_ms| boot_ms.saturating_sub(old_ms)),
+            shift_ms: 0,
+            certainty: Certainty::Unconfirmed,
+            is_joined: self.is_joined,
+        };
+        if let Some(true_ms) = self.boot.true_ms {
+            self.push(corrected(epoch, boot_ms, true_ms));
+        } else if sample.wall_ms < EARLIEST_MS {
+            let shift_ms = self.boot.believed_ms.saturating_sub(boot_ms);
+            self.push(Epoch { shift_ms, certainty: Certainty::Estimated, ..epoch });
+        } else {
+            let certainty = self.believe(sample);
+            self.push(Epoch { certainty, ..epoch });
+        }
+    }
+
+    /// Follows a clock that somebody has set to a plausible date, and returns the certainty of its events.
+    ///
+    /// A clock that was set back is followed too, or nobody could fix it by hand on a gateway without a time service.
+    fn believe(&mut self, sample: TimeSample) -> Certainty {
+        let believed_ms = sample.boot_ms();
+        let known_ms = self.boot.earliest_ms.saturating_add(sample.running_ms);
+        let is_set_back = sample.wall_ms < known_ms - SKEW_MS_MAX;
+        self.boot.believed_ms = believed_ms;
+        self.boot.set_back_from_ms = is_set_back.then_some(known_ms);
+        self.revise_unsent(|epoch| match (epoch.boot_ms, epoch.certainty) {
+            (Some(boot_ms), Certainty::Estimated) if !is_set_back => {
+                Epoch { shift_ms: believed_ms.saturating_sub(boot_ms), ..epoch }
+            }
+            (Some(boot_ms), Certainty::Unconfirmed) if boot_ms.abs_diff(believed_ms) > SKEW_MS_MAX.unsigned_abs() => {
+                Epoch { certainty: Certainty::Doubtful, ..epoch }
+            }
+            _ => epoch,
+        });
+        if is_set_back { Certainty::Doubtful } else { Certainty::Unconfirmed }
+    }
+
+    fn distrust_earlier_boots(&mut self) {
+        self.has_been_wrong = true;
+        self.revise_unsent(|epoch| match (epoch.boot_ms, epoch.certainty) {
+            (None, Certainty::Unconfirmed) => Epoch { certainty: Certainty::Doubtful, ..epoch },
+            _ => epoch,
+        });
+    }
+
+    /// Replaces each epoch with `revise` of it, but only for the events that cannot have been sent.
+    fn revise_unsent(&mut self, revise: impl Fn(Epoch) -> Epoch) {
+        let unsent = self.sent + 1;
+        let mut old = std::mem::take(&mut self.epochs).into_iter().peekable();
+        while let Some(epoch) = old.next() {
+            if epoch.first < unsent {
+                self.push(epoch);
+            }
+            if old.peek().is_none_or(|later| later.first > unsent) {
+                self.push(revise(Epoch { first: epoch.first.max(unsent), ..epoch }));
+            }
+        }
+    }
+
+    /// Makes `epoch` the current one. It replaces those that start at its first event or later.
+    fn push(&mut self, epoch: Epoch) {
+        self.version += 1;
+        self.epochs.retain(|earlier| earlier.first < epoch.first);
+        if self.epochs.last().is_some_and(|last| Epoch { first: epoch.first, ..*last } == epoch) {
+            return;
+        }
+        self.epochs.push(epoch);
+        if self.epochs.len() > EPOCHS_MAX {
+            self.drop_one();
+        }
+    }
+
+    /// Merges the two oldest epochs without sent events. If there are none, forgets the oldest epoch.
+    fn drop_one(&mut self) {
+        let unsent = self.epochs.partition_point(|epoch| epoch.first <= self.sent);
+        // The current epoch must stay.
+        if unsent + 2 < self.epochs.len() {
+            self.epochs.remove(unsent + 1);
+            let merged = &mut self.epochs[unsent];
+            merged.boot_ms = None;
+            merged.certainty = Certainty::Doubtful;
+        } else {
+            self.epochs.remove(0);
+        }
+    }
+}
+
+/// Returns the epoch of the event `seq`. Events of an older release have none.
+pub fn epoch_of(epochs: &[Epoch], seq: Seq) -> Option<&Epoch> {
+    epochs.get(epochs.partition_point(|epoch| epoch.first <= seq).checked_sub(1)?)
+}
+
+fn corrected(epoch: Epoch, boot_ms: i64, true_ms: i64) -> Epoch {
+    let shift_ms = if boot_ms.abs_diff(true_ms) > ERROR_MS_MAX { true_ms.saturating_sub(boot_ms) } else { 0 };
+    Epoch { shift_ms, certainty: Certainty::Known, ..epoch }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,252 @@
+//! Tests the epochs on a simulated machine, whose true time is known.
+
+use proptest::prelude::*;
+
+use super::Certainty::{Doubtful, Estimated, Known, Unconfirmed};
+use super::*;
+
+const HOUR_MS: i64 = 3_600_000;
+const DAY_MS: i64 = 24 * HOUR_MS;
+const START_MS: i64 = EARLIEST_MS + 400 * DAY_MS;
+
+#[derive(Default)]
+struct Machine {
+    epochs: Epochs,
+    saved: String,
+    boots: u32,
+    true_ms: i64,
+    running_ms: i64,
+    error_ms: i64,
+    is_told: bool,
+    /// The true time and the clock's time of each event.
+    events: Vec<(i64, i64)>,
+}
+
+impl Machine {
+    fn boot_at(wall_ms: i64) -> Self {
+        let mut machine = Self { true_ms: START_MS, ..Self::default() };
+        machine.reboot(wall_ms);
+        machine
+    }
+
+    fn sample(&self) -> TimeSample {
+        let true_boot_ms = self.is_told.then_some(self.true_ms - self.running_ms);
+        TimeSample { wall_ms: self.true_ms + self.error_ms, running_ms: self.running_ms, true_boot_ms }
+    }
+
+    /// Saves only after a change, as the lane does.
+    fn change(&mut self, change: impl FnOnce(&mut Epochs)) {
+        let version = self.epochs.version();
+        change(&mut self.epochs);
+        if self.epochs.version() != version {
+            self.saved = serde_json::to_string(&self.epochs.to_save(self.running_ms)).unwrap();
+        }
+    }
+
+    fn reboot(&mut self, wall_ms: i64) {
+        self.boots += 1;
+        self.running_ms = 0;
+        self.error_ms = wall_ms - self.true_ms;
+        self.kill();
+    }
+
+    fn kill(&mut self) {
+        self.is_told = false;
+        self.epochs = serde_json::from_str(&self.saved).unwrap_or_default();
+        let start = Start {
+            boot_id: self.boots.to_string(),
+            last: self.events.len() as Seq,
+            last_accepted_ms: self.events.last().map(|(_, wall_ms)| *wall_ms),
+            known_ms: 0,
+            is_joined: true,
+        };
+        let sample = self.sample();
+        self.change(|epochs| epochs.resume(start, sample));
+    }
+
+    fn set_error(&mut self, error_ms: i64) {
+        self.error_ms = error_ms;
+    }
+
+    fn tell(&mut self) {
+        self.is_told = true;
+        let sample = self.sample();
+        self.change(|epochs| epochs.observe(sample));
+    }
+
+    /// Accepts an event an hour later.
+    fn accept(&mut self) {
+        self.true_ms += HOUR_MS;
+        self.running_ms += HOUR_MS;
+        let sample = self.sample();
+        self.change(|epochs| epochs.observe(sample));
+        self.events.push((self.true_ms, sample.wall_ms));
+        self.epochs.set_next(self.events.len() as Seq + 1);
+    }
+
+    fn send(&mut self, last: usize) {
+        self.change(|epochs| epochs.mark_sent(last as Seq));
+    }
+
+    /// Returns the certainty of each event, and how far its shifted time is from the true one.
+    fn outcomes(&self) -> Vec<(Certainty, i64)> {
+        let outcome = |(seq, (true_ms, wall_ms)): (Seq, &(i64, i64))| {
+            let epoch = epoch_of(self.epochs.epochs_from(0), seq).unwrap();
+            (epoch.certainty, wall_ms + epoch.shift_ms - true_ms)
+        };
+        (1..).zip(&self.events).map(outcome).collect()
+    }
+}
+
+#[test]
+fn true_time_corrects_every_setting_of_this_boot() {
+    let mut machine = Machine::boot_at(0);
+    for error_ms in [-START_MS, -30 * DAY_MS, 400 * DAY_MS, -3000, 0] {
+        machine.set_error(error_ms);
+        machine.accept();
+        machine.kill();
+    }
+    machine.tell();
+    machine.set_error(DAY_MS);
+    machine.accept();
+    machine.kill();
+    machine.accept();
+    assert_eq!(machine.outcomes(), [(Known, 0); 7]);
+}
+
+#[test]
+fn stale_or_unset_clock_continues_from_the_last_known_time() {
+    for wall_ms in [0, START_MS - 30 * DAY_MS] {
+        let mut machine = Machine::boot_at(START_MS);
+        machine.accept();
+        machine.true_ms += DAY_MS;
+        machine.reboot(wall_ms);
+        machine.accept();
+        machine.accept();
+        machine.reboot(wall_ms);
+        machine.accept();
+        machine.tell();
+        assert_eq!(machine.outcomes(), [(Doubtful, 0), (Estimated, -DAY_MS), (Estimated, -DAY_MS), (Known, 0)]);
+    }
+}
+
+#[test]
+fn earlier_boot_is_doubted_only_if_the_clock_proves_wrong() {
+    for (error_ms, expected) in [(0, Unconfirmed), (-HOUR_MS, Doubtful)] {
+        let mut machine = Machine::boot_at(START_MS);
+        machine.accept();
+        machine.true_ms += DAY_MS;
+        machine.reboot(machine.true_ms + error_ms);
+        machine.tell();
+        assert_eq!(machine.outcomes(), [(expected, 0)]);
+    }
+}
+
+#[test]
+fn clock_that_is_set_by_hand_is_followed() {
+    let mut machine = Machine::boot_at(0);
+    machine.accept();
+    machine.set_error(0);
+    machine.accept();
+    assert_eq!(machine.outcomes(), [(Estimated, 0), (Unconfirmed, 0)]);
+
+    let mut machine = Machine::boot_at(START_MS + HOUR_MS / 2);
+    machine.accept();
+    machine.set_error(0);
+    machine.accept();
+    machine.accept();
+    assert_eq!(machine.outcomes(), [(Doubtful, HOUR_MS / 2), (Doubtful, 0), (Unconfirmed, 0)]);
+}
+
+#[test]
+fn time_that_the_server_takes_back_no_longer_shifts_events() {
+    let mut machine = Machine::boot_at(START_MS);
+    let misled = TimeSample { true_boot_ms: Some(START_MS + DAY_MS), ..machine.sample() };
+    machine.epochs.observe(misled);
+    machine.accept();
+    assert_eq!(machine.outcomes(), [(Unconfirmed, 0)]);
+}
+
+#[test]
+fn events_after_a_pause_stay_correctable_across_a_kill() {
+    let mut machine = Machine::boot_at(START_MS - DAY_MS);
+    machine.accept();
+    machine.send(1);
+    machine.accept();
+    machine.change(Epochs::mark_paused);
+    machine.kill();
+    machine.tell();
+    assert_eq!(machine.outcomes(), [(Unconfirmed, -DAY_MS), (Known, 0)]);
+}
+
+#[test]
+fn plausible_clock_needs_no_write_after_the_first_event() {
+    let mut machine = Machine::boot_at(START_MS);
+    machine.accept();
+    machine.send(1);
+    let version = machine.epochs.version();
+    for last in 2..100 {
+        machine.accept();
+        machine.send(last);
+    }
+    assert_eq!((machine.epochs.version(), machine.epochs.is_in_doubt()), (version, false));
+}
+
+#[test]
+fn merged_epochs_are_uncertain_and_the_newest_stay_correctable() {
+    let mut machine = Machine::boot_at(0);
+    for day in 0..100 {
+        machine.set_error(day * DAY_MS);
+        machine.accept();
+    }
+    machine.tell();
+    assert_eq!(machine.epochs.epochs.len(), EPOCHS_MAX);
+    let outcomes = machine.outcomes();
+    let (merged, newest) = outcomes.split_at(100 - (EPOCHS_MAX - 1));
+    assert!(merged.iter().all(|(certainty, _)| certainty.is_uncertain()));
+    assert!(newest.iter().all(|outcome| *outcome == (Known, 0)));
+}
+
+#[test]
+fn largest_state_fits_its_slot() {
+    let min = i64::MIN;
+    let epoch = Epoch {
+        first: Seq::MAX,
+        boot_ms: Some(min),
+        step_ms: min,
+        shift_ms: min,
+        certainty: Unconfirmed,
+        is_joined: false,
+    };
+    let state = Epochs { epochs: vec![epoch; EPOCHS_MAX], ..Epochs::default() };
+    // The rest is for the header, and for the values that are empty here.
+    assert!(serde_json::to_vec(&state).unwrap().len() + 512 < crate::outbox::lane_clock::SLOT_BYTES);
+}
+
+proptest! {
+    #[test]
+    fn sent_event_never_changes_and_known_time_is_true(
+        steps in prop::collection::vec((0..8, -500..500_i64, any::<prop::sample::Index>()), 1..30),
+    ) {
+        let mut machine = Machine::boot_at(START_MS);
+        let mut sent = Vec::new();
+        for (step, days, index) in steps {
+            match step {
+                0 => machine.set_error(days * DAY_MS),
+                1 => machine.reboot(machine.true_ms + days * DAY_MS),
+                2 => machine.kill(),
+                3 => machine.tell(),
+                4 => machine.change(Epochs::mark_paused),
+                5 => {
+                    let last = index.index(machine.events.len() + 1).max(sent.len());
+                    machine.send(last);
+                    sent = machine.outcomes()[..last].to_vec();
+                }
+                _ => machine.accept(),
+            }
+            let outcomes = machine.outcomes();
+            prop_assert_eq!(&outcomes[..sent.len()], &sent[..]);
+            prop_assert!(outcomes.iter().all(|(certainty, error_ms)| *certainty != Known || *error_ms == 0));
+        }
+    }
+}
