@@ -287,6 +287,9 @@ impl DataBudget {
         let of_control = advance.min(ADVANCE_MIN);
         ahead.count(advance - of_control, None);
         ahead.count_control(of_control, None);
+        if self.used.is_confirmed() {
+            ahead.used.confirm();
+        }
         ahead.used
     }
 
