@@ -1,6 +1,6 @@
 """Measures history and alerts: a month's chart beside DuckDB, the cost for the sink, and memory with many devices.
 
-    sudo TIDEGATE=PROGRAM python3 -B history.py chart | rate BEFORE | memory
+    sudo TIDEGATE=PROGRAM python3 -B history.py chart | rate BEFORE | cpu BEFORE | memory
 
 `chart` needs the package duckdb. BEFORE is a program to compare with, which runs without alert rules. All events pass
 a real gateway and the embedded broker.
@@ -70,6 +70,7 @@ def chart(cloud, gateway):
 
     files = glob.glob("**/telemetry/*.ndjson.zst*", recursive=True)
     types = f"subject: 'varchar', time: 'timestamp', data: 'struct({', '.join(f'{name} double' for name in SERIES)})'"
+    # The readings are evenly spaced, so their average is their mean over time.
     figures = ", ".join(f"[{', '.join(f'{of}(data.{name})' for of in ('min', 'avg', 'max', 'count'))}]" for name in SERIES)
     query = f"""select epoch_ms(date_trunc('hour', time)), {figures}
         from read_ndjson({files}, compression = 'zstd', columns = {{{types}}})
@@ -106,6 +107,44 @@ def rate(cloud, gateway, before):
     table(["Events/s before", "with history and 100 rules", "ratio", "seconds to catch up"], rows)
 
 
+def history_seconds(process):
+    """Returns the processor time that history's thread has used."""
+    tasks = [task for task in glob.glob(f"/proc/{process.pid}/task/*") if read(f"{task}/comm").strip() == "history"]
+    return int(read(f"{tasks[0]}/schedstat").split()[0]) / 1e9
+
+
+def cpu(cloud, gateway, before):
+    """Compares history's processor time per reading, while both programs follow the same events."""
+    clouds = [consumer(program, cloud) for program in (before, TIDEGATE)]
+    rows, total = [], 0
+
+    def measure(name, send):
+        nonlocal total
+        begun = [history_seconds(process) for _, process in clouds]
+        events = send()
+        total += events
+        for port, _ in clouds:
+            wait_stored(port, total)
+            wait_history(port)
+        old, new = ((history_seconds(process) - at) / events / len(SERIES) * 1e6 for (_, process), at in zip(clouds, begun))
+        rows.append([name, f"{old:.2f}", f"{new:.2f}", f"{new / old:.2f}"])
+
+    def live(seconds):
+        for _ in range(seconds):
+            post(gateway, ((device, time.time()) for device in range(100, 600)))
+            time.sleep(1)
+        return seconds * 500
+
+    for port, _ in clouds:
+        wait_history(port)
+    now = int(time.time())
+    for days in (3, 2, 1):
+        times = range(now - days * 24 * HOUR, now - (days - 1) * 24 * HOUR, 60)
+        measure("a day's backlog of 100 devices", lambda: post(gateway, ((d, at) for at in times for d in range(100))))
+        measure("500 devices, one event a second", lambda: live(10))
+    table(["Events", "µs per reading before", "now", "ratio"], rows)
+
+
 def memory(cloud, gateway):
     events, rows = 0, []
     for devices in (1000, 10_000, 100_000, 300_000):
@@ -125,4 +164,4 @@ def memory(cloud, gateway):
 programs = list(map(os.path.abspath, sys.argv[2:]))
 with sandbox():
     server = Cloud()
-    {"chart": chart, "rate": rate, "memory": memory}[sys.argv[1]](server, Gateway("gw", Host(), "gw", server), *programs)
+    {"chart": chart, "rate": rate, "cpu": cpu, "memory": memory}[sys.argv[1]](server, Gateway("gw", Host(), "gw", server), *programs)

@@ -17,14 +17,14 @@ pub struct DevicePage {
     /// Gateways whose new devices or series were left out within the last day, because of `history.max_bytes`.
     pub crowded: Vec<String>,
     /// Up to ten devices whose last event had a time far from its arrival, the most recent first.
-    pub wrong_clocks: Vec<WrongClock>,
+    pub wrong_clocks: Vec<SkewedDevice>,
     #[serde(flatten)]
     pub progress: Progress,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
-pub struct WrongClock {
+pub struct SkewedDevice {
     pub device: String,
     pub gateway: String,
     /// The event's time minus its arrival. It is also negative while a device sends old events.

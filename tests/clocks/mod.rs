@@ -6,3 +6,5 @@ mod event_times;
 mod gateway_time;
 mod remembered_times;
 mod retention;
+mod devices;
+mod random_histories;

@@ -8,7 +8,7 @@ mod console;
 mod contiguity;
 mod crashes;
 mod failover;
-mod history;
+pub mod history;
 mod live_stream;
 mod partitioned_tables;
 mod pooler;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, ToSpan as _};
+use jiff::{Span, Timestamp};
 
 use super::level::{DAY_MS, Level};
 use tidegate_readings::steps::Bounds;
@@ -23,7 +23,7 @@ pub enum AxisError {
     TooManySteps(i64),
     #[error("unknown time zone {0:?}; use a name such as Europe/Berlin or UTC")]
     UnknownZone(String),
-    #[error("the range is outside the calendar: {0}; use a range nearer to the present")]
+    #[error("the steps do not fit into the calendar: {0}; use a shorter step")]
     Calendar(#[from] jiff::Error),
 }
 
@@ -71,9 +71,10 @@ impl Axis {
         let zone = TimeZone::get(zone).map_err(|_| AxisError::UnknownZone(zone.to_owned()))?;
         let mut day = Timestamp::from_millisecond(range_ms.start)?.to_zoned_datetime(zone.clone()).date();
         let mut midnight_ms = day.to_zoned_datetime(zone.clone())?.timestamp().as_millisecond();
+        let days_per_step = Span::new().try_days((step_ms / DAY_MS).max(1))?;
         let mut cuts_ms = Vec::new();
         while midnight_ms < range_ms.end {
-            day = day.checked_add((step_ms / DAY_MS).max(1).days())?;
+            day = day.checked_add(days_per_step)?;
             let next_midnight_ms = day.to_zoned_datetime(zone.clone())?.timestamp().as_millisecond();
             cuts_ms.push(midnight_ms);
             if step_ms < DAY_MS {

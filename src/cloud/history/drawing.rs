@@ -8,21 +8,23 @@ use std::ops::Range;
 
 use super::axis::{self, Axis};
 use super::database::Database;
+use super::database::blocks::Blocks;
 use super::database::catalog::{DeviceRow, SeriesRow};
-use super::level::{Buckets, Level};
+use super::level::Level;
 use super::reread::{Request, samples_in};
 use tidegate_api::history::SeriesView;
 use tidegate_readings::series::{Definition, SeriesKey, SeriesTables, Value};
 use tidegate_readings::steps::{self, Activity, Sample, Steps, Summary, TimeSpan};
+
+/// How far back a counter's last number is looked for, if no exact bucket has one.
+const COUNTER_HOURS_MAX: i64 = 31 * 24;
 
 pub struct Drawing<'d> {
     key: SeriesKey<'d>,
     series: &'d SeriesRow,
     definition: Definition<'d>,
     axis: Axis,
-    /// The buckets before the range whose values reach into it.
-    earlier: Vec<Summary>,
-    /// In order.
+    /// In order. The first ones can lie before the range, if their values reach into it.
     pieces: Vec<Piece>,
     /// The start of the range, if history no longer keeps buckets for it. The events may still be stored.
     expired_ms: Option<Range<i64>>,
@@ -49,27 +51,20 @@ impl<'d> Drawing<'d> {
         let range_ms = axis.bounds.range_ms();
         let hours = database.blocks(series.id, Level::HOURS);
         let slots = Level::HOURS.slots_in(&range_ms);
-
-        let mut earlier = Buckets::new();
-        if definition.is_counter {
-            earlier.extend(hours.last_before(slots.start, |bucket| bucket.numbers.is_some())?);
-        }
-        earlier.extend(hours.last_before(slots.start, |_| true)?);
-        earlier.dedup_by_key(|(slot, _)| *slot);
-        let active_from_ms = earlier.last().map_or(slots.start, |(slot, _)| *slot) * Level::HOURS.step_ms;
+        let first_slot = first_needed_slot(&hours, slots.start, &definition)?;
+        let loaded_ms = first_slot * Level::HOURS.step_ms..slots.end * Level::HOURS.step_ms;
 
         let kept_from_ms = database.hours_kept_from_ms(&device.gateway)?;
         let has_expired = series.first_ms < kept_from_ms && range_ms.start < kept_from_ms;
+        let buckets = hours.read(first_slot..slots.end)?;
         let mut drawing = Self {
             key,
             series,
             definition,
             axis,
-            earlier: earlier.into_iter().map(|(_, summary)| summary).collect(),
-            expired_ms: has_expired
-                .then(|| slots.start * Level::HOURS.step_ms..kept_from_ms.min(slots.end * Level::HOURS.step_ms)),
-            pieces: hours.read(slots)?.into_iter().map(|(_, summary)| Piece::of(summary, Level::HOURS)).collect(),
-            activity: database.activity(device.id).read(active_from_ms..range_ms.end)?,
+            pieces: buckets.into_iter().map(|(_, summary)| Piece::of(summary, Level::HOURS)).collect(),
+            expired_ms: has_expired.then(|| loaded_ms.start..kept_from_ms.min(loaded_ms.end)),
+            activity: database.activity(device.id).read(loaded_ms)?,
         };
         drawing.split_into(database, Level::QUARTER_HOURS, Level::HOURS)?;
         drawing.split_into(database, Level::MINUTES, Level::QUARTER_HOURS)?;
@@ -119,7 +114,7 @@ impl<'d> Drawing<'d> {
     }
 
     pub fn finish(self, now_ms: i64) -> SeriesView {
-        let summaries = self.earlier.iter().chain(self.pieces.iter().map(|piece| &piece.summary));
+        let summaries = self.pieces.iter().map(|piece| &piece.summary);
         let steps = steps::sum_up(summaries, &self.axis.bounds, &self.definition, &self.activity, now_ms);
         let SeriesRow { name, unit, last, .. } = self.series;
         let value = self.definition.unless_marker(last.value(), &last.text);
@@ -183,6 +178,18 @@ impl Piece {
     fn bucket_range_ms(&self) -> Option<Range<i64>> {
         self.level.map(|level| level.range_ms(level.slot_at(self.summary.first_ms)))
     }
+}
+
+/// Returns the first hour that affects a range which starts in the hour `slot`.
+///
+/// The last value before the range holds into it. A counter rises from its last number, even if that no longer holds.
+fn first_needed_slot(hours: &Blocks<'_>, slot: i64, definition: &Definition<'_>) -> rusqlite::Result<i64> {
+    let Some((last_slot, _)) = hours.last_before(slot, |_| true)? else { return Ok(slot) };
+    if !definition.is_counter {
+        return Ok(last_slot);
+    }
+    let counted = hours.last_before(slot, |bucket| bucket.numbers.is_some() && !bucket.is_approximate)?;
+    Ok(counted.map_or(last_slot - COUNTER_HOURS_MAX, |(counted_slot, _)| counted_slot))
 }
 
 fn add_steps(view: &mut SeriesView, Steps { steps, changes }: Steps) {

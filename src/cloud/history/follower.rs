@@ -13,7 +13,7 @@ use super::batch::Batch;
 use super::database::extents::Extent;
 use super::database::retention::{TrimCause, TrimRound};
 use super::database::{self, Database};
-use super::{History, HistoryError};
+use super::{History, HistoryError, repair};
 use crate::store::stored::{self, Frames, StoredEvent, StoredFile};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::{files, quarantine, random};
@@ -23,6 +23,8 @@ use tidegate_readings::steps::TimeSpan;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two listings of all stored files. A poll looks only at the open ones.
 const LIST_INTERVAL: Duration = Duration::from_secs(300);
+/// Time between two searches for devices that were last seen in the future.
+const ARRIVALS_INTERVAL: Duration = Duration::from_secs(60);
 const TRIM_INTERVAL: Duration = Duration::from_secs(3600);
 /// A commit is due after this time, or after this many changed rows.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(600);
@@ -94,6 +96,7 @@ struct Follower<'f> {
     listed_at: Option<Instant>,
     /// When expired values were last deleted.
     trimmed_at: Option<Instant>,
+    arrivals_checked_at: Option<Instant>,
     committed_at: Instant,
     next_repair_at: Instant,
     /// The tables that apply to the database.
@@ -117,6 +120,7 @@ impl<'f> Follower<'f> {
             open_files: Vec::new(),
             listed_at: None,
             trimmed_at: None,
+            arrivals_checked_at: None,
             committed_at,
             next_repair_at: committed_at,
             tables: Arc::default(),
@@ -130,8 +134,7 @@ impl<'f> Follower<'f> {
             self.apply_new_tables()?;
             self.poll()?;
             self.repair_if_due()?;
-            let jump = self.history.with_database(|database| Ok(database.clock_jump()))?;
-            self.history.lock_progress().clock_jump = jump.map(|jump| jump.to_string());
+            self.check_clock()?;
             self.history.lock_progress().problem = None;
             backoff.reset();
             if is_due(self.trimmed_at, TRIM_INTERVAL) {
@@ -161,10 +164,20 @@ impl<'f> Follower<'f> {
         Ok(())
     }
 
+    fn check_clock(&mut self) -> Result<(), HistoryError> {
+        let jump = self.history.with_database(|database| Ok(database.clock_jump()))?;
+        self.history.lock_progress().clock_jump = jump.map(|jump| jump.to_string());
+        if is_due(self.arrivals_checked_at, ARRIVALS_INTERVAL) {
+            self.history.with_database(|database| database.forget_future_arrivals())?;
+            self.arrivals_checked_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
     fn repair_if_due(&mut self) -> Result<(), HistoryError> {
         let started = Instant::now();
         if started >= self.next_repair_at && !self.stop.is_set() {
-            self.history.repair_some(&self.tables)?;
+            repair::run_round(self.history, &self.tables)?;
             self.next_repair_at = Instant::now() + started.elapsed() * PAUSE_PER_REPAIR;
         }
         Ok(())

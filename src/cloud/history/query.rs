@@ -14,7 +14,7 @@ use super::drawing::Drawing;
 use super::level::MINUTE_MS;
 use super::part::Part;
 use super::{History, HistoryError};
-use tidegate_api::history::{DevicePage, DeviceView, EventPage, WrongClock};
+use tidegate_api::history::{DevicePage, DeviceView, EventPage, SkewedDevice};
 use tidegate_common::event::Timestamp;
 use tidegate_readings::series::{SeriesTable, SeriesTables};
 
@@ -66,7 +66,7 @@ impl History {
             }
             let crowded = database.catalog().crowded_gateways(now_ms)?;
             let wrong_clocks = database.catalog().devices_with_wrong_clocks(selection.gateway.as_deref())?;
-            let wrong_clocks = wrong_clocks.into_iter().filter_map(wrong_clock).collect();
+            let wrong_clocks = wrong_clocks.into_iter().filter_map(skewed_device).collect();
             Ok(DevicePage {
                 total: devices.total,
                 page: DEVICES_PER_PAGE,
@@ -135,8 +135,8 @@ fn view_with_trends(database: &Database, device: DeviceRow, now_ms: i64) -> rusq
     Ok(chart::device_view(device, page.total, trends))
 }
 
-fn wrong_clock(device: DeviceRow) -> Option<WrongClock> {
-    Some(WrongClock { clock_offset_ms: device.clock_offset_ms?, device: device.name, gateway: device.gateway })
+fn skewed_device(device: DeviceRow) -> Option<SkewedDevice> {
+    Some(SkewedDevice { clock_offset_ms: device.clock_offset_ms?, device: device.name, gateway: device.gateway })
 }
 
 /// Returns up to a page of the selected device's events from the end of `part`, the last one first.

@@ -41,73 +41,75 @@ struct ApproximateHour {
     samples: i64,
 }
 
-impl History {
-    /// Runs one round. Only the follower may call this, because nothing may be added meanwhile.
-    pub(super) fn repair_some(&self, tables: &SeriesTables) -> Result<(), HistoryError> {
-        let queued = self.with_database(|database| database.repairs().first(SERIES_PER_ROUND))?;
-        if queued.is_empty() {
-            return Ok(());
+/// Runs one round. Only the follower may call this, because nothing may be added meanwhile.
+pub fn run_round(history: &History, tables: &SeriesTables) -> Result<(), HistoryError> {
+    let queued = history.with_database(|database| database.repairs().first(SERIES_PER_ROUND))?;
+    if queued.is_empty() {
+        return Ok(());
+    }
+    let mut all_parts = history.parts(i64::MIN, i64::MAX)?;
+    // The follower will add the events that it has not read yet.
+    all_parts.retain(|part| part.is_read);
+    let mut round = Round { all_parts: &all_parts, needed_parts: BTreeSet::new(), bytes: 0, samples: 0 };
+    let mut repairs = Vec::new();
+    for series in &queued {
+        if round.is_full() {
+            break;
         }
-        let mut all_parts = self.parts(i64::MIN, i64::MAX)?;
-        // The follower will add the events that it has not read yet.
-        all_parts.retain(|part| part.is_read);
-        let mut round = Round { all_parts: &all_parts, needed_parts: BTreeSet::new(), bytes: 0, samples: 0 };
-        let mut repairs = Vec::new();
-        for series in &queued {
-            if round.is_full() {
-                break;
-            }
-            repairs.push(self.plan_repair(series, &mut round)?);
-        }
+        repairs.push(plan_repair(history, series, &mut round)?);
+    }
 
-        let requests: Vec<Request<'_>> = repairs.iter().map(|repair| repair.request(tables)).collect();
-        let parts: Vec<&Part> = round.needed_parts.iter().map(|index| &all_parts[*index]).collect();
-        let found = reread::read_samples(&parts, &requests).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read stored events again; some steps of charts stay approximate");
-            None
-        });
-        let found = found.unwrap_or_else(|| vec![Vec::new(); repairs.len()]);
+    let requests: Vec<Request<'_>> = repairs.iter().map(|repair| repair.request(tables)).collect();
+    let parts: Vec<&Part> = round.needed_parts.iter().map(|index| &all_parts[*index]).collect();
+    let found = reread::read_samples(&parts, &requests).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read stored events again; some steps of charts stay approximate");
+        None
+    });
+    let found = found.unwrap_or_else(|| vec![Vec::new(); repairs.len()]);
 
-        for (repair, samples) in repairs.iter().zip(found) {
-            self.with_database(|database| {
-                for hour in &repair.hours {
-                    let samples = reread::samples_in(&samples, &Level::HOURS.range_ms(hour.slot));
-                    // If some of the events have been deleted, the rest would give a wrong picture.
-                    if samples.len() as i64 >= hour.samples {
-                        database.replace_hour(repair.series, samples)?;
-                    }
+    for (repair, samples) in repairs.iter().zip(found) {
+        history.with_database(|database| {
+            for hour in &repair.hours {
+                let samples = reread::samples_in(&samples, &Level::HOURS.range_ms(hour.slot));
+                // If some of the events have been deleted, the rest would give a wrong picture.
+                if samples.len() as i64 >= hour.samples {
+                    database.replace_hour(repair.series, samples)?;
                 }
-                database.repairs().finish(repair.series, repair.done_from_slot)
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Adds the newest approximate hours of `series` to `round`, as far as it has room.
-    fn plan_repair<'q>(&self, series: &'q QueuedSeries, round: &mut Round<'_>) -> Result<Repair<'q>, HistoryError> {
-        let first_slot = series.slots.start.max(series.slots.end - HOURS_PER_ROUND);
-        let (buckets, earlier) = self.with_database(|database| {
-            let blocks = database.blocks(series.id, Level::HOURS);
-            Ok((blocks.read(first_slot..series.slots.end)?, blocks.last_before(first_slot, |_| true)?))
+            }
+            database.repairs().finish(repair.series, repair.done_from_slot)
         })?;
-        // The next round skips the time without readings, which a wrong clock can make centuries long.
-        let done_from_slot = earlier.map_or(series.slots.start, |(slot, _)| slot + 1);
-        let mut repair = Repair { series, hours: Vec::new(), done_from_slot };
-        for (slot, bucket) in buckets.iter().rev().filter(|(_, bucket)| bucket.is_approximate) {
-            if bucket.samples > SAMPLES_MAX / 2 {
-                continue;
-            }
-            if round.is_full() {
-                repair.done_from_slot = slot + 1;
-                break;
-            }
-            let hour = ApproximateHour { slot: *slot, samples: bucket.samples };
-            round.add(&hour);
-            repair.hours.push(hour);
-        }
-        repair.hours.reverse();
-        Ok(repair)
     }
+    Ok(())
+}
+
+/// Adds the newest approximate hours of `series` to `round`, as far as it has room.
+fn plan_repair<'q>(
+    history: &History,
+    series: &'q QueuedSeries,
+    round: &mut Round<'_>,
+) -> Result<Repair<'q>, HistoryError> {
+    let first_slot = series.slots.start.max(series.slots.end - HOURS_PER_ROUND);
+    let (buckets, earlier) = history.with_database(|database| {
+        let blocks = database.blocks(series.id, Level::HOURS);
+        Ok((blocks.read(first_slot..series.slots.end)?, blocks.last_before(first_slot, |_| true)?))
+    })?;
+    // The next round skips the time without readings, which a wrong clock can make centuries long.
+    let done_from_slot = earlier.map_or(series.slots.start, |(slot, _)| slot + 1);
+    let mut repair = Repair { series, hours: Vec::new(), done_from_slot };
+    for (slot, bucket) in buckets.iter().rev().filter(|(_, bucket)| bucket.is_approximate) {
+        if bucket.samples > SAMPLES_MAX / 2 {
+            continue;
+        }
+        if round.is_full() {
+            repair.done_from_slot = slot + 1;
+            break;
+        }
+        let hour = ApproximateHour { slot: *slot, samples: bucket.samples };
+        round.add(&hour);
+        repair.hours.push(hour);
+    }
+    repair.hours.reverse();
+    Ok(repair)
 }
 
 impl Round<'_> {

@@ -1,5 +1,6 @@
 //! Tests what history derives from stored files, and its limits.
 
+use std::cell::Cell;
 use std::fs;
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use super::level::Level;
 use super::query::Selection;
 use super::*;
 use tidegate_common::event::Timestamp;
+use tidegate_readings::series::{Marker, SeriesTable};
 
 const MINUTE: i64 = 60_000;
 const HOUR: i64 = 60 * MINUTE;
@@ -28,6 +30,7 @@ struct Rig {
     /// The time at which the clock starts, which is a full hour.
     start: i64,
     dir: TempDir,
+    stored_files: Cell<usize>,
 }
 
 struct NoObserver;
@@ -56,6 +59,11 @@ fn event(gateway: &str, device: &str, at_ms: i64, data: Value) -> Value {
     json!({"gateway": gateway, "subject": device, "type": "reading", "time": time, "data": data})
 }
 
+/// Returns the points of a series in which numbers arrived, without those in which one only held.
+fn arrived(series: &Value) -> Vec<Value> {
+    series["points"].as_array().unwrap().iter().filter(|point| point[4] != 0).cloned().collect()
+}
+
 impl Rig {
     fn new(settings: Settings) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -63,13 +71,13 @@ impl Rig {
         let start = Clock::system().unix_ms() / HOUR * HOUR;
         let (clock, now_ms) = Clock::set_to(start);
         let history = History::new(dir.path().into(), dir.path().into(), settings, clock);
-        Self { history, now_ms, start, dir }
+        Self { history, now_ms, start, dir, stored_files: Cell::new(0) }
     }
 
     /// Stores `events` in a new file, and lets a new follower catch up.
     fn store(&self, events: impl IntoIterator<Item = Value>) {
         let lane = self.dir.path().join("telemetry");
-        let file_number = fs::read_dir(&lane).unwrap().count();
+        let file_number = self.stored_files.replace(self.stored_files.get() + 1);
         let file = lane.join(format!("2026-01-01T00-00-00Z-{file_number:06}.ndjson.zst"));
         let lines: String = events.into_iter().map(|event| format!("{event}\n")).collect();
         fs::write(file, zstd::encode_all(lines.as_bytes(), 1).unwrap()).unwrap();
@@ -77,6 +85,23 @@ impl Rig {
         self.history.close_database();
         follower::run(&self.history, &NoObserver, &StopWhenCaughtUp(&self.history));
         self.history.open_database().unwrap();
+    }
+
+    fn delete_file(&self, number: usize) {
+        fs::remove_file(self.dir.path().join(format!("telemetry/2026-01-01T00-00-00Z-{number:06}.ndjson.zst")))
+            .unwrap();
+    }
+
+    /// Lets `time_ms` pass while the server runs.
+    fn run_for(&self, time_ms: i64) {
+        self.history.clock.skip_ms(time_ms);
+        self.history.with_database(|database| Ok(database.clock_jump())).unwrap();
+    }
+
+    fn set_no_value(&self, markers: &[f64]) {
+        let no_value = Some(markers.iter().copied().map(Marker::Number).collect());
+        self.history.set_tables(Arc::new(SeriesTables(vec![SeriesTable { no_value, ..SeriesTable::default() }])));
+        self.store([]);
     }
 
     /// Returns the series of `device` in a range of time that is relative to the start.
@@ -118,7 +143,7 @@ fn backlog_lies_at_its_own_times_and_does_not_replace_the_last_value() {
         json!([rig.start - hours_ago * HOUR, value, value, value, 1])
     };
     let bar = &rig.series("d", -10 * HOUR..-HOUR / 2)[0];
-    assert_eq!(bar["points"], (1..=10).rev().map(point).collect::<Value>());
+    assert_eq!(arrived(bar), (1..=10).rev().map(point).collect::<Vec<_>>());
     assert_eq!(bar["text"], "99");
 }
 
@@ -165,9 +190,9 @@ fn each_resolution_has_minimum_mean_maximum_and_count() {
         assert_eq!(bar["points"][0], first_point);
     }
 
-    let points_in_an_old_hour = || rig.series("d", -39 * DAY..-39 * DAY + HOUR)[0]["points"].as_array().unwrap().len();
+    let points_in_an_old_hour = || arrived(&rig.series("d", -39 * DAY..-39 * DAY + HOUR)[0]).len();
     assert_eq!(points_in_an_old_hour(), 60, "a deeper zoom reads the stored events");
-    fs::remove_file(rig.dir.path().join("telemetry/2026-01-01T00-00-00Z-000000.ndjson.zst")).unwrap();
+    rig.delete_file(0);
     assert_eq!(points_in_an_old_hour(), 1, "half of the events are not drawn as all of them");
 }
 
@@ -184,7 +209,7 @@ fn states_and_booleans_have_a_history_and_probes_are_no_devices() {
     rig.store([json!({"gateway": "g", "source": "/probe", "type": "tidegate.probe", "time": "2026-01-01T00:00:00Z"})]);
 
     let series = rig.series("d", -10 * HOUR..0);
-    assert_eq!(series[0]["points"][1], json!([ago(200), 1.0, 1.0, 1.0, 1]));
+    assert_eq!(arrived(&series[0])[1], json!([ago(200), 1.0, 1.0, 1.0, 1]));
     assert_eq!(series[1]["states"], json!([[ago(300), "off"], [ago(200), "on"], [ago(100), "off"]]));
     assert_eq!(rig.devices("g")["total"], 1);
 }
@@ -192,12 +217,16 @@ fn states_and_booleans_have_a_history_and_probes_are_no_devices() {
 #[test]
 fn reading_from_a_wrong_clock_is_drawn_at_its_arrival() {
     let rig = Rig::new(Settings::default());
+    let received = |mut event: Value| {
+        event["extensions"] = json!({"tgreceived": Timestamp::from_unix_ms(rig.start - HOUR)});
+        event
+    };
     rig.store([
-        event("g", "unset", 5000, json!({"a": 1})),
-        event("g", "ahead", rig.start + 400 * DAY, json!({"a": 1})),
+        received(event("g", "unset", 5000, json!({"a": 1}))),
+        received(event("g", "ahead", rig.start + 400 * DAY, json!({"a": 1}))),
     ]);
     for device in rig.devices("g")["items"].as_array().unwrap() {
-        assert_eq!(device["series"][0]["at_ms"], device["seen_ms"]);
+        assert_eq!(device["series"][0]["at_ms"], rig.start - HOUR);
         assert!(device["clock_offset_ms"].as_i64().unwrap().abs() > 399 * DAY, "{device}");
     }
 }
@@ -237,10 +266,94 @@ fn values_and_devices_expire() {
         event("g", "stays", rig.start - 9 * DAY, json!(1)),
         event("g", "stays", rig.start - DAY, json!(1)),
     ]);
-    rig.now_ms.store(rig.start + 8 * DAY, Relaxed);
+    rig.run_for(8 * DAY);
     rig.store([]);
     assert_eq!(rig.devices("g")["total"], 1);
-    assert_eq!(rig.series("stays", -30 * DAY..0)[0]["points"].as_array().unwrap().len(), 1);
+    rig.delete_file(0);
+    assert_eq!(arrived(&rig.series("stays", -30 * DAY..0)[0]).len(), 1);
+}
+
+#[test]
+fn clock_that_is_years_ahead_deletes_nothing_and_is_reported() {
+    let rig = Rig::new(Settings::default());
+    rig.store([event("g", "d", rig.start - HOUR, json!(1))]);
+    rig.delete_file(0);
+    rig.now_ms.store(rig.start + 2200 * DAY, Relaxed);
+    rig.store([event("g", "d", rig.start - MINUTE, json!(2))]);
+    rig.delete_file(1);
+    assert!(rig.history.progress().clock_jump.is_some());
+
+    rig.now_ms.store(rig.start, Relaxed);
+    rig.store([]);
+    let series = &rig.series("d", -HOUR..0)[0];
+    assert_eq!((arrived(series).len(), &series["step_ms"]), (2, &json!(MINUTE)));
+    assert_eq!(rig.history.progress().clock_jump, None);
+}
+
+#[test]
+fn time_in_the_future_freezes_neither_value_nor_unit() {
+    let rig = Rig::new(Settings::default());
+    let reading = |at_ms, value: i64, unit: &str| event("g", "d", at_ms, json!({"p": {"value": value, "unit": unit}}));
+    let last = || {
+        let series = &rig.series("d", -HOUR..0)[0];
+        json!([series["text"], series["unit"]])
+    };
+    rig.store([reading(rig.start + 400 * DAY, 1, "W")]);
+    rig.store([reading(rig.start - 2, 2, "kW")]);
+    assert_eq!(last(), json!(["2", "kW"]));
+    rig.store([reading(rig.start + 400 * DAY, 3, "W"), reading(rig.start - 1, 4, "MW")]);
+    assert_eq!(last(), json!(["4", "MW"]));
+}
+
+#[test]
+fn late_reading_is_repaired_before_its_events_are_deleted() {
+    let rig = Rig::new(Settings::default());
+    let reading = |minute: i64, value: i64| event("g", "d", rig.start - HOUR + minute * MINUTE, json!(value));
+    rig.store([reading(0, 10), reading(45, 10)]);
+    rig.store([reading(15, 30)]);
+    rig.delete_file(0);
+    rig.delete_file(1);
+    let series = &rig.series("d", -700 * HOUR..0)[0];
+    assert_eq!(series["points"], json!([[rig.start - HOUR, 10.0, 20.0, 30.0, 3]]));
+    assert_eq!(series["approximate"], json!([]));
+}
+
+#[test]
+fn markers_apply_as_far_as_events_are_stored_and_the_rest_is_marked() {
+    let rig = Rig::new(Settings::default());
+    let hour = |hours_ago: i64, second: i64| {
+        let at_ms = rig.start - hours_ago * HOUR;
+        [event("g", "d", at_ms, json!(4)), event("g", "d", at_ms + 1000, json!(second))]
+    };
+    rig.store(hour(3, 5).into_iter().chain(hour(2, -127)));
+    rig.store(hour(1, -127));
+    rig.delete_file(0);
+    let minima = |series: &Value| arrived(series).iter().map(|point| point[1].clone()).collect::<Value>();
+
+    rig.set_no_value(&[-127.0]);
+    let series = &rig.series("d", -700 * HOUR..0)[0];
+    assert_eq!((minima(series), &series["approximate"]), (json!([4.0, -127.0, 4.0]), &json!([rig.start - 2 * HOUR])));
+    rig.set_no_value(&[]);
+    rig.delete_file(1);
+    assert_eq!(minima(&rig.series("d", -700 * HOUR..0)[0]), json!([4.0, -127.0, -127.0]));
+}
+
+#[test]
+fn expired_range_is_drawn_from_the_stored_events() {
+    let rig = Rig::new(Settings::default());
+    rig.store([event("g", "d", 5000, json!(1))]);
+    let series = &rig.series("d", -rig.start..-rig.start + HOUR)[0];
+    assert_eq!((arrived(series), &series["uncertain"]), (vec![json!([0, 1.0, 1.0, 1.0, 1])], &json!([0])));
+}
+
+#[test]
+fn readings_in_the_future_do_not_escape_the_size_limit() {
+    let rig = Rig::new(Settings { max_bytes: 1 << 20, ..Settings::default() });
+    for number in 0..30 {
+        let reading = |day: i64| event("g", &format!("d{number}"), rig.start + day * 2 * DAY, json!(1.0 / 3.0));
+        rig.store((1..=500).map(reading));
+    }
+    assert!(rig.history.with_database(|database| database.fill_ratio()).unwrap() <= 1.0);
 }
 
 #[test]

@@ -180,6 +180,7 @@ impl Sum<'_> {
         let Some(number) = summary.held_number() else { return };
         for index in self.bounds.nearest_step(from_ms)..=self.bounds.nearest_step(to_ms - 1) {
             let held_ms = to_ms.min(self.bounds.0[index + 1]) - from_ms.max(self.bounds.0[index]);
+            self.totals[index].is_approximate |= summary.is_approximate;
             self.totals[index].add(Numbers {
                 count: 0,
                 held_ms,

@@ -4,11 +4,14 @@ mod alerts;
 mod descriptions;
 mod exports;
 mod names;
+mod random_series;
 mod retention;
 mod senml;
 mod step_exports;
 mod unreadable_state;
+mod values;
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -19,10 +22,21 @@ use crate::support::site::{CloudOptions, PATIENCE, Site};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 
-const HOUR_MS: i64 = 3_600_000;
+pub const MINUTE_MS: i64 = 60_000;
+pub const HOUR_MS: i64 = 3_600_000;
+
+/// A row of an export.
+#[derive(Debug)]
+pub struct ExportedReading {
+    pub at_ms: i64,
+    pub device: String,
+    pub series: String,
+    pub value: Option<f64>,
+    pub time_quality: String,
+}
 
 /// Starts a cloud and the gateway `press-7`. `sink` has more keys of the files sink, and may go on with other sections.
-fn start_site(tenant: &str, sink: &str) -> Site {
+pub fn start_site(tenant: &str, sink: &str) -> Site {
     let sink = &format!("commit_after = \"50ms\"\n{sink}");
     let mut site = Site::with_cloud(Broker::shared(), tenant, CloudOptions { sink, ..CloudOptions::default() });
     site.add_gateway("press-7", "20s", "");
@@ -31,6 +45,11 @@ fn start_site(tenant: &str, sink: &str) -> Site {
 
 pub fn now_ms() -> i64 {
     Clock::system().unix_ms()
+}
+
+/// Returns the parameters of a query for `range_ms`.
+pub fn time_range(range_ms: &Range<i64>) -> String {
+    format!("from={}&to={}", Timestamp::from_unix_ms(range_ms.start), Timestamp::from_unix_ms(range_ms.end))
 }
 
 pub fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
@@ -58,8 +77,32 @@ impl Gateway {
 }
 
 impl Site {
+    /// Returns the rows of the export that `query` selects. Their texts must have no commas.
+    pub fn exported_readings(&self, query: &str) -> Vec<ExportedReading> {
+        let mut response = ureq::get(format!("{}/v1/export?{query}", self.clouds[0].url())).call().unwrap();
+        let csv = response.body_mut().read_to_string().unwrap();
+        let to_reading = |line: &str| {
+            let fields: Vec<&str> = line.split(',').collect();
+            ExportedReading {
+                at_ms: Timestamp::parse(fields[0]).unwrap().unix_ms(),
+                device: fields[2].to_owned(),
+                series: fields[3].to_owned(),
+                value: fields[4].parse().ok(),
+                time_quality: fields.get(7).copied().unwrap_or_default().to_owned(),
+            }
+        };
+        csv.lines().skip(1).map(to_reading).collect()
+    }
+
+    /// Replaces the fleet's `[[series]]` tables.
+    fn set_series_tables(&self, toml: &str) {
+        let file = self.file("series.toml", toml);
+        self.wait_ready(0);
+        assert_eq!(self.cli(0, &["devices", "series", "apply", "--yes", file.to_str().unwrap()]).0, 0);
+    }
+
     /// Waits until history has read `events` stored events.
-    fn wait_history(&self, events: usize) {
+    pub fn wait_history(&self, events: usize) {
         self.wait(0, "/v1/audit", |audit| audit["totals"]["delivered"] == events);
         let stored_ms = now_ms();
         self.wait(0, "/v1/devices", |page: &Value| page["complete_ms"].as_i64() > Some(stored_ms));

@@ -25,7 +25,7 @@ use tidegate_readings::series::SeriesTables;
 
 mod activity;
 mod block_format;
-mod blocks;
+pub mod blocks;
 pub mod catalog;
 pub mod extents;
 mod insert;

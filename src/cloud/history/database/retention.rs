@@ -15,6 +15,7 @@ use rusqlite::{Result, Row};
 
 use super::{Database, FILE, select_all};
 use crate::history::level::{DAY_MS, Level};
+use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::files;
 use tidegate_common::sys::retention_clock::ClockJump;
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
@@ -111,6 +112,16 @@ impl Database {
     /// Undoes one halving for every gateway.
     pub fn double_retention(&self) -> Result<()> {
         self.sql.execute("update gateways set halvings = halvings - 1 where halvings > 0", [])?;
+        Ok(())
+    }
+
+    /// Sets the arrivals that lie in the future to now, because the clock was ahead then. Only a synchronized clock can
+    /// tell that from being behind itself.
+    pub fn forget_future_arrivals(&self) -> Result<()> {
+        if self.clock.is_synchronized() {
+            let now_ms = self.clock.unix_ms();
+            self.sql.execute("update devices set seen_ms = ? where seen_ms > ?", [now_ms, now_ms + SKEW_MS_MAX])?;
+        }
         Ok(())
     }
 
