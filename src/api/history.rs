@@ -77,7 +77,7 @@ pub struct SeriesView {
     pub points: Vec<(i64, f64, f64, f64, i64)>,
     /// For a counter, the start and the increase of each of those steps.
     pub increases: Vec<(i64, f64)>,
-    /// The time and the text of each change of state, up to eight in a step. Null ends a state.
+    /// The time and the text of changes of state. A step has the first of each state, and its last. Null ends a state.
     pub states: Vec<(i64, Option<Box<str>>)>,
     /// The starts of the steps that are not exact, because their events are too many to read or no longer stored.
     pub approximate: Vec<i64>,

@@ -2,9 +2,9 @@
 
 mod certificates;
 mod data_limits;
+mod devices;
 mod event_times;
 mod gateway_time;
+mod random_histories;
 mod remembered_times;
 mod retention;
-mod devices;
-mod random_histories;

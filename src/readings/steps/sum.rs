@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::activity::Activity;
-use super::summary::{Numbers, StateChange, Summary, limit_changes};
+use super::summary::{Numbers, StateChange, Summary, set_state};
 use crate::series::Definition;
 
 /// The start of each step and the end of the last one, in Unix milliseconds. Steps may differ in length, as local days
@@ -15,7 +15,7 @@ pub struct Bounds(Vec<i64>);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Steps {
     pub steps: Vec<Step>,
-    /// In order, starting with the state that holds at the start. A step has at most eight, and each state is among them.
+    /// The state that holds at the start, and then for each step the first change to each state, and the last change.
     pub changes: Vec<StateChange>,
 }
 
@@ -86,7 +86,7 @@ impl Bounds {
 /// counter the last one with a number. `activity` is that of the whole device. The last value holds until `now_ms` at
 /// most.
 pub fn sum_up<'s>(
-    summaries: impl IntoIterator<Item = &'s Summary>,
+    summaries: impl Iterator<Item = &'s Summary> + Clone,
     bounds: &Bounds,
     definition: &Definition<'_>,
     activity: &Activity,
@@ -97,10 +97,10 @@ pub fn sum_up<'s>(
         silences_ms: activity.silences_ms(definition.silent_after_ms),
         silent_after_ms: definition.silent_after_ms,
         totals: vec![Total::default(); bounds.step_count()],
-        changes: Vec::new(),
+        has_states: summaries.clone().any(|summary| !summary.changes.is_empty()),
         last_number: None,
     };
-    let mut summaries = summaries.into_iter().peekable();
+    let mut summaries = summaries.peekable();
     while let Some(summary) = summaries.next() {
         sum.add(summary);
         match summaries.peek() {
@@ -109,7 +109,11 @@ pub fn sum_up<'s>(
         }
     }
     let steps = sum.totals.iter().zip(&bounds.0).map(|(total, start_ms)| total.to_step(*start_ms, definition));
-    Steps { steps: steps.collect(), changes: sum.changes }
+    let steps = steps.collect();
+    let changes = sum.totals.into_iter().flat_map(|total| total.changes);
+    let mut changes: Vec<StateChange> = changes.skip_while(|change| change.state.is_none()).collect();
+    changes.dedup_by(|later, earlier| later.state == earlier.state);
+    Steps { steps, changes }
 }
 
 /// The steps while they are being filled.
@@ -118,17 +122,19 @@ struct Sum<'b> {
     silences_ms: Vec<i64>,
     silent_after_ms: i64,
     totals: Vec<Total>,
-    changes: Vec<StateChange>,
+    /// Whether any summary has a state. Most series have none.
+    has_states: bool,
     /// The last number so far, even if it no longer holds. A counter goes on counting while nobody reads it.
     last_number: Option<f64>,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 struct Total {
     readings: i64,
     /// Only the count, the extremes, the last number and the integral are kept up to date.
     numbers: Option<Numbers>,
     increase: f64,
+    changes: Vec<StateChange>,
     has_uncertain_time: bool,
     is_approximate: bool,
 }
@@ -150,17 +156,14 @@ impl Sum<'_> {
             total.increase += numbers.increase_since(previous_number);
             total.add(numbers);
         }
+        if self.has_states {
+            summary.add_changes_to(&mut total.changes);
+        }
         if self.bounds.cuts(summary) {
             let steps = self.bounds.nearest_step(summary.first_ms)..=self.bounds.nearest_step(summary.last_ms);
             for total in &mut self.totals[steps] {
                 total.is_approximate = true;
             }
-        }
-        if !summary.starts_with_state() {
-            self.change_state(summary.first_ms, None);
-        }
-        for change in &summary.changes {
-            self.change_state(change.at_ms, change.state.as_deref());
         }
     }
 
@@ -173,9 +176,11 @@ impl Sum<'_> {
         if from_ms >= to_ms {
             return;
         }
-        self.change_state(from_ms, summary.held_state());
-        if to_ms == silent_ms && silent_ms < until_ms {
-            self.change_state(silent_ms, None);
+        if let Some(state) = summary.held_state() {
+            set_state(&mut self.totals[self.bounds.nearest_step(from_ms)].changes, from_ms, Some(state));
+            if silent_ms < until_ms.min(range_ms.end) {
+                set_state(&mut self.totals[self.bounds.nearest_step(silent_ms)].changes, silent_ms, None);
+            }
         }
         let Some(number) = summary.held_number() else { return };
         for index in self.bounds.nearest_step(from_ms)..=self.bounds.nearest_step(to_ms - 1) {
@@ -196,19 +201,6 @@ impl Sum<'_> {
         let index = self.silences_ms.partition_point(|silent_ms| *silent_ms < earliest_ms);
         self.silences_ms.get(index).copied().unwrap_or(earliest_ms)
     }
-
-    fn change_state(&mut self, at_ms: i64, state: Option<&str>) {
-        let range_ms = self.bounds.range_ms();
-        let current = self.changes.last().and_then(|last| last.state.as_deref());
-        if current == state || at_ms >= range_ms.end {
-            return;
-        }
-        let at_ms = at_ms.max(range_ms.start);
-        self.changes.push(StateChange { at_ms, state: state.map(Into::into) });
-        let step_start_ms = self.bounds.0[self.bounds.nearest_step(at_ms)];
-        let first_of_step = self.changes.partition_point(|change| change.at_ms < step_start_ms);
-        limit_changes(&mut self.changes, first_of_step);
-    }
 }
 
 impl Total {
@@ -225,7 +217,7 @@ impl Total {
         numbers.integral += added.integral;
     }
 
-    fn to_step(self, start_ms: i64, definition: &Definition<'_>) -> Step {
+    fn to_step(&self, start_ms: i64, definition: &Definition<'_>) -> Step {
         let numbers = self.numbers.map(|numbers| {
             let mean = if numbers.held_ms > 0 { numbers.integral / numbers.held_ms as f64 } else { numbers.last };
             // The integral is rounded and can overflow, which could put the mean outside the extremes.
@@ -242,7 +234,7 @@ impl Total {
                 increase: definition.scaled(increase),
             }
         });
-        let Self { readings, has_uncertain_time, is_approximate, .. } = self;
+        let Self { readings, has_uncertain_time, is_approximate, .. } = *self;
         Step { start_ms, readings, numbers, has_uncertain_time, is_approximate }
     }
 }

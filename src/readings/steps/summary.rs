@@ -1,7 +1,7 @@
 //! Condenses consecutive samples of a series. Two summaries whose times do not overlap merge without loss. [pure]
 
-/// Maximum number of changes of state in a summary or a step.
-const CHANGES_MAX: usize = 8;
+/// Maximum number of states whose first time a summary or a step keeps.
+const STATES_MAX: usize = 7;
 /// A counter that falls below this share of its last value was reset. A smaller fall is rounding or a correction.
 const RESET_RATIO: f64 = 0.9;
 
@@ -22,7 +22,8 @@ pub struct Summary {
     /// The number of samples of any kind.
     pub samples: i64,
     pub numbers: Option<Numbers>,
-    /// In order. Before the first one, the samples are not states. A boolean counts as a number here.
+    /// The first change to each state from the first sample on, and the last change. It is empty if no sample is a
+    /// state. A boolean counts as a number here.
     pub changes: Vec<StateChange>,
     pub has_uncertain_time: bool,
     /// Whether the samples must be read again to make the summary exact, as after an overlapping [`Self::merge`].
@@ -108,8 +109,13 @@ impl Summary {
         self.changes.last()?.state.as_deref()
     }
 
-    pub(super) fn starts_with_state(&self) -> bool {
-        self.changes.first().is_some_and(|change| change.at_ms == self.first_ms)
+    /// Appends the changes of state to those of the time before.
+    pub(super) fn add_changes_to(&self, earlier: &mut Vec<StateChange>) {
+        let first_state = self.changes.first().and_then(|first| first.state.as_deref());
+        set_state(earlier, self.first_ms, first_state);
+        for change in self.changes.iter().skip(1) {
+            push_change(earlier, change.clone());
+        }
     }
 
     fn append(&mut self, later: &Self) {
@@ -118,11 +124,11 @@ impl Summary {
         } else {
             self.numbers = later.numbers;
         }
-        if self.held_state().is_some() && !later.starts_with_state() {
-            push_change(&mut self.changes, later.first_ms, None);
+        if self.changes.is_empty() && !later.changes.is_empty() {
+            set_state(&mut self.changes, self.first_ms, None);
         }
-        for change in &later.changes {
-            push_change(&mut self.changes, change.at_ms, change.state.as_deref());
+        if !self.changes.is_empty() {
+            later.add_changes_to(&mut self.changes);
         }
         self.last_ms = later.last_ms;
         self.samples += later.samples;
@@ -149,10 +155,15 @@ impl Summary {
         let mut changes = std::mem::take(&mut self.changes);
         changes.extend_from_slice(&added.changes);
         changes.sort_by_key(|change| change.at_ms);
-        for change in &changes {
-            push_change(&mut self.changes, change.at_ms, change.state.as_deref());
+        if changes.first().is_some_and(|first| first.at_ms > self.first_ms) {
+            set_state(&mut self.changes, self.first_ms, None);
         }
-        push_change(&mut self.changes, self.last_ms, last_state.as_deref());
+        for change in changes {
+            push_change(&mut self.changes, change);
+        }
+        if !self.changes.is_empty() {
+            set_state(&mut self.changes, self.last_ms, last_state.as_deref());
+        }
         self.samples += added.samples;
         self.has_uncertain_time |= added.has_uncertain_time;
         self.is_approximate = true;
@@ -216,24 +227,21 @@ fn is_reset(previous: f64, next: f64) -> bool {
     previous > 0.0 && next < previous * RESET_RATIO
 }
 
-/// Appends a change to `changes`, unless the state stays the same.
-fn push_change(changes: &mut Vec<StateChange>, at_ms: i64, state: Option<&str>) {
-    if changes.last().and_then(|last| last.state.as_deref()) == state {
-        return;
+/// Appends a change to `changes`, unless the last one has the same state.
+pub(super) fn set_state(changes: &mut Vec<StateChange>, at_ms: i64, state: Option<&str>) {
+    if changes.last().is_none_or(|last| last.state.as_deref() != state) {
+        push_change(changes, StateChange { at_ms, state: state.map(Into::into) });
     }
-    changes.push(StateChange { at_ms, state: state.map(Into::into) });
-    limit_changes(changes, 0);
 }
 
-/// Removes a change if there are more than [`CHANGES_MAX`] from the index `first` on.
+/// Appends `change`. The one before it stays only if it is the first of its state, and there is room.
 ///
-/// The last change stays, because its state holds. So does the first time of each state, as long as there is room.
-pub(super) fn limit_changes(changes: &mut Vec<StateChange>, first: usize) {
-    if changes.len() - first <= CHANGES_MAX {
-        return;
+/// The result does not depend on how the samples were grouped before.
+fn push_change(changes: &mut Vec<StateChange>, change: StateChange) {
+    if let Some((last, earlier)) = changes.split_last()
+        && (earlier.len() >= STATES_MAX || earlier.iter().any(|first| first.state == last.state))
+    {
+        changes.pop();
     }
-    let last = changes.len() - 1;
-    let is_repeat = |&index: &usize| changes[first..index].iter().any(|earlier| earlier.state == changes[index].state);
-    let removed = (first..last).rev().find(is_repeat).unwrap_or(last - 1);
-    changes.remove(removed);
+    changes.push(change);
 }

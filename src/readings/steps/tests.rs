@@ -73,12 +73,24 @@ fn brief_state_is_kept_among_many_changes() {
     let mut readings: Vec<(i64, &str)> = (0..50).map(|minute| (minute, ["on", "off"][minute as usize % 2])).collect();
     readings[30].1 = "jammed";
     let steps = hourly(&readings, &[], 1, Definition::default());
-    let changes = changes(&steps);
-    assert!(changes.len() <= 8 && changes.contains(&(30, "jammed")), "{changes:?}");
-    assert_eq!(changes.last(), Some(&(49, "off")));
+    assert_eq!(changes(&steps), [(0, "on"), (1, "off"), (30, "jammed"), (49, "off")]);
 }
 
 proptest! {
+    #[test]
+    fn steps_do_not_depend_on_the_length_of_the_summaries(
+        texts in prop::collection::vec("[a-j]|[ab1]|null", 1..60),
+    ) {
+        let samples: Vec<Sample> = (0..).step_by(3).zip(texts.iter().map(String::as_str)).map(sample).collect();
+        let [fine, medium, coarse] = [MINUTE, 15 * MINUTE, HOUR].map(|length_ms| {
+            let summaries = summarize(&samples, |at_ms| at_ms / length_ms);
+            let summaries = summaries.iter().map(|(_, summary)| summary);
+            sum_up(summaries, &Bounds::every(0..3 * HOUR, HOUR), &Definition::default(), &Activity::default(), i64::MAX)
+        });
+        prop_assert_eq!(&fine, &medium);
+        prop_assert_eq!(&fine, &coarse);
+    }
+
     #[test]
     fn merge_is_exact_or_says_that_it_is_not(
         readings in prop::collection::vec((0..20_i64, prop::sample::select(vec!["1", "8", "-3", "null", "a", "b"])), 1..8),
