@@ -291,6 +291,20 @@ fn clock_that_is_years_ahead_deletes_nothing_and_is_reported() {
 }
 
 #[test]
+fn series_that_was_last_seen_by_an_unset_clock_does_not_expire() {
+    let rig = Rig::new(Settings::default());
+    rig.store([event("g", "d", rig.start - HOUR, json!(1))]);
+    rig.now_ms.store(HOUR, Relaxed);
+    rig.store([event("g", "d", HOUR, json!(2))]);
+    rig.delete_file(0);
+    rig.now_ms.store(rig.start, Relaxed);
+    rig.run_for(8 * DAY);
+    rig.run_for(8 * DAY);
+    rig.store([]);
+    assert_eq!(arrived(&rig.series("d", -DAY..0)[0]).len(), 1);
+}
+
+#[test]
 fn time_in_the_future_freezes_neither_value_nor_unit() {
     let rig = Rig::new(Settings::default());
     let reading = |at_ms, value: i64, unit: &str| event("g", "d", at_ms, json!({"p": {"value": value, "unit": unit}}));

@@ -76,7 +76,7 @@ impl Database {
         };
         self.last_trimmed_id = last.id;
         for series in &next {
-            if self.has_expired(series, now_ms) {
+            if self.has_expired(series, now_ms)? {
                 self.delete_series(series)?;
             } else {
                 self.delete_old_values(series, cause, now_ms)?;
@@ -155,13 +155,20 @@ impl Database {
         quarter.max(file_bytes).max(DISK_BYTES_MIN)
     }
 
-    fn has_expired(&self, series: &SeriesToTrim, now_ms: i64) -> bool {
+    fn has_expired(&self, series: &SeriesToTrim, now_ms: i64) -> Result<bool> {
         let is_crowded = series.refused_ms.is_some_and(|refused_ms| (now_ms - refused_ms).abs() < CROWDED_MS);
-        let kept_ms = if is_crowded { UNUSED_MS } else { self.keep_for_ms() };
         // A time from a wrong clock says nothing about when the series was last used.
         let is_plausible = (SET_CLOCK_MS_MIN..=now_ms).contains(&series.last_value_ms);
         let used_ms = if is_plausible { series.last_value_ms } else { series.seen_ms };
-        now_ms - used_ms > kept_ms
+        if is_crowded {
+            return Ok(now_ms - used_ms > UNUSED_MS);
+        }
+        if now_ms - used_ms <= self.keep_for_ms() {
+            return Ok(false);
+        }
+        // Both times can come from a clock that was behind, so the buckets have the last word.
+        let newest = self.blocks(series.id, Level::HOURS).last_before(i64::MAX, |_| true)?;
+        Ok(newest.is_none_or(|(_, bucket)| now_ms - bucket.last_ms > self.keep_for_ms()))
     }
 
     fn delete_old_values(&self, series: &SeriesToTrim, cause: TrimCause, now_ms: i64) -> Result<()> {
