@@ -38,6 +38,8 @@ jobs:
             run: TIDEGATE_TEST_HISTORIES=10000 TIDEGATE_TEST_POLLS=100 deploy/test.sh --all --profile campaign modbus
           - name: Histories of thefts and recoveries
             run: TIDEGATE_TEST_HISTORIES=10000 TIDEGATE_TEST_SEED=$(date +%s) deploy/test.sh --profile campaign trust_model::
+          - name: Histories of clock jumps
+            run: TIDEGATE_TEST_HISTORIES=200 deploy/test.sh --profile campaign clocks::random_histories::
           - name: Kills
             run: >-
               TIDEGATE_TEST_KILL_ROUNDS=100 TIDEGATE_TEST_JOINS=200

@@ -66,7 +66,7 @@ struct Plant {
 
 #[test]
 fn everything_works_within_five_minutes_of_correcting_random_clocks() {
-    let histories = setting("TIDEGATE_TEST_HISTORIES", size(3, 200));
+    let histories = setting("TIDEGATE_TEST_HISTORIES", size(4, 20));
     let seed = Random::from_environment().seed();
     let next_plant = AtomicU64::new(0);
     let run_plants = || {
@@ -121,6 +121,10 @@ impl Plant {
             steps: Vec::new(),
         };
         plant.post_pictures();
+        plant.gateway.wait_status("to use up the limit", |status| status["lanes"][0]["link"]["state"] == "held");
+        // The usage is saved once a second, and over loopback a month's limit passes sooner than that.
+        plant.gateway.stop();
+        plant.gateway.start_again();
         plant.correct_and_recover();
         plant
     }
