@@ -349,7 +349,7 @@ fn source_files_are_short_and_start_with_module_comment() {
 }
 
 #[test]
-fn unsafe_code_is_confined_to_two_files() {
+fn unsafe_code_is_confined_to_three_files() {
     let unsafe_files: Vec<_> =
         sources(Path::new("src")).into_iter().filter(|p| code(p).split_whitespace().any(|w| w == "unsafe")).collect();
     let allowed =

@@ -180,6 +180,16 @@ fn time_service_corrects_this_boot_and_the_earlier_one_is_uncertain() {
 }
 
 #[test]
+fn times_are_uncertain_while_two_unsynchronized_clocks_disagree() {
+    let mut fleet = Fleet::join("");
+    fleet.server.restart();
+    fleet.boot_gateway_at(fleet.gateway_time.true_ms() + 3 * DAY_MS);
+    fleet.gateway.wait_status("to hear the server's time", |status| status["problems"].to_string().contains("either"));
+    fleet.post(1);
+    assert_eq!(fleet.stored()[0]["extensions"], json!({"tgclock": "uncertain"}));
+}
+
+#[test]
 fn device_whose_clock_is_an_hour_slow_is_reported() {
     let mut server = Server::init();
     let gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();

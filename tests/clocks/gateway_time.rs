@@ -112,7 +112,7 @@ fn gateway_that_is_days_ahead_takes_requests_device_lists_and_commands() {
     plant.boot(plant.in_days(3));
     // Nobody knows yet which clock is right.
     plant.wait_clock_problem("3 days ahead of the server's, and either may be the wrong one");
-    assert_eq!(clock_problem(&plant.gateway.status()), "");
+    plant.gateway.wait_status("to doubt its clock", |status| clock_problem(status).contains("either may be the wrong"));
     assert!(plant.run("gateways logs press-7").contains("edge started"));
     plant.run("devices add pump --gateway press-7 --wait");
 

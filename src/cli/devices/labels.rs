@@ -1,11 +1,12 @@
 //! `tidegate devices set`: changes the labels of a device in the cloud.
 
 use crate::shared::args::label;
-use crate::shared::cloud_client::CloudArgs;
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode, print_cloud_warnings};
 use crate::shared::devices::gateway_of;
 use crate::shared::error::CliError;
 use crate::shared::terminal::print;
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange};
+use tidegate_api::history::DevicePage;
 
 pub const AFTER: &str = "\
 The console shows a device's labels, and its search finds them. The label `name` is the name that people see.
@@ -39,5 +40,15 @@ pub fn set(args: &SetArgs) -> Result<(), CliError> {
     change.labels.entry(gateway.clone()).or_default().insert(args.device.clone(), args.label.iter().cloned().collect());
     let _: ChangedDescriptions = cloud.post("/v1/descriptions", &change)?;
     print(&format!("changed {} of gateway {gateway}\n", args.device));
+    if is_unknown(&cloud, &gateway, &args.device) {
+        let warning = "history has no such device yet, so the labels wait for its first event; check both names";
+        print_cloud_warnings(&[warning.to_owned()]);
+    }
     Ok(())
+}
+
+/// Returns `false` if history has the device, or cannot tell.
+fn is_unknown(cloud: &CloudClient, gateway: &str, device: &str) -> bool {
+    let page = cloud.get::<DevicePage>(&format!("/v1/devices?gateway={}&name={}", encode(gateway), encode(device)));
+    page.is_ok_and(|page| page.total <= page.page && page.items.iter().all(|found| found.device != device))
 }

@@ -90,9 +90,9 @@ struct KeyArgs {
     /// Values, before scaling, that mean "no value", separated by commas
     #[arg(long, value_name = "VALUES", value_delimiter = ',', allow_hyphen_values = true)]
     no_value: Option<Vec<String>>,
-    /// The series counts up, and is reset now and then
-    #[arg(long)]
-    counter: bool,
+    /// The series counts up, and is reset now and then; =false overrides an earlier table
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    counter: Option<bool>,
     /// Time without a reading of the device after which a value no longer holds, from 1h [default: 25h]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     silent_after: Option<Duration>,
@@ -143,6 +143,9 @@ fn edit(
 fn set(tables: &mut Vec<SeriesTable>, patterns: SeriesTable, keys: &KeyArgs) -> Result<(), CliError> {
     let position = tables.iter().rposition(|table| table.has_same_patterns(&patterns)).unwrap_or(tables.len());
     if position == tables.len() {
+        if !keys.unset.is_empty() {
+            return Err(no_such_table());
+        }
         tables.push(patterns);
     }
     let table = &mut tables[position];
@@ -156,22 +159,26 @@ fn set(tables: &mut Vec<SeriesTable>, patterns: SeriesTable, keys: &KeyArgs) -> 
             Key::SilentAfter => table.silent_after_ms = None,
         }
     }
-    let markers = keys.no_value.as_ref().map(|texts| texts.iter().map(|text| marker(text)).collect());
+    let markers = keys.no_value.as_ref().map(|texts| texts.iter().map(|text| marker(text.trim())).collect());
     table.label = keys.label.clone().or(table.label.take());
     table.unit = keys.unit.clone().or(table.unit.take());
     table.scale = keys.scale.or(table.scale);
     table.no_value = markers.or(table.no_value.take());
-    table.counter = keys.counter.then_some(true).or(table.counter);
+    table.counter = keys.counter.or(table.counter);
     table.silent_after_ms = keys.silent_after.map(signed_millis).or(table.silent_after_ms);
     table.check().map_err(|error| CliError::usage(format!("{} {error}", error.key())))
 }
 
 fn remove(tables: &mut Vec<SeriesTable>, patterns: SeriesTable) -> Result<(), CliError> {
     if !tables.iter().any(|table| table.has_same_patterns(&patterns)) {
-        return Err(CliError::usage("no table has exactly these patterns; `tidegate devices series list` shows them"));
+        return Err(no_such_table());
     }
     tables.retain(|table| !table.has_same_patterns(&patterns));
     Ok(())
+}
+
+fn no_such_table() -> CliError {
+    CliError::usage("no table has exactly these patterns; `tidegate devices series list` shows them")
 }
 
 fn apply(path: &Path, may_remove: bool, at: &CloudArgs) -> Result<(), CliError> {

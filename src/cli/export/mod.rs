@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub const AFTER: &str = "\
 Events are selected by their own time. CSV and Parquet have one row per value, with the columns time (in UTC), gateway,
-device, series, value, text and unit. NDJSON has the whole events.
+device, series, value, text, unit and time_quality. NDJSON has the whole events.
 
   tidegate export --device press-7 --from 24h --out press.csv
   tidegate export --series pressure --from 2026-12-22 --to 2026-12-22 --out tuesday.csv
@@ -52,7 +52,7 @@ pub struct ExportArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     #[arg(requires = "device", conflicts_with_all = ["ty", "conditions"])]
     step: Option<Duration>,
-    /// Time zone of the steps, and of --from and --to, such as Europe/Berlin [default: this machine's]
+    /// With --step: time zone of the steps, and of --from and --to, such as Europe/Berlin [default: this machine's]
     #[arg(long, value_name = "ZONE", requires = "step")]
     time_zone: Option<String>,
     /// Only events from this gateway

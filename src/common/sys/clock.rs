@@ -29,6 +29,9 @@ pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
 /// Clocks that differ by at most this many milliseconds count as agreeing.
 pub const SKEW_MS_MAX: i64 = 60_000;
 
+/// The clocks of a gateway and its server may differ by this many milliseconds, if neither is synchronized.
+pub const DRIFT_MS_MAX: u64 = 300_000;
+
 /// The date and time of day in the gateway's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalTime {
@@ -206,6 +209,12 @@ impl Clock {
             boot.trusted_ms = None;
             boot.own_ms = None;
         }
+    }
+
+    /// Returns how far this clock is ahead of the server's, if that has answered this process. Either may be wrong.
+    pub fn ahead_of_server_ms(&self) -> Option<i64> {
+        let server_boot_ms = self.boot_times().server_ms?;
+        Some(self.wall_boot_ms().saturating_sub(server_boot_ms))
     }
 
     /// Returns what the server's clock shows now, if it has answered this process. That may be wrong.

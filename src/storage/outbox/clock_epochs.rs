@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Seq;
-use tidegate_common::sys::clock::{EARLIEST_MS, SKEW_MS_MAX};
+use tidegate_common::sys::clock::{DRIFT_MS_MAX, EARLIEST_MS, SKEW_MS_MAX};
 
 /// Maximum number of epochs. Beyond it, the events of an old one share the estimate of its predecessor.
 pub const EPOCHS_MAX: usize = 36;
@@ -25,6 +25,8 @@ pub struct TimeSample {
     pub running_ms: i64,
     /// When the machine booted according to a trusted clock, if one has told the time.
     pub true_boot_ms: Option<i64>,
+    /// How far the wall clock is ahead of the server's, which may be wrong too.
+    pub ahead_of_server_ms: Option<i64>,
 }
 
 /// Consecutive events whose times are equally wrong. An epoch ends where the next one starts.
@@ -49,6 +51,8 @@ pub enum Certainty {
     Known,
     /// Nothing speaks for or against the clock.
     Unconfirmed,
+    /// The server's clock showed another time, and neither was synchronized.
+    Disputed,
     /// The clock may have been wrong, but there is no better time.
     Doubtful,
     /// The clock was wrong, and the shift is the best estimate.
@@ -115,7 +119,7 @@ impl TimeSample {
 
 impl Certainty {
     pub fn is_uncertain(self) -> bool {
-        matches!(self, Self::Doubtful | Self::Estimated)
+        matches!(self, Self::Disputed | Self::Doubtful | Self::Estimated)
     }
 }
 
@@ -153,6 +157,9 @@ impl Epochs {
         {
             self.boot.earliest_ms = self.boot.believed_ms;
             self.push(Epoch { first: self.next, certainty: Certainty::Unconfirmed, ..current });
+        }
+        if let Some(ahead_ms) = sample.ahead_of_server_ms {
+            self.compare_with_server(ahead_ms);
         }
     }
 
@@ -193,7 +200,9 @@ impl Epochs {
 
     /// Returns whether something suggests that an event which is not yet sent has a wrong time.
     pub fn is_in_doubt(&self) -> bool {
-        self.has_been_wrong || self.epochs_from(self.sent + 1).iter().any(|epoch| epoch.certainty.is_uncertain())
+        // A dispute does not count, because the server has already answered.
+        let is_doubted = |epoch: &Epoch| matches!(epoch.certainty, Certainty::Doubtful | Certainty::Estimated);
+        self.has_been_wrong || self.epochs_from(self.sent + 1).iter().any(is_doubted)
     }
 
     /// Returns the epoch of the event `from`, if it has one, and all later epochs.
@@ -276,6 +285,20 @@ impl Epochs {
         {
             self.push(corrected(Epoch { first: self.next, ..current }, boot_ms, true_ms));
         }
+    }
+
+    /// Begins or ends the dispute about the current setting of the clock.
+    fn compare_with_server(&mut self, ahead_ms: i64) {
+        let (old, new) = if ahead_ms.unsigned_abs() > DRIFT_MS_MAX {
+            (Certainty::Unconfirmed, Certainty::Disputed)
+        } else {
+            (Certainty::Disputed, Certainty::Unconfirmed)
+        };
+        let Some(current) = self.epochs.last().copied().filter(|epoch| epoch.certainty == old) else { return };
+        self.revise_unsent(|epoch| {
+            let is_affected = epoch.boot_ms == current.boot_ms && epoch.certainty == old;
+            if is_affected { Epoch { certainty: new, ..epoch } } else { epoch }
+        });
     }
 
     /// Returns to the gateway's own clock, because the server has taken its time back.

@@ -253,7 +253,12 @@ pub fn read_epochs(lane_dir: &Path) -> Vec<Epoch> {
 
 /// Reads the clocks without a system call.
 fn sample(clock: &Clock) -> TimeSample {
-    let mut now = TimeSample { wall_ms: 0, running_ms: 0, true_boot_ms: clock.trusted_boot_ms() };
+    let mut now = TimeSample {
+        wall_ms: 0,
+        running_ms: 0,
+        true_boot_ms: clock.trusted_boot_ms(),
+        ahead_of_server_ms: clock.ahead_of_server_ms(),
+    };
     for _ in 0..SAMPLES_MAX {
         now.running_ms = clock.running_ms();
         now.wall_ms = clock.unix_ms();

@@ -4,11 +4,8 @@ use crate::fleet::state::ControlState;
 use crate::fleet::state::membership::Standing;
 use crate::fleet::state::reports::{RejectedMessage, ReportedState};
 use crate::fleet::state::rollout::GatewayName;
-use tidegate_common::sys::clock::describe_offset;
+use tidegate_common::sys::clock::{DRIFT_MS_MAX, describe_offset};
 use tidegate_fleet::health::{Problem, Severity};
-
-/// Difference between the clocks of gateway and cloud from which it is a problem, in milliseconds.
-const CLOCK_OFFSET_MS_MAX: u64 = 300_000;
 
 /// Number of waiting events from which a lane has a backlog. Fewer may just be in flight.
 const BACKLOG_MIN: u64 = 64;
@@ -59,7 +56,7 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
     let mut problems = reported.health.as_ref().map(|health| health.problems.clone()).unwrap_or_default();
     // A gateway that knows that its clock is wrong says so itself. Otherwise either clock may be the wrong one.
     let knows_fault = problems.iter().any(|problem| problem.code == "clock-wrong");
-    let offset_ms = reported.clock_offset_ms.filter(|offset| offset.unsigned_abs() > CLOCK_OFFSET_MS_MAX);
+    let offset_ms = reported.clock_offset_ms.filter(|offset| offset.unsigned_abs() > DRIFT_MS_MAX);
     if let Some(offset_ms) = offset_ms.filter(|_| !knows_fault) {
         let detail = format!(
             "the gateway's clock is {} the server's, and either may be the wrong one; run \"tidegate doctor\" on \

@@ -9,7 +9,7 @@ use super::{HttpContext, admin};
 use crate::inference::Inference;
 use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
-use tidegate_common::sys::clock::{Clock, ClockFault, describe_offset};
+use tidegate_common::sys::clock::{Clock, ClockFault, DRIFT_MS_MAX, describe_offset};
 use tidegate_common::sys::machine::FileSystem;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
@@ -112,7 +112,7 @@ pub fn check(gateway: &HttpContext) -> Health {
     for lane in gateway.outbox.status() {
         problems.extend(lane_problems(vitals, &lane, &links.get(&lane.lane).cloned().unwrap_or_default(), now_ms));
     }
-    problems.extend(clock_problem(&gateway.clock));
+    problems.extend(clock_problem(&gateway.clock).or_else(|| disputed_clock_problem(&gateway.clock)));
     problems.extend(disk_problems(gateway, &samples, free_bytes));
     problems.extend(device_problems(gateway, &samples));
     problems.extend(vitals.data_dir.as_deref().and_then(quarantine_problem));
@@ -183,6 +183,19 @@ fn clock_problem(clock: &Clock) -> Option<Problem> {
         }
     };
     Some(Problem::warning("clock-wrong", summary, format!("it is {amount}; {REMEDY}")))
+}
+
+/// Returns a problem if the gateway and its server disagree, and no synchronized clock decides between them.
+fn disputed_clock_problem(clock: &Clock) -> Option<Problem> {
+    let ahead_ms = clock.ahead_of_server_ms()?;
+    if ahead_ms.unsigned_abs() <= DRIFT_MS_MAX || clock.trusted_ms().is_some() {
+        return None;
+    }
+    let detail = format!(
+        "the gateway's clock is {} the server's, and either may be the wrong one; run a time service on the server",
+        describe_offset(ahead_ms)
+    );
+    Some(Problem::warning("clock-wrong", "The clocks of gateway and server differ", detail))
 }
 
 fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -> Vec<Problem> {

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::Certainty::{Doubtful, Estimated, Known, Unconfirmed};
+use super::Certainty::{Disputed, Doubtful, Estimated, Known, Unconfirmed};
 use super::*;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -31,7 +31,12 @@ impl Machine {
 
     fn sample(&self) -> TimeSample {
         let true_boot_ms = self.is_told.then_some(self.true_ms - self.running_ms);
-        TimeSample { wall_ms: self.true_ms + self.error_ms, running_ms: self.running_ms, true_boot_ms }
+        TimeSample {
+            wall_ms: self.true_ms + self.error_ms,
+            running_ms: self.running_ms,
+            true_boot_ms,
+            ahead_of_server_ms: None,
+        }
     }
 
     /// Saves only after a change, as the lane does.
@@ -96,6 +101,24 @@ impl Machine {
         };
         (1..).zip(&self.events).map(outcome).collect()
     }
+}
+
+#[test]
+fn unsent_events_are_uncertain_while_the_server_shows_another_time() {
+    let mut machine = Machine::boot_at(START_MS);
+    let hear_server = |machine: &mut Machine, ahead_ms| {
+        let sample = TimeSample { ahead_of_server_ms: Some(ahead_ms), ..machine.sample() };
+        machine.change(|epochs| epochs.observe(sample));
+    };
+    machine.accept();
+    machine.send(1);
+    machine.accept();
+    hear_server(&mut machine, -2 * HOUR_MS);
+    machine.send(2);
+    machine.accept();
+    assert_eq!(machine.outcomes(), [(Unconfirmed, 0), (Disputed, 0), (Disputed, 0)]);
+    hear_server(&mut machine, 90_000);
+    assert_eq!(machine.outcomes(), [(Unconfirmed, 0), (Disputed, 0), (Unconfirmed, 0)]);
 }
 
 #[test]
