@@ -136,6 +136,7 @@ def cpu(cloud, gateway, before):
         return seconds * 500
 
     for port, _ in clouds:
+        wait(port, "/v1/status", lambda status: status["is_keeper"])
         wait_history(port)
     now = int(time.time())
     for days in (3, 2, 1):

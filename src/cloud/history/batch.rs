@@ -174,7 +174,7 @@ fn replaces(new_ms: i64, last_ms: i64, now_ms: i64) -> bool {
 /// newest reading.
 fn clock_offset_ms(event: &EventView<'_>, newest_ms: Option<i64>, stored_ms: i64) -> Option<i64> {
     let time_ms = event.time.unix_ms();
-    let offset_ms = if let Some(received) = event.received_time() {
+    let offset_ms = if let Some(received) = event.extensions.tgreceived {
         time_ms - received.unix_ms()
     } else if time_ms < SET_CLOCK_MS_MIN || time_ms > stored_ms + SKEW_MS_MAX {
         // No gateway has checked this time. An event can wait for years, but not for decades.

@@ -3,7 +3,7 @@
 //! A reading lies at the time that its device states. It lies at its arrival on the gateway only if the stated time
 //! cannot be right: before 2001, or later than that arrival.
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 use super::json::{Text, text};
 use tidegate_common::event::Timestamp;
@@ -36,7 +36,9 @@ pub struct Extensions<'e> {
     pub mqtttopic: Option<Text<'e>>,
     pub tgclock: Option<Text<'e>>,
     pub tgmodel: Option<Text<'e>>,
-    pub tgreceived: Option<Text<'e>>,
+    /// When the gateway received the event, if that was far from the event's own time.
+    #[serde(default, deserialize_with = "time_or_none")]
+    pub tgreceived: Option<Timestamp>,
     pub tgscore: Option<Text<'e>>,
     /// The name that a mapping has given to the event's series.
     pub tgseries: Option<Text<'e>>,
@@ -77,12 +79,6 @@ impl EventView<'_> {
     pub fn placed_time(&self) -> Timestamp {
         Placement::of(self).place(self.time).0
     }
-
-    /// Returns when the gateway received the event, if that was far from the event's own time.
-    pub fn received_time(&self) -> Option<Timestamp> {
-        let Text(received) = self.extensions.tgreceived.as_ref()?;
-        Timestamp::parse(received).ok()
-    }
 }
 
 impl TimeQuality {
@@ -103,7 +99,7 @@ impl Placement {
             CLOCK_UNCERTAIN => Some(TimeQuality::Uncertain),
             _ => None,
         };
-        Self { event_time: event.time, received: event.received_time(), gateway_quality }
+        Self { event_time: event.time, received: event.extensions.tgreceived, gateway_quality }
     }
 
     /// Returns the time of a reading for which the event states the time `stated`.
@@ -129,4 +125,10 @@ impl Placement {
         let is_ahead = self.received.is_some_and(|received| time.unix_ms() > received.unix_ms() + SKEW_MS_MAX);
         time.unix_ms() >= SET_CLOCK_MS_MIN && !is_ahead
     }
+}
+
+/// Another producer can put any text into the attribute, and that must not cost the event its readings.
+fn time_or_none<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Timestamp>, D::Error> {
+    let Text(time) = Text::deserialize(deserializer)?;
+    Ok(Timestamp::parse(&time).ok())
 }

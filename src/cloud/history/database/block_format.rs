@@ -113,13 +113,11 @@ fn append(slot: i64, fields: &[u8], out: &mut Vec<u8>) {
 
 /// `start_ms` is the start of the bucket's slot.
 fn write_bucket(bucket: &Summary, start_ms: i64, out: &mut Vec<u8>) {
-    let flags = [
-        (HAS_NUMBERS, bucket.numbers.is_some()),
-        (IS_HOLDING, bucket.held_number().is_some()),
-        (HAS_UNCERTAIN_TIME, bucket.has_uncertain_time),
-        (IS_APPROXIMATE, bucket.is_approximate),
-    ];
-    encode_varint(flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).sum(), out);
+    let flags = (HAS_NUMBERS * u64::from(bucket.numbers.is_some()))
+        | (IS_HOLDING * u64::from(bucket.held_number().is_some()))
+        | (HAS_UNCERTAIN_TIME * u64::from(bucket.has_uncertain_time))
+        | (IS_APPROXIMATE * u64::from(bucket.is_approximate));
+    encode_varint(flags, out);
     write_integer(bucket.samples, out);
     write_integer(bucket.first_ms - start_ms, out);
     let span_ms = bucket.last_ms - bucket.first_ms;

@@ -91,10 +91,14 @@ impl Blocks<'_> {
             let number = block_of(buckets[0].0);
             let query = "select buckets from blocks where series = ? and level = ? and number = ?";
             let key = params![self.series_id, self.level.id, number];
-            let stored: Vec<u8> = select_one(self.sql, query, key, |row| row.get(0))?.unwrap_or_default();
-            let bytes = Block { level: self.level, number, bytes: &stored }.update(buckets, &mut combine);
-            let mut insert = self.sql.prepare_cached("insert or replace into blocks values (?, ?, ?, ?)")?;
-            insert.execute(params![self.series_id, self.level.id, number, bytes])?;
+            let stored: Option<Vec<u8>> = select_one(self.sql, query, key, |row| row.get(0))?;
+            let block = Block { level: self.level, number, bytes: stored.as_deref().unwrap_or_default() };
+            let bytes = block.update(buckets, &mut combine);
+            let write = match stored {
+                Some(_) => "update blocks set buckets = ?4 where series = ?1 and level = ?2 and number = ?3",
+                None => "insert into blocks values (?1, ?2, ?3, ?4)",
+            };
+            self.sql.prepare_cached(write)?.execute(params![self.series_id, self.level.id, number, bytes])?;
         }
         Ok(())
     }

@@ -15,21 +15,25 @@ use crate::history::level::{self, Level};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_readings::steps::{Sample, Summary};
 
-/// Two statements that take the same values, and return the row's ID.
+/// The statements that change one row. `find` takes the first two values, and the others take all.
+///
+/// They have no `returning`, for which SQLite builds a temporary table each time.
 struct Upsert {
+    find: &'static str,
     update: &'static str,
     insert: &'static str,
 }
 
 /// The values are: 1 name, 2 gateway, 3 seen_ms, 4 clock_offset_ms, 5 omission, 6 the start of the future.
 const DEVICE: Upsert = Upsert {
+    find: "select id from devices where name = ?1 and gateway = ?2",
     update: "update devices set
                seen_ms = iif(seen_ms > ?6, ?3, max(seen_ms, ?3)),
                clock_offset_ms = ?4,
                omission = coalesce(?5, omission),
                omission_ms = iif(?5 is null, omission_ms, ?3)
-             where name = ?1 and gateway = ?2 returning id",
-    insert: "insert into devices values (null, ?1, ?2, min(?3, ?6), ?4, ?5, ?3) returning id",
+             where name = ?1 and gateway = ?2",
+    insert: "insert into devices values (null, ?1, ?2, min(?3, ?6), ?4, ?5, ?3)",
 };
 
 /// The values are: 1 device, 2 name, 3 unit, 4 first_ms, 5 at_ms, 6 text, 7 number, 8 unit_ms, 9 the start of the
@@ -38,6 +42,7 @@ const DEVICE: Upsert = Upsert {
 /// A backlog must not replace newer data, so the unit and the last value change only if they are at least as new. But
 /// a time in the future came from a wrong clock, and blocks nothing.
 const SERIES: Upsert = Upsert {
+    find: "select id from series where device = ?1 and name = ?2",
     update: "update series set
                unit = iif(?8 >= iif(unit_ms <= ?9, unit_ms, ?8), nullif(?3, ''), unit),
                unit_ms = iif(?8 >= iif(unit_ms <= ?9, unit_ms, ?8), ?8, unit_ms),
@@ -46,8 +51,8 @@ const SERIES: Upsert = Upsert {
                text = iif(?5 >= at_ms or at_ms > ?9, ?6, text),
                number = iif(?5 >= at_ms or at_ms > ?9, ?7, number),
                is_state = iif(?5 >= at_ms or at_ms > ?9, ?10, is_state)
-             where device = ?1 and name = ?2 returning id",
-    insert: "insert into series values (null, ?1, ?2, nullif(?3, ''), ?4, ?5, ?6, ?7, ?8, ?10) returning id",
+             where device = ?1 and name = ?2",
+    insert: "insert into series values (null, ?1, ?2, nullif(?3, ''), ?4, ?5, ?6, ?7, ?8, ?10)",
 };
 
 /// The gateway whose readings are being added.
@@ -170,13 +175,14 @@ impl Database {
         share: &mut GatewayShare,
         now_ms: i64,
     ) -> Result<Option<i64>> {
-        if let Some(id) = select_one(&self.sql, statements.update, values, |row| row.get(0))? {
+        if let Some(id) = select_one(&self.sql, statements.find, &values[..2], |row| row.get(0))? {
+            self.sql.prepare_cached(statements.update)?.execute(values)?;
             return Ok(Some(id));
         }
         if !self.quota.try_admit(share, now_ms) {
             return Ok(None);
         }
-        select_one(&self.sql, statements.insert, values, |row| row.get(0))
+        self.sql.prepare_cached(statements.insert)?.insert(values).map(Some)
     }
 
     pub(super) fn load_share(&self, gateway: &str) -> Result<Option<GatewayShare>> {
