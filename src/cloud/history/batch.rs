@@ -96,12 +96,16 @@ impl<'t> Batch<'t> {
                 device.activity.add(TimeSpan::at(at_ms));
                 newest_ms = newest_ms.max(Some(at_ms));
             }
+            self.size += 1;
+            if let Some(series) = device.series.get_mut(reading.series) {
+                series.add(&reading, self.stored_ms);
+                return;
+            }
             let new_series = || {
                 let key = SeriesKey { gateway: gateway_name, device: device_name, series: reading.series };
                 SeriesBatch { definition: self.tables.definition(key), ..SeriesBatch::default() }
             };
             get_or_add(&mut device.series, reading.series, &mut self.size, new_series).add(&reading, self.stored_ms);
-            self.size += 1;
         });
         device.seen_ms = self.stored_ms;
         device.clock_offset_ms = clock_offset_ms(&event, newest_ms, self.stored_ms);

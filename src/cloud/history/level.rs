@@ -56,9 +56,16 @@ impl Level {
 }
 
 /// Returns the buckets of `samples` at every level. The samples must be sorted by time.
-pub fn summarize(samples: &[Sample]) -> [(Level, Buckets); 3] {
-    let minutes = steps::summarize(samples, |at_ms| Level::MINUTES.slot_at(at_ms));
-    let quarter_hours = Level::QUARTER_HOURS.coarsen(&minutes);
+///
+/// There are no minutes if all of them would lie before `minutes_from_ms`, as in an old backlog.
+pub fn summarize(samples: &[Sample], minutes_from_ms: i64) -> [(Level, Buckets); 3] {
+    let mut minutes = Buckets::new();
+    let quarter_hours = if samples.last().is_some_and(|last| last.at_ms >= minutes_from_ms) {
+        minutes = steps::summarize(samples, |at_ms| Level::MINUTES.slot_at(at_ms));
+        Level::QUARTER_HOURS.coarsen(&minutes)
+    } else {
+        steps::summarize(samples, |at_ms| Level::QUARTER_HOURS.slot_at(at_ms))
+    };
     let hours = Level::HOURS.coarsen(&quarter_hours);
     [(Level::MINUTES, minutes), (Level::QUARTER_HOURS, quarter_hours), (Level::HOURS, hours)]
 }

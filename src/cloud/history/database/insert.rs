@@ -82,7 +82,7 @@ impl Database {
     pub fn replace_hour(&self, series: &QueuedSeries, samples: &[Sample]) -> Result<()> {
         let halvings = self.load_share(series.names.key().gateway)?.unwrap_or_default().halvings;
         let now_ms = self.retention_clock.now_ms();
-        for (level, buckets) in level::summarize(samples) {
+        for (level, buckets) in level::summarize(samples, self.kept_from_ms(Level::MINUTES, halvings, now_ms)) {
             // An expired bucket that stays is still marked as approximate, or lacks samples, so no chart relies on it.
             let kept = if level == Level::HOURS { &buckets } else { self.unexpired(&buckets, level, halvings, now_ms) };
             self.blocks(series.id, level).replace(kept)?;
@@ -144,7 +144,8 @@ impl Database {
             params![device_id, name, series.unit, first_ms, at_ms, text, number, series.unit_ms, future_ms, is_state];
         let Some(series_id) = self.upsert(&SERIES, values, share, now.wall_ms)? else { return Ok(()) };
 
-        for (level, buckets) in level::summarize(&samples) {
+        let minutes_from_ms = self.kept_from_ms(Level::MINUTES, share.halvings, now.retention_ms);
+        for (level, buckets) in level::summarize(&samples, minutes_from_ms) {
             let kept = self.unexpired(&buckets, level, share.halvings, now.retention_ms);
             let approximate_slots = self.blocks(series_id, level).merge(kept)?;
             if level == Level::HOURS
