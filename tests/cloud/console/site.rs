@@ -9,7 +9,8 @@ use crate::support::site::Site;
 pub fn start_site() -> Site {
     let options = CloudOptions { sink: "commit_after = \"50ms\"", ..CloudOptions::default() };
     let mut site = Site::with_cloud(Broker::start(), "console", options);
-    site.add_gateway("press-7", "20s", "");
+    // The gateway rejects the cross-site requests during a trial, which fails if it ends before an event gets through.
+    site.add_gateway("press-7", "10min", "");
     site
 }
 

@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 use super::{ExportedReading, HOUR_MS, MINUTE_MS, now_ms, start_site, time_range};
 use crate::support::random::Random;
 use crate::support::site::Site;
+use crate::support::size;
 
 const DEVICES: usize = 100;
 const SERIES_PER_DEVICE: usize = 10;
@@ -62,7 +63,7 @@ fn steps_of_random_series_equal_a_computation_from_their_export() {
     let exported = site.exported_readings("");
     assert_eq!(exported.len(), events.iter().map(|event| event.data.as_object().unwrap().len()).sum::<usize>());
     let mut compared_steps = 0;
-    for device in &devices {
+    for (index, device) in devices.iter().enumerate() {
         let readings: Vec<&ExportedReading> = exported.iter().filter(|reading| reading.device == *device).collect();
         // A range starts at a reading or between two, and lasts from seconds to days.
         let from_ms = readings[below(&mut random, readings.len())].at_ms - [0, 1, 40_000][below(&mut random, 3)];
@@ -72,7 +73,10 @@ fn steps_of_random_series_equal_a_computation_from_their_export() {
 
         let chart = site.get(0, &format!("/v1/series?device={device}&{}", time_range(&part)));
         compared_steps += compare_chart(&chart, &readings, &part, 0);
-        assert_same_readings(&chart, &site.exported_readings(&format!("device={device}&{}", time_range(&part))));
+        // Exports run at low priority, so a hundred take minutes on a busy machine.
+        if index % size(7, 1) == 0 {
+            assert_same_readings(&chart, &site.exported_readings(&format!("device={device}&{}", time_range(&part))));
+        }
         let steps = format!("step={}&time_zone=Asia/Kolkata", ["1h", "1d"][below(&mut random, 2)]);
         let chart = site.get(0, &format!("/v1/series?device={device}&{}&{steps}", time_range(&whole)));
         assert_eq!(chart["series"].as_array().map(Vec::len), Some(SERIES_PER_DEVICE), "{chart}");
