@@ -180,6 +180,9 @@ fn clock_offset_ms(event: &EventView<'_>, newest_ms: Option<i64>, stored_ms: i64
     let time_ms = event.time.unix_ms();
     let offset_ms = if let Some(received) = event.extensions.tgreceived {
         time_ms - received.unix_ms()
+    } else if event.extensions.tgclock.is_some() {
+        // The gateway gave the time, and reports its own clock.
+        return None;
     } else if time_ms < SET_CLOCK_MS_MIN || time_ms > stored_ms + SKEW_MS_MAX {
         // No gateway has checked this time. An event can wait for years, but not for decades.
         time_ms - stored_ms

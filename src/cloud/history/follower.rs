@@ -277,8 +277,10 @@ impl<'f> Follower<'f> {
 
     /// Reads frames until `extent` is full or the file ends, and adds their readings to the database.
     fn fill_extent(&self, file: &StoredFile, frames: &mut Frames, extent: &mut Extent) -> Result<(), HistoryError> {
-        // A file's time is in the future if the clock was ahead when it was written.
-        let mut batch = Batch::new(&self.tables, file.written_ms.min(self.history.clock.unix_ms()));
+        // A file's time is in the future if the clock was ahead then, or if it is behind now.
+        let clock = &self.history.clock;
+        let stored_ms = if clock.is_synchronized() { file.written_ms.min(clock.unix_ms()) } else { file.written_ms };
+        let mut batch = Batch::new(&self.tables, stored_ms);
         while extent.end < file.bytes && extent.bytes() < EXTENT_BYTES {
             let has_read_frame = frames.next(|line| {
                 if let Some((event, time)) = StoredEvent::parse(line) {

@@ -5,7 +5,7 @@ use std::fs;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -80,7 +80,9 @@ impl Rig {
         let file_number = self.stored_files.replace(self.stored_files.get() + 1);
         let file = lane.join(format!("2026-01-01T00-00-00Z-{file_number:06}.ndjson.zst"));
         let lines: String = events.into_iter().map(|event| format!("{event}\n")).collect();
-        fs::write(file, zstd::encode_all(lines.as_bytes(), 1).unwrap()).unwrap();
+        fs::write(&file, zstd::encode_all(lines.as_bytes(), 1).unwrap()).unwrap();
+        let written = UNIX_EPOCH + Duration::from_millis(self.history.clock.unix_ms_or_zero());
+        fs::File::open(file).unwrap().set_modified(written).unwrap();
 
         self.history.close_database();
         follower::run(&self.history, &NoObserver, &StopWhenCaughtUp(&self.history));
@@ -302,6 +304,18 @@ fn series_that_was_last_seen_by_an_unset_clock_does_not_expire() {
     rig.run_for(8 * DAY);
     rig.store([]);
     assert_eq!(arrived(&rig.series("d", -DAY..0)[0]).len(), 1);
+}
+
+#[test]
+fn rebuild_under_a_slow_clock_blames_no_device() {
+    let rig = Rig::new(Settings::default());
+    rig.store([event("g", "d", rig.start, json!(1))]);
+    rig.history.close_database();
+    fs::remove_file(rig.dir.path().join("history.db")).unwrap();
+    rig.now_ms.store(rig.start - 3 * DAY, Relaxed);
+    rig.store([]);
+    let page = rig.devices("g");
+    assert_eq!((&page["wrong_clocks"], &page["items"][0]["seen_ms"]), (&json!([]), &json!(rig.start)));
 }
 
 #[test]

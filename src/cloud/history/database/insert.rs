@@ -24,16 +24,16 @@ struct Upsert {
     insert: &'static str,
 }
 
-/// The values are: 1 name, 2 gateway, 3 seen_ms, 4 clock_offset_ms, 5 omission, 6 the start of the future.
+/// The values are: 1 name, 2 gateway, 3 seen_ms, 4 clock_offset_ms, 5 the start of the future, 6 omission.
 const DEVICE: Upsert = Upsert {
     find: "select id from devices where name = ?1 and gateway = ?2",
     update: "update devices set
-               seen_ms = iif(seen_ms > ?6, ?3, max(seen_ms, ?3)),
+               seen_ms = iif(seen_ms > ?5, ?3, max(seen_ms, ?3)),
                clock_offset_ms = ?4,
-               omission = coalesce(?5, omission),
-               omission_ms = iif(?5 is null, omission_ms, ?3)
+               omission = coalesce(?6, omission),
+               omission_ms = iif(?6 is null, omission_ms, ?3)
              where name = ?1 and gateway = ?2",
-    insert: "insert into devices values (null, ?1, ?2, min(?3, ?6), ?4, ?5, ?3)",
+    insert: "insert into devices values (null, ?1, ?2, ?3, ?4, ?6, ?3)",
 };
 
 /// The values are: 1 device, 2 name, 3 unit, 4 first_ms, 5 at_ms, 6 text, 7 number, 8 unit_ms, 9 the start of the
@@ -113,7 +113,7 @@ impl Database {
     fn add_device(&mut self, gateway: &mut Gateway<'_>, name: &str, device: &DeviceBatch<'_>, now: Now) -> Result<()> {
         let omission = device.omission.as_ref().map(ToString::to_string);
         let future_ms = now.wall_ms + SKEW_MS_MAX;
-        let values = params![name, gateway.name, device.seen_ms, device.clock_offset_ms, omission, future_ms];
+        let values = params![name, gateway.name, device.seen_ms, device.clock_offset_ms, future_ms, omission];
         let Some(device_id) = self.upsert(&DEVICE, values, &mut gateway.share, now.wall_ms)? else { return Ok(()) };
         let kept_from_ms = self.kept_from_ms(Level::HOURS, gateway.share.halvings, now.retention_ms);
         for span in device.activity.spans().iter().filter(|span| span.max_ms >= kept_from_ms) {
