@@ -68,8 +68,13 @@ const CLOUD_FLEET: House = House {
     has_top_code: true,
 };
 
-const READINGS: House =
-    House { folder: "src/readings", depth: 0, rooms: &["series", "steps"], single_files: &[], has_top_code: false };
+const READINGS: House = House {
+    folder: "src/readings",
+    depth: 0,
+    rooms: &["series", "steps", "rules"],
+    single_files: &[],
+    has_top_code: false,
+};
 
 const HOUSES: &[House] = &[READINGS, CONFIG, CLOUD, CLOUD_FLEET];
 

@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used)] // tests fail by panicking
 #![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
 
+mod alerts;
 mod broker;
 mod cli;
 mod clocks;

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use tidegate_config::labels::DeviceLabels;
+use tidegate_config::receivers::Receiver;
+use tidegate_readings::rules::Rule;
 use tidegate_readings::series::SeriesTables;
 
 /// Response of `GET /v1/descriptions`.
@@ -25,6 +27,11 @@ pub struct DescriptionsChange {
     pub version: Option<u64>,
     /// Replaces all tables.
     pub series: Option<SeriesTables>,
+    /// Replaces all alert rules.
+    pub rules: Option<Vec<Rule>>,
+    /// Replaces all receivers.
+    #[cfg_attr(feature = "testing", schemars(with = "Option<Vec<serde_json::Value>>"))]
+    pub receivers: Option<Vec<Receiver>>,
     /// Sets these labels, by gateway and then by device. An empty value deletes a label.
     pub labels: DeviceLabels,
 }

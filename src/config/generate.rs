@@ -32,6 +32,8 @@ pub fn edge() -> String {
     section::<edge::Bridge>(&mut out, Header::ArrayInComment);
     section::<edge::Modbus>(&mut out, Header::ArrayInComment);
     section::<edge::Inference>(&mut out, Header::ArrayInComment);
+    section::<edge::Series>(&mut out, Header::ArrayInComment);
+    section::<edge::Alert>(&mut out, Header::ArrayInComment);
     section::<edge::Commands>(&mut out, Header::Table);
     section::<edge::State>(&mut out, Header::Table);
     section::<edge::Outbox>(&mut out, Header::Table);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::alerts::AlertStatus;
 use crate::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_common::sys::text::shorten;
 
@@ -96,6 +97,9 @@ pub struct Health {
     /// The version of the trust bundle in effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bundle: Option<String>,
+    /// Left out while it has not changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alerts: Option<AlertStatus>,
 }
 
 impl Health {
@@ -116,6 +120,7 @@ impl Health {
             bound(version, VERSION_BYTES_MAX);
         }
         self.device_lists = self.device_lists.into_iter().take(DEVICE_LISTS_MAX).collect();
+        self.alerts = self.alerts.map(AlertStatus::bounded);
         self
     }
 
@@ -124,6 +129,7 @@ impl Health {
         let problems: usize = self.problems.iter().map(|problem| problem.summary.len() + problem.detail.len()).sum();
         problems
             + 128 * (2 + self.problems.len())
+            + self.alerts.as_ref().map_or(0, AlertStatus::bytes)
             + 192 * self.device_lists.len()
             + self.link_error.as_deref().map_or(0, str::len)
     }

@@ -1,6 +1,7 @@
 //! Formats that gateways, the cloud and its operators exchange: documents, assignments, reports, models with their
 //! packs, and rollout plans.
 
+pub mod alerts;
 pub mod artifact;
 pub mod assignment_number;
 pub mod chunks;

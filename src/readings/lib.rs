@@ -4,9 +4,11 @@
 //!
 //! 1. [`series`] turns an event into readings.
 //! 2. [`steps`] sums up the readings of a series over time.
+//! 3. [`rules`] applies alert rules to them.
 //!
 //! Architecture invariant: a reading depends only on its event and on the `[[series]]` tables, never on the time at
 //! which somebody asks for it.
 
+pub mod rules;
 pub mod series;
 pub mod steps;

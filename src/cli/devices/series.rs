@@ -206,7 +206,12 @@ fn apply(path: &Path, may_remove: bool, at: &CloudArgs) -> Result<(), CliError> 
 fn store(cloud: &CloudClient, old: &DescriptionsView, new: SeriesTables, labels: DeviceLabels) -> Result<(), CliError> {
     let has_new_markers = markers(&old.series) != markers(&new);
     let has_new_tables = old.series != new;
-    let change = DescriptionsChange { version: Some(old.version), series: has_new_tables.then_some(new), labels };
+    let change = DescriptionsChange {
+        version: Some(old.version),
+        series: has_new_tables.then_some(new),
+        labels,
+        ..DescriptionsChange::default()
+    };
     let changed: ChangedDescriptions = cloud.post(PATH, &change)?;
     print_cloud_warnings(&changed.warnings);
     if !has_new_tables && change.labels.is_empty() {

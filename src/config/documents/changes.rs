@@ -16,6 +16,8 @@ pub struct Changes {
     pub bridges: bool,
     pub modbus: bool,
     pub inferences: bool,
+    /// An `[[alert]]` or a `[[series]]` table changed.
+    pub alerts: bool,
     pub uplink: bool,
     /// Whether an HTTP or MQTT limit changed that can be applied without a restart.
     ///
@@ -65,6 +67,7 @@ impl Changes {
             bridges: running.bridges != new.bridges || has_other_bridge_proxy,
             modbus: running.modbus != new.modbus,
             inferences: running.inferences != new.inferences,
+            alerts: running.alerts != new.alerts || running.series != new.series,
             uplink: running.uplink != new.uplink || running.joined != new.joined,
             limits: running.http != live.http || has_other_mqtt_limits,
             identity: running.identity != live.identity,
@@ -85,6 +88,7 @@ impl Changes {
             bridges: true,
             modbus: true,
             inferences: true,
+            alerts: true,
             uplink: true,
             limits: true,
             identity: self.identity,
@@ -103,6 +107,7 @@ impl Changes {
             (self.bridges, "bridge"),
             (self.modbus, "modbus"),
             (self.inferences, "inference"),
+            (self.alerts, "alert"),
             (self.uplink, "uplink"),
             (self.limits, "limits"),
             (self.identity, "identity"),
@@ -139,13 +144,28 @@ impl EdgeConfig {
         };
         let outbox = Outbox { max_bytes: new.outbox.max_bytes, ..self.outbox };
         let log = Log { level: new.log.level, ..self.log };
-        let Self { lanes, mappings, bridges, modbus, inferences, uplink, downlink, joined, identity, .. } = new;
+        let Self {
+            lanes,
+            mappings,
+            bridges,
+            modbus,
+            inferences,
+            series,
+            alerts,
+            uplink,
+            downlink,
+            joined,
+            identity,
+            ..
+        } = new;
         Self {
             lanes,
             mappings,
             bridges,
             modbus,
             inferences,
+            series,
+            alerts,
             uplink,
             downlink,
             joined,

@@ -11,7 +11,7 @@ use crate::edge;
 use serde_json::{Map, Value as Json};
 
 use super::overlay::{Header, OverlaidConfig};
-use crate::edge::{Bridge, EdgeConfig, Inference, Lane, MATCHES_NOTHING, Mapping, Modbus};
+use crate::edge::{Alert, Bridge, EdgeConfig, Inference, Lane, MATCHES_NOTHING, Mapping, Modbus, Series};
 use crate::syntax::table::{KeyValues, Section};
 
 /// Placeholder shown in a diff for a key that a pushed configuration does not set.
@@ -136,6 +136,8 @@ fn entries(config: &EdgeConfig) -> Vec<Entry> {
     all.extend(array_entries(&config.bridges, |bridge: &Bridge| &bridge.name));
     all.extend(array_entries(&config.modbus, |device: &Modbus| &device.name));
     all.extend(array_entries(&config.inferences, |inference: &Inference| &inference.model));
+    all.extend(array_entries(&config.series, |table: &Series| &table.series));
+    all.extend(array_entries(&config.alerts, |alert: &Alert| &alert.name));
     all.extend(section_entries(&config.commands));
     all.extend(section_entries(&config.state));
     all.extend(section_entries(&config.outbox));
@@ -309,6 +311,8 @@ pub fn policy_input(document: &OverlaidConfig) -> Json {
     list(Bridge::NAME, config.bridges.iter().map(Section::json).collect());
     list(Modbus::NAME, config.modbus.iter().map(Section::json).collect());
     list(Inference::NAME, config.inferences.iter().map(Section::json).collect());
+    list(Series::NAME, config.series.iter().map(Section::json).collect());
+    list(Alert::NAME, config.alerts.iter().map(Section::json).collect());
     list(Lane::NAME, config.lanes.iter().map(Section::json).collect());
     Json::Object(input)
 }
@@ -385,6 +389,8 @@ mod tests {
             bridges: vec![Bridge::default()],
             modbus: vec![Modbus::default()],
             inferences: vec![Inference::default()],
+            series: vec![Series::default()],
+            alerts: vec![Alert::default()],
             ..EdgeConfig::default()
         };
         let all = entries(&config);

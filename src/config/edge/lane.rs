@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::uplink::limits::HoursOfDay;
 use super::uplink::{LINGER, QUOTA, RATE};
 use super::{Hours, Mapping};
+use crate::shared::EPISODES_LANE;
 use crate::shared::rules::check_unique_names;
 use crate::syntax::names::{LANE_NAME, TopicFilter, TypePattern};
 use crate::syntax::reader::{ConfigReader, KeyPath};
@@ -114,6 +115,9 @@ pub(super) fn check(lanes: &[Lane], mappings: &[Mapping], reader: &mut ConfigRea
     }
     check_unique_names::<Lane>(lanes.iter().map(|lane| lane.name.as_str()), reader);
     for (index, lane) in lanes.iter().enumerate() {
+        if lane.name == EPISODES_LANE {
+            reader.error(KeyPath::in_table::<Lane>(index, "name"), "is that of the lane for alerts; choose another");
+        }
         let takes_only_mqtt = lane.types == [MATCHES_NOTHING];
         if !takes_only_mqtt {
             check_reachable(lane, &lanes[..index], mappings, reader);

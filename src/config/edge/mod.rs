@@ -1,5 +1,6 @@
 //! The keys of `edge.toml` and the rules between them. Each section has a file or a folder.
 
+mod alert;
 mod bridge;
 mod commands;
 mod downlink;
@@ -19,6 +20,7 @@ mod state;
 mod trace;
 mod uplink;
 
+pub use self::alert::Alert;
 pub use self::bridge::{Bridge, BridgeVersion};
 pub use self::commands::Commands;
 pub use self::downlink::Downlink;
@@ -38,6 +40,8 @@ pub use self::state::State;
 pub use self::trace::Trace;
 pub use self::uplink::{Cluster, Compression, Hours, Profile, RETRY_MIN_MAX, Standby, Uplink};
 pub use crate::shared::log::{Log, LogFormat};
+use crate::shared::series;
+pub use crate::shared::series::Series;
 pub use crate::shared::tls::{ClientCertificates, Tls, TlsVersion};
 use crate::syntax::env::Env;
 use crate::syntax::problem::Problem;
@@ -45,7 +49,7 @@ use crate::syntax::reader::ConfigReader;
 pub use crate::syntax::secret::Secret;
 use crate::syntax::table::{Section, changes, variables_of};
 
-pub(crate) const SECTIONS: [&str; 19] = [
+pub(crate) const SECTIONS: [&str; 21] = [
     "gateway",
     "http",
     "mqtt",
@@ -55,6 +59,8 @@ pub(crate) const SECTIONS: [&str; 19] = [
     "bridge",
     "modbus",
     "inference",
+    "series",
+    "alert",
     "commands",
     "state",
     "outbox",
@@ -81,6 +87,9 @@ pub struct EdgeConfig {
     pub modbus: Vec<Modbus>,
     /// The `[[inference]]` tables in file order, which is the order in which they are matched.
     pub inferences: Vec<Inference>,
+    /// The `[[series]]` tables for `alerts`. They do not apply to the fleet's rules.
+    pub series: Vec<Series>,
+    pub alerts: Vec<Alert>,
     pub commands: Commands,
     pub state: State,
     pub outbox: Outbox,
@@ -110,6 +119,8 @@ impl Default for EdgeConfig {
             bridges: Vec::new(),
             modbus: Vec::new(),
             inferences: Vec::new(),
+            series: Vec::new(),
+            alerts: Vec::new(),
             commands: Commands::default(),
             state: State::default(),
             outbox: Outbox::default(),
@@ -138,6 +149,8 @@ impl EdgeConfig {
             bridges: reader.tables(),
             modbus: reader.tables(),
             inferences: reader.tables(),
+            series: reader.tables(),
+            alerts: reader.tables(),
             commands: reader.section(),
             state: reader.section(),
             outbox: reader.section(),
@@ -198,6 +211,8 @@ impl EdgeConfig {
         downlink::check(&self.downlink, reader);
         models::check(&self.model, reader);
         inference::check(&self.inferences, reader);
+        series::check(&self.series, reader);
+        alert::check(&self.alerts, reader);
         trace::check(&self.trace, reader);
     }
 
@@ -232,6 +247,8 @@ impl EdgeConfig {
         lines.extend(self.bridges.iter().map(Bridge::describe));
         lines.extend(self.modbus.iter().map(Modbus::describe));
         lines.extend(self.inferences.iter().map(Inference::describe));
+        lines.extend(self.series.iter().map(Series::describe));
+        lines.extend(self.alerts.iter().map(Alert::describe));
         lines.extend(changes(&self.commands, &default.commands));
         lines.extend(changes(&self.state, &default.state));
         lines.extend(changes(&self.outbox, &default.outbox));
@@ -254,6 +271,7 @@ fn depends_on_local_configuration(reader: &ConfigReader<'_>, problem: &Problem) 
     match problem.key.split_once('.') {
         Some((Mapping::NAME, "lane")) => !reader.has_section::<Lane>(),
         Some((Mapping::NAME | Lane::NAME | Bridge::NAME | Modbus::NAME | Inference::NAME, _)) => false,
+        Some((Series::NAME | Alert::NAME, _)) => false,
         _ => true,
     }
 }

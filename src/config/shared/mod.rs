@@ -3,6 +3,10 @@
 pub(crate) mod collector;
 pub mod labels;
 pub mod log;
+pub mod receivers;
 pub(crate) mod rules;
 pub mod series;
 pub(crate) mod tls;
+
+/// The built-in lane in which a gateway sends the starts and ends of its episodes. No `[[lane]]` can have this name.
+pub const EPISODES_LANE: &str = "episodes";

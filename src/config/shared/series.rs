@@ -13,7 +13,7 @@ use tidegate_readings::series::{MARKERS_MAX, Marker, SeriesTable, SeriesTables};
 
 section! {
     /// `[[series]]`: what a payload does not say about its series. For each key, the last table that matches and sets
-    /// it counts. See docs/reference/history.md.
+    /// it counts. In `edge.toml`, it applies only to that file's `[[alert]]` tables. See docs/reference/history.md.
     "series" => Series {
         /// The gateways to which the table applies. `*` matches any characters, here and in `device` and `series`.
         gateway: String = "*".into(), key(AnyText);
@@ -39,13 +39,24 @@ section! {
 
 /// Reads all `[[series]]` tables of a file, and reports their errors to `reader`.
 pub(crate) fn read_tables(reader: &mut ConfigReader<'_>) -> SeriesTables {
-    let tables: Vec<SeriesTable> = reader.tables::<Series>().into_iter().map(SeriesTable::from).collect();
+    let tables: Vec<Series> = reader.tables();
+    check(&tables, reader);
+    SeriesTables(tables.into_iter().map(SeriesTable::from).collect())
+}
+
+pub(crate) fn check(tables: &[Series], reader: &mut ConfigReader<'_>) {
     for (index, table) in tables.iter().enumerate() {
-        if let Err(error) = table.check() {
+        if let Err(error) = SeriesTable::from(table.clone()).check() {
             reader.error(KeyPath::in_table::<Series>(index, error.key()), error.to_string());
         }
     }
-    SeriesTables(tables)
+}
+
+impl Series {
+    /// Returns the table's line for `tidegate doctor config`.
+    pub(crate) fn describe(&self) -> String {
+        format!("series: {}", assignments(&self.clone().into()).join(", "))
+    }
 }
 
 /// Returns the keys that `table` sets, each as `key = value`.

@@ -143,10 +143,9 @@ impl SharedSchedule {
         for lane in &config.lanes {
             state.lane(&lane.name);
         }
-        // Lanes removed from the configuration may still have a backlog. They get the default settings, without limits.
-        let default = edge::Lane::default();
         for number in 0..state.lanes.len() {
-            let lane = config.lanes.iter().find(|lane| lane.name == state.lanes[number].name).unwrap_or(&default);
+            let unconfigured = unconfigured_lane(&state.lanes[number].name);
+            let lane = config.lanes.iter().find(|lane| lane.name == unconfigured.name).unwrap_or(&unconfigured);
             state.schedule.set_share(number, lane_share(lane));
             let of = &mut state.lanes[number];
             of.budget.limits = DataLimits::from(lane);
@@ -271,6 +270,13 @@ impl DataLimit for UserLimit {
     }
 }
 
+/// Returns the settings of the lane for episodes, or of a removed lane that still has a backlog. Neither has limits.
+fn unconfigured_lane(name: &str) -> edge::Lane {
+    let default = edge::Lane::default();
+    let priority = if name == tidegate_config::EPISODES_LANE { 1 } else { default.priority };
+    edge::Lane { name: name.to_owned(), priority, ..default }
+}
+
 fn lane_share(lane: &edge::Lane) -> LaneShare {
     LaneShare { priority: lane.priority, weight: lane.weight, rate: lane.max_rate }
 }
@@ -292,11 +298,12 @@ impl ScheduleState {
             return known;
         }
         let used = self.saved.remove(name).unwrap_or_default();
+        let lane = unconfigured_lane(name);
         let name = name.to_owned();
         let budget = DataBudget::new(used);
         let counted = Counted::default();
-        self.lanes.push(LaneBudget { name, budget, is_exempt: false, counted, pending: 0 });
-        self.schedule.add(lane_share(&edge::Lane::default()))
+        self.lanes.push(LaneBudget { name, budget, is_exempt: lane.priority == 1, counted, pending: 0 });
+        self.schedule.add(lane_share(&lane))
     }
 
     fn budgets(&self) -> impl Iterator<Item = &DataBudget> {

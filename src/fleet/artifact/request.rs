@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::device_list::ListOwner;
 use super::{Envelope, PayloadKind, Rejection, VerifiedPayload, json};
+use crate::alerts::RulesVersion;
 use crate::names::{check_device, check_id};
 use tidegate_common::event::Timestamp;
 use tidegate_config::modbus::Span;
 use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
+use tidegate_readings::rules::{RULES_MAX, Rule, RuleError, RuleSet};
 
 /// Maximum size of an answer before compression, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 512 * 1024;
@@ -81,6 +83,11 @@ pub enum Action {
     /// Says which device lists apply, and carries the envelope of at most one. Answered by the next heartbeat.
     #[cfg_attr(feature = "testing", schemars(skip))]
     DeviceLists { owners: Vec<ListOwner>, list: Option<String> },
+    /// Replaces the fleet's alert rules on the gateway. Answered by the next heartbeat.
+    #[cfg_attr(feature = "testing", schemars(skip))]
+    AlertRules { version: RulesVersion, rules: RuleSet },
+    /// Closes the episodes of a device that was removed. Answered with nothing.
+    ForgetDevice { device: String },
 }
 
 /// The reason why an [`Action`] is invalid.
@@ -96,6 +103,10 @@ pub enum ActionError {
     ModbusCount { count: u16 },
     #[error("the device is not a name or URL")]
     ModbusDevice,
+    #[error("the request has {count} rules, the limit is {RULES_MAX}")]
+    RuleCount { count: usize },
+    #[error("a rule's {} {}", .0.key(), .0)]
+    Rule(#[from] RuleError),
 }
 
 impl Action {
@@ -112,6 +123,8 @@ impl Action {
             Self::CancelCommand { device, id } => format!("command cancel {device} {id}"),
             Self::ModbusRead { device, span, .. } => format!("modbus read {device}: {span}"),
             Self::DeviceLists { .. } => "device lists".to_owned(),
+            Self::AlertRules { .. } => "alert rules".to_owned(),
+            Self::ForgetDevice { device } => format!("devices remove {device}"),
         }
     }
 
@@ -132,7 +145,11 @@ impl Action {
             {
                 Err(ActionError::ModbusDevice)
             }
-            Self::Commands { device } => Ok(check_device(device)?),
+            Self::AlertRules { rules, .. } if rules.rules.len() > RULES_MAX => {
+                Err(ActionError::RuleCount { count: rules.rules.len() })
+            }
+            Self::AlertRules { rules, .. } => Ok(rules.rules.iter().try_for_each(Rule::check)?),
+            Self::Commands { device } | Self::ForgetDevice { device } => Ok(check_device(device)?),
             Self::CommandState { device, id, .. } | Self::CancelCommand { device, id } => {
                 check_device(device)?;
                 Ok(check_id(id)?)

@@ -11,6 +11,7 @@ use tidegate_common::event::Timestamp;
 
 pub use self::event::{EventView, Extensions, SET_CLOCK_MS_MIN, TimeQuality};
 pub use self::json::{Text, text};
+pub(crate) use self::table::exact_number;
 pub use self::table::{
     Definition, MARKERS_MAX, Marker, SILENT_AFTER_MS_DEFAULT, SILENT_AFTER_MS_MIN, SeriesKey, SeriesTable,
     SeriesTables, TABLES_MAX, TableError,

@@ -41,7 +41,7 @@ pub struct SeriesTable {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unit: Option<String>,
     /// The factor by which each number is multiplied. It is finite, and not 0.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "exact_scale")]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "exact_number")]
     pub scale: Option<f64>,
     /// The values, before scaling, with which the device says that it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -175,9 +175,9 @@ impl<'de> Deserialize<'de> for Marker {
 }
 
 /// Reads the number as exactly as a [`Marker`], so that the same file applied twice changes nothing.
-fn exact_scale<'de, D: Deserializer<'de>>(json: D) -> Result<Option<f64>, D::Error> {
+pub(crate) fn exact_number<'de, D: Deserializer<'de>>(json: D) -> Result<Option<f64>, D::Error> {
     match Option::deserialize(json)? {
-        Some(Marker::Number(scale)) => Ok(Some(scale)),
+        Some(Marker::Number(number)) => Ok(Some(number)),
         Some(Marker::Text(_)) => Err(D::Error::custom("expected a number")),
         None => Ok(None),
     }

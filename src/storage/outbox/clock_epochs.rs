@@ -13,6 +13,9 @@ use tidegate_common::sys::clock::{DRIFT_MS_MAX, EARLIEST_MS, SKEW_MS_MAX};
 /// Maximum number of epochs. Beyond it, the events of an old one share the estimate of its predecessor.
 pub const EPOCHS_MAX: usize = 36;
 
+/// Maximum number of settings that are remembered from the previous boot.
+pub const FORMER_SETTINGS_MAX: usize = 8;
+
 /// A smaller change of the clock begins no epoch. With [`ERROR_MS_MAX`], this keeps events within 2 s of the true time.
 const STEP_MS_MAX: u64 = 500;
 /// A smaller error of the clock is not corrected.
@@ -59,11 +62,32 @@ pub enum Certainty {
     Estimated,
 }
 
+/// When an event was accepted, without the steps of the clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Acceptance {
+    /// The time since the boot, to within [`STEP_MS_MAX`]. It is known only for this boot and the previous one.
+    pub running_ms: Option<i64>,
+    pub is_this_boot: bool,
+    /// The true time if it is known, and otherwise that of the wall clock, in Unix milliseconds.
+    pub unix_ms: i64,
+}
+
+/// The last settings of the clock in the previous boot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct FormerBoot {
+    /// The first event of each setting, and the time of boot that it implied.
+    settings: Vec<(Seq, i64)>,
+    /// The last event of that boot.
+    last: Seq,
+}
+
 /// The epochs of one lane, oldest first. The last one is that of new events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Epochs {
     epochs: Vec<Epoch>,
     boot: Boot,
+    #[serde(default)]
+    former: FormerBoot,
     /// No later event has been sent. It is [`Seq::MAX`] while the lane sends, so that sending needs no writes.
     sent_max: Seq,
     /// The best estimate of the time at which this was saved.
@@ -216,6 +240,19 @@ impl Epochs {
         boot_ms.map_or(sample.wall_ms, |boot_ms| boot_ms.saturating_add(sample.running_ms))
     }
 
+    /// `accepted_ms` is the time that the wall clock showed when the event `seq` was accepted.
+    pub fn acceptance(&self, seq: Seq, accepted_ms: i64) -> Acceptance {
+        let epoch = epoch_of(&self.epochs, seq);
+        let boot_ms = epoch.and_then(|epoch| epoch.boot_ms);
+        let former = self.former.settings.iter().rfind(|(first, _)| (*first..=self.former.last).contains(&seq));
+        let shift_ms = epoch.filter(|epoch| epoch.certainty == Certainty::Known).map_or(0, |epoch| epoch.shift_ms);
+        Acceptance {
+            running_ms: boot_ms.or(former.map(|(_, boot_ms)| *boot_ms)).map(|ms| accepted_ms.saturating_sub(ms)),
+            is_this_boot: boot_ms.is_some(),
+            unix_ms: accepted_ms.saturating_add(shift_ms),
+        }
+    }
+
     /// Forgets the epochs that end before the event `oldest`.
     pub fn prune(&mut self, oldest: Seq) {
         let unused = self.epochs.len() - self.epochs_from(oldest).len();
@@ -249,9 +286,13 @@ impl Epochs {
         let is_plausible = sample.wall_ms >= EARLIEST_MS.max(known_ms - SKEW_MS_MAX);
         let believed_ms = if is_plausible { sample.boot_ms() } else { known_ms - sample.running_ms };
         self.boot = Boot { id: start.boot_id, believed_ms, earliest_ms: believed_ms, ..Boot::default() };
+        let mut settings = Vec::new();
         for epoch in &mut self.epochs {
-            epoch.boot_ms = None;
+            settings.extend(epoch.boot_ms.take().map(|boot_ms| (epoch.first, boot_ms)));
         }
+        settings.dedup_by_key(|(_, boot_ms)| *boot_ms);
+        settings.drain(..settings.len().saturating_sub(FORMER_SETTINGS_MAX));
+        self.former = FormerBoot { settings, last: start.last };
         self.push(Epoch {
             first: self.next,
             boot_ms: Some(sample.boot_ms()),

@@ -20,6 +20,7 @@ use super::dead_letters::DeadLetters;
 use super::disk_budget::{DiskBudget, OutOfSpace};
 use super::eviction::Evictor;
 use super::eviction_policy::{EvictionCandidate, EvictionPolicy};
+use super::follower::Followers;
 use super::lane_clock::LaneClock;
 use super::loss_log::{self, Loss, LossLog, LossReason};
 use super::maintenance::MaintenanceSignal;
@@ -78,6 +79,7 @@ pub struct Settings {
     pub dead_letters: Arc<DeadLetters>,
     /// Evicts old events when the disk budget is exhausted.
     pub evictor: Arc<Evictor>,
+    pub followers: Arc<Followers>,
 }
 
 /// One durable event queue of the outbox, shared by its commit thread, its reader and the maintenance thread.
@@ -558,7 +560,8 @@ impl LaneState {
         source
     }
 
-    fn find(&self, from: Seq, max_bytes: usize) -> ReadSource {
+    /// Like [`Self::locate`], but marks nothing.
+    pub fn find(&self, from: Seq, max_bytes: usize) -> ReadSource {
         if from > self.last {
             return ReadSource::Pending;
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::clock_epochs::{Epoch, Epochs, Start, TimeSample};
+use super::clock_epochs::{Acceptance, Epoch, Epochs, Start, TimeSample};
 use super::lane::LaneState;
 use super::restamp::restamp;
 use super::{Seq, StoredEvent};
@@ -173,6 +173,10 @@ impl LaneClock {
     /// Returns the time from which to compute the age of the event `seq`. Steps of the clock in this boot do not count.
     pub fn now_ms_for(&self, seq: Seq) -> i64 {
         self.state().epochs.now_ms_for(seq, sample(&self.clock))
+    }
+
+    pub fn acceptance(&self, seq: Seq, accepted_ms: i64) -> Acceptance {
+        self.state().epochs.acceptance(seq, accepted_ms)
     }
 
     fn must_wait(&self, first: &StoredEvent, last: Seq) -> bool {

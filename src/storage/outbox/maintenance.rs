@@ -311,10 +311,8 @@ fn pop_drained(lane: &OutboxLane, state: &mut LaneState, under_pressure: bool) -
     let in_window = oldest.summary.named && oldest.newest.elapsed() < lane.settings.window;
     // The newest segment outlasts a restart, because a broker that was restored meanwhile may need it again.
     let is_newest = state.segments.len() == 1;
-    if (in_window || is_newest || state.redelivery.needs(oldest.summary.last))
-        && kept <= KEEP_BYTES_MAX
-        && !under_pressure
-    {
+    let is_kept = (in_window || is_newest || state.redelivery.needs(oldest.summary.last)) && kept <= KEEP_BYTES_MAX;
+    if (is_kept || lane.settings.followers.needs(&lane.name, oldest.summary.last)) && !under_pressure {
         return None;
     }
     state.segments.pop_front()

@@ -15,7 +15,8 @@
 //! ```
 //! An event is written through `OutboxWriter` → [`commit_queue`] → [`commit`] (one thread per lane, one flush per
 //! group) → [`segment_writer`] → [`segment`] (sled). It is read back through [`reader`] → [`block_index`], which reads
-//! segment files without sled. [`codec`] optionally compresses and encrypts.
+//! segment files without sled. [`codec`] optionally compresses and encrypts. A [`follower`] reads all lanes
+//! beside the uplink.
 //!
 //! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background. When the disk
 //! budget is exhausted, [`eviction`] removes the events that [`eviction_policy`] chooses, and [`loss_log`] records
@@ -57,6 +58,7 @@ mod dedup_window;
 mod disk_budget;
 mod eviction;
 mod eviction_policy;
+mod follower;
 mod free_space;
 mod import;
 mod inspect;
@@ -99,6 +101,7 @@ use dedup_window::Fingerprints;
 use disk_budget::DiskBudget;
 use eviction::Evictor;
 use eviction_policy::EvictionPolicy;
+use follower::Followers;
 use lane::{OutboxLane, Settings};
 use metadata::Identity;
 use metrics::OutboxMetrics;
@@ -109,14 +112,16 @@ use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_common::sys::tasks;
-use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{self, Durability, OnFull};
+use tidegate_config::{EPISODES_LANE, EdgeConfig};
 
+pub use clock_epochs::Acceptance;
 pub use codec::Codec;
 pub use commit_queue::PipelinePosition;
 pub use dead_letter_retry::SCAN_INTERVAL;
 pub use dead_letter_writer::{DeadLetterError, DeadLetterWriter};
 pub use dedup_window::RecoveredIds;
+pub use follower::{FollowedEvent, HoldGuard, OutboxFollower, Positions};
 pub use import::Import;
 pub use inspect::{InspectedLane, Inspection, delivered_as, inspect};
 pub use keys::{KeyId, Keys, add_key};
@@ -274,6 +279,7 @@ struct OutboxContext {
     budget: Arc<DiskBudget>,
     maintenance: Arc<maintenance::MaintenanceSignal>,
     evictor: Arc<Evictor>,
+    followers: Arc<Followers>,
     metrics: Arc<OutboxMetrics>,
     dead_letters: Arc<DeadLetters>,
     codec: Codec,
@@ -285,6 +291,15 @@ struct OutboxContext {
 impl Outbox {
     /// Opens or creates the outbox under `config.gateway.data_dir`.
     pub fn open(config: &EdgeConfig, clock: &Clock, metrics: &Metrics) -> Result<Self, OpenError> {
+        Self::open_for_followers(config, clock, metrics).map(|(outbox, _hold)| outbox)
+    }
+
+    /// Like [`Self::open`]. The guard keeps all delivered events on disk, until the followers have been created.
+    pub fn open_for_followers(
+        config: &EdgeConfig,
+        clock: &Clock,
+        metrics: &Metrics,
+    ) -> Result<(Self, HoldGuard), OpenError> {
         let data = &config.gateway.data_dir;
         let dir = data.join(DIR);
         let durable = config.outbox.durability == Durability::Disk;
@@ -313,6 +328,7 @@ impl Outbox {
             budget: Arc::new(DiskBudget::new(dir.clone(), config.outbox.max_bytes)),
             maintenance: Arc::default(),
             evictor: Arc::new(Evictor::new(&lanes)),
+            followers: Arc::default(),
             metrics: Arc::new(meters),
             dead_letters: Arc::new(dead),
             codec,
@@ -322,6 +338,7 @@ impl Outbox {
             dir,
         };
         let mut names: Vec<_> = config.lanes.iter().map(|l| l.name.clone()).collect();
+        names.extend(inspect::lane_names(&context.dir).into_iter().filter(|name| name == EPISODES_LANE));
         names.extend(inspect::abandoned(&context.dir, &context.identity, &names)?);
         // Drained lanes that are no longer configured keep their small files.
         let closed = inspect::lane_names(&context.dir).into_iter().filter(|name| !names.contains(name)).count();
@@ -336,6 +353,7 @@ impl Outbox {
         let mut opened = opened;
         let last = opened.iter_mut().flat_map(|opened| std::mem::take(&mut opened.last));
         let recovered_ids = Mutex::new(RecoveredIds::new(context.fingerprints.clone(), last));
+        let hold = context.followers.hold(Positions::new());
         let outbox =
             Inner { context, lanes, retired: Mutex::default(), threads: Mutex::default(), recovered_ids, lock };
         // Set the retention before the first maintenance pass can remove confirmed segments.
@@ -347,7 +365,7 @@ impl Outbox {
         started.map_err(|e| thread_error(&e))?;
         let outbox = Self(Arc::new(outbox));
         outbox.set_policies(&config.lanes);
-        Ok(outbox)
+        Ok((outbox, hold))
     }
 
     /// Opens the lane `name`, unless it is already open. Performs blocking I/O.
@@ -491,6 +509,7 @@ impl OutboxContext {
             maintenance: self.maintenance.clone(),
             dead_letters: self.dead_letters.clone(),
             evictor: self.evictor.clone(),
+            followers: self.followers.clone(),
         };
         recovery::open_lane(name, settings, &self.clock, &self.budget, self.metrics.lane(name), &self.fingerprints)
     }

@@ -258,6 +258,7 @@ impl SegmentWriter {
             tracing::warn!(lane = self.lane.name, error = %e, "cannot write the outbox checkpoint file");
         }
         self.lane.changed.notify_waiters();
+        self.lane.settings.followers.notify();
     }
 
     fn release_reservation(&mut self) {

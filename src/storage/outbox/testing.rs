@@ -44,6 +44,7 @@ impl HungLane {
     pub fn new(name: &str) -> Self {
         let (dir, config) = config(&[name]);
         let settings = Settings {
+            followers: Arc::default(),
             gateway: String::new(),
             tagged_names: None,
             unnamed_run: super::RunId::default(),

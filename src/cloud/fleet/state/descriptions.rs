@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_config::labels::{self, DeviceLabels, LabelError, Labels};
+use tidegate_config::receivers::Receiver;
+use tidegate_readings::rules::{Rule, Severity, When};
 use tidegate_readings::series::{SeriesTables, TABLES_MAX, TableError};
 
 /// Maximum size of all tables as JSON. Each change of a table stores all of them.
@@ -22,6 +24,9 @@ pub struct Descriptions {
     pub version: u64,
     pub tables: Arc<SeriesTables>,
     pub labels: Arc<DeviceLabels>,
+    /// The rules that operators have set, without the default ones.
+    pub rules: Arc<Vec<Rule>>,
+    pub receivers: Arc<Vec<Receiver>>,
     /// Whether the topic has a change that only a newer Tidegate can read.
     pub has_newer_change: bool,
     /// The author of the last change.
@@ -53,16 +58,44 @@ pub enum DescriptionsError {
 /// The parts of a valid change that differ from the present state.
 pub struct Effect<'c> {
     tables: Option<&'c SeriesTables>,
+    rules: Option<&'c Vec<Rule>>,
+    receivers: Option<&'c Vec<Receiver>>,
     /// The gateway, the name and all new labels of each device.
     devices: Vec<(&'c String, &'c String, Labels)>,
     label_bytes: usize,
 }
 
+/// The rules that apply unless an operator's rule has their name.
+const DEFAULT_RULES: [(&str, When, Severity); 5] = [
+    ("gateway-offline", When::Offline, Severity::Critical),
+    ("gateway-unhealthy", When::Unhealthy, Severity::Warning),
+    ("audit-gap", When::Gap, Severity::Critical),
+    ("disk-full", When::DiskFull, Severity::Warning),
+    ("not-storing", When::NotStoring, Severity::Critical),
+];
+
 impl Descriptions {
+    /// Returns the operators' rules, and then the default ones that those do not replace. Some may be disabled.
+    pub fn rules_with_defaults(&self) -> Vec<Rule> {
+        let mut rules = (*self.rules).clone();
+        for (name, when, severity) in DEFAULT_RULES {
+            if self.rules.iter().all(|rule| rule.name != name) {
+                rules.push(Rule { name: name.to_owned(), when, severity, ..Rule::default() });
+            }
+        }
+        rules
+    }
+
     pub fn apply(&mut self, change: &DescriptionsChange, by: &str) -> Result<(), DescriptionsError> {
         let Some(effect) = self.effect_of(change)? else { return Ok(()) };
         if let Some(tables) = effect.tables {
             self.tables = Arc::new(tables.clone());
+        }
+        if let Some(rules) = effect.rules {
+            self.rules = Arc::new(rules.clone());
+        }
+        if let Some(receivers) = effect.receivers {
+            self.receivers = Arc::new(receivers.clone());
         }
         for (gateway, device, labels) in effect.devices {
             let all = Arc::make_mut(&mut self.labels);
@@ -89,7 +122,9 @@ impl Descriptions {
             check_tables(tables)?;
         }
         let tables = change.series.as_ref().filter(|tables| **tables != *self.tables);
-        let mut effect = Effect { tables, devices: Vec::new(), label_bytes: self.label_bytes };
+        let rules = change.rules.as_ref().filter(|rules| **rules != *self.rules);
+        let receivers = change.receivers.as_ref().filter(|receivers| **receivers != *self.receivers);
+        let mut effect = Effect { tables, rules, receivers, devices: Vec::new(), label_bytes: self.label_bytes };
         for (gateway, device, changes) in labels::devices(&change.labels) {
             let old = labels::of_device(&self.labels, gateway, device);
             let new = labels::changed(old, changes);
@@ -101,7 +136,7 @@ impl Descriptions {
                 effect.devices.push((gateway, device, new));
             }
         }
-        if effect.tables.is_none() && effect.devices.is_empty() {
+        if tables.is_none() && rules.is_none() && receivers.is_none() && effect.devices.is_empty() {
             return Ok(None);
         }
         if let Some(given) = change.version.filter(|given| *given != self.version) {

@@ -164,6 +164,7 @@ pub fn check(gateway: &HttpContext) -> Health {
         is_open: gateway.authenticator.status().mode == "open",
         // The config agent knows which one it has applied.
         bundle: None,
+        alerts: None,
         device_lists: lists.collect(),
     }
 }

@@ -241,7 +241,8 @@ fn largest_state_fits_its_slot() {
         certainty: Unconfirmed,
         is_joined: false,
     };
-    let state = Epochs { epochs: vec![epoch; EPOCHS_MAX], ..Epochs::default() };
+    let former = FormerBoot { settings: vec![(Seq::MAX, i64::MIN); FORMER_SETTINGS_MAX], last: Seq::MAX };
+    let state = Epochs { epochs: vec![epoch; EPOCHS_MAX], former, ..Epochs::default() };
     // The rest is for the header, and for the values that are empty here.
     assert!(serde_json::to_vec(&state).unwrap().len() + 512 < crate::outbox::lane_clock::SLOT_BYTES);
 }

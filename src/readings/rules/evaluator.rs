@@ -1,0 +1,304 @@
+//! Turns the events of one gateway, and the passing of time, into the transitions of episodes. [pure]
+//!
+//! Durations are measured in *elapsed time*: the caller's count of milliseconds, which never jumps or goes back.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::episode::Episode;
+use super::life::is_sign_of_life;
+use super::limits::{DEVICES_MAX, Limit, NAME_BYTES_MAX, SERIES, UNWATCHED_SERIES};
+use super::rule_set::RuleSet;
+use super::sample::{Moment, Sample};
+use super::watched_series::{DeviceLedger, Scope, Totals, WatchedSeries};
+use crate::series::{EventView, for_each_reading};
+use tidegate_common::sys::text::{escape, shorten};
+
+const DAY_MS: i64 = 86_400_000;
+/// Time without a reading after which a series is forgotten, unless it has a condition or is watched for silence.
+const FORGET_AFTER_MS: i64 = 90 * DAY_MS;
+/// Time after which a silence that found no room for its condition tries again.
+const RETRY_MS: i64 = 10_000;
+/// The series that stands for the whole device. Each sign of life is one of its readings.
+const WHOLE_DEVICE: &str = "";
+
+/// The facts about an event that only its gateway knows.
+#[derive(Clone, Copy, Debug)]
+pub struct Arrival {
+    /// A number that no other event has, and that the event keeps if it is read again.
+    pub event: u64,
+    pub elapsed_ms: i64,
+    /// The time by the gateway's clock, in Unix milliseconds. It is only shown.
+    pub unix_ms: i64,
+    /// Whether the sender gave the event its time. Otherwise the gateway did.
+    pub has_sender_time: bool,
+}
+
+/// The state of all rules of one [`RuleSet`]. It can be saved with serde.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "Saved")]
+pub struct Evaluator {
+    rules: RuleSet,
+    salt: u64,
+    now_ms: i64,
+    devices: BTreeMap<String, Device>,
+    #[serde(skip)]
+    series_count: usize,
+    /// No device has a deadline before this time.
+    #[serde(skip)]
+    wake_ms: i64,
+    #[serde(skip)]
+    totals: Totals,
+}
+
+/// The fields of [`Evaluator`] that are saved.
+#[derive(Deserialize)]
+struct Saved {
+    rules: RuleSet,
+    salt: u64,
+    now_ms: i64,
+    devices: BTreeMap<String, Device>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Device {
+    series: BTreeMap<String, WatchedSeries>,
+    ledger: DeviceLedger,
+    /// No series has a deadline before this time.
+    #[serde(skip)]
+    wake_ms: i64,
+}
+
+impl From<Saved> for Evaluator {
+    fn from(Saved { rules, salt, now_ms, devices }: Saved) -> Self {
+        let mut evaluator = Self { rules, salt, now_ms, devices, ..Self::default() };
+        evaluator.bind();
+        evaluator
+    }
+}
+
+impl Evaluator {
+    pub fn rules(&self) -> &RuleSet {
+        &self.rules
+    }
+
+    /// Returns the latest elapsed time that the evaluator has seen.
+    pub fn now_ms(&self) -> i64 {
+        self.now_ms
+    }
+
+    /// Replaces the rules, and applies the new ones to the last values. `unix_ms` is the present.
+    ///
+    /// `salt` goes into the IDs of new episodes. It must be new each time, so that a rule which returns reuses no ID.
+    pub fn set_rules(&mut self, rules: RuleSet, salt: u64, unix_ms: i64) {
+        self.rules = rules;
+        self.salt = salt;
+        self.bind();
+        self.for_each_series(|series, scope| series.follow_new_rules(unix_ms, scope));
+
+        let rules = self.rules.clone();
+        let expected = rules.expected();
+        self.retain_series(|device, name, series| {
+            series.last.is_some() || series.condition_count() > 0 || expected.contains(&(device, name))
+        });
+        let now = Moment::of_arrival(Arrival { event: 0, elapsed_ms: self.now_ms, unix_ms, has_sender_time: false });
+        for (device, series) in expected {
+            self.admit(device, series, now);
+        }
+        self.advance(self.now_ms);
+    }
+
+    /// Applies the rules to an event. An arrival before [`Self::now_ms`] counts as now.
+    pub fn observe(&mut self, event: &EventView<'_>, arrival: Arrival) {
+        self.advance(arrival.elapsed_ms);
+        if !event.is_about_device() {
+            return;
+        }
+        let arrival = Arrival { elapsed_ms: self.now_ms, ..arrival };
+        let mut samples = Vec::new();
+        for_each_reading(event, &mut |reading| {
+            let index = u16::try_from(samples.len()).unwrap_or(u16::MAX);
+            let at = Moment::of_reading(&reading, index, event, arrival);
+            samples.push((reading.series.to_owned(), Sample::new(&reading, at)));
+        });
+        // Some devices send their stored readings newest first.
+        samples.sort_by_key(|(_, sample)| sample.at.stated_ms);
+
+        let at = Moment::of_arrival(arrival);
+        if is_sign_of_life(event, &samples) {
+            self.record(event.device, WHOLE_DEVICE, Sample::sign_of_life(at));
+        } else {
+            // A device that was dead from the start must become silent too.
+            self.admit(event.device, WHOLE_DEVICE, at);
+        }
+        for (series, sample) in samples.into_iter().filter(|(series, _)| series != WHOLE_DEVICE) {
+            self.record(event.device, &series, sample);
+        }
+    }
+
+    /// Lets the time pass until `elapsed_ms`. All events that arrived before then must have been observed.
+    pub fn advance(&mut self, elapsed_ms: i64) {
+        let previous_day = self.now_ms / DAY_MS;
+        self.now_ms = self.now_ms.max(elapsed_ms);
+        if self.now_ms / DAY_MS != previous_day {
+            self.forget_stale_series();
+        }
+        if self.now_ms < self.wake_ms {
+            return;
+        }
+        let Self { rules, salt, now_ms, devices, totals, .. } = self;
+        for (name, device) in devices.iter_mut().filter(|(_, device)| device.wake_ms <= *now_ms) {
+            device.wake_ms = i64::MAX;
+            for (series_name, series) in device.series.iter_mut().filter(|(_, series)| series.is_watched()) {
+                let ledger = &mut device.ledger;
+                let mut scope =
+                    Scope { rules, salt: *salt, device: name, series: series_name, now_ms: *now_ms, ledger, totals };
+                series.advance(&mut scope);
+                let deadline_ms = series.next_deadline_ms(&scope).unwrap_or(i64::MAX);
+                device.wake_ms =
+                    device.wake_ms.min(if deadline_ms > *now_ms { deadline_ms } else { *now_ms + RETRY_MS });
+            }
+        }
+        self.wake_ms = self.devices.values().map(|device| device.wake_ms).min().unwrap_or(i64::MAX);
+    }
+
+    /// Like [`Self::advance`], for time in which the gateway did not listen. It adds to no silence.
+    pub fn skip_downtime(&mut self, elapsed_ms: i64) {
+        let downtime_ms = (elapsed_ms - self.now_ms).max(0);
+        self.for_each_series(|series, _| series.heard.elapsed_ms += downtime_ms);
+        self.advance(elapsed_ms);
+    }
+
+    /// Returns the elapsed time at which to call [`Self::advance`], if time alone can change anything.
+    pub fn wake_ms(&self) -> Option<i64> {
+        (self.wake_ms < i64::MAX).then_some(self.wake_ms)
+    }
+
+    /// Closes the episodes of a device that was removed. Its next event makes it watched again.
+    pub fn forget_device(&mut self, name: &str, unix_ms: i64) {
+        let Some(Device { series, mut ledger, .. }) = self.devices.remove(name) else { return };
+        self.series_count -= series.len();
+        let Self { rules, salt, now_ms, totals, .. } = self;
+        for (series_name, series) in series {
+            let ledger = &mut ledger;
+            let mut scope =
+                Scope { rules, salt: *salt, device: name, series: &series_name, now_ms: *now_ms, ledger, totals };
+            series.close_all(unix_ms, "the device was removed", &mut scope);
+        }
+    }
+
+    /// Returns the episodes that have started or ended since the last call, in order.
+    pub fn take_transitions(&mut self) -> Vec<Episode> {
+        std::mem::take(&mut self.totals.transitions)
+    }
+
+    /// Returns the last limit that was reached since the last call, and a line that describes it.
+    pub fn take_limit(&mut self) -> Option<(Limit, String)> {
+        let (limit, device) = self.totals.limit.take()?;
+        Some((limit, limit.describe(&escape(&shorten(&device, NAME_BYTES_MAX)))))
+    }
+
+    /// Returns the episodes that fire, each with its latest value.
+    pub fn open_episodes(&self) -> impl Iterator<Item = &Episode> {
+        let devices = self.devices.values().filter(|device| device.ledger.conditions > 0);
+        devices.flat_map(|device| device.series.values()).flat_map(WatchedSeries::open_episodes)
+    }
+
+    fn record(&mut self, device_name: &str, series_name: &str, sample: Sample) {
+        if !self.admit(device_name, series_name, sample.at) {
+            return;
+        }
+        let Self { rules, salt, now_ms, devices, totals, .. } = self;
+        let Some(Device { series, ledger, wake_ms }) = devices.get_mut(device_name) else { return };
+        let Some(series) = series.get_mut(series_name) else { return };
+        let mut scope =
+            Scope { rules, salt: *salt, device: device_name, series: series_name, now_ms: *now_ms, ledger, totals };
+        series.observe(sample, &mut scope);
+        if let Some(deadline_ms) = series.next_deadline_ms(&scope) {
+            *wake_ms = deadline_ms.min(*wake_ms);
+            self.wake_ms = deadline_ms.min(self.wake_ms);
+        }
+    }
+
+    /// Adds a series that is watched from `at` on, unless it exists. Returns `false` if a limit prevents that.
+    fn admit(&mut self, device_name: &str, series_name: &str, at: Moment) -> bool {
+        let device = self.devices.get(device_name);
+        if device.is_some_and(|device| device.series.contains_key(series_name)) {
+            return true;
+        }
+        let mut series = WatchedSeries::new(at);
+        series.bind(&self.rules, device_name, series_name);
+        let (quota, devices_max) =
+            if series.is_watched() { (SERIES, DEVICES_MAX) } else { (UNWATCHED_SERIES, DEVICES_MAX / 2) };
+        let limit = if device_name.len().max(series_name.len()) > NAME_BYTES_MAX {
+            Some(Limit::LongName)
+        } else if device.is_none() && self.devices.len() >= devices_max {
+            Some(Limit::Devices)
+        } else if !quota.has_room(self.series_count, device.map_or(0, |device| device.series.len())) {
+            Some(Limit::Series)
+        } else {
+            None
+        };
+        if let Some(limit) = limit {
+            if series.is_watched() {
+                self.totals.limit = Some((limit, device_name.to_owned()));
+            }
+            return false;
+        }
+        let new_device = || Device { wake_ms: i64::MAX, ..Device::default() };
+        let device = self.devices.entry(device_name.to_owned()).or_insert_with(new_device);
+        if series.is_watched_for_silence(&self.rules) {
+            device.wake_ms = self.now_ms;
+            self.wake_ms = self.now_ms;
+        }
+        device.series.insert(series_name.to_owned(), series);
+        self.series_count += 1;
+        true
+    }
+
+    /// Recomputes all that is not saved.
+    fn bind(&mut self) {
+        for (name, device) in &mut self.devices {
+            for (series_name, series) in &mut device.series {
+                series.bind(&self.rules, name, series_name);
+            }
+            device.ledger.conditions = device.series.values().map(WatchedSeries::condition_count).sum();
+            device.wake_ms = self.now_ms;
+        }
+        self.series_count = self.devices.values().map(|device| device.series.len()).sum();
+        self.totals.conditions = self.devices.values().map(|device| device.ledger.conditions).sum();
+        self.wake_ms = self.now_ms;
+    }
+
+    fn for_each_series(&mut self, mut visit: impl FnMut(&mut WatchedSeries, &mut Scope<'_>)) {
+        let Self { rules, salt, now_ms, devices, totals, .. } = self;
+        for (name, device) in devices {
+            for (series_name, series) in &mut device.series {
+                let ledger = &mut device.ledger;
+                let mut scope =
+                    Scope { rules, salt: *salt, device: name, series: series_name, now_ms: *now_ms, ledger, totals };
+                visit(series, &mut scope);
+            }
+        }
+    }
+
+    fn forget_stale_series(&mut self) {
+        let oldest_ms = self.now_ms - FORGET_AFTER_MS;
+        let rules = self.rules.clone();
+        self.retain_series(|_, _, series| {
+            series.heard.elapsed_ms >= oldest_ms
+                || series.condition_count() > 0
+                || series.is_watched_for_silence(&rules)
+        });
+    }
+
+    /// `keep` gets the names of device and series. It must keep each series that has a condition.
+    fn retain_series(&mut self, keep: impl Fn(&str, &str, &WatchedSeries) -> bool) {
+        for (name, device) in &mut self.devices {
+            device.series.retain(|series_name, series| keep(name, series_name, series));
+        }
+        self.devices.retain(|_, device| !device.series.is_empty());
+        self.series_count = self.devices.values().map(|device| device.series.len()).sum();
+    }
+}

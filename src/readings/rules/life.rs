@@ -1,0 +1,34 @@
+//! Decides whether an event shows that its device is alive. [pure]
+//!
+//! Any event does, even one without readings, unless somebody else wrote it to say that the device is gone.
+
+use super::sample::Sample;
+use crate::series::{Definition, EventView, Value};
+
+/// The states with which wills and hubs announce a device's end, as Zigbee2MQTT, Tasmota and Homie do.
+const GONE_STATES: [&str; 5] = ["offline", "lost", "disconnected", "unavailable", "dead"];
+/// The ends of the event types that do the same, in Sparkplug and ThingsBoard.
+const GONE_TYPES: [&str; 2] = ["death", "disconnect"];
+
+/// `samples` are the event's readings, each with the name of its series.
+pub(super) fn is_sign_of_life(event: &EventView<'_>, samples: &[(String, Sample)]) -> bool {
+    if is_modbus_poll(event) {
+        return samples.iter().any(|(_, sample)| sample.value(&Definition::default()) != Value::Missing);
+    }
+    let ty = event.ty.to_ascii_lowercase();
+    if GONE_TYPES.iter().any(|end| ty.ends_with(end)) {
+        return false;
+    }
+    samples.is_empty() || !samples.iter().all(|(series, sample)| says_gone(series, sample))
+}
+
+/// The gateway writes these events itself, also if the device does not answer.
+fn is_modbus_poll(event: &EventView<'_>) -> bool {
+    event.source.strip_prefix("/gateways/").is_some_and(|rest| rest.split('/').nth(1) == Some("modbus"))
+}
+
+fn says_gone(series: &str, sample: &Sample) -> bool {
+    // Shelly's will is `false` on the topic `online`.
+    let is_not_online = series.ends_with("online") && sample.text == "false";
+    is_not_online || GONE_STATES.iter().any(|state| sample.text.eq_ignore_ascii_case(state))
+}

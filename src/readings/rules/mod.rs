@@ -1,0 +1,28 @@
+//! Applies alert rules to readings. docs/reference/alerts.md has the behavior for users. [pure]
+//!
+//! A *condition* is one rule's finding about one series. It is *pending* until it has lasted for the rule's `for`.
+//! From then on it is an [`Episode`], whose start and end are its two *transitions*.
+//!
+//! Architecture invariants:
+//! - The same events with the same arrivals give the same episodes with the same IDs, wherever the [`Evaluator`] was
+//!   saved and restored in between.
+//! - An episode is [resolved](EpisodeState::Resolved) only if its condition was seen to end.
+//! - No device can use up the memory or the episodes of another. [`Limit`] says what was left out.
+
+pub use self::episode::{EVENT_TYPE, Episode, EpisodeState};
+pub use self::evaluator::{Arrival, Evaluator};
+pub use self::limits::Limit;
+pub use self::rule::{Labels, RULES_MAX, Rule, RuleError, Severity, When, has_labels};
+pub use self::rule_set::{GatewayFacts, RuleSet};
+
+mod episode;
+mod evaluator;
+mod life;
+mod limits;
+mod rule;
+mod rule_set;
+mod sample;
+mod watched_series;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,143 @@
+//! A reading as the evaluator remembers it, and its comparison with a rule's limits. [pure]
+
+use serde::{Deserialize, Serialize};
+
+use super::evaluator::Arrival;
+use super::rule::Rule;
+use crate::series::{Definition, EventView, Reading, SET_CLOCK_MS_MIN, Value, exact_number};
+use tidegate_common::sys::clock::SKEW_MS_MAX;
+use tidegate_common::sys::text::truncate;
+
+/// Longer texts are truncated. No rule names a longer state.
+const TEXT_BYTES_MAX: usize = 257;
+const UNIT_BYTES_MAX: usize = 24;
+
+/// When a reading was taken, and when it arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Moment {
+    /// See [`Arrival::event`].
+    pub event: u64,
+    /// The reading's place among those of its event.
+    pub index: u16,
+    /// See [`Arrival::elapsed_ms`].
+    pub elapsed_ms: i64,
+    /// The time that the event states, in Unix milliseconds.
+    pub stated_ms: i64,
+    /// Whether the device's own clock gave `stated_ms`.
+    pub is_own_time: bool,
+    /// The time that people see, in Unix milliseconds.
+    pub shown_ms: i64,
+}
+
+/// A reading before any table applies, so that a new table can apply to it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Sample {
+    pub at: Moment,
+    pub text: String,
+    #[serde(deserialize_with = "exact_number")]
+    number: Option<f64>,
+    is_state: bool,
+    pub unit: Option<String>,
+}
+
+/// The result of comparing a value with a rule's limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Violated,
+    /// The value is within the limits, but by less than the hysteresis.
+    Marginal,
+    Normal,
+    /// There is no value that the rule can compare.
+    Unknown,
+}
+
+impl Moment {
+    pub fn of_arrival(arrival: Arrival) -> Self {
+        let Arrival { event, elapsed_ms, unix_ms, .. } = arrival;
+        Self { event, index: 0, elapsed_ms, stated_ms: unix_ms, is_own_time: false, shown_ms: unix_ms }
+    }
+
+    pub fn of_reading(reading: &Reading<'_>, index: u16, event: &EventView<'_>, arrival: Arrival) -> Self {
+        let stated_ms = reading.time.unix_ms();
+        let is_own_time = arrival.has_sender_time || reading.time != event.time;
+        let is_ahead = arrival.unix_ms >= SET_CLOCK_MS_MIN && stated_ms > arrival.unix_ms + SKEW_MS_MAX;
+        let is_credible = is_own_time && stated_ms >= SET_CLOCK_MS_MIN && !is_ahead;
+        let shown_ms = if is_credible { stated_ms } else { arrival.unix_ms };
+        Self { index, stated_ms, is_own_time, shown_ms, ..Self::of_arrival(arrival) }
+    }
+
+    /// Returns the time since `earlier`: by the device's own times if they rise, and otherwise by the arrivals.
+    pub fn since_ms(&self, earlier: &Self) -> i64 {
+        let has_same_clock = self.event == earlier.event || (self.is_own_time && earlier.is_own_time);
+        // A clock that is set for the first time leaps by decades.
+        let was_set = earlier.stated_ms < SET_CLOCK_MS_MIN && self.stated_ms >= SET_CLOCK_MS_MIN;
+        if has_same_clock && !was_set && self.stated_ms > earlier.stated_ms {
+            self.stated_ms - earlier.stated_ms
+        } else {
+            self.elapsed_ms - earlier.elapsed_ms
+        }
+    }
+}
+
+impl Sample {
+    pub fn new(reading: &Reading<'_>, at: Moment) -> Self {
+        Self {
+            at,
+            text: truncate(reading.text, TEXT_BYTES_MAX).to_owned(),
+            number: reading.value.number(),
+            is_state: reading.value == Value::State,
+            unit: reading.unit.map(|unit| truncate(unit, UNIT_BYTES_MAX).to_owned()),
+        }
+    }
+
+    /// Returns the sample of the series without a name, which stands for the whole device.
+    pub fn sign_of_life(at: Moment) -> Self {
+        Self { at, text: String::new(), number: None, is_state: true, unit: None }
+    }
+
+    /// Returns the value with the markers and the scale applied.
+    pub fn value(&self, definition: &Definition<'_>) -> Value {
+        let sent = match self.number {
+            Some(number) => Value::Number(number),
+            None if self.is_state => Value::State,
+            None => Value::Missing,
+        };
+        match definition.unless_marker(sent, &self.text) {
+            Value::Number(number) => Value::Number(definition.scaled(number)),
+            other => other,
+        }
+    }
+
+    pub fn judge(&self, rule: &Rule, definition: &Definition<'_>) -> Verdict {
+        let value = self.value(definition);
+        if value == Value::Missing {
+            return Verdict::Unknown;
+        }
+        let is_equal = |state: &String| *state == self.text || state.parse().is_ok_and(|n| value == Value::Number(n));
+        if rule.equals.as_ref().is_some_and(is_equal) {
+            return Verdict::Violated;
+        }
+        let Some(number) = value.number() else {
+            // A word says nothing about a limit, even if it is not the word in `equals`.
+            let has_limit = rule.above.is_some() || rule.below.is_some();
+            return if has_limit { Verdict::Unknown } else { Verdict::Normal };
+        };
+        let excess = excess(rule, number);
+        // In binary, 0.3 - 0.1 is a little less than 0.2. The factor lets 0.2 count as back within the limit.
+        let hysteresis = rule.hysteresis.unwrap_or(0.0) * (1.0 - 1e-9);
+        if excess > 0.0 {
+            Verdict::Violated
+        } else if excess > -hysteresis {
+            Verdict::Marginal
+        } else {
+            Verdict::Normal
+        }
+    }
+}
+
+/// Returns how far `number` is beyond the nearer limit. It is negative within the limits.
+pub(super) fn excess(rule: &Rule, number: f64) -> f64 {
+    let over = rule.above.map_or(f64::NEG_INFINITY, |limit| number - limit);
+    let under = rule.below.map_or(f64::NEG_INFINITY, |limit| limit - number);
+    over.max(under)
+}

@@ -1,0 +1,469 @@
+//! The last reading of one series, and the conditions of the rules that watch it. [pure]
+//!
+//! ```text
+//! (none) ─► pending ─► firing ─► ending ─► (none)
+//!    ▲─────────┘          ▲────────┘
+//! ```
+//! A condition is *ending* while its device has no allowance to end another episode. To others, it still fires.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Number;
+
+use super::episode::{Episode, EpisodeState};
+use super::limits::{CONDITIONS, EndAllowance, Limit};
+use super::rule::{Rule, When};
+use super::rule_set::RuleSet;
+use super::sample::{Moment, Sample, Verdict, excess};
+use crate::series::{ALARM_PREFIX, Definition, SeriesKey, SeriesTables, Value};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::hex::to_hex;
+use tidegate_common::sys::text::escape;
+
+const ID_BYTES: usize = 8;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct WatchedSeries {
+    /// `None` for a series that is only expected.
+    pub last: Option<Sample>,
+    /// The last reading that had a value, or the start of the watch. Its elapsed time skips the gateway's downtime.
+    pub heard: Moment,
+    /// By the rule's name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    conditions: BTreeMap<String, Condition>,
+    /// The indexes of the rules that watch the series.
+    #[serde(skip)]
+    rules: Vec<usize>,
+    #[serde(skip)]
+    tables: SeriesTables,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Condition {
+    when: When,
+    stage: Stage,
+    /// The episode as it fires, or as it would.
+    episode: Episode,
+    /// The last reading that kept a condition about a value alive.
+    witness: Option<Sample>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Stage {
+    /// The value was bad for `held_ms` before the series' last reading.
+    Pending {
+        held_ms: i64,
+    },
+    Firing,
+    Ending {
+        until_ms: i64,
+        summary: String,
+    },
+}
+
+/// The surroundings of a series during one step.
+pub(super) struct Scope<'s> {
+    pub rules: &'s RuleSet,
+    pub salt: u64,
+    pub device: &'s str,
+    pub series: &'s str,
+    pub now_ms: i64,
+    pub ledger: &'s mut DeviceLedger,
+    pub totals: &'s mut Totals,
+}
+
+/// What the series of one device share.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct DeviceLedger {
+    pub allowance: EndAllowance,
+    #[serde(skip)]
+    pub conditions: usize,
+}
+
+/// What the series of all devices share.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Totals {
+    pub conditions: usize,
+    pub transitions: Vec<Episode>,
+    /// The last limit that was reached, with the device's name.
+    pub limit: Option<(Limit, String)>,
+}
+
+impl WatchedSeries {
+    pub fn new(watched_from: Moment) -> Self {
+        let conditions = BTreeMap::new();
+        Self { last: None, heard: watched_from, conditions, rules: Vec::new(), tables: SeriesTables::default() }
+    }
+
+    /// Looks up the rules and tables of the series.
+    pub fn bind(&mut self, rules: &RuleSet, device: &str, series: &str) {
+        self.rules = rules.rules_of(device, series);
+        self.tables = rules.tables_of(device, series);
+    }
+
+    pub fn is_watched(&self) -> bool {
+        !self.rules.is_empty()
+    }
+
+    /// Returns whether a rule would report the series if it sent nothing more.
+    pub fn is_watched_for_silence(&self, rules: &RuleSet) -> bool {
+        self.rules.iter().any(|index| rules.rules[*index].when == When::Silent)
+    }
+
+    pub fn condition_count(&self) -> usize {
+        self.conditions.len()
+    }
+
+    pub fn open_episodes(&self) -> impl Iterator<Item = &Episode> {
+        self.conditions.values().filter(|condition| condition.is_open()).map(|condition| &condition.episode)
+    }
+
+    pub fn observe(&mut self, mut sample: Sample, scope: &mut Scope<'_>) {
+        let previous = self.last.take();
+        // Modbus devices state a unit only now and then.
+        if sample.unit.is_none() {
+            sample.unit = previous.as_ref().and_then(|previous| previous.unit.clone());
+        }
+        let definition = definition(&self.tables, scope);
+        let has_value = sample.value(&definition) != Value::Missing;
+        for rule in self.rules.iter().map(|index| &scope.rules.rules[*index]) {
+            let mut step = Step { rule, definition, conditions: &mut self.conditions, scope };
+            match rule.when {
+                When::Value => {
+                    step.count_held_time(previous.as_ref(), &sample);
+                    step.judge_value(&sample);
+                }
+                When::Silent if has_value => step.end_silence(&sample),
+                When::Alarm if has_value => step.raise(&sample),
+                _ => {}
+            }
+        }
+        if has_value {
+            self.heard = sample.at;
+        }
+        self.last = Some(sample);
+    }
+
+    /// Makes the changes that are due by now.
+    pub fn advance(&mut self, scope: &mut Scope<'_>) {
+        for index in &self.rules {
+            let rule = &scope.rules.rules[*index];
+            if self.deadline_ms(rule, scope).is_some_and(|deadline_ms| deadline_ms <= scope.now_ms) {
+                let definition = definition(&self.tables, scope);
+                Step { rule, definition, conditions: &mut self.conditions, scope }.expire(&self.heard);
+            }
+        }
+    }
+
+    /// Returns the elapsed time at which [`Self::advance`] has work next.
+    pub fn next_deadline_ms(&self, scope: &Scope<'_>) -> Option<i64> {
+        self.rules.iter().filter_map(|index| self.deadline_ms(&scope.rules.rules[*index], scope)).min()
+    }
+
+    /// Closes the conditions that the new rules and tables do not give, and applies those to the last value. The series
+    /// must be [bound](Self::bind) to them.
+    pub fn follow_new_rules(&mut self, unix_ms: i64, scope: &mut Scope<'_>) {
+        let definition = definition(&self.tables, scope);
+        let rules: Vec<&Rule> = self.rules.iter().map(|index| &scope.rules.rules[*index]).collect();
+        for (name, condition) in std::mem::take(&mut self.conditions) {
+            match rules.iter().find(|rule| rule.name == name) {
+                Some(rule) if condition.stands(rule, &definition) => {
+                    self.conditions.insert(name, condition);
+                }
+                Some(_) => condition.close(unix_ms, "the rule or its tables have changed", scope),
+                None => condition.close(unix_ms, "the rule was removed, or no longer selects it", scope),
+            }
+        }
+        let Some(last) = &self.last else { return };
+        for rule in rules.into_iter().filter(|rule| rule.when == When::Value) {
+            Step { rule, definition, conditions: &mut self.conditions, scope }.judge_value(last);
+        }
+    }
+
+    pub fn close_all(self, unix_ms: i64, reason: &str, scope: &mut Scope<'_>) {
+        for condition in self.conditions.into_values() {
+            condition.close(unix_ms, reason, scope);
+        }
+    }
+
+    fn deadline_ms(&self, rule: &Rule, scope: &Scope<'_>) -> Option<i64> {
+        let quiet_ms = self.heard.elapsed_ms + rule.duration_ms();
+        match (rule.when, self.conditions.get(&rule.name).map(|condition| &condition.stage)) {
+            (_, Some(Stage::Ending { .. })) => Some(scope.ledger.allowance.next_ms()),
+            (When::Silent, None) | (When::Alarm, Some(Stage::Firing)) => Some(quiet_ms),
+            (When::Value, Some(Stage::Pending { held_ms })) => {
+                let last = self.last.as_ref()?;
+                let is_holding = last.judge(rule, &definition(&self.tables, scope)) == Verdict::Violated;
+                is_holding.then(|| last.at.elapsed_ms + rule.duration_ms() - held_ms)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Condition {
+    fn is_open(&self) -> bool {
+        !matches!(self.stage, Stage::Pending { .. })
+    }
+
+    /// Returns whether `rule` and `definition` would have given this condition too.
+    fn stands(&self, rule: &Rule, definition: &Definition<'_>) -> bool {
+        let is_confirmed = |witness: &Sample| match witness.judge(rule, definition) {
+            Verdict::Violated => true,
+            Verdict::Marginal => self.is_open(),
+            Verdict::Normal | Verdict::Unknown => false,
+        };
+        self.when == rule.when && self.episode.severity == rule.severity && self.witness.iter().all(is_confirmed)
+    }
+
+    /// Ends a condition that is no longer watched.
+    fn close(self, unix_ms: i64, reason: &str, scope: &mut Scope<'_>) {
+        match self.stage {
+            Stage::Pending { .. } => scope.release(),
+            Stage::Firing => {
+                let summary = format!("no longer watched, because {reason}; before, {}", self.episode.summary);
+                scope.finish(self.episode, EpisodeState::Unwatched, unix_ms, summary);
+            }
+            Stage::Ending { until_ms, summary } => {
+                scope.finish(self.episode, EpisodeState::Resolved, until_ms, summary)
+            }
+        }
+    }
+}
+
+impl Scope<'_> {
+    pub fn report(&mut self, limit: Limit) {
+        self.totals.limit = Some((limit, self.device.to_owned()));
+    }
+
+    /// Makes room for a condition, and returns `false` if there is none.
+    fn reserve(&mut self) -> bool {
+        if !CONDITIONS.has_room(self.totals.conditions, self.ledger.conditions) {
+            self.report(Limit::Conditions);
+            return false;
+        }
+        self.totals.conditions += 1;
+        self.ledger.conditions += 1;
+        true
+    }
+
+    fn release(&mut self) {
+        self.totals.conditions -= 1;
+        self.ledger.conditions -= 1;
+    }
+
+    fn finish(&mut self, episode: Episode, state: EpisodeState, until_ms: i64, summary: String) {
+        // A clock may have been set back in between.
+        let until = Some(Timestamp::from_unix_ms(until_ms).max(episode.since));
+        self.totals.transitions.push(Episode { state, until, summary, ..episode });
+        self.release();
+    }
+}
+
+/// The work of one rule on one series.
+struct Step<'s, 'c> {
+    rule: &'s Rule,
+    definition: Definition<'s>,
+    conditions: &'s mut BTreeMap<String, Condition>,
+    scope: &'s mut Scope<'c>,
+}
+
+impl Step<'_, '_> {
+    /// Adds the time between two readings to a pending condition. Time without a value neither counts nor resets it.
+    fn count_held_time(&mut self, previous: Option<&Sample>, sample: &Sample) {
+        let Some(Condition { stage: Stage::Pending { held_ms }, .. }) = self.conditions.get_mut(&self.rule.name) else {
+            return;
+        };
+        if let Some(previous) = previous.filter(|bad| bad.judge(self.rule, &self.definition) == Verdict::Violated) {
+            *held_ms += sample.at.since_ms(&previous.at);
+        }
+        if *held_ms >= self.rule.duration_ms() {
+            self.fire();
+        }
+    }
+
+    fn judge_value(&mut self, sample: &Sample) {
+        let is_open = self.conditions.get(&self.rule.name).map(Condition::is_open);
+        match (sample.judge(self.rule, &self.definition), is_open) {
+            (Verdict::Violated, _) => self.raise(sample),
+            (Verdict::Unknown, _) | (_, None) => {}
+            (Verdict::Marginal | Verdict::Normal, Some(false)) => {
+                self.conditions.remove(&self.rule.name);
+                self.scope.release();
+            }
+            (Verdict::Marginal, Some(true)) => {
+                let summary = format!("{}, which is still within the hysteresis", self.describe(sample));
+                if let Some(condition) = self.conditions.get_mut(&self.rule.name) {
+                    condition.episode.summary = summary;
+                    condition.witness = Some(sample.clone());
+                }
+            }
+            (Verdict::Normal, Some(true)) => self.end(sample.at.shown_ms, self.describe(sample)),
+        }
+    }
+
+    /// Records a bad value or an alarm.
+    fn raise(&mut self, sample: &Sample) {
+        if !self.conditions.contains_key(&self.rule.name) && !self.begin(&sample.at) {
+            return;
+        }
+        let summary = self.describe_violation(sample);
+        let unit = self.unit(sample).map(str::to_owned);
+        let number = sample.value(&self.definition).number();
+        let rule = self.rule;
+        let Some(condition) = self.conditions.get_mut(&rule.name) else { return };
+        let episode = &mut condition.episode;
+        episode.summary = summary;
+        episode.unit = unit;
+        if let Some(number) = number.filter(|number| is_worse(rule, *number, episode.worst.as_ref())) {
+            episode.worst = Number::from_f64(number);
+        }
+        if rule.when == When::Value {
+            condition.witness = Some(sample.clone());
+        }
+        match condition.stage {
+            Stage::Pending { held_ms } if rule.when == When::Alarm || held_ms >= rule.duration_ms() => self.fire(),
+            Stage::Ending { .. } => condition.stage = Stage::Firing,
+            Stage::Pending { .. } | Stage::Firing => {}
+        }
+    }
+
+    fn end_silence(&mut self, sample: &Sample) {
+        if self.conditions.contains_key(&self.rule.name) {
+            let summary =
+                if self.scope.series.is_empty() { "the device sends again".to_owned() } else { self.describe(sample) };
+            self.end(sample.at.shown_ms, summary);
+        }
+    }
+
+    /// Acts on a deadline that has passed.
+    fn expire(&mut self, heard: &Moment) {
+        let duration = self.rule.describe_duration();
+        match self.conditions.get(&self.rule.name).map(|condition| condition.stage.clone()) {
+            Some(Stage::Pending { .. }) => self.fire(),
+            Some(Stage::Firing) => self.end(heard.shown_ms, format!("the model has raised no alarm for {duration}")),
+            Some(Stage::Ending { until_ms, summary }) => self.finish_if_allowed(until_ms, summary),
+            None => {
+                if !self.begin(heard) {
+                    return;
+                }
+                let summary = match self.scope.series {
+                    "" => format!("the device has sent nothing for {duration}"),
+                    series => format!("{} has had no value for {duration}", escape(series)),
+                };
+                if let Some(condition) = self.conditions.get_mut(&self.rule.name) {
+                    condition.episode.summary = summary;
+                }
+                self.fire();
+            }
+        }
+    }
+
+    /// Adds a pending condition whose cause is the reading at `cause`. Returns `false` if there is no room.
+    fn begin(&mut self, cause: &Moment) -> bool {
+        if !self.scope.reserve() {
+            return false;
+        }
+        let Scope { salt, device, series, .. } = *self.scope;
+        let identity = format!("{salt} {} {} {} {device:?} {series:?}", cause.event, cause.index, self.rule.name);
+        let episode = Episode {
+            id: to_hex(&blake3::hash(identity.as_bytes()).as_bytes()[..ID_BYTES]),
+            rule: self.rule.name.clone(),
+            is_local: false,
+            severity: self.rule.severity,
+            device: device.to_owned(),
+            series: series.to_owned(),
+            state: EpisodeState::Firing,
+            since: Timestamp::from_unix_ms(cause.shown_ms),
+            until: None,
+            summary: String::new(),
+            worst: None,
+            unit: None,
+        };
+        let condition =
+            Condition { when: self.rule.when, stage: Stage::Pending { held_ms: 0 }, episode, witness: None };
+        self.conditions.insert(self.rule.name.clone(), condition);
+        true
+    }
+
+    fn fire(&mut self) {
+        if let Some(condition) = self.conditions.get_mut(&self.rule.name) {
+            condition.stage = Stage::Firing;
+            self.scope.totals.transitions.push(condition.episode.clone());
+        }
+    }
+
+    /// Records that the condition was seen to end. One that is ending already keeps its earlier time.
+    fn end(&mut self, until_ms: i64, mut summary: String) {
+        let Some(Condition { stage: Stage::Firing, episode, .. }) = self.conditions.get(&self.rule.name) else {
+            return;
+        };
+        if let Some(worst) = episode.worst.as_ref().and_then(Number::as_f64) {
+            summary += &format!("; the worst value was {}", quantity(worst, episode.unit.as_deref()));
+        }
+        self.finish_if_allowed(until_ms, summary);
+    }
+
+    fn finish_if_allowed(&mut self, until_ms: i64, summary: String) {
+        let Some(mut condition) = self.conditions.remove(&self.rule.name) else { return };
+        if self.scope.ledger.allowance.take(self.scope.now_ms) {
+            self.scope.finish(condition.episode, EpisodeState::Resolved, until_ms, summary);
+        } else {
+            self.scope.report(Limit::Flapping);
+            condition.stage = Stage::Ending { until_ms, summary };
+            self.conditions.insert(self.rule.name.clone(), condition);
+        }
+    }
+
+    /// Returns a line such as "temp is -18 °C".
+    fn describe(&self, sample: &Sample) -> String {
+        let is_boolean = matches!(sample.text.as_str(), "true" | "false");
+        let value = match sample.value(&self.definition) {
+            Value::Number(number) if !is_boolean => quantity(number, self.unit(sample)),
+            _ => escape(&sample.text).into_owned(),
+        };
+        format!("{} is {value}", escape(self.scope.series))
+    }
+
+    fn describe_violation(&self, sample: &Sample) -> String {
+        if self.rule.when == When::Alarm {
+            let model = self.scope.series.trim_start_matches(ALARM_PREFIX);
+            return escape(&format!("model {model} raised an alarm with the score {}", sample.text)).into_owned();
+        }
+        let finding = self.describe(sample);
+        match (sample.value(&self.definition).number(), self.rule.above, self.rule.below) {
+            (Some(number), Some(limit), _) if number > limit => format!("{finding}, above {limit}"),
+            (Some(number), _, Some(limit)) if number < limit => format!("{finding}, below {limit}"),
+            _ => finding,
+        }
+    }
+
+    fn unit<'u>(&'u self, sample: &'u Sample) -> Option<&'u str> {
+        self.definition.unit.or(sample.unit.as_deref()).filter(|unit| !unit.is_empty())
+    }
+}
+
+fn definition<'t>(tables: &'t SeriesTables, scope: &Scope<'_>) -> Definition<'t> {
+    tables.definition(SeriesKey { gateway: "", device: scope.device, series: scope.series })
+}
+
+/// A number that only equals a state is never the worst.
+fn is_worse(rule: &Rule, number: f64, worst: Option<&Number>) -> bool {
+    let worst = worst.and_then(Number::as_f64);
+    if rule.when == When::Alarm {
+        return worst.is_none_or(|worst| number > worst);
+    }
+    excess(rule, number) > worst.map_or(0.0, |worst| excess(rule, worst))
+}
+
+fn quantity(number: f64, unit: Option<&str>) -> String {
+    // Without an exponent, 1e300 would take 300 digits.
+    let is_ordinary = number == 0.0 || (1e-6..1e15).contains(&number.abs());
+    let digits = if is_ordinary { number.to_string() } else { format!("{number:e}") };
+    match unit {
+        Some(unit) => format!("{digits} {}", escape(unit)),
+        None => digits,
+    }
+}

@@ -1,0 +1,1 @@
+//! Tests alerts, from a reading on a gateway to a notification at its receiver.
