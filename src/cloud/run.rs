@@ -173,7 +173,7 @@ pub fn start(
 fn new_monitors(config: &CloudConfig, clock: &Clock) -> Arc<[LaneMonitor]> {
     let mut monitors = Vec::new();
     for sink in &config.sinks {
-        for lane in &config.lanes {
+        for lane in config.all_lanes() {
             monitors.push(LaneMonitor::new(&lane.name, sink.name(), clock.clone()));
         }
     }
@@ -212,7 +212,7 @@ impl SinkStarter<'_> {
     fn start(&self, sink: &Sink) -> Result<(), TopicError> {
         let monitors = self.monitors.iter().filter(|monitor| monitor.sink() == sink.name());
         let mut uploaded_lanes = Vec::new();
-        for (lane, monitor) in self.config.lanes.iter().zip(monitors) {
+        for (lane, monitor) in self.config.all_lanes().iter().zip(monitors) {
             let lock = LaneLock::default();
             let consume = self.lane_context(sink, lane, monitor);
             uploaded_lanes.push((monitor.clone(), consume.metrics.clone(), lock.clone()));

@@ -69,7 +69,7 @@ struct Client {
 pub fn find(admin: &Admin, config: &CloudConfig) -> Result<Vec<LockedTopic>, AdminError> {
     let tenant = &config.pulsar.tenant;
     let mut topics = BTreeMap::new();
-    for lane in &config.lanes {
+    for lane in config.all_lanes() {
         let request = format!("partitioned-stats?perPartition=true&{SUMS_ONLY}");
         topics.extend(stats(admin, &names::lane_topic(tenant, &lane.name), &request)?.partitions);
     }

@@ -192,7 +192,7 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
         cluster: String::new(),
         section: "pulsar",
     };
-    let topics = config.lanes.iter().map(|lane| names::lane_topic(&pulsar.tenant, &lane.name));
+    let topics = config.all_lanes().into_iter().map(|lane| names::lane_topic(&pulsar.tenant, &lane.name));
     let lanes = topics.map(|topic| LaneTarget { gateway: String::new(), topic, stopped: None }).collect();
     Check::new("broker", async move {
         known.extend(endpoint.check(lanes).await);

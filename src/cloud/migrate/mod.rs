@@ -105,8 +105,9 @@ impl Migration {
     /// Fails unless the target's service URL leads to a provisioned cluster that has or creates each of `topics`.
     pub fn check_target_accepts(&self, topics: &[String]) -> Result<(), MigrateError> {
         let tenant = &self.config.pulsar.tenant;
-        let lanes = self.config.lanes.iter().map(|lane| names::partition(&names::lane_topic(tenant, &lane.name), 0));
-        for topic in lanes.chain(topics.iter().cloned()) {
+        let lanes = self.config.all_lanes();
+        let first_partitions = lanes.iter().map(|lane| names::partition(&names::lane_topic(tenant, &lane.name), 0));
+        for topic in first_partitions.chain(topics.iter().cloned()) {
             self.runtime.block_on(newest(&self.target.cluster, &topic))?;
         }
         Ok(())
@@ -115,7 +116,7 @@ impl Migration {
     pub fn source_topics(&self) -> Result<SourceTopics, MigrateError> {
         let tenant = &self.config.pulsar.tenant;
         let mut configured = BTreeSet::new();
-        for lane in &self.config.lanes {
+        for lane in &self.config.all_lanes() {
             let topic = names::lane_topic(tenant, &lane.name);
             configured.extend((0..lane.partitions).map(|index| names::partition(&topic, index)));
             configured.insert(names::dead_topic(tenant, &lane.name));
@@ -237,7 +238,7 @@ impl Migration {
         let clock = Clock::system();
         let never_stop = CancellationToken::new();
         for sink in &self.config.sinks {
-            for lane in &self.config.lanes {
+            for lane in &self.config.all_lanes() {
                 // With a service of its own, the migration shares a database with no running process.
                 let service = "migration".to_owned();
                 let subscription = self.config.subscription(sink);

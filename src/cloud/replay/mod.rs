@@ -158,7 +158,7 @@ impl Replays {
             cluster: Cluster::of(&config.pulsar)?,
             clock: clock.clone(),
             tenant: config.pulsar.tenant.clone(),
-            lanes: config.lanes.iter().map(|lane| lane.name.clone()).collect(),
+            lanes: config.all_lanes().into_iter().map(|lane| lane.name).collect(),
             senders,
             tasks: tasks.clone(),
             jobs: Mutex::default(),

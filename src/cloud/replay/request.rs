@@ -5,6 +5,7 @@ use crate::topics::EntryId;
 pub use tidegate_api::replays::ReplayRequest;
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::time::TimeError;
+use tidegate_config::EPISODES_LANE;
 use tidegate_pulsar::names;
 
 /// Default replay rate in events per second, chosen to be small compared with live traffic on a broker.
@@ -126,6 +127,7 @@ fn source_topic(request: &ReplayRequest, tenant: &str, lanes: &[String]) -> Resu
         (Some(lane), None) | (None, Some(lane)) => lane,
         (None, None) => match lanes {
             [only_lane] => only_lane,
+            [only_configured, built_in] if built_in == EPISODES_LANE => only_configured,
             _ => return Err(PlanError::MissingLane { lanes: lanes.to_vec() }),
         },
     };

@@ -12,6 +12,7 @@ pub use self::data_dir::Cloud;
 use self::history::{AlertRule, History, Receiver};
 pub use self::sections::{Control, Http, Join, Lane, Models, Trace};
 pub use self::sinks::{ClickHouseSink, FilesSink, PostgresSink, Sink};
+use crate::shared::EPISODES_LANE;
 use crate::shared::log::Log;
 use crate::shared::tls::Tls;
 use crate::syntax::env::Env;
@@ -38,6 +39,7 @@ pub struct CloudConfig {
     pub http: Http,
     /// TLS settings of the operator API. If a certificate is set, the API serves only HTTPS.
     pub tls: Tls,
+    /// The `[[lane]]` tables. See [`CloudConfig::all_lanes`].
     pub lanes: Vec<Lane>,
     pub sinks: Vec<Sink>,
     pub history: History,
@@ -108,6 +110,12 @@ impl CloudConfig {
         rules::check(self, reader);
         // This may add a sink for history. It comes last, because the rules are about the sinks in the file.
         history::add_copy(self, reader);
+    }
+
+    /// Returns the configured lanes, and after them the built-in lane for episodes.
+    pub fn all_lanes(&self) -> Vec<Lane> {
+        let episodes = Lane { name: EPISODES_LANE.to_owned(), partitions: 1 };
+        self.lanes.iter().cloned().chain([episodes]).collect()
     }
 
     /// Returns the name of the Pulsar subscription for `sink`. Each sink has its own, with an independent position and

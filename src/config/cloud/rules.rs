@@ -4,12 +4,12 @@ use super::{CloudConfig, Cluster, Control, Http, Join, Lane, Models, Pulsar, Tra
 use super::{broker, history, sinks};
 use crate::shared::rules::{Credentials, PULSAR_SCHEMES, check_readable, check_unique_names};
 use crate::shared::tls::ClientCertificates;
-use crate::shared::{collector, tls};
+use crate::shared::{EPISODES_LANE, collector, tls};
 use crate::syntax::reader::{ConfigReader, KeyPath};
 
 /// Validates settings that depend on each other and records the problems in `reader`.
 pub(crate) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
-    check_unique_names::<Lane>(config.lanes.iter().map(|lane| lane.name.as_str()), reader);
+    check_lanes(&config.lanes, reader);
     check_unique_names::<Cluster>(config.clusters.iter().map(|cluster| cluster.name.as_str()), reader);
     broker::check_embedded(&config.broker, reader);
     broker::check_clusters(config, reader);
@@ -33,6 +33,13 @@ pub(crate) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
         is_ca_optional: false,
     }
     .check::<Pulsar>(reader);
+}
+
+fn check_lanes(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
+    check_unique_names::<Lane>(lanes.iter().map(|lane| lane.name.as_str()), reader);
+    if let Some(index) = lanes.iter().position(|lane| lane.name == EPISODES_LANE) {
+        reader.error(KeyPath::in_table::<Lane>(index, "name"), "is that of the lane for alerts; choose another");
+    }
 }
 
 /// Warns if other machines can reach the API, and the configuration does not say who may read or has no certificate.

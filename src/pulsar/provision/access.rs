@@ -14,7 +14,7 @@ use super::observe::{Policies, last_shard as observe_last_shard};
 use crate::admin::{Admin, Change, Changed, Verb, encode};
 use crate::admin_error::{AdminError, status_error};
 use crate::names::{self, Shard};
-use tidegate_config::CloudConfig;
+use tidegate_config::{CloudConfig, EPISODES_LANE};
 
 /// Pauses between the attempts at a grant, in ms.
 const GRANT_PAUSES_MS: [u64; 6] = [0, 10, 40, 150, 500, 1500];
@@ -84,13 +84,20 @@ pub fn grant(
     role: &str,
     dry_run: bool,
 ) -> Result<Vec<RolePermissions>, ProvisionError> {
+    let episodes = Permission::produce(&names::lane_topic(&config.pulsar.tenant, EPISODES_LANE));
     for_each_cluster(config, gateway, |admin, permissions| {
         let has_wildcard = names::gateway_of_role(role).is_some() && has_wildcard(admin, &permissions)?;
         let (mut unchanged, needed): (Vec<_>, _) = permissions.into_iter().partition(|p| p.is_shared && has_wildcard);
         let mut missing = Vec::new();
         for permission in needed {
             let is_new = !dry_run && !permission.is_shared && create_topic(admin, &permission)? == Changed::Done;
-            let mut actions = if is_new { Vec::new() } else { actions(admin, &permission, role)? };
+            let roles = if is_new { None } else { actions_by_role(admin, &permission)? };
+            // In a tenant that was provisioned without this lane, gateways must still be able to join. A grant would
+            // create the topic without a partition, and `provision` could not mend that.
+            if roles.is_none() && permission == episodes {
+                continue;
+            }
+            let mut actions = roles.and_then(|mut roles| roles.remove(role)).unwrap_or_default();
             if actions.iter().any(|action| action == permission.action) {
                 unchanged.push(permission);
                 continue;
@@ -296,7 +303,7 @@ fn for_each_cluster(
     mut change: impl FnMut(&Admin, Vec<Permission>) -> Result<(Vec<Permission>, Vec<Permission>), AdminError>,
 ) -> Result<Vec<RolePermissions>, ProvisionError> {
     let DesiredSetup { tenant, clusters, .. } = DesiredSetup::from_config(config)?;
-    let lanes: Vec<String> = config.lanes.iter().map(|lane| lane.name.clone()).collect();
+    let lanes: Vec<String> = config.all_lanes().into_iter().map(|lane| lane.name).collect();
     let access = |(endpoint, admin): (&ClusterEndpoint, Admin)| {
         let (changed, unchanged) = change(&admin, required_permissions(&tenant, &lanes, gateway))
             .map_err(|error| access_error(endpoint, error))?;

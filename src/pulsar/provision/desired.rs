@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::access::Permission;
 use crate::names::{self, Shard};
 use crate::shard;
-use tidegate_config::CloudConfig;
+use tidegate_config::{CloudConfig, EPISODES_LANE};
 
 /// Maximum retention in minutes or megabytes. Pulsar stores both as Java ints.
 const RETENTION_MAX: i64 = i32::MAX as i64;
@@ -148,11 +148,12 @@ impl DesiredSetup {
         })
     }
 
-    /// Adds the shards up to `last`, and the partitions that their gateways need.
+    /// Adds the shards up to `last`, and the partitions that their gateways need. Episodes stay in one.
     pub fn grow_to(&mut self, last: Shard) {
         self.namespaces.extend(last.and_earlier().filter(|shard| *shard > self.last_shard).map(Namespace::of_shard));
         self.last_shard = self.last_shard.max(last);
-        for partitions in self.topics.iter_mut().filter_map(|topic| topic.partitions.as_mut()) {
+        let growing = self.topics.iter_mut().filter(|topic| topic.lane != EPISODES_LANE);
+        for partitions in growing.filter_map(|topic| topic.partitions.as_mut()) {
             *partitions = u32::from(last.0).div_ceil(SHARDS_PER_PARTITION).max(*partitions);
         }
     }
@@ -215,9 +216,12 @@ fn clusters(config: &CloudConfig) -> Result<(Vec<ClusterEndpoint>, Vec<String>),
 }
 
 fn topics(config: &CloudConfig) -> Result<Vec<Topic>, DesiredError> {
+    if config.lanes.is_empty() {
+        return Err(DesiredError::NoLane);
+    }
     let mut topics: Vec<Topic> = Vec::new();
     let of_sinks: Vec<String> = config.sinks.iter().map(|sink| config.subscription(sink)).collect();
-    for lane in &config.lanes {
+    for lane in config.all_lanes() {
         if lane.partitions == 0 {
             return Err(DesiredError::Partitions { lane: lane.name.clone() });
         }
@@ -232,7 +236,7 @@ fn topics(config: &CloudConfig) -> Result<Vec<Topic>, DesiredError> {
             topics.push(Topic { name, partitions, lane: lane.name.clone(), subscriptions });
         }
     }
-    if topics.is_empty() { Err(DesiredError::NoLane) } else { Ok(topics) }
+    Ok(topics)
 }
 
 impl Retention {

@@ -47,7 +47,7 @@ impl KeysTopic {
             senders: Senders::new(config, replica.clock.clone())?,
             generation,
             is_join_required: config.join.required,
-            lane_topics: config.lanes.iter().map(|lane| names::lane_topic(&replica.tenant, &lane.name)).collect(),
+            lane_topics: config.all_lanes().iter().map(|lane| names::lane_topic(&replica.tenant, &lane.name)).collect(),
             changed: Notify::new(),
             cleanups_due: Notify::new(),
             replica,

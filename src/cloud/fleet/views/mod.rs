@@ -82,7 +82,7 @@ impl Views {
             .with(|state| state.is_known(&name).then(|| gateway_view(state, &name, now_ms, self.replica.present_ms)))
     }
 
-    /// Returns the condition of each gateway that has reported, or `None` while this process does not get all reports.
+    /// Returns the condition of each gateway that has joined, or `None` while this process does not get all reports.
     pub fn conditions(&self) -> Option<BTreeMap<String, GatewayCondition>> {
         let now_ms = self.replica.now_ms();
         let shared = self.replica.lock();
@@ -90,9 +90,10 @@ impl Views {
             return None;
         }
         let mut conditions = BTreeMap::new();
-        for (name, reported) in shared.state.fleet.after(None) {
-            let condition = GatewayCondition::of(&shared.state, name, reported, now_ms, self.replica.present_ms);
-            conditions.insert(name.to_string(), condition);
+        for (name, _) in shared.state.members.after(None) {
+            if let Some(condition) = GatewayCondition::of(&shared.state, name, now_ms, self.replica.present_ms) {
+                conditions.insert(name.to_string(), condition);
+            }
         }
         Some(conditions)
     }

@@ -1,43 +1,69 @@
 //! Finds what is wrong with a gateway, for its view, the gauges and the alerts. [pure]
 
-use crate::fleet::state::ControlState;
+use std::collections::BTreeMap;
+
 use crate::fleet::state::membership::Standing;
-use crate::fleet::state::reports::{RejectedMessage, ReportedState};
+use crate::fleet::state::reports::{RejectedMessage, ReportedAlerts};
 use crate::fleet::state::rollout::GatewayName;
+use crate::fleet::state::{ControlState, timestamp};
 use tidegate_common::sys::clock::{DRIFT_MS_MAX, describe_offset};
 use tidegate_fleet::health::{Problem, Severity};
 
 /// Number of waiting events from which a lane has a backlog. Fewer may just be in flight.
 const BACKLOG_MIN: u64 = 64;
 
-/// What alerts need to know about a gateway.
-#[derive(Clone, Debug)]
+/// What alerts need to know about a gateway that has joined, and so is expected to report.
+#[derive(Clone, Debug, Default)]
 pub struct GatewayCondition {
     pub is_online: bool,
     /// Whether it is online, and has neither an error nor a backlog.
     pub is_delivering: bool,
-    /// `None` for a gateway that is locked out, and so is not expected to report.
+    /// When it joined, in Unix milliseconds.
+    pub joined_ms: i64,
+    /// Time of its last report, in Unix milliseconds. `None` if it has never reported.
     pub last_seen_ms: Option<i64>,
+    /// The last time at which it is known to have been there, in Unix milliseconds. `None` while it is online.
+    pub offline_since_ms: Option<i64>,
+    /// Its current problems. Empty while it is offline.
     pub problems: Vec<Problem>,
+    pub alerts: Option<ReportedAlerts>,
+    /// The ID of its outbox. Empty if it has never reported.
+    pub incarnation: String,
+    pub has_duplicate_identity: bool,
+    pub groups: Vec<String>,
+    pub labels: BTreeMap<String, String>,
 }
 
 impl GatewayCondition {
-    pub(super) fn of(
-        state: &ControlState,
-        name: &GatewayName,
-        reported: &ReportedState,
-        now_ms: u64,
-        present_ms: u64,
-    ) -> Self {
+    /// Returns `None` unless the gateway has joined, and is neither locked out nor renamed.
+    pub(super) fn of(state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> Option<Self> {
+        let gateway = state.members.get(name).filter(|gateway| gateway.standing == Standing::Joined)?;
+        let joined_ms = timestamp(gateway.registration.as_ref()?.joined_ms).unix_ms();
+        let unreported = Self {
+            joined_ms,
+            offline_since_ms: Some(joined_ms),
+            groups: gateway.profile.groups.clone(),
+            labels: gateway.profile.labels.clone(),
+            ..Self::default()
+        };
+        let Some(reported) = state.fleet.get(name) else { return Some(unreported) };
+
         let is_online = reported.is_present(now_ms, present_ms);
         let problems = problems(state, name, now_ms, present_ms);
         let has_error = problems.iter().any(|problem| problem.severity == Severity::Error);
         let has_backlog = reported.lanes.iter().any(|lane| lane.events >= BACKLOG_MIN);
-        let last_seen_ms = match state.members.get(name).map(|gateway| gateway.standing) {
-            Some(Standing::Revoked | Standing::Reserved) => None,
-            _ => i64::try_from(reported.last_seen_ms).ok(),
-        };
-        Self { is_online, is_delivering: is_online && !has_error && !has_backlog, last_seen_ms, problems }
+        let last_seen_ms = timestamp(reported.last_seen_ms).unix_ms();
+        Some(Self {
+            is_online,
+            is_delivering: is_online && !has_error && !has_backlog,
+            last_seen_ms: Some(last_seen_ms),
+            offline_since_ms: (!is_online).then_some(last_seen_ms),
+            problems,
+            alerts: reported.alerts.clone(),
+            incarnation: reported.incarnation.clone(),
+            has_duplicate_identity: reported.has_duplicate_identity(now_ms),
+            ..unreported
+        })
     }
 }
 

@@ -20,6 +20,7 @@ use crate::fleet::state::rollout::{self, GatewayName, Verdict, VerdictModel};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::shorten;
+use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, Sha256Digest, TrustStore};
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -89,7 +90,10 @@ pub struct ReportedState {
     /// The processes that report under this gateway's name.
     pub processes: Processes,
     pub lanes: Vec<LaneBacklog>,
+    /// The health in the latest heartbeat, without its `alerts`.
     pub health: Option<Box<Health>>,
+    /// From the latest heartbeat of this incarnation that had a status of the alerts.
+    pub alerts: Option<ReportedAlerts>,
     /// The gateway's clock minus this machine's, in milliseconds, including the time that a heartbeat was under way.
     pub clock_offset_ms: Option<i64>,
     /// The most recent outcome that the gateway reported for a configuration update. It may refer to an older update
@@ -111,6 +115,14 @@ pub struct ReportedState {
     pub progress: Vec<LaneProgress>,
     /// The size with which this record is counted in the fleet's total.
     counted_bytes: usize,
+}
+
+/// A gateway's report on its alert rules and its open episodes.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ReportedAlerts {
+    pub status: AlertStatus,
+    /// Time of the report, in Unix milliseconds.
+    pub received_ms: u64,
 }
 
 /// A gateway's report on whether it applied the configuration that the cloud assigned to it.
@@ -232,6 +244,7 @@ impl Fleet {
         for reported in self.gateways.values_mut().filter(|reported| received_ms.contains(&reported.last_seen_ms)) {
             shift(&mut reported.last_seen_ms);
             reported.accepted.iter_mut().for_each(|(_, since_ms)| shift(since_ms));
+            reported.alerts.iter_mut().for_each(|alerts| shift(&mut alerts.received_ms));
             reported.processes.shift_times(step_ms);
             // One of the two clocks has changed, so only the next heartbeat can tell.
             reported.clock_offset_ms = None;
@@ -326,6 +339,7 @@ impl ReportedState {
             self.decided = None;
             self.lost = None;
             self.rejected = None;
+            self.alerts = None;
             self.model_results = Vec::new();
         }
         // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
@@ -348,6 +362,9 @@ impl ReportedState {
         match report.what {
             ReportBody::Present { uptime_s, lanes, models, health, .. } => {
                 self.health = health.map(|health| Box::new(health.bounded()));
+                if let Some(status) = self.health.as_mut().and_then(|health| health.alerts.take()) {
+                    self.alerts = Some(ReportedAlerts { status, received_ms });
+                }
                 let sent_ms = report.at_ms.filter(|_| is_live);
                 self.clock_offset_ms = sent_ms.map(|sent_ms| sent_ms.wrapping_sub(received_ms).cast_signed());
                 self.present_ms = received_ms;
@@ -401,13 +418,16 @@ impl ReportedState {
         self.stopped = matches!(what, ReportBody::Leaving) && self.processes.concurrent(received_ms) == 0;
     }
 
-    /// Keeps only what rollouts need if the record is larger than `room`. Returns its size in bytes.
+    /// Keeps only what rollouts and alert rules need if the record is larger than `room`. Returns its size in bytes.
     fn fit_into(&mut self, room: usize) -> usize {
         if self.bytes() > room {
             self.lanes = Vec::new();
             self.models = Vec::new();
             self.model_results = Vec::new();
             self.health = None;
+            if let Some(ReportedAlerts { status, .. }) = &mut self.alerts {
+                status.omitted = status.omitted.saturating_add(std::mem::take(&mut status.open).len());
+            }
             self.progress = Vec::new();
         }
         self.counted_bytes = self.bytes();
@@ -473,13 +493,15 @@ impl ReportedState {
         let reasons = self.decided.as_ref().map_or(0, |decided| decided.reason.len())
             + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
         let health = self.health.as_ref().map_or(0, |health| health.bytes());
+        let alerts = self.alerts.as_ref().map_or(0, |alerts| alerts.status.bytes());
         let of_lane = |lane: &LaneProgress| {
             let runs = lane.runs.iter().map(|run| run.id.len() + run.after.as_ref().map_or(0, String::len));
             let texts = runs.chain(lane.losses.iter().map(|loss| loss.reason.len())).chain([lane.lane.len()]);
             texts.map(|bytes| bytes + ITEM).sum::<usize>()
         };
         let progress: usize = self.progress.iter().map(of_lane).sum();
-        RECORD + health + lanes + progress + models + results + reasons + self.incarnation.len() + self.software.len()
+        let names = self.incarnation.len() + self.software.len();
+        RECORD + health + alerts + lanes + progress + models + results + reasons + names
     }
 
     /// Returns whether the gateway is online: not stopped, and seen within `present_for_ms` or twice its announced

@@ -129,6 +129,25 @@ fn fleet_memory_is_bounded_and_silent_unassigned_gateways_expire() {
     assert_eq!(fleet.bytes, 0);
 }
 
+#[test]
+fn status_of_alerts_is_kept_until_a_new_one_or_a_new_incarnation() {
+    let mut fleet = Fleet::default();
+    let heartbeat = |alerts| {
+        let health = Some(Health { alerts, ..Health::default() }.into());
+        report(0, ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new(), health })
+    };
+    let reported = |fleet: &Fleet| fleet.after(None).next().unwrap().1.clone();
+    let status = AlertStatus { last_seq: 7, ..AlertStatus::default() };
+
+    fleet.apply(heartbeat(Some(status.clone())), 1_000, at(0)).unwrap();
+    assert_eq!(reported(&fleet).health.unwrap().alerts, None);
+    fleet.apply(heartbeat(None), 2_000, at(0)).unwrap();
+    assert_eq!(reported(&fleet).alerts, Some(ReportedAlerts { status, received_ms: 1_000 }));
+
+    fleet.apply(GatewayReport { incarnation: "new".into(), ..heartbeat(None) }, 3_000, at(0)).unwrap();
+    assert_eq!(reported(&fleet).alerts, None);
+}
+
 /// After a restart, reports from unassigned gateways may arrive first.
 #[test]
 fn full_fleet_table_still_accepts_reports_from_assigned_gateways() {
