@@ -220,6 +220,7 @@ async fn tidegate(dir: PathBuf) {
             max_event: config.outbox.max_event,
             bridges: Default::default(),
             modbus: None,
+            alerts: None,
             local: None,
             authenticator: tidegate_identity::Authenticator::open(),
             tls: None,

@@ -18,6 +18,7 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),
     ("src/edge/agents", &["crate::app", "crate::ingest"]),
+    ("src/edge/alerts", &["crate::agents", "crate::app", "crate::ingest", "tidegate_uplink", "tidegate_pulsar"]),
     ("src/edge/decode", &["tidegate_identity", "tidegate_storage::outbox::Outbox", "tokio::net"]),
     (
         "src/edge/inference",

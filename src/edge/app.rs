@@ -14,6 +14,7 @@ use std::time::Duration;
 use running_edge::RunningEdge;
 
 use crate::agents::startup::{AgentContext, ConfigInput, StartupPlan};
+use crate::alerts::{Alerts, AlertsContext};
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
 use crate::ingest::http::health::{self, Vitals};
@@ -206,8 +207,9 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let spans = start_spans(&config, &clock, &metrics);
     let authenticator = Authenticator::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
-    let Components { outbox, router, commands, state_store, broker, forwarder, local, bridges, modbus, inference } =
-        Components::open(&config, &clock, &metrics, &ingest, &authenticator)?;
+    let components = Components::open(&config, &clock, &metrics, &ingest, &authenticator)?;
+    let Components { outbox, router, commands, state_store, broker, forwarder, local, inference, .. } = components;
+    let Components { bridges, modbus, alerts, .. } = components;
     refusals::start(&ingest, Side::Edge, &config.gateway.data_dir, &metrics);
     let links = Links::default();
     let uplink = Tasks::new();
@@ -219,6 +221,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
         bridges,
         modbus,
         inference: inference.clone(),
+        alerts,
         authenticator,
         broker: broker.clone(),
         certificates: ClientCertificateMonitor::start(&ingest, &metrics),
@@ -276,6 +279,7 @@ fn http_context(
         tls,
         bridges: edge.bridges.statuses(),
         modbus: Some(edge.modbus.clone()),
+        alerts: Some(edge.alerts.clone()),
         ready: Arc::new(AtomicBool::new(true)),
         downlink: Status::default(),
         vitals: vitals(&edge.config.gateway.data_dir, &edge.inference),
@@ -352,6 +356,7 @@ fn agent_context(
         Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
     link.report_denials_to(edge.uplink.links().clone());
     let inference = edge.inference.clone();
+    let alerts = edge.alerts.clone();
     let publisher = Arc::new(edge.broker.clone());
     let links = edge.uplink.links().clone();
     let traffic = edge.uplink.counter(LinkUser::Control);
@@ -366,6 +371,7 @@ fn agent_context(
         clock,
         commands,
         inference,
+        alerts,
         publisher,
         membership,
         health,
@@ -383,6 +389,7 @@ struct Components {
     bridges: BridgeManager,
     modbus: ModbusDevices,
     inference: Inference,
+    alerts: Alerts,
 }
 
 impl Components {
@@ -394,7 +401,7 @@ impl Components {
         tasks: &Tasks,
         authenticator: &Authenticator,
     ) -> Result<Self, AppError> {
-        let outbox = Outbox::open(config, clock, metrics).map_err(unavailable)?;
+        let (outbox, _hold) = Outbox::open_for_followers(config, clock, metrics).map_err(unavailable)?;
         let router = Router::new(&config.lanes, &outbox).map_err(setup)?;
         let journals = JournalMetricsFamily::new(metrics);
         let results = Arc::new(router.clone());
@@ -421,7 +428,14 @@ impl Components {
         commands.start(tasks);
         commands.publish_to(tasks, Arc::new(broker.clone()));
         state_store.start(tasks);
-        Ok(Self { outbox, router, commands, state_store, broker, forwarder, local, bridges, modbus, inference })
+        let parts = AlertsContext {
+            outbox: outbox.clone(),
+            publisher: Arc::new(broker.clone()),
+            authenticator: authenticator.clone(),
+            clock: clock.clone(),
+        };
+        let alerts = Alerts::start(tasks, config, parts);
+        Ok(Self { outbox, router, commands, state_store, broker, forwarder, local, bridges, modbus, inference, alerts })
     }
 }
 

@@ -7,6 +7,8 @@
 //!                          └── 202 ◄─┘
 //! ```
 //!
+//! [`alerts`] reads the outbox too, and applies rules to the readings.
+//!
 //! Configuration, commands and models travel in the opposite direction. The [`agents`] apply configuration and models,
 //! [`upgrade`] replaces the program, and [`app`] wires all parts together.
 //!
@@ -14,6 +16,7 @@
 //! their own, so that a change to ingest does not compile them again.
 
 pub mod agents;
+pub mod alerts;
 pub mod app;
 mod blocking;
 mod command_json;

@@ -76,6 +76,10 @@ function troubles(status) {
   /** @param {...Child} words */
   const warn = (...words) => found.push(["warn", ...words]);
   if (!status.ready) bad("The gateway is starting");
+  const { open, firing } = status.alerts;
+  for (const { rule, device, severity, summary, since } of open)
+    (severity === "critical" ? bad : warn)(`${rule}: ${device}`, " since ", moment(since, serverNow), `: ${summary}`);
+  if (firing > open.length) warn(count(firing - open.length, "more alert"));
   const downLanes = status.lanes.filter((lane) => linkOf(lane.link) === "down");
   for (const { code, severity, summary, detail } of status.problems) {
     const since = code === "uplink-down" ? downSince(downLanes) : "";
@@ -248,6 +252,13 @@ function charts() {
     legend: () => [key("in"), "events/s from devices", key("out"), "events/s to the broker"],
     words: ([, accepted, confirmed]) => `${rate(accepted)}/s in, ${rate(confirmed)}/s out`,
   });
+}
+
+/** @param {Api["Alerts"]} alerts */
+function ended({ rules, ended }) {
+  const rows = ended.map((it) => [it.rule, it.device, moment(it.since, serverNow), moment(it.until, serverNow), it.summary]);
+  const columns = [["Rule"], ["Device"], ["From"], ["Until"], ["End", "wide"]];
+  show($("ended"), table("Past alerts", columns, rows, `None. This gateway has ${count(rules, "rule")}.`));
 }
 
 /** @param {Status} status */
@@ -458,6 +469,7 @@ async function look() {
     tell(found.length ? found : [["ok", "No known problems"]]);
     numbers(status);
     charts();
+    ended(status.alerts);
     lanes(status);
     if (part === $("device").value.trim()) devices(list, part);
     pushed(status.downlink);

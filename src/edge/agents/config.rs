@@ -63,6 +63,7 @@ use self::verified_addresses::VerifiedAddresses;
 use self::witness::Checks;
 use super::models::Models;
 use super::startup::{AgentContext, ConfigInput, StartupPlan};
+use crate::alerts::{Alerts, AlertsChange};
 use tidegate_common::event::Event;
 use tidegate_common::sys::clock::{Clock, EARLIEST_S, agree};
 use tidegate_common::sys::sd_notify;
@@ -93,6 +94,7 @@ pub struct ConfigAgent<G: Reconfigurable> {
     commands: CommandQueue,
     requests: Requests,
     models: ModelReports,
+    alerts: Alerts,
     reporter: Reporter,
     status: Status,
     clock: Clock,
@@ -158,7 +160,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let gateway = &input.local.config().gateway.id;
         let (commands, returned) = CommandQueue::start(&context, gateway, model_agent.trust.subscribe());
         let requests = Requests::new(&context, input.diagnostics);
-        let AgentContext { edge, tasks, link, link_events, status, clock, membership, health, .. } = context;
+        let AgentContext { edge, tasks, link, link_events, status, clock, membership, health, alerts, .. } = context;
         let (reporter, sent_reports) = Reporter::start(&tasks, link.clone(), health, metrics.clone());
         status.set_link(link.clone());
         let trial = TrialDriver::new(machine, decided_from, plan.origin, metrics);
@@ -183,6 +185,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             commands,
             requests,
             models: ModelReports::from_receiver(model_agent.started),
+            alerts,
             reporter,
             status,
             reported_boot_ms: clock.wall_boot_ms(),
@@ -200,6 +203,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let membership = self.local.membership().clone();
         let mut cluster = self.edge.cluster();
         let links = self.edge.links();
+        let alerts = self.alerts.clone();
         let applied = self.start_running_config().await;
         self.finish_startup(inputs.startup, applied).await;
         loop {
@@ -224,6 +228,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     self.update_model_link();
                     self.report_models();
                 }
+                change = alerts.changed() => self.follow_alerts(change).await,
                 () = cluster_changed(&mut cluster) => self.follow_cluster().await,
                 () = links.duplicate_identity_found() => self.reporter.request_presence(),
                 () = membership.changed() => self.handle_joined_change().await,
@@ -326,6 +331,17 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         results
     }
 
+    async fn follow_alerts(&mut self, change: AlertsChange) {
+        match change {
+            AlertsChange::LaneOpened => {
+                if let Err(error) = self.edge.deliver_new_lanes().await {
+                    tracing::warn!(%error, "cannot start to deliver episodes; they are kept on disk");
+                }
+            }
+            AlertsChange::Status => self.reporter.request_alert_status(),
+        }
+    }
+
     fn probe_event(&self) -> Event {
         probe::event(&self.local.config().gateway.id, self.running.generation, self.clock.unix_ms())
     }
@@ -361,6 +377,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             uptime: self.trial.uptime(),
             models: self.models.statuses(),
             bundle: self.reader.trust().bundle_version().map(str::to_owned),
+            alerts: self.alerts.status(),
         };
         self.reporter.send_heartbeat_if_due(&self.report_header(), &self.edge, facts);
         self.report_models();

@@ -16,6 +16,7 @@ use crate::agents::config::device_access::{AccessCounts, DeviceAccess};
 use crate::agents::config::gateway::{
     FeatureCheck, FeatureError, ModbusRead, PROBE_TYPE, ProbeRequest, Reconfigurable,
 };
+use crate::alerts::Alerts;
 use crate::inference::Inference;
 use crate::ingest::bridge::{BridgeManager, BridgeStatuses};
 use crate::ingest::http_settings::Settings;
@@ -33,7 +34,7 @@ use tidegate_common::sys::command::{self, CommandError};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Downlink;
 use tidegate_config::modbus::Span;
-use tidegate_config::{Changes, EdgeConfig};
+use tidegate_config::{Changes, EPISODES_LANE, EdgeConfig};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::report;
 use tidegate_identity::{Authenticator, IdentityError};
@@ -68,6 +69,7 @@ pub struct RunningEdge {
     pub bridges: BridgeManager,
     pub modbus: ModbusDevices,
     pub inference: Inference,
+    pub alerts: Alerts,
     pub authenticator: Authenticator,
     pub broker: SharedBroker,
     pub certificates: ClientCertificateMonitor,
@@ -92,6 +94,7 @@ pub struct RunningEdge {
 impl RunningEdge {
     /// Starts the uplink, inference, the bridges and the Modbus polls.
     pub async fn start(&mut self) -> Result<(), ReconfigureError> {
+        self.alerts.wait_until_started().await;
         self.configure_uplink().await?;
         self.inference.configure(&self.config).await;
         self.inference.start(&self.tasks);
@@ -319,8 +322,14 @@ impl Reconfigurable for RunningEdge {
         self.configure_uplink().await
     }
 
+    async fn deliver_new_lanes(&mut self) -> Result<(), ReconfigureError> {
+        self.configure_uplink().await
+    }
+
     async fn apply(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, ReconfigureError> {
         let changes = self.reconfigure(new, allowed).await?;
+        // Not during a trial, because a revert could not take back a closed episode or a siren.
+        self.alerts.configure(&self.config);
         self.modbus.refuse_commands();
         Ok(changes)
     }
@@ -378,7 +387,8 @@ impl Reconfigurable for RunningEdge {
         // Polled devices need no credential, so their events do not show that clients are admitted.
         let modbus = self.modbus.clone();
         DeviceAccess::new(move || {
-            let stored: u64 = outbox.status().iter().map(|lane| lane.last).sum();
+            let stored: u64 =
+                outbox.status().iter().filter(|lane| lane.lane != EPISODES_LANE).map(|lane| lane.last).sum();
             let accepted = stored.saturating_sub(probes.load(Ordering::Relaxed) + modbus.events());
             AccessCounts { accepted, rejected: authenticator.denials() }
         })

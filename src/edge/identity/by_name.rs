@@ -3,8 +3,11 @@
 //! This is needed for messages that take effect later, possibly after a restart: wills, retained messages and queued
 //! commands.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
+
+use tokio::sync::watch;
 
 use super::audit_log::Entry;
 use super::authenticator::{AuthSnapshot, Authenticator};
@@ -55,6 +58,17 @@ impl Authenticator {
             CurrentAccess::ByToken => state.policy.open,
             CurrentAccess::Granted(rights, _) => rights.may_use_subject(owner, subject),
         }
+    }
+
+    /// Returns the names of all listed devices, or `None` while the devices file cannot be read.
+    pub fn listed_devices(&self) -> Option<BTreeSet<String>> {
+        let state = self.state();
+        (!state.lacks_devices()).then(|| state.directory.all().map(|listed| listed.device.name.to_string()).collect())
+    }
+
+    /// Returns a receiver that changes whenever the listed devices or their permissions may have.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.0.changes.subscribe()
     }
 
     /// Returns `true` if the devices file lists a device called `name`.

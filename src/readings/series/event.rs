@@ -81,6 +81,28 @@ impl EventView<'_> {
     }
 }
 
+impl<'e> FromIterator<(&'e str, &'e str)> for Extensions<'e> {
+    /// Picks the attributes from pairs of name and value.
+    fn from_iter<I: IntoIterator<Item = (&'e str, &'e str)>>(attributes: I) -> Self {
+        let attributes: Vec<(&str, &str)> = attributes.into_iter().collect();
+        let value = |name| attributes.iter().find(|(known, _)| *known == name).map(|(_, value)| *value);
+        let text = |name| value(name).map(|value| Text(value.into()));
+        Self {
+            component: text("component"),
+            mqtttopic: text("mqtttopic"),
+            tgclock: text("tgclock"),
+            tgmodel: text("tgmodel"),
+            tgreceived: value("tgreceived").and_then(|time| Timestamp::parse(time).ok()),
+            tgscore: text("tgscore"),
+            tgseries: text("tgseries"),
+            tgshadowmodel: text("tgshadowmodel"),
+            tgshadowscore: text("tgshadowscore"),
+            tgunits: text("tgunits"),
+            tgusedfields: text("tgusedfields"),
+        }
+    }
+}
+
 impl TimeQuality {
     /// Returns the word that exports use.
     pub fn name(self) -> &'static str {

@@ -124,6 +124,22 @@ impl Codec {
         if opened.len() == plain { Ok(opened) } else { Err(UnsealError::Changed) }
     }
 
+    /// Encrypts the content of a file beside the outbox, if there is a key. It must be smaller than 4 GiB.
+    pub fn seal_file(&self, content: &[u8]) -> Vec<u8> {
+        let mut sealer = self.sealer();
+        let mut file = vec![sealer.form(false)];
+        file.extend(u32::try_from(content.len()).unwrap_or(u32::MAX).to_le_bytes());
+        sealer.put(content, &mut file, 0);
+        file
+    }
+
+    /// Returns the content that [`Self::seal_file`] was given.
+    pub fn open_file(&self, file: &[u8]) -> Result<Vec<u8>, UnsealError> {
+        let (header, stored) = file.split_first_chunk::<5>().ok_or(UnsealError::Changed)?;
+        let [form, length @ ..] = *header;
+        self.open(form, u32::from_le_bytes(length) as usize, header, stored)
+    }
+
     fn decrypt(&self, associated: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
         let (id, rest) = stored.split_first_chunk().ok_or(UnsealError::Changed)?;
         let (salt, rest) = rest.split_first_chunk().ok_or(UnsealError::Changed)?;

@@ -116,7 +116,7 @@ use tidegate_config::edge::{self, Durability, OnFull};
 use tidegate_config::{EPISODES_LANE, EdgeConfig};
 
 pub use clock_epochs::Acceptance;
-pub use codec::Codec;
+pub use codec::{Codec, UnsealError};
 pub use commit_queue::PipelinePosition;
 pub use dead_letter_retry::SCAN_INTERVAL;
 pub use dead_letter_writer::{DeadLetterError, DeadLetterWriter};
@@ -469,6 +469,11 @@ impl Outbox {
     /// Returns the status of all open lanes, starting with those configured at startup, in their order.
     pub fn status(&self) -> Vec<LaneStatus> {
         self.0.lanes_in_use().iter().map(|l| l.status()).collect()
+    }
+
+    /// Returns a codec with the outbox's keys.
+    pub fn codec(&self) -> Codec {
+        self.0.context.codec.clone()
     }
 
     pub fn room(&self) -> Room {

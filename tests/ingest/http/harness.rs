@@ -79,6 +79,7 @@ impl HttpServer {
             max_event: config.outbox.max_event,
             bridges: Default::default(),
             modbus: None,
+            alerts: None,
             local: None,
             authenticator: tidegate_identity::Authenticator::open(),
             tls: None,

@@ -108,6 +108,9 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Restricts event delivery to the broker addresses in `allowed`, without changing the configuration.
     fn set_allowlist(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
+    /// Starts to deliver the lanes that the outbox has opened by itself.
+    fn deliver_new_lanes(&mut self) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
     /// Makes the tested configuration final by applying the settings that [`Self::apply_provisionally`] held back.
     fn commit(&mut self) -> impl Future<Output = Result<(), Self::Error>> + Send;
 

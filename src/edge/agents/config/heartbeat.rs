@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_config::edge::Uplink;
+use tidegate_fleet::alerts::{AlertStatus, RulesVersion};
 use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{FetchProgress, LaneBacklog, LaneProgress, ModelStatus};
@@ -18,6 +19,9 @@ const BACKLOG_EVENTS_MIN: u64 = 64;
 /// After a rejection or a change of a model, the time between heartbeats is the time since then divided by this. The
 /// gateway's silence then delays a rollout's decision by at most a tenth.
 const WATCHED_DIVISOR: u32 = 10;
+
+/// Time after which an unchanged status of the alerts is sent again, in case the cloud has lost it.
+const ALERT_STATUS_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// The parts of a heartbeat whose change is worth another one.
 #[derive(Clone, Debug)]
@@ -38,6 +42,17 @@ struct Condition {
     downloads: Vec<FetchProgress>,
     problems: Vec<String>,
     device_lists: BTreeMap<ListOwner, ListVersion>,
+    /// Set only while the lane for episodes lags behind, because the cloud otherwise knows them already.
+    undelivered_alerts: Option<AlertOutline>,
+}
+
+/// The parts of an [`AlertStatus`] whose change is worth sending it again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct AlertOutline {
+    rules: RulesVersion,
+    open_ids: Vec<String>,
+    omitted: usize,
+    is_delivered: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +91,7 @@ impl Summary {
             lost_events: progress.iter().flat_map(|lane| &lane.losses).map(|loss| loss.events).sum(),
             problems: Vec::new(),
             device_lists: BTreeMap::new(),
+            undelivered_alerts: None,
             downloads: models.iter().filter_map(|model| model.fetching).collect(),
         };
         let position = |lane: &LaneProgress| LanePosition {
@@ -94,7 +110,43 @@ impl Summary {
     pub fn with_health(mut self, health: &Health) -> Self {
         self.condition.problems = health.problems.iter().map(|problem| problem.summary.clone()).collect();
         self.condition.device_lists.clone_from(&health.device_lists);
+        self.condition.undelivered_alerts = health.alerts.as_ref().map(AlertOutline::of).filter(|it| !it.is_delivered);
         self
+    }
+}
+
+impl AlertOutline {
+    fn of(status: &AlertStatus) -> Self {
+        Self {
+            rules: status.rules,
+            open_ids: status.open.iter().map(|episode| episode.id.clone()).collect(),
+            omitted: status.omitted,
+            is_delivered: status.undelivered == 0,
+        }
+    }
+}
+
+/// Decides which heartbeats carry the status of the alerts, so that steady alerts cost no bytes.
+#[derive(Default)]
+pub struct AlertStatusSchedule {
+    last: Option<(Instant, AlertOutline)>,
+}
+
+impl AlertStatusSchedule {
+    /// Makes the next heartbeat carry the status.
+    pub fn request(&mut self) {
+        self.last = None;
+    }
+
+    /// Returns whether the heartbeat that is sent now carries `status`. If so, it counts as sent.
+    pub fn check(&mut self, status: &AlertStatus, now: Instant) -> bool {
+        let outline = AlertOutline::of(status);
+        let is_known = |(at, sent): &(Instant, AlertOutline)| *sent == outline && now < *at + ALERT_STATUS_INTERVAL;
+        if self.last.as_ref().is_some_and(is_known) {
+            return false;
+        }
+        self.last = Some((now, outline));
+        true
     }
 }
 
@@ -185,6 +237,17 @@ mod tests {
         assert_eq!(heartbeats(Uplink::default(), 12, |_, _| {}), [0, 5, 10]);
         assert_eq!(heartbeats(Uplink::default(), 3, busy), [0, 1, 2, 3]);
         assert_eq!(heartbeats(metered(), 70, busy), [0, 30, 60]);
+    }
+
+    #[test]
+    fn steady_alert_status_is_sent_once_a_day() {
+        let mut schedule = AlertStatusSchedule::default();
+        let start = Instant::now();
+        let is_sent = |hour: &u64| {
+            let status = AlertStatus { undelivered: u64::from(*hour == 3), last_seq: *hour, ..AlertStatus::default() };
+            schedule.check(&status, start + Duration::from_secs(hour * 3600))
+        };
+        assert_eq!((0..60).filter(is_sent).collect::<Vec<_>>(), [0, 3, 4, 28, 52]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::gateway::Reconfigurable;
-use super::heartbeat::{CHECK_INTERVAL, Heartbeats, Summary};
+use super::heartbeat::{AlertStatusSchedule, CHECK_INTERVAL, Heartbeats, Summary};
 use crate::upgrade;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
@@ -16,6 +16,7 @@ use tidegate_downlink::agent::metrics::ConfigMetrics;
 use tidegate_downlink::agent::status::RejectionStatus;
 use tidegate_downlink::link::{Link, ReportError};
 use tidegate_downlink::trial::AssignmentNumber;
+use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, ModelStatus, ReportBody, RunningConfig};
 
@@ -87,6 +88,7 @@ pub struct HeartbeatFacts {
     pub models: Vec<ModelStatus>,
     /// The version of the trust bundle.
     pub bundle: Option<String>,
+    pub alerts: AlertStatus,
 }
 
 pub struct SentReport {
@@ -108,6 +110,7 @@ pub struct Reporter {
     connected_at: Instant,
     heartbeats: Heartbeats,
     known_progress: Option<KnownProgress>,
+    alert_status: AlertStatusSchedule,
     health: HealthFn,
     metrics: ConfigMetrics,
 }
@@ -139,6 +142,7 @@ impl Reporter {
             connected_at: Instant::now(),
             heartbeats: Heartbeats::default(),
             known_progress: None,
+            alert_status: AlertStatusSchedule::default(),
             health,
             metrics,
         };
@@ -175,6 +179,7 @@ impl Reporter {
             self.known_progress = None;
         }
         if matches!(report.what, ReportBody::Present { .. }) {
+            self.alert_status.request();
             self.heartbeats.request();
         }
         if kind == ReportKind::Rejection {
@@ -210,6 +215,7 @@ impl Reporter {
         self.presence_due = Some(self.connected_at);
         self.heartbeats.request();
         self.known_progress = None;
+        self.alert_status.request();
         self.resend_rejections();
     }
 
@@ -230,6 +236,12 @@ impl Reporter {
         }
     }
 
+    /// Like [`Self::request_presence`], for a heartbeat that has the status of the alerts.
+    pub fn request_alert_status(&mut self) {
+        self.alert_status.request();
+        self.request_presence();
+    }
+
     /// Schedules the next check whether a heartbeat is due. `interval` replaces [`CHECK_INTERVAL`].
     pub fn schedule_presence(&mut self, interval: Option<Duration>) {
         let mut interval = interval.unwrap_or(CHECK_INTERVAL);
@@ -248,13 +260,16 @@ impl Reporter {
 
     /// Sends a heartbeat if one is due. A duplicate identity is reported in any case.
     pub fn send_heartbeat_if_due(&mut self, header: &ReportHeader, edge: &impl Reconfigurable, facts: HeartbeatFacts) {
-        let HeartbeatFacts { uptime, models, bundle } = facts;
+        let HeartbeatFacts { uptime, models, bundle, alerts } = facts;
         let uplink = &edge.desired_config().uplink;
         let links = edge.links().snapshot();
         let lanes = edge.backlog();
         let summary = Summary::new(uplink, &links, &lanes, &edge.progress(), &models, self.link.has_signing_key());
-        let health = Health { bundle, ..(self.health)() }.bounded();
-        if self.heartbeats.check(summary.with_health(&health), Instant::now().into_std()) {
+        let mut health = Health { bundle, alerts: Some(alerts), ..(self.health)() }.bounded();
+        let now = Instant::now().into_std();
+        if self.heartbeats.check(summary.with_health(&health), now) {
+            // The cloud ignores unsigned reports.
+            health.alerts.take_if(|status| !self.link.has_signing_key() || !self.alert_status.check(status, now));
             let mut report = header.with(ReportBody::Present {
                 uptime_s: uptime.as_secs(),
                 next_s: uplink.heartbeat_interval.as_secs(),

@@ -15,6 +15,7 @@ use super::local_file::LocalFile;
 use super::log_selection::{LogStart, newest};
 use super::reporter::ReportHeader;
 use crate::agents::startup::AgentContext;
+use crate::alerts::Alerts;
 use crate::blocking::{BlockingError, run_blocking};
 use crate::command_json;
 use tidegate_commands::{CommandError, CommandState, Commands};
@@ -55,6 +56,7 @@ pub(super) struct Requests {
     tasks: Tasks,
     clock: Clock,
     commands: Commands,
+    alerts: Alerts,
     diagnostics: Option<Arc<dyn Diagnostics>>,
     permits: Arc<Semaphore>,
     /// Lets one request at a time read logs or run checks.
@@ -117,13 +119,14 @@ impl Requests {
             tasks: context.tasks.clone(),
             clock: context.clock.clone(),
             commands: context.commands.clone(),
+            alerts: context.alerts.clone(),
             diagnostics,
             permits: Arc::new(Semaphore::new(2 * REQUESTS_MAX)),
             diagnosis_lock: Arc::default(),
         }
     }
 
-    /// Carries out any request but one with device lists. Slow work and the answer continue in the background.
+    /// Carries out any request but one with device lists or alert rules. Slow work and the answer continue in the background.
     pub async fn handle<G: Reconfigurable>(&self, request: GatewayRequest, context: RequestContext<'_, G>) {
         let GatewayRequest { id, action, by, .. } = request;
         let RequestContext { edge, local, store, source, header } = context;
@@ -153,6 +156,10 @@ impl Requests {
                 Ok(false) => self.spawn(permit, answer.finish(&[])),
                 Err(error) => self.spawn(permit, answer.fail(error)),
             },
+            Action::ForgetDevice { device } => {
+                let reply = if self.alerts.forget_device(device) { Ok(Vec::new()) } else { Err(RequestError::Busy) };
+                self.spawn(permit, finish(answer, reply));
+            }
             Action::ModbusRead { device, unit, span } => {
                 let read = edge.read_modbus(&device, unit, span);
                 self.spawn(permit, async move { finish(answer, registers(read).await).await });

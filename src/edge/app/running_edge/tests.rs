@@ -27,7 +27,7 @@ fn running(config: &EdgeConfig) -> RunningEdge {
     let clock = Clock::system();
     let metrics = Metrics::default();
     let tasks = Tasks::new();
-    let Components { outbox, router, broker, forwarder, bridges, modbus, inference, .. } =
+    let Components { outbox, router, broker, forwarder, bridges, modbus, inference, alerts, .. } =
         Components::open(config, &clock, &metrics, &tasks, &Authenticator::open()).unwrap();
     RunningEdge {
         outbox,
@@ -38,6 +38,7 @@ fn running(config: &EdgeConfig) -> RunningEdge {
         modbus,
         clock,
         inference,
+        alerts,
         authenticator: Authenticator::open(),
         broker,
         certificates: ClientCertificateMonitor::start(&tasks, &metrics),

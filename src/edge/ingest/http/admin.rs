@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::client::ClientAuth;
 use super::problem::{self, FullResponse};
 use super::{HttpContext, ServerState, devices, health};
+use crate::alerts::{Alerts, AlertsView};
 use crate::ingest::bridge::BridgeStatus;
 use crate::ingest::modbus::{ModbusDevices, ModbusStatus};
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
@@ -20,6 +21,7 @@ use tidegate_common::observe::metrics;
 use tidegate_common::observe::refusals::{self, RefusalSummary};
 use tidegate_common::observe::status::{LinkStatus, MembershipStatus, Traffic};
 use tidegate_common::security::server::{ServerTls, TlsStatus};
+use tidegate_config::EPISODES_LANE;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_downlink::agent::status::Snapshot;
 use tidegate_fleet::health::Problem;
@@ -130,7 +132,8 @@ pub(super) fn not_ready(shared: &ServerState) -> Option<String> {
     if !shared.gateway.ready.load(Ordering::Acquire) {
         return Some("starting".into());
     }
-    let lanes = shared.gateway.outbox.status();
+    let mut lanes = shared.gateway.outbox.status();
+    lanes.retain(|lane| lane.lane != EPISODES_LANE);
     let all_refuse = !lanes.is_empty() && lanes.iter().all(|lane| lane.refusing.is_some());
     all_refuse.then(|| "no lane accepts events; see /v1/status for the reason".into())
 }
@@ -172,6 +175,7 @@ pub struct Status<'a> {
     ready: bool,
     /// What is wrong now, errors first. Heartbeats carry the same list to the cloud.
     problems: Vec<Problem>,
+    alerts: AlertsView,
     lanes: Vec<LaneView>,
     traffic: Traffic,
     wear: Wear,
@@ -295,6 +299,7 @@ fn status(shared: &ServerState) -> FullResponse {
             version: env!("CARGO_PKG_VERSION"),
             uptime_seconds: shared.started.elapsed().as_secs(),
             ready: gateway.ready.load(Ordering::Acquire),
+            alerts: gateway.alerts.as_ref().map(Alerts::view).unwrap_or_default(),
             lanes: lanes.collect(),
             traffic: gateway.links.traffic(None),
             wear: gateway.outbox.wear(),

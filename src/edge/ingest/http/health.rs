@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::{HttpContext, admin};
+use crate::alerts::Alerts;
 use crate::inference::Inference;
 use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
@@ -115,6 +116,7 @@ pub fn check(gateway: &HttpContext) -> Health {
     problems.extend(clock_problem(&gateway.clock).or_else(|| disputed_clock_problem(&gateway.clock)));
     problems.extend(disk_problems(gateway, &samples, free_bytes));
     problems.extend(device_problems(gateway, &samples));
+    problems.extend(gateway.alerts.iter().flat_map(Alerts::problems));
     problems.extend(vitals.data_dir.as_deref().and_then(quarantine_problem));
     let certificates = certificates(gateway, &samples);
     for (file, expires_s) in &certificates {

@@ -36,6 +36,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
+use crate::alerts::Alerts;
 use crate::ingest::Router;
 use crate::ingest::bridge::BridgeStatuses;
 use crate::ingest::http_settings::Settings;
@@ -83,6 +84,7 @@ pub struct HttpContext {
     /// State of the bridges to other MQTT brokers, for the status page.
     pub bridges: BridgeStatuses,
     pub modbus: Option<ModbusDevices>,
+    pub alerts: Option<Alerts>,
     /// Publishes HTTP events to local MQTT subscribers. `None` if MQTT is disabled.
     pub local: Option<LocalPublisher>,
     pub authenticator: Authenticator,

@@ -1,0 +1,309 @@
+//! Applies alert rules to the gateway's events, with or without a link. docs/reference/alerts.md has the behavior.
+//!
+//! ```text
+//! outbox ─► watcher ─┬─► site: retained MQTT messages, switches
+//!                    └─► state file ─► lane "episodes" ─► uplink
+//! ```
+//! The local rules and the fleet's rules each have a [`watcher`] and a [`state`] of their own. Nothing that the server
+//! sends can therefore change a local rule, or use up its limits.
+//!
+//! Architecture invariants:
+//! - Ingest never waits for a watcher, and a watcher without rules reads no event.
+//! - A transition is in the state file before it is in the lane, unless the file cannot be written. After a crash, the
+//!   watcher reads the events after the saved positions again, and derives the same episodes with the same IDs.
+
+mod site;
+mod state;
+mod store;
+mod watcher;
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::timeout;
+
+use self::site::Switch;
+use self::state::State;
+use self::watcher::{Inputs, Watcher};
+use tidegate_commands::Publisher;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::{EPISODES_LANE, EdgeConfig};
+use tidegate_fleet::alerts::{AlertStatus, RulesVersion};
+use tidegate_fleet::health::Problem;
+use tidegate_identity::Authenticator;
+use tidegate_readings::rules::{Episode, RuleSet};
+use tidegate_storage::outbox::Outbox;
+
+/// Time for which a start waits until the events from before a crash are judged.
+const START_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Time for which a limit that was reached stays a problem.
+const LIMIT_SHOWN_FOR: Duration = Duration::from_secs(3600);
+/// Maximum number of removed devices that wait for a watcher.
+const REMOVALS_MAX: usize = 64;
+/// Maximum number of open, and of ended, episodes in the gateway's status.
+const LISTED_MAX: usize = 100;
+
+/// The gateway's alerts. Cheap to clone.
+#[derive(Clone)]
+pub struct Alerts {
+    local: Arc<WatcherHandle>,
+    fleet: Arc<WatcherHandle>,
+    context: Context,
+    /// The names of the `[[modbus]]` devices.
+    polled: watch::Sender<BTreeSet<String>>,
+}
+
+/// The parts of the gateway that alerts use.
+#[derive(Clone)]
+pub struct AlertsContext {
+    pub outbox: Outbox,
+    pub publisher: Arc<dyn Publisher>,
+    pub authenticator: Authenticator,
+    pub clock: Clock,
+}
+
+/// The alerts in the gateway's status.
+#[derive(Debug, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Alerts"))]
+pub struct AlertsView {
+    /// The number of rules that apply, local ones and the fleet's.
+    rules: usize,
+    /// The number of episodes that fire.
+    firing: usize,
+    /// The first 100 of them, the most urgent first.
+    open: Vec<Episode>,
+    /// The last 100 episodes that have ended, the newest first.
+    ended: Vec<Episode>,
+}
+
+/// A change that the rest of the gateway must follow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AlertsChange {
+    /// The outbox has the lane for episodes now, and the uplink must deliver it.
+    LaneOpened,
+    /// The cloud cannot learn of a change from that lane, so a heartbeat must carry the [`AlertStatus`].
+    Status,
+}
+
+#[derive(Clone)]
+struct Context {
+    gateway: String,
+    parts: AlertsContext,
+    lane_opened: Arc<Notify>,
+    status_changed: Arc<Notify>,
+}
+
+/// Where a set of rules comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Local,
+    Fleet,
+}
+
+/// The rules that a watcher is to apply.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Wanted {
+    rules: RuleSet,
+    version: RulesVersion,
+    switches: Vec<Switch>,
+}
+
+struct WatcherHandle {
+    shared: Arc<Mutex<Shared>>,
+    /// `None` while the saved rules apply.
+    wanted: watch::Sender<Option<Wanted>>,
+    removals: mpsc::Sender<String>,
+    /// Becomes `true` once the watcher has caught up after the start, and has saved the result.
+    is_started: watch::Receiver<bool>,
+}
+
+/// The part of a watcher that others read.
+#[derive(Default)]
+struct Shared {
+    state: State,
+    /// The last limit that kept rules from applying, and when it was reached.
+    limit: Option<(String, Instant)>,
+    file_error: Option<String>,
+    lane_error: Option<String>,
+}
+
+impl Alerts {
+    /// Continues from the saved state, with the local rules of `config`. Blocks on disk I/O.
+    ///
+    /// The outbox must still have all events that it had at its start.
+    pub fn start(tasks: &Tasks, config: &EdgeConfig, parts: AlertsContext) -> Self {
+        let gateway = config.gateway.id.clone();
+        let context = Context { gateway, parts, lane_opened: Arc::default(), status_changed: Arc::default() };
+        let polled = watch::Sender::new(polled_devices(config));
+        let start = |source: Source, wanted: Option<Wanted>| {
+            let (wanted, wanted_receiver) = watch::channel(wanted);
+            let (removals, removals_receiver) = mpsc::channel(REMOVALS_MAX);
+            let (started, is_started) = watch::channel(false);
+            let watcher = Watcher::open(source, &config.gateway.data_dir, context.clone());
+            let shared = watcher.shared();
+            let inputs = Inputs {
+                wanted: wanted_receiver,
+                removals: removals_receiver,
+                polled: polled.subscribe(),
+                listed: context.parts.authenticator.changes(),
+                started,
+                stopping: tasks.stopping().clone(),
+            };
+            tasks.spawn_contained("alerts", watcher.run(inputs));
+            Arc::new(WatcherHandle { shared, wanted, removals, is_started })
+        };
+        let local = start(Source::Local, Some(Wanted::of(config)));
+        let fleet = start(Source::Fleet, None);
+        Self { local, fleet, context, polled }
+    }
+
+    /// Waits a limited time until the retained messages are right, and the downtime is saved as such.
+    pub async fn wait_until_started(&self) {
+        let started = async {
+            for watcher in self.watchers() {
+                // A watcher that has ended is one of the problems.
+                let _ = watcher.is_started.clone().wait_for(|is_started| *is_started).await;
+            }
+        };
+        if timeout(START_WAIT_MAX, started).await.is_err() {
+            tracing::info!("the alert rules are still reading earlier events; accepting new ones meanwhile");
+        }
+    }
+
+    /// Applies the local rules of `config`. Their open episodes stay if the rules still give them.
+    pub fn configure(&self, config: &EdgeConfig) {
+        replace_if_changed(&self.local.wanted, Some(Wanted::of(config)));
+        replace_if_changed(&self.polled, polled_devices(config));
+    }
+
+    /// Applies the fleet's rules. [`AlertsChange::Status`] follows, even if they are unchanged.
+    pub fn set_fleet_rules(&self, rules: RuleSet, version: RulesVersion) {
+        self.fleet.wanted.send_replace(Some(Wanted { rules, version, switches: Vec::new() }));
+    }
+
+    /// Closes the episodes of the fleet's rules for a device that the center has removed. Returns `false` if too many
+    /// removals are waiting.
+    pub fn forget_device(&self, device: String) -> bool {
+        self.fleet.removals.try_send(device).is_ok()
+    }
+
+    /// Waits for the next change. Cancel-safe.
+    pub async fn changed(&self) -> AlertsChange {
+        tokio::select! {
+            () = self.context.lane_opened.notified() => AlertsChange::LaneOpened,
+            () = self.context.status_changed.notified() => AlertsChange::Status,
+        }
+    }
+
+    pub fn view(&self) -> AlertsView {
+        let mut view = AlertsView::default();
+        for watcher in self.watchers() {
+            let shared = lock(&watcher.shared);
+            view.rules += shared.state.evaluator.rules().rules.len();
+            view.open.extend(shared.state.open_episodes());
+            view.ended.extend(shared.state.ended.iter().rev().cloned());
+        }
+        view.firing = view.open.len();
+        sort_by_urgency(&mut view.open);
+        view.open.truncate(LISTED_MAX);
+        view.ended.sort_by_key(|episode| Reverse(episode.until));
+        view.ended.truncate(LISTED_MAX);
+        view
+    }
+
+    /// Returns the status for a heartbeat, before its limits apply.
+    pub fn status(&self) -> AlertStatus {
+        let lane = || self.context.parts.outbox.status().into_iter().find(|lane| lane.lane == EPISODES_LANE);
+        // The order of these reads matters, because transitions move from the watchers to the lane meanwhile.
+        let mut status = AlertStatus { last_seq: lane().map_or(0, |lane| lane.last), ..AlertStatus::default() };
+        for watcher in self.watchers() {
+            let shared = lock(&watcher.shared);
+            status.open.extend(shared.state.open_episodes());
+            status.undelivered += shared.state.unsent.len() as u64;
+        }
+        status.undelivered += lane().map_or(0, |lane| lane.backlog_events);
+        status.rules = lock(&self.fleet.shared).state.version;
+        sort_by_urgency(&mut status.open);
+        status
+    }
+
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for watcher in self.watchers() {
+            for problem in watcher.problems() {
+                if problems.iter().all(|known: &Problem| known.summary != problem.summary) {
+                    problems.push(problem);
+                }
+            }
+        }
+        problems
+    }
+
+    fn watchers(&self) -> [&WatcherHandle; 2] {
+        [&self.local, &self.fleet]
+    }
+}
+
+impl WatcherHandle {
+    fn problems(&self) -> Vec<Problem> {
+        let shared = lock(&self.shared);
+        let mut problems = Vec::new();
+        if self.wanted.is_closed() {
+            let detail = "the task that applies them has ended; read the log, and restart the gateway";
+            problems.push(Problem::error("alerts-not-sent", "Alert rules are not applied", detail));
+        }
+        if let Some(error) = &shared.lane_error {
+            let detail = format!("only heartbeats carry them, and only while they fire: {error}");
+            problems.push(Problem::error("alerts-not-sent", "Episodes of alerts cannot be stored", detail));
+        }
+        if let Some(error) = &shared.file_error {
+            let detail = format!("after a restart, an episode may be reported again: {error}");
+            problems.push(Problem::warning("alerts-not-sent", "The state of alerts cannot be saved", detail));
+        }
+        if let Some((detail, _)) = shared.limit.as_ref().filter(|(_, at)| at.elapsed() < LIMIT_SHOWN_FOR) {
+            problems.push(Problem::warning("alerts-limited", "Alerts have reached a limit", detail));
+        }
+        problems
+    }
+}
+
+impl Wanted {
+    fn of(config: &EdgeConfig) -> Self {
+        let switches = config.alerts.iter().filter_map(Switch::of).collect();
+        Self { rules: config.local_rules(), version: RulesVersion::default(), switches }
+    }
+}
+
+impl Source {
+    /// Returns the word for file names and MQTT topics.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Local => "local",
+            Self::Fleet => "fleet",
+        }
+    }
+}
+
+fn polled_devices(config: &EdgeConfig) -> BTreeSet<String> {
+    config.modbus.iter().map(|device| device.name.clone()).collect()
+}
+
+fn replace_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    let is_changed = *sender.borrow() != value;
+    if is_changed {
+        sender.send_replace(value);
+    }
+}
+
+fn sort_by_urgency(episodes: &mut [Episode]) {
+    episodes.sort_by_key(|episode| (Reverse(episode.severity), episode.since));
+}
+
+fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}

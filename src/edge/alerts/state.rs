@@ -1,0 +1,86 @@
+//! All that a watcher must know after a power cut. It is saved as a whole, so its parts always fit together. [pure]
+
+use std::collections::{BTreeSet, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use super::site::Switch;
+use tidegate_fleet::alerts::RulesVersion;
+use tidegate_readings::rules::{Episode, Evaluator};
+use tidegate_storage::outbox::Positions;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct State {
+    pub is_local: bool,
+    pub evaluator: Evaluator,
+    pub version: RulesVersion,
+    pub switches: Vec<Switch>,
+    /// The outbox to which `positions` belong.
+    pub incarnation: String,
+    /// The last events that the evaluator has seen.
+    pub positions: Positions,
+    pub timeline: Timeline,
+    /// The transitions that may not be in the lane yet, oldest first.
+    pub unsent: VecDeque<Episode>,
+    /// The last episodes that have ended, oldest first.
+    pub ended: VecDeque<Episode>,
+    /// The devices that were listed or polled, so that a removal is noticed after a restart too.
+    pub known_devices: BTreeSet<String>,
+}
+
+/// Turns the time since a boot into the evaluator's elapsed time, which continues across boots.
+///
+/// Nothing measures the time for which the machine was off, so that time is left out.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Timeline {
+    boot_id: String,
+    /// The elapsed time at this boot. It is fixed once the events of the previous boot have been read.
+    boot_ms: Option<i64>,
+    former_boot_ms: i64,
+}
+
+impl State {
+    pub fn open_episodes(&self) -> impl Iterator<Item = Episode> {
+        self.evaluator.open_episodes().map(|episode| Episode { is_local: self.is_local, ..episode.clone() })
+    }
+}
+
+impl Timeline {
+    /// Continues in a new process. An empty `boot_id` counts as a reboot.
+    pub fn resume(&mut self, boot_id: String) {
+        if boot_id.is_empty() || boot_id != self.boot_id {
+            self.former_boot_ms = self.boot_ms.take().unwrap_or(self.former_boot_ms);
+            self.boot_id = boot_id;
+        }
+    }
+
+    /// Returns the elapsed time at `running_ms` after this boot. `latest_ms` is the latest elapsed time so far.
+    pub fn in_this_boot(&mut self, running_ms: i64, latest_ms: i64) -> i64 {
+        *self.boot_ms.get_or_insert(latest_ms) + running_ms
+    }
+
+    /// Returns the elapsed time at `running_ms` after the previous boot.
+    pub fn in_former_boot(&self, running_ms: i64) -> i64 {
+        self.former_boot_ms + running_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn elapsed_time_continues_through_a_restart_and_after_a_reboot() {
+        let mut timeline = Timeline::default();
+        timeline.resume("first".into());
+        assert_eq!(timeline.in_this_boot(500, 0), 500);
+        timeline.resume("first".into());
+        assert_eq!(timeline.in_this_boot(900, 500), 900);
+
+        timeline.resume("second".into());
+        assert_eq!(timeline.in_former_boot(2000), 2000);
+        assert_eq!(timeline.in_this_boot(30, 2000), 2030);
+        assert_eq!(timeline.in_this_boot(70, 2030), 2070);
+    }
+}

@@ -1,0 +1,133 @@
+//! Writes a watcher's state to its file, and then its transitions to the lane for episodes.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::state::State;
+use super::{Context, Source};
+use crate::blocking::{BlockingError, run_blocking};
+use tidegate_common::event::{Event, Timestamp};
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
+use tidegate_common::sys::{files, quarantine};
+use tidegate_config::EPISODES_LANE;
+use tidegate_readings::rules::{EVENT_TYPE, Episode};
+use tidegate_storage::outbox::{AppendError, Codec, OpenError, OutboxWriter, UnsealError};
+
+/// The body is JSON, compressed with zstd. It has readings, so it is encrypted if the outbox is.
+const FORMAT: StateFormat = StateFormat::new("alerts", 1, 64 << 20);
+const ZSTD_LEVEL: i32 = 1;
+/// Maximum number of transitions in one append.
+const APPEND_EVENTS_MAX: usize = 256;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Store {
+    path: PathBuf,
+    codec: Arc<Codec>,
+    context: Context,
+}
+
+pub struct StoreOutcome {
+    /// The size of the file, or `None` if it was not to be written.
+    pub file: Option<Result<usize, BlockingError<io::Error>>>,
+    /// The number of transitions that are in the lane now. They are the first ones.
+    pub appended: usize,
+    pub lane_error: Option<LaneError>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum LaneError {
+    #[error(transparent)]
+    Open(#[from] BlockingError<OpenError>),
+    #[error(transparent)]
+    Append(#[from] AppendError),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Format(#[from] FormatError),
+    #[error(transparent)]
+    Unseal(#[from] UnsealError),
+    #[error(transparent)]
+    Compression(#[from] io::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+impl Store {
+    pub fn new(source: Source, data_dir: &Path, context: Context) -> Self {
+        let path = data_dir.join(format!("alerts-{}", source.name()));
+        Self { path, codec: Arc::new(context.parts.outbox.codec()), context }
+    }
+
+    /// Returns `None` if there is no file, or if it had to be quarantined. Blocks on disk I/O.
+    pub fn load(&self) -> Option<State> {
+        quarantine::load(&self.path, FORMAT.file_bytes_max(), |file| -> Result<State, LoadError> {
+            let compressed = self.codec.open_file(FORMAT.decode(file)?)?;
+            Ok(serde_json::from_slice(&zstd::decode_all(compressed.as_slice())?)?)
+        })
+    }
+
+    /// Writes `state`, which is JSON. Then appends `transitions` even if that has failed, because they matter more.
+    pub async fn store(self, state: Option<Vec<u8>>, transitions: Vec<Episode>) -> StoreOutcome {
+        let mut outcome = StoreOutcome { file: None, appended: 0, lane_error: None };
+        if let Some(json) = state {
+            let store = self.clone();
+            outcome.file = Some(run_blocking(move || store.write(&json)).await);
+        }
+        for chunk in transitions.chunks(APPEND_EVENTS_MAX) {
+            if let Err(error) = self.append(chunk).await {
+                outcome.lane_error = Some(error);
+                break;
+            }
+            outcome.appended += chunk.len();
+        }
+        outcome
+    }
+
+    fn write(&self, json: &[u8]) -> io::Result<usize> {
+        let file = FORMAT.encode(&self.codec.seal_file(&zstd::bulk::compress(json, ZSTD_LEVEL)?));
+        files::replace(&self.path, &file)?;
+        Ok(file.len())
+    }
+
+    async fn append(&self, transitions: &[Episode]) -> Result<(), LaneError> {
+        let writer = self.writer().await?;
+        let stored = writer.submit(transitions.iter().map(|episode| self.event(episode)).collect(), None)?;
+        writer.flush();
+        stored.await?;
+        Ok(())
+    }
+
+    /// Opens the lane if this is its first event.
+    async fn writer(&self) -> Result<OutboxWriter, LaneError> {
+        let outbox = &self.context.parts.outbox;
+        if outbox.writer(EPISODES_LANE).is_none() {
+            let opener = outbox.clone();
+            run_blocking(move || opener.add(EPISODES_LANE)).await?;
+            self.context.lane_opened.notify_one();
+        }
+        Ok(outbox.writer(EPISODES_LANE).ok_or(AppendError::Closed)?)
+    }
+
+    fn event(&self, episode: &Episode) -> Event {
+        let transition = if episode.is_open() { "start" } else { "end" };
+        Event {
+            id: format!("{}-{transition}", episode.id),
+            // The outbox then drops the event if a crash makes it come again soon.
+            id_is_ours: false,
+            source: format!("/gateways/{}/alerts", self.context.gateway),
+            ty: EVENT_TYPE.to_owned(),
+            subject: Some(episode.device.clone()),
+            time: Timestamp::from_unix_ms(self.context.parts.clock.unix_ms()),
+            time_is_ours: true,
+            datacontenttype: Some("application/json".to_owned()),
+            dataschema: None,
+            extensions: Vec::new(),
+            // Serializing strings and numbers cannot fail.
+            data: serde_json::to_vec(episode).unwrap_or_default().into(),
+        }
+    }
+}

@@ -1,0 +1,548 @@
+//! The task that gives one evaluator its events and its time, and passes the transitions on.
+//!
+//! The site hears of a transition at once. The disk follows in the background, so that a slow card delays no siren.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, OptionFuture};
+use tokio::sync::{mpsc, watch};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::site::Site;
+use super::state::State;
+use super::store::{Store, StoreOutcome};
+use super::{Context, Shared, Source, Wanted, lock};
+use tidegate_common::event::data::{Data, Readable};
+use tidegate_common::event::record::{self, TimeOrigin};
+use tidegate_common::sys::{machine, random};
+use tidegate_config::EPISODES_LANE;
+use tidegate_readings::rules::{Arrival, Episode, Evaluator};
+use tidegate_readings::series::{EventView, Extensions};
+use tidegate_storage::outbox::{Acceptance, FollowedEvent, OutboxFollower, Positions};
+
+/// Longest time between two saves while events arrive or a rule waits. A crash repeats the work of this time.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+/// A save is due sooner once this many times the file's size has been read, so that saving costs 1% of the writes.
+const READ_PER_SAVED_BYTE: usize = 100;
+const READ_BYTES_MIN: usize = 4 << 20;
+/// Time after an append at which the file stops listing its transitions. The outbox drops repeats for longer.
+const SAVE_AFTER_APPEND: Duration = Duration::from_secs(30);
+/// Pause between two saves for transitions, and the size of a file that adds a millisecond to it.
+const STORE_PAUSE_MIN: Duration = Duration::from_millis(200);
+const FILE_BYTES_PER_PAUSE_MS: usize = 100;
+/// Time after which a failed write or append is tried again.
+const STORE_RETRY: Duration = Duration::from_secs(5);
+/// Time after which a failed read is tried again.
+const READ_RETRY: Duration = Duration::from_millis(100);
+/// Time for which the watcher may keep a thread of the runtime from ingest.
+const WORK_SLICE: Duration = Duration::from_millis(2);
+/// Delay between an event's arrival and its judgment from which that is a problem, in milliseconds.
+const LAG_MS_MAX: i64 = 60_000;
+/// Maximum number of transitions that wait for the lane. Beyond it, the oldest are dropped.
+const UNSENT_MAX: usize = 10_000;
+/// Number of ended episodes that stay retained.
+const ENDED_MAX: usize = 100;
+
+pub struct Inputs {
+    pub wanted: watch::Receiver<Option<Wanted>>,
+    pub removals: mpsc::Receiver<String>,
+    /// The names of the Modbus devices.
+    pub polled: watch::Receiver<BTreeSet<String>>,
+    /// Changes when the devices that may connect do.
+    pub listed: watch::Receiver<()>,
+    pub started: watch::Sender<bool>,
+    pub stopping: CancellationToken,
+}
+
+pub struct Watcher {
+    shared: Arc<Mutex<Shared>>,
+    context: Context,
+    site: Site,
+    store: Store,
+    /// `None` while there are no rules.
+    follower: Option<OutboxFollower>,
+    /// The running time at which this process started, until the events from before then have been read.
+    started_ms: Option<i64>,
+    /// Whether the switches may no longer match the open episodes.
+    are_switches_stale: bool,
+    schedule: Schedule,
+    /// The number of transitions that have left `State::unsent` since the start.
+    retired_transitions: usize,
+}
+
+/// When the state is saved, and the transitions are appended.
+struct Schedule {
+    save_at: Option<Instant>,
+    /// The end of the pause after the last job.
+    idle_until: Instant,
+    file_bytes: usize,
+    read_bytes: usize,
+    /// Whether the cloud has not been pointed to the latest transitions, in case they cannot be appended.
+    has_unreported_transitions: bool,
+}
+
+/// A write of the file and an append, in the background.
+struct StoreJob {
+    outcome: BoxFuture<'static, StoreOutcome>,
+    positions: Positions,
+    /// [`Watcher::retired_transitions`] at the job's start.
+    first_transition: usize,
+}
+
+/// The result of looking for new events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    CaughtUp,
+    Behind,
+    Failed,
+}
+
+impl Watcher {
+    /// Loads the state, and restores the retained messages. Blocks on disk I/O.
+    pub fn open(source: Source, data_dir: &Path, context: Context) -> Self {
+        let store = Store::new(source, data_dir, context.clone());
+        let outbox = &context.parts.outbox;
+        let mut state = State { is_local: source == Source::Local, ..store.load().unwrap_or_default() };
+        state.timeline.resume(machine::boot_id().unwrap_or_default());
+        if state.incarnation != outbox.incarnation() {
+            outbox.incarnation().clone_into(&mut state.incarnation);
+            state.positions.clear();
+        }
+        let mut site = Site::new(source, context.parts.publisher.clone());
+        for episode in state.ended.iter().cloned().chain(state.open_episodes()) {
+            site.restore(&episode);
+        }
+        let has_rules = !state.evaluator.rules().is_empty();
+        let follower = has_rules.then(|| OutboxFollower::new(outbox, EPISODES_LANE, state.positions.clone()));
+        let schedule = Schedule {
+            save_at: None,
+            idle_until: Instant::now(),
+            file_bytes: 0,
+            read_bytes: 0,
+            has_unreported_transitions: false,
+        };
+        Self {
+            shared: Arc::new(Mutex::new(Shared { state, ..Shared::default() })),
+            started_ms: Some(context.parts.clock.running_ms()),
+            context,
+            site,
+            store,
+            follower,
+            are_switches_stale: true,
+            schedule,
+            retired_transitions: 0,
+        }
+    }
+
+    pub fn shared(&self) -> Arc<Mutex<Shared>> {
+        self.shared.clone()
+    }
+
+    /// Runs until the gateway stops, and then saves the state.
+    pub async fn run(mut self, mut inputs: Inputs) {
+        self.catch_up(&mut inputs).await;
+        let mut job = None;
+        while !inputs.stopping.is_cancelled() {
+            let progress = self.judge_new_events().await;
+            self.update_switches();
+            if job.is_none() && self.next_store_at().is_some_and(|at| at <= Instant::now()) {
+                job = Some(self.begin_store());
+            }
+            if job.is_none() && !*inputs.started.borrow() {
+                inputs.started.send_replace(true);
+            }
+            self.wait(progress, &mut job, &mut inputs).await;
+        }
+        if let Some(job) = job {
+            self.complete(job).await;
+        }
+        if self.follower.is_some() || self.next_store_at().is_some() {
+            self.judge_new_events().await;
+            self.schedule.save_by(Instant::now());
+            let job = self.begin_store();
+            self.complete(job).await;
+        }
+    }
+
+    /// Judges the events from before the start by the rules of their time, and then applies today's.
+    async fn catch_up(&mut self, inputs: &mut Inputs) {
+        while self.started_ms.is_some() && !inputs.stopping.is_cancelled() {
+            if self.judge_new_events().await == Progress::Failed {
+                sleep(READ_RETRY).await;
+            }
+        }
+        let wanted = inputs.wanted.borrow_and_update().clone();
+        self.apply(wanted).await;
+        self.follow_known_devices(&inputs.polled.borrow());
+    }
+
+    /// Waits until there may be work, and handles a new input.
+    async fn wait(&mut self, progress: Progress, job: &mut Option<StoreJob>, inputs: &mut Inputs) {
+        let store_at = self.next_store_at().filter(|_| job.is_none());
+        let rule_at = match progress {
+            Progress::CaughtUp => self.next_deadline(),
+            Progress::Behind => None,
+            Progress::Failed => Some(Instant::now() + READ_RETRY),
+        };
+        let wake_at = [store_at, rule_at].into_iter().flatten().min();
+        tokio::select! {
+            biased;
+            () = inputs.stopping.cancelled() => {}
+            Some(outcome) = OptionFuture::from(job.as_mut().map(|job| &mut job.outcome)) => {
+                if let Some(StoreJob { positions, first_transition, .. }) = job.take() {
+                    self.finish_store(outcome, positions, first_transition);
+                }
+            }
+            Ok(()) = inputs.wanted.changed() => {
+                let wanted = inputs.wanted.borrow_and_update().clone();
+                self.apply(wanted).await;
+                self.follow_known_devices(&inputs.polled.borrow());
+            }
+            Some(device) = inputs.removals.recv() => self.forget_devices([&device]),
+            Ok(()) = inputs.polled.changed() => self.follow_known_devices(&inputs.polled.borrow()),
+            Ok(()) = inputs.listed.changed() => self.follow_known_devices(&inputs.polled.borrow()),
+            () = yield_now(), if progress == Progress::Behind => {}
+            Some(()) = OptionFuture::from(self.follower.as_mut().map(OutboxFollower::changed)) => {}
+            Some(()) = OptionFuture::from(wake_at.map(sleep_until)) => {}
+        }
+    }
+
+    /// Judges the next events. If there are no more, lets the time pass until now.
+    async fn judge_new_events(&mut self) -> Progress {
+        let Some(follower) = &mut self.follower else {
+            self.started_ms = None;
+            return Progress::CaughtUp;
+        };
+        let running_ms = self.context.parts.clock.running_ms();
+        let events = match follower.read().await {
+            Ok(events) => events,
+            Err(error) => {
+                tracing::debug!(%error, "the alert rules must wait for the outbox");
+                return Progress::Failed;
+            }
+        };
+        let is_caught_up = follower.is_caught_up();
+        if follower.take_has_missed_events() {
+            self.report_limit("some events left the outbox before the rules had read them; check the disk".to_owned());
+        }
+        let mut slice_start = Instant::now();
+        for event in &events {
+            self.judge(event);
+            if slice_start.elapsed() > WORK_SLICE {
+                yield_now().await;
+                slice_start = Instant::now();
+            }
+        }
+        if is_caught_up {
+            self.pass_time(running_ms);
+        }
+        let has_deadline = lock(&self.shared).state.evaluator.wake_ms().is_some();
+        if has_deadline || !events.is_empty() {
+            self.schedule.count_read(events.iter().map(|event| event.record.len()).sum());
+        }
+        if is_caught_up { Progress::CaughtUp } else { Progress::Behind }
+    }
+
+    fn judge(&mut self, event: &FollowedEvent) {
+        let Acceptance { running_ms, is_this_boot, .. } = event.acceptance;
+        let now_ms = self.context.parts.clock.running_ms();
+        let running_ms = running_ms.map(|ms| if is_this_boot { ms.min(now_ms) } else { ms });
+        if let Some(running_ms) = running_ms.filter(|_| is_this_boot) {
+            if self.started_ms.is_some_and(|started_ms| running_ms >= started_ms) {
+                self.end_downtime();
+            }
+            if self.started_ms.is_none() && now_ms - running_ms > LAG_MS_MAX {
+                self.report_limit("the rules are over a minute behind the events; send fewer readings".to_owned());
+            }
+        }
+        let mut shared = lock(&self.shared);
+        let State { evaluator, timeline, .. } = &mut shared.state;
+        let elapsed_ms = match running_ms {
+            Some(running_ms) if is_this_boot => timeline.in_this_boot(running_ms, evaluator.now_ms()),
+            Some(running_ms) => timeline.in_former_boot(running_ms),
+            None => evaluator.now_ms(),
+        };
+        observe(evaluator, event, elapsed_ms);
+        drop(shared);
+        self.pass_on_transitions();
+    }
+
+    fn pass_time(&mut self, running_ms: i64) {
+        self.end_downtime();
+        let mut shared = lock(&self.shared);
+        let State { evaluator, timeline, .. } = &mut shared.state;
+        evaluator.advance(timeline.in_this_boot(running_ms, evaluator.now_ms()));
+        drop(shared);
+        self.pass_on_transitions();
+    }
+
+    /// Counts the time from the last sign of life of the previous process until this start as downtime, once.
+    fn end_downtime(&mut self) {
+        let Some(started_ms) = self.started_ms.take() else { return };
+        let mut shared = lock(&self.shared);
+        let State { evaluator, timeline, .. } = &mut shared.state;
+        evaluator.skip_downtime(timeline.in_this_boot(started_ms, evaluator.now_ms()));
+        self.schedule.save_by(Instant::now());
+    }
+
+    /// Returns when a rule's time runs out next.
+    fn next_deadline(&self) -> Option<Instant> {
+        self.follower.as_ref()?;
+        let mut shared = lock(&self.shared);
+        let State { evaluator, timeline, .. } = &mut shared.state;
+        let now_ms = timeline.in_this_boot(self.context.parts.clock.running_ms(), evaluator.now_ms());
+        let left_ms = u64::try_from(evaluator.wake_ms()? - now_ms).unwrap_or(0);
+        Some(Instant::now() + Duration::from_millis(left_ms))
+    }
+
+    async fn apply(&mut self, wanted: Option<Wanted>) {
+        let Some(Wanted { rules, version, switches }) = wanted else { return };
+        if self.follower.is_none() && !rules.is_empty() {
+            self.begin_following().await;
+        }
+        let mut shared = lock(&self.shared);
+        let state = &mut shared.state;
+        if *state.evaluator.rules() != rules || state.version != version || state.switches != switches {
+            self.schedule.save_by(Instant::now());
+        }
+        if *state.evaluator.rules() != rules {
+            tracing::info!(rules = rules.rules.len(), is_local = state.is_local, "applying changed alert rules");
+            state.evaluator.set_rules(rules, random::bits(), self.context.parts.clock.unix_ms());
+        }
+        self.site.release_switches(&state.switches, &switches);
+        state.switches = switches;
+        state.version = version;
+        self.are_switches_stale = true;
+        if !state.is_local {
+            self.context.status_changed.notify_one();
+        }
+        drop(shared);
+        self.pass_on_transitions();
+
+        let mut shared = lock(&self.shared);
+        if shared.state.evaluator.rules().is_empty() {
+            shared.state.evaluator = Evaluator::default();
+            self.follower = None;
+        }
+    }
+
+    /// Reads the newest stored events without rules, so that the first rule knows the devices and their last values.
+    /// Its time counts from now.
+    async fn begin_following(&mut self) {
+        let outbox = &self.context.parts.outbox;
+        let mut follower = OutboxFollower::new(outbox, EPISODES_LANE, OutboxFollower::recent_positions(outbox));
+        let running_ms = self.context.parts.clock.running_ms();
+        let now_ms = lock(&self.shared).state.timeline.in_this_boot(running_ms, 0);
+        let mut evaluator = Evaluator::default();
+        evaluator.advance(now_ms);
+        while let Ok(events) = follower.read().await {
+            for event in &events {
+                observe(&mut evaluator, event, now_ms);
+            }
+            // Under load, the follower might never catch up.
+            let is_new = |event: &FollowedEvent| {
+                event.acceptance.is_this_boot && event.acceptance.running_ms >= Some(running_ms)
+            };
+            if events.last().is_none_or(is_new) {
+                break;
+            }
+            yield_now().await;
+        }
+        follower.take_has_missed_events();
+        lock(&self.shared).state.evaluator = evaluator;
+        self.follower = Some(follower);
+    }
+
+    /// Forgets the devices that were listed or polled, and no longer are.
+    fn follow_known_devices(&mut self, polled: &BTreeSet<String>) {
+        if self.follower.is_none() {
+            lock(&self.shared).state.known_devices.clear();
+            return;
+        }
+        let Some(mut known) = self.context.parts.authenticator.listed_devices() else { return };
+        known.extend(polled.iter().cloned());
+        let former = std::mem::replace(&mut lock(&self.shared).state.known_devices, known.clone());
+        if former != known {
+            self.forget_devices(former.difference(&known));
+        }
+    }
+
+    fn forget_devices<'d>(&mut self, devices: impl IntoIterator<Item = &'d String>) {
+        if self.follower.is_none() {
+            return;
+        }
+        let unix_ms = self.context.parts.clock.unix_ms();
+        for device in devices {
+            lock(&self.shared).state.evaluator.forget_device(device, unix_ms);
+        }
+        self.schedule.save_by(Instant::now());
+        self.pass_on_transitions();
+    }
+
+    /// Shows the evaluator's new transitions on the site, and queues them for the lane.
+    fn pass_on_transitions(&mut self) {
+        let mut shared = lock(&self.shared);
+        let mut limit = shared.state.evaluator.take_limit().map(|(_, text)| text);
+        let state = &mut shared.state;
+        for episode in state.evaluator.take_transitions() {
+            let episode = Episode { is_local: state.is_local, ..episode };
+            self.site.announce(&episode);
+            if !episode.is_open() {
+                state.ended.push_back(episode.clone());
+            }
+            if state.ended.len() > ENDED_MAX
+                && let Some(oldest) = state.ended.pop_front()
+            {
+                self.site.withdraw(&oldest);
+            }
+            state.unsent.push_back(episode);
+            if state.unsent.len() > UNSENT_MAX {
+                state.unsent.pop_front();
+                self.retired_transitions += 1;
+                limit = Some(format!("over {UNSENT_MAX} transitions wait, so the oldest are lost; check the disk"));
+            }
+            self.are_switches_stale = true;
+            self.schedule.has_unreported_transitions = true;
+            self.schedule.save_by(Instant::now());
+        }
+        drop(shared);
+        if let Some(limit) = limit {
+            self.report_limit(limit);
+        }
+    }
+
+    fn update_switches(&mut self) {
+        if std::mem::take(&mut self.are_switches_stale) {
+            let state = &lock(&self.shared).state;
+            let firing_rules = state.evaluator.open_episodes().map(|episode| episode.rule.as_str()).collect();
+            self.site.switch(&state.switches, &firing_rules);
+        }
+    }
+
+    fn report_limit(&self, limit: String) {
+        let mut shared = lock(&self.shared);
+        if shared.limit.as_ref().is_none_or(|(_, at)| at.elapsed() > super::LIMIT_SHOWN_FOR) {
+            tracing::warn!(limit, "alerts have reached a limit");
+        }
+        shared.limit = Some((limit, Instant::now().into_std()));
+    }
+
+    fn next_store_at(&self) -> Option<Instant> {
+        if lock(&self.shared).state.unsent.is_empty() {
+            self.schedule.save_at.map(|at| at.max(self.schedule.idle_until))
+        } else {
+            Some(self.schedule.idle_until)
+        }
+    }
+
+    fn begin_store(&mut self) -> StoreJob {
+        let state = &mut lock(&self.shared).state;
+        state.positions = self.follower.as_ref().map(|follower| follower.positions().clone()).unwrap_or_default();
+        let mut json = None;
+        if self.schedule.save_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.schedule.read_bytes = 0;
+            // Serializing strings and numbers cannot fail.
+            json = Some(serde_json::to_vec(state).unwrap_or_default());
+        }
+        StoreJob {
+            outcome: self.store.clone().store(json, state.unsent.iter().cloned().collect()).boxed(),
+            positions: state.positions.clone(),
+            first_transition: self.retired_transitions,
+        }
+    }
+
+    async fn complete(&mut self, job: StoreJob) {
+        let StoreJob { outcome, positions, first_transition } = job;
+        self.finish_store(outcome.await, positions, first_transition);
+    }
+
+    fn finish_store(&mut self, outcome: StoreOutcome, positions: Positions, first_transition: usize) {
+        let StoreOutcome { file, appended, lane_error } = outcome;
+        let now = Instant::now();
+        let mut shared = lock(&self.shared);
+        match file {
+            Some(Ok(bytes)) => {
+                shared.file_error = None;
+                self.schedule.file_bytes = bytes;
+                if let Some(follower) = &self.follower {
+                    follower.release(positions);
+                }
+            }
+            Some(Err(error)) => {
+                if shared.file_error.replace(error.to_string()).is_none() {
+                    tracing::warn!(%error, "cannot save the state of alerts; they are still raised");
+                }
+                self.schedule.save_by(now + SAVE_AFTER_APPEND);
+            }
+            None => {}
+        }
+        let done = (first_transition + appended).saturating_sub(self.retired_transitions);
+        shared.state.unsent.drain(..done);
+        self.retired_transitions += done;
+        if appended > 0 {
+            self.schedule.save_by(now + SAVE_AFTER_APPEND);
+        }
+
+        let pause_ms = self.schedule.file_bytes / FILE_BYTES_PER_PAUSE_MS;
+        self.schedule.idle_until = now + STORE_PAUSE_MIN + Duration::from_millis(pause_ms as u64);
+        let Some(error) = lane_error else {
+            shared.lane_error = None;
+            return;
+        };
+        if shared.lane_error.replace(error.to_string()).is_none() {
+            tracing::warn!(%error, "cannot store the episodes of alerts; retrying");
+        }
+        self.schedule.idle_until = now + STORE_RETRY;
+        if std::mem::take(&mut self.schedule.has_unreported_transitions) {
+            self.context.status_changed.notify_one();
+        }
+    }
+}
+
+impl Schedule {
+    fn save_by(&mut self, deadline: Instant) {
+        self.save_at = Some(self.save_at.map_or(deadline, |at| at.min(deadline)));
+    }
+
+    fn count_read(&mut self, bytes: usize) {
+        self.read_bytes += bytes;
+        let is_much = self.read_bytes > READ_BYTES_MIN.max(READ_PER_SAVED_BYTE * self.file_bytes);
+        self.save_by(Instant::now() + if is_much { Duration::ZERO } else { SAVE_INTERVAL });
+    }
+}
+
+/// Gives `evaluator` the event as the cloud will read it. An import or a former dead letter is old, and is left out.
+fn observe(evaluator: &mut Evaluator, followed: &FollowedEvent, elapsed_ms: i64) {
+    let Ok((event, _)) = record::decode(&followed.record) else { return };
+    let has_sender_time = match record::peek_time(&followed.record) {
+        Some((_, TimeOrigin::Sender)) => true,
+        Some((_, TimeOrigin::Gateway)) => false,
+        Some((_, TimeOrigin::Settled)) | None => return,
+    };
+    let readable = Readable::new(event.datacontenttype, event.data);
+    let data = match readable.data() {
+        Data::Json(json) => Some(Cow::Borrowed(json)),
+        Data::Text(text) => Some(Cow::Owned(serde_json::Value::from(text).to_string())),
+        Data::Empty | Data::Binary(_) => None,
+    };
+    let view = EventView {
+        ty: event.ty,
+        source: event.source,
+        device: event.key(),
+        time: event.time,
+        content_type: event.datacontenttype.unwrap_or_default(),
+        extensions: &event.extensions().collect::<Extensions<'_>>(),
+        data: data.as_deref(),
+    };
+    // The upper half tells the lanes apart. The sum keeps the numbers of one lane similar, so that they compress well.
+    let number = (u64::from(crc32fast::hash(followed.lane.as_bytes())) << 32).wrapping_add(followed.seq);
+    let unix_ms = followed.acceptance.unix_ms;
+    evaluator.observe(&view, Arrival { event: number, elapsed_ms, unix_ms, has_sender_time });
+}
