@@ -356,7 +356,6 @@ fn agent_context(
         Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
     link.report_denials_to(edge.uplink.links().clone());
     let inference = edge.inference.clone();
-    let alerts = edge.alerts.clone();
     let publisher = Arc::new(edge.broker.clone());
     let links = edge.uplink.links().clone();
     let traffic = edge.uplink.counter(LinkUser::Control);
@@ -371,7 +370,6 @@ fn agent_context(
         clock,
         commands,
         inference,
-        alerts,
         publisher,
         membership,
         health,

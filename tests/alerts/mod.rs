@@ -1,1 +1,5 @@
 //! Tests alerts, from a reading on a gateway to a notification at its receiver.
+
+mod crashes;
+mod on_site;
+mod site;

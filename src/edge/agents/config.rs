@@ -94,7 +94,6 @@ pub struct ConfigAgent<G: Reconfigurable> {
     commands: CommandQueue,
     requests: Requests,
     models: ModelReports,
-    alerts: Alerts,
     reporter: Reporter,
     status: Status,
     clock: Clock,
@@ -160,7 +159,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let gateway = &input.local.config().gateway.id;
         let (commands, returned) = CommandQueue::start(&context, gateway, model_agent.trust.subscribe());
         let requests = Requests::new(&context, input.diagnostics);
-        let AgentContext { edge, tasks, link, link_events, status, clock, membership, health, alerts, .. } = context;
+        let AgentContext { edge, tasks, link, link_events, status, clock, membership, health, .. } = context;
         let (reporter, sent_reports) = Reporter::start(&tasks, link.clone(), health, metrics.clone());
         status.set_link(link.clone());
         let trial = TrialDriver::new(machine, decided_from, plan.origin, metrics);
@@ -185,7 +184,6 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             commands,
             requests,
             models: ModelReports::from_receiver(model_agent.started),
-            alerts,
             reporter,
             status,
             reported_boot_ms: clock.wall_boot_ms(),
@@ -203,7 +201,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let membership = self.local.membership().clone();
         let mut cluster = self.edge.cluster();
         let links = self.edge.links();
-        let alerts = self.alerts.clone();
+        let alerts = self.edge.alerts().cloned();
         let applied = self.start_running_config().await;
         self.finish_startup(inputs.startup, applied).await;
         loop {
@@ -228,7 +226,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     self.update_model_link();
                     self.report_models();
                 }
-                change = alerts.changed() => self.follow_alerts(change).await,
+                change = alerts_changed(alerts.as_ref()) => self.follow_alerts(change).await,
                 () = cluster_changed(&mut cluster) => self.follow_cluster().await,
                 () = links.duplicate_identity_found() => self.reporter.request_presence(),
                 () = membership.changed() => self.handle_joined_change().await,
@@ -377,7 +375,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             uptime: self.trial.uptime(),
             models: self.models.statuses(),
             bundle: self.reader.trust().bundle_version().map(str::to_owned),
-            alerts: self.alerts.status(),
+            alerts: self.edge.alerts().map(Alerts::status).unwrap_or_default(),
         };
         self.reporter.send_heartbeat_if_due(&self.report_header(), &self.edge, facts);
         self.report_models();
@@ -425,6 +423,13 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 async fn wait_until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn alerts_changed(alerts: Option<&Alerts>) -> AlertsChange {
+    match alerts {
+        Some(alerts) => alerts.changed().await,
         None => std::future::pending().await,
     }
 }

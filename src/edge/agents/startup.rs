@@ -11,7 +11,6 @@ use super::config::witness::Witness;
 use super::config::{self, ConfigAgent, ModelAgentChannels, verified_addresses};
 use super::models::upgrade::Upgrades;
 use super::models::{ModelUsers, Models, start_with_retry, verify_only};
-use crate::alerts::Alerts;
 use crate::inference::Inference;
 use tidegate_commands::{Commands, Publisher};
 use tidegate_common::observe::metrics::Metrics;
@@ -50,7 +49,6 @@ pub struct AgentContext<G> {
     pub clock: Clock,
     pub commands: Commands,
     pub inference: Inference,
-    pub alerts: Alerts,
     pub publisher: Arc<dyn Publisher>,
     pub membership: Membership,
     pub health: config::HealthFn,

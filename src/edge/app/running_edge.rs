@@ -370,6 +370,10 @@ impl Reconfigurable for RunningEdge {
         Some(self.authenticator.clone())
     }
 
+    fn alerts(&self) -> Option<&Alerts> {
+        Some(&self.alerts)
+    }
+
     fn read_modbus(&self, device: &str, unit: Option<u8>, span: Span) -> Option<ModbusRead> {
         let devices = self.modbus.clone();
         let device = device.to_owned();

@@ -1,1 +1,334 @@
-//! Tests of the rules.
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::series::{EventView, Extensions, SeriesTables};
+use tidegate_common::event::Timestamp;
+
+const START_MS: i64 = 1_800_000_000_000;
+const MINUTE_MS: i64 = 60_000;
+
+/// An evaluator whose gateway's clock is right. Times are minutes after the start.
+#[derive(Default)]
+struct Gateway {
+    evaluator: Evaluator,
+    events: u64,
+}
+
+fn rule_set(rules: &Value, tables: &Value) -> RuleSet {
+    let rules: Vec<Rule> = serde_json::from_str(&rules.to_string()).unwrap();
+    assert_eq!(rules.iter().try_for_each(Rule::check), Ok(()));
+    let tables: SeriesTables = serde_json::from_str(&tables.to_string()).unwrap();
+    let labels = Labels::from([("place".into(), "Berlin".into()), ("owner".into(), "anna".into())]);
+    let device_labels = BTreeMap::from([("van".to_owned(), Labels::from([("place".into(), "road".into())]))]);
+    let gateway =
+        GatewayFacts { name: "store-7", groups: &["north".into()], labels: &labels, device_labels: &device_labels };
+    RuleSet::for_gateway(&rules, &tables, gateway)
+}
+
+fn warm(keys: &Value) -> Value {
+    let mut rule = json!({"name": "warm", "series": "t", "above": -15});
+    rule.as_object_mut().unwrap().extend(keys.as_object().unwrap().clone());
+    json!([rule])
+}
+
+impl Gateway {
+    fn with(rules: &Value) -> Self {
+        let mut gateway = Self::default();
+        gateway.set(rules, &json!([]));
+        gateway
+    }
+
+    fn set(&mut self, rules: &Value, tables: &Value) {
+        self.events += 1;
+        self.evaluator.set_rules(rule_set(rules, tables), self.events, START_MS + self.evaluator.now_ms());
+    }
+
+    fn post(&mut self, minute: i64, data: &Value) {
+        self.post_as(minute, "freezer", "/devices/freezer", None, data);
+    }
+
+    fn post_as(&mut self, minute: i64, device: &str, source: &str, own_minute: Option<i64>, data: &Value) {
+        self.events += 1;
+        let event = EventView {
+            ty: "reading",
+            source,
+            device,
+            time: Timestamp::from_unix_ms(START_MS + own_minute.unwrap_or(minute) * MINUTE_MS),
+            content_type: "application/json",
+            extensions: &Extensions::default(),
+            data: Some(&data.to_string()),
+        };
+        let elapsed_ms = minute * MINUTE_MS;
+        let has_sender_time = own_minute.is_some();
+        self.evaluator.observe(
+            &event,
+            Arrival { event: self.events, elapsed_ms, unix_ms: START_MS + elapsed_ms, has_sender_time },
+        );
+    }
+
+    /// Lets the time pass, and returns each transition since the last call as a line.
+    fn at(&mut self, minute: i64) -> Vec<String> {
+        self.evaluator.advance(minute * MINUTE_MS);
+        let minute = |time: Timestamp| (time.unix_ms() - START_MS) / MINUTE_MS;
+        let line = |episode: Episode| {
+            let until = episode.until.map(|until| minute(until).to_string()).unwrap_or_default();
+            format!("{} {:?} {}-{until}: {}", episode.device, episode.state, minute(episode.since), episode.summary)
+        };
+        self.evaluator.take_transitions().into_iter().map(line).collect()
+    }
+}
+
+#[test]
+fn value_that_holds_fires_without_another_reading() {
+    let mut gateway = Gateway::with(&warm(&json!({"for_ms": 10 * MINUTE_MS})));
+    gateway.post(1, &json!({"t": -5}));
+    assert_eq!(gateway.evaluator.wake_ms(), Some(11 * MINUTE_MS));
+    assert_eq!(gateway.at(10), [""; 0]);
+    assert_eq!(gateway.at(11), ["freezer Firing 1-: t is -5, above -15"]);
+    gateway.post(20, &json!({"t": -2}));
+    gateway.post(21, &json!({"t": -9}));
+    gateway.post(30, &json!({"t": -15}));
+    assert_eq!(gateway.at(30), ["freezer Resolved 1-30: t is -15; the worst value was -2"]);
+    assert_eq!(gateway.evaluator.wake_ms(), None);
+}
+
+#[test]
+fn own_times_count_while_they_rise_and_otherwise_the_arrivals() {
+    let mut gateway = Gateway::with(&warm(&json!({"for_ms": 10 * MINUTE_MS})));
+    // The device uploads what it has stored.
+    for (own_minute, t) in [(10, -5), (19, -20), (30, -5), (40, -20)] {
+        gateway.post_as(100, "freezer", "/", Some(own_minute), &json!({"t": t}));
+    }
+    let episode =
+        ["freezer Firing 30-: t is -5, above -15", "freezer Resolved 30-40: t is -20; the worst value was -5"];
+    assert_eq!(gateway.at(100), episode);
+
+    // Its clock stands still, and then goes back.
+    for (minute, own_minute) in [(101, 50), (105, 50), (110, 0)] {
+        gateway.post_as(minute, "freezer", "/", Some(own_minute), &json!({"t": -5}));
+    }
+    assert_eq!(gateway.at(110), [""; 0]);
+    assert_eq!(gateway.at(111), ["freezer Firing 50-: t is -5, above -15"]);
+}
+
+#[test]
+fn readings_of_one_event_count_in_the_order_of_their_times() {
+    let mut gateway = Gateway::with(&warm(&json!({"for_ms": 10 * MINUTE_MS})));
+    gateway.post(100, &json!([{"n": "t", "v": -20}, {"n": "t", "v": -5, "t": -600}, {"n": "t", "v": -20, "t": -900}]));
+    let episode =
+        ["freezer Firing 90-: t is -5, above -15", "freezer Resolved 90-100: t is -20; the worst value was -5"];
+    assert_eq!(gateway.at(100), episode);
+}
+
+#[test]
+fn hysteresis_keeps_a_value_at_its_limit_in_one_episode() {
+    let mut gateway = Gateway::with(&json!([{"name": "high", "series": "t", "above": 0.3, "hysteresis": 0.1}]));
+    for minute in 0..70 {
+        gateway.post(minute, &json!({"t": if minute % 2 == 0 { 0.31 } else { 0.21 }}));
+    }
+    gateway.post(70, &json!({"t": 0.2}));
+    let episode =
+        ["freezer Firing 0-: t is 0.31, above 0.3", "freezer Resolved 0-70: t is 0.2; the worst value was 0.31"];
+    assert_eq!(gateway.at(70), episode);
+}
+
+#[test]
+fn missing_value_neither_ends_nor_counts() {
+    let mut gateway = Gateway::with(&warm(&json!({"for_ms": 10 * MINUTE_MS})));
+    gateway.post(0, &json!({"t": -5}));
+    gateway.post(6, &json!({"t": null}));
+    gateway.post(50, &json!({"t": -5}));
+    assert_eq!(gateway.at(53), [""; 0]);
+    assert_eq!(gateway.at(54), ["freezer Firing 0-: t is -5, above -15"]);
+    gateway.post(60, &json!({"t": null}));
+    gateway.post(61, &json!({"t": "ERROR"}));
+    assert_eq!(gateway.at(200_000), [""; 0]);
+    assert_eq!(gateway.evaluator.open_episodes().count(), 1);
+}
+
+#[test]
+fn state_is_compared_as_text_or_as_a_number() {
+    for (equals, bad, good) in
+        [("true", json!(true), json!(false)), ("1", json!(1.0), json!(2)), ("wet", json!("wet"), json!("dry"))]
+    {
+        let mut gateway = Gateway::with(&json!([{"name": "flood", "series": "t", "equals": equals}]));
+        gateway.post(0, &json!({"t": bad}));
+        gateway.post(1, &json!({"t": good}));
+        let states: Vec<_> = gateway.evaluator.take_transitions().iter().map(|episode| episode.state).collect();
+        assert_eq!(states, [EpisodeState::Firing, EpisodeState::Resolved], "{equals}");
+    }
+}
+
+#[test]
+fn series_is_silent_while_its_device_sends_no_value() {
+    let rules = json!([{"name": "probe", "when": "silent", "series": "t"}, {"name": "dead", "when": "silent"}]);
+    let mut gateway = Gateway::default();
+    gateway.set(&rules, &json!([{"no_value": [-127]}]));
+    gateway.post(0, &json!({"t": -20}));
+    gateway.post(30, &json!({"t": null}));
+    gateway.post(59, &json!({"t": -127}));
+    assert_eq!(gateway.at(60), ["freezer Firing 0-: t has had no value for 1h"]);
+    assert_eq!(gateway.at(119), ["freezer Firing 59-: the device has sent nothing for 1h"]);
+    gateway.post(120, &json!({"t": -20}));
+    assert_eq!(
+        gateway.at(120),
+        ["freezer Resolved 59-120: the device sends again", "freezer Resolved 0-120: t is -20"]
+    );
+}
+
+#[test]
+fn notice_of_a_death_is_no_sign_of_life() {
+    let notices = [
+        ("/gateways/store-7/modbus/meter", json!({})),
+        ("/gateways/store-7/modbus/meter", json!({"kwh": null})),
+        ("/", json!("Offline")),
+        ("/", json!({"state": "offline"})),
+        ("/", json!({"online": false})),
+    ];
+    let mut gateway = Gateway::with(&json!([{"name": "dead", "when": "silent"}]));
+    for minute in 0..100 {
+        let (source, data) = &notices[minute % notices.len()];
+        gateway.post_as(i64::try_from(minute).unwrap(), "meter", source, None, data);
+        gateway.post_as(i64::try_from(minute).unwrap(), "button", "/", None, &json!({}));
+    }
+    assert_eq!(gateway.at(100), ["meter Firing 0-: the device has sent nothing for 1h"]);
+}
+
+#[test]
+fn downtime_adds_to_a_value_but_not_to_a_silence() {
+    let rules = json!([{"name": "dead", "when": "silent"}, warm(&json!({"for_ms": 60 * MINUTE_MS}))[0]]);
+    let mut gateway = Gateway::with(&rules);
+    gateway.post(0, &json!({"t": -5}));
+    gateway.at(20);
+    gateway.evaluator.skip_downtime(500 * MINUTE_MS);
+    assert_eq!(gateway.at(539), ["freezer Firing 0-: t is -5, above -15"]);
+    assert_eq!(gateway.at(540), ["freezer Firing 0-: the device has sent nothing for 1h"]);
+}
+
+#[test]
+fn named_device_is_silent_even_if_it_never_sends() {
+    let mut gateway = Gateway::with(&json!([
+        {"name": "here", "when": "silent", "gateway": "store-7", "device": "door"},
+        {"name": "anywhere", "when": "silent", "device": "oven"},
+        {"name": "labeled", "when": "silent", "labels": {"place": "road"}},
+    ]));
+    let silent = ["door", "van"].map(|device| format!("{device} Firing 0-: the device has sent nothing for 1h"));
+    assert_eq!(gateway.at(60), silent);
+}
+
+#[test]
+fn changed_rule_applies_to_the_last_value_and_resolves_nothing() {
+    let mut gateway = Gateway::default();
+    gateway.post(0, &json!({"t": -5}));
+    gateway.at(1);
+    gateway.set(&warm(&json!({})), &json!([]));
+    let first = gateway.evaluator.open_episodes().next().unwrap().id.clone();
+    assert_eq!(gateway.at(2), ["freezer Firing 0-: t is -5, above -15"]);
+    gateway.set(&warm(&json!({"above": -10})), &json!([]));
+    assert_eq!(gateway.at(3), [""; 0]);
+
+    gateway.set(&warm(&json!({})), &json!([{"no_value": [-5]}]));
+    let reason = "no longer watched, because the rule or its tables have changed; before, t is -5, above -10";
+    assert_eq!(gateway.at(4), [format!("freezer Unwatched 0-3: {reason}")]);
+    gateway.set(&warm(&json!({})), &json!([{"scale": 0.1, "unit": "°C"}]));
+    assert_eq!(gateway.at(5), ["freezer Firing 0-: t is -0.5 °C, above -15"]);
+    assert_ne!(gateway.evaluator.open_episodes().next().unwrap().id, first);
+
+    gateway.evaluator.forget_device("freezer", START_MS + 6 * MINUTE_MS);
+    let reason = "no longer watched, because the device was removed; before, t is -0.5 °C, above -15";
+    assert_eq!(gateway.at(6), [format!("freezer Unwatched 0-6: {reason}")]);
+}
+
+#[test]
+fn rules_select_by_gateway_group_and_label() {
+    let watched = |keys: Value| {
+        let rules = rule_set(&warm(&keys), &json!([]));
+        ["freezer", "van"].into_iter().filter(|device| !rules.rules_of(device, "t").is_empty()).collect::<Vec<_>>()
+    };
+    assert_eq!(watched(json!({"gateway": "store-*", "group": "north"})), ["freezer", "van"]);
+    assert_eq!(watched(json!({"labels": {"place": "Ber*"}})), ["freezer"]);
+    assert_eq!(watched(json!({"labels": {"place": "road", "owner": "anna"}})), ["van"]);
+    for keys in [json!({"gateway": "press-*"}), json!({"group": "south"}), json!({"labels": {"place": "Rome"}})] {
+        assert_eq!(rule_set(&warm(&keys), &json!([{"scale": 2}])), RuleSet::default(), "{keys}");
+    }
+}
+
+#[test]
+fn devices_with_many_bad_series_leave_room_for_another() {
+    let mut gateway = Gateway::with(&json!([{"name": "any", "series": "*", "above": 0}]));
+    let bad: Value = (0..1000).map(|n| (format!("s{n}"), json!(1))).collect();
+    for n in 0..30 {
+        gateway.post_as(0, &format!("loud-{n}"), "/", None, &bad);
+    }
+    assert!(matches!(gateway.evaluator.take_limit(), Some((Limit::Series, _))));
+    assert_eq!(gateway.at(0).len(), 2000 + 20 * 2);
+    gateway.post(1, &json!({"t": 5}));
+    assert_eq!(gateway.at(1), ["freezer Firing 1-: t is 5, above 0"]);
+}
+
+#[test]
+fn flapping_device_ends_its_last_episode_late_but_with_the_right_time() {
+    let mut gateway = Gateway::with(&warm(&json!({})));
+    for _ in 0..1500 {
+        gateway.post(0, &json!({"t": -5}));
+        gateway.post(0, &json!({"t": -20}));
+    }
+    assert_eq!(gateway.at(0).len(), 2001);
+    assert!(matches!(gateway.evaluator.take_limit(), Some((Limit::Flapping, _))));
+    assert_eq!(gateway.at(1), ["freezer Resolved 0-0: t is -20; the worst value was -5"]);
+}
+
+#[test]
+fn invalid_rule_names_its_key() {
+    for (keys, key) in [
+        (json!({"name": "Warm"}), "name"),
+        (json!({"series": null}), "series"),
+        (json!({"below": 0}), "above"),
+        (json!({"below": -16, "hysteresis": 1}), "hysteresis"),
+        (json!({"when": "silent"}), "above"),
+        (json!({"when": "silent", "above": null, "for_ms": 0}), "for"),
+        (json!({"when": "disk-full", "above": null, "series": null, "group": "north"}), "group"),
+    ] {
+        let rule: Rule = serde_json::from_str(&warm(&keys)[0].to_string()).unwrap();
+        assert_eq!(rule.check().map_err(|error| error.key()), Err(key), "{keys}");
+    }
+}
+
+#[test]
+fn only_times_of_the_wrong_clock_are_corrected() {
+    let mut gateway = Gateway::with(&warm(&json!({})));
+    gateway.post(0, &json!({"t": -5}));
+    let started = gateway.evaluator.take_transitions().remove(0);
+    let mut ended = Episode { until: Some(Timestamp::from_unix_ms(50_000)), ..started.clone() };
+    ended.correct_times(Timestamp::from_unix_ms(51_000), Timestamp::from_unix_ms(START_MS + 901_000));
+    assert_eq!((ended.since, ended.until), (started.since, Some(Timestamp::from_unix_ms(START_MS + 900_000))));
+}
+
+proptest! {
+    #[test]
+    fn saving_and_restoring_changes_no_transition(
+        steps in prop::collection::vec((0..15_i64, prop::option::of(-19.0..-12.0_f64), any::<bool>()), 1..60),
+    ) {
+        let rules = json!([
+            warm(&json!({"for_ms": 10 * MINUTE_MS, "hysteresis": 1}))[0],
+            {"name": "probe", "when": "silent", "series": "t", "for_ms": 12 * MINUTE_MS},
+        ]);
+        let mut steady = Gateway::with(&rules);
+        let mut restored = Gateway::with(&rules);
+        let mut minute = 0;
+        for (pause, t, is_restored) in steps {
+            minute += pause;
+            if is_restored {
+                restored.evaluator = serde_json::from_str(&serde_json::to_string(&restored.evaluator).unwrap()).unwrap();
+            }
+            // Sensors send few digits, and serde_json 1.0 reads those back exactly.
+            let data = json!({"t": t.map(|t| (t * 10.0).round() / 10.0)});
+            steady.post(minute, &data);
+            restored.post(minute, &data);
+            prop_assert_eq!(restored.evaluator.take_transitions(), steady.evaluator.take_transitions());
+        }
+    }
+}

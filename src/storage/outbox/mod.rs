@@ -338,7 +338,11 @@ impl Outbox {
             dir,
         };
         let mut names: Vec<_> = config.lanes.iter().map(|l| l.name.clone()).collect();
-        names.extend(inspect::lane_names(&context.dir).into_iter().filter(|name| name == EPISODES_LANE));
+        // No configuration names the lane for episodes. It is open once it has had an event.
+        let episodes = EPISODES_LANE.to_owned();
+        if !names.contains(&episodes) && inspect::lane_names(&context.dir).contains(&episodes) {
+            names.push(episodes);
+        }
         names.extend(inspect::abandoned(&context.dir, &context.identity, &names)?);
         // Drained lanes that are no longer configured keep their small files.
         let closed = inspect::lane_names(&context.dir).into_iter().filter(|name| !names.contains(name)).count();

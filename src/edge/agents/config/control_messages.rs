@@ -275,7 +275,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     pub(super) async fn handle_request(&mut self, request: GatewayRequest) {
         if let Action::AlertRules { version, rules } = request.action {
-            self.alerts.set_fleet_rules(rules, version);
+            if let Some(alerts) = self.edge.alerts() {
+                alerts.set_fleet_rules(rules, version);
+            }
             return;
         }
         let Action::DeviceLists { owners, list } = &request.action else {

@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::device_access::DeviceAccess;
+use crate::alerts::Alerts;
 use crate::inference::NotScoringError;
 use tidegate_common::event::Event;
 use tidegate_common::net::ByteCounter;
@@ -109,7 +110,9 @@ pub trait Reconfigurable: Send + Sync + 'static {
     fn set_allowlist(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Starts to deliver the lanes that the outbox has opened by itself.
-    fn deliver_new_lanes(&mut self) -> impl Future<Output = Result<(), Self::Error>> + Send;
+    fn deliver_new_lanes(&mut self) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        async { Ok(()) }
+    }
 
     /// Makes the tested configuration final by applying the settings that [`Self::apply_provisionally`] held back.
     fn commit(&mut self) -> impl Future<Output = Result<(), Self::Error>> + Send;
@@ -135,6 +138,11 @@ pub trait Reconfigurable: Send + Sync + 'static {
 
     /// Returns the authenticator, which holds the device lists from the cloud.
     fn authenticator(&self) -> Option<Authenticator> {
+        None
+    }
+
+    /// Returns `None` if this gateway applies no alert rules.
+    fn alerts(&self) -> Option<&Alerts> {
         None
     }
 

@@ -15,7 +15,6 @@ use super::local_file::LocalFile;
 use super::log_selection::{LogStart, newest};
 use super::reporter::ReportHeader;
 use crate::agents::startup::AgentContext;
-use crate::alerts::Alerts;
 use crate::blocking::{BlockingError, run_blocking};
 use crate::command_json;
 use tidegate_commands::{CommandError, CommandState, Commands};
@@ -56,7 +55,6 @@ pub(super) struct Requests {
     tasks: Tasks,
     clock: Clock,
     commands: Commands,
-    alerts: Alerts,
     diagnostics: Option<Arc<dyn Diagnostics>>,
     permits: Arc<Semaphore>,
     /// Lets one request at a time read logs or run checks.
@@ -119,7 +117,6 @@ impl Requests {
             tasks: context.tasks.clone(),
             clock: context.clock.clone(),
             commands: context.commands.clone(),
-            alerts: context.alerts.clone(),
             diagnostics,
             permits: Arc::new(Semaphore::new(2 * REQUESTS_MAX)),
             diagnosis_lock: Arc::default(),
@@ -157,7 +154,8 @@ impl Requests {
                 Err(error) => self.spawn(permit, answer.fail(error)),
             },
             Action::ForgetDevice { device } => {
-                let reply = if self.alerts.forget_device(device) { Ok(Vec::new()) } else { Err(RequestError::Busy) };
+                let is_queued = edge.alerts().is_none_or(|alerts| alerts.forget_device(device));
+                let reply = if is_queued { Ok(Vec::new()) } else { Err(RequestError::Busy) };
                 self.spawn(permit, finish(answer, reply));
             }
             Action::ModbusRead { device, unit, span } => {
