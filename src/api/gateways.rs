@@ -19,11 +19,14 @@ pub struct GatewayView {
     pub gateway: String,
     /// Whether the gateway is online.
     pub present: bool,
-    /// Time of the last report, or null if the gateway has never reported.
+    /// Time of the last report, or null if none is known.
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub last_seen_at: Option<String>,
     /// Whether its last report said that it stops.
     pub stopped: bool,
+    /// When it lost its connection, unless it is back. Only a server with the embedded broker knows that.
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub disconnected_at: Option<String>,
     pub standing: Standing,
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
@@ -66,7 +69,7 @@ pub struct GatewayView {
     pub previous: Vec<LayerView>,
     /// The result of the last assignment that it has reported on.
     pub decided: Option<AssignmentResultView>,
-    /// The last cloud message that the gateway rejected. Cleared when the gateway is assigned a new configuration.
+    /// The last cloud message that the gateway rejected. Cleared when it is assigned or accepts a new configuration.
     pub refused: Option<RejectionView>,
     /// ID of the key with which the gateway signs its status reports.
     pub key: Option<String>,

@@ -10,7 +10,7 @@ use tidegate_common::observe::refusals::RefusalSummary;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Status {
-    /// Whether every lane is being stored.
+    /// Whether every lane is being stored. The lane `episodes` counts only once it has a topic.
     pub ready: bool,
     pub version: String,
     /// Whether this process keeps the history and sends the alerts.
@@ -20,7 +20,7 @@ pub struct Status {
     pub lanes: Vec<LaneStatus>,
     pub control: ControlStatus,
     /// Topics that a client has locked with an exclusive producer, each with the remedy.
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
     pub refused: Vec<RefusalSummary>,
 }
 
@@ -47,7 +47,7 @@ pub struct LaneStatus {
     pub last_problem: Option<Problem>,
 }
 
-/// A current or past failure of one of a lane's components.
+/// A failure of one of the process's components.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "LaneProblem"))]
 pub struct Problem {
@@ -55,6 +55,17 @@ pub struct Problem {
     pub text: String,
     /// Start of the failure, in Unix milliseconds.
     pub since_ms: i64,
+}
+
+impl Problem {
+    /// Returns a problem for each of `texts`. It keeps its time if it is among the `known` ones, and else starts now.
+    pub fn with_times(texts: Vec<String>, known: &[Self], now_ms: i64) -> Vec<Self> {
+        let with_time = |text: String| {
+            let since_ms = known.iter().find(|known| known.text == text).map_or(now_ms, |known| known.since_ms);
+            Self { text, since_ms }
+        };
+        texts.into_iter().map(with_time).collect()
+    }
 }
 
 /// The control plane section of `/v1/status`.
@@ -67,7 +78,10 @@ pub struct ControlStatus {
     pub leader: Option<String>,
     /// The leader's term.
     pub epoch: u64,
+    /// Number of gateways that have reported.
     pub gateways: usize,
+    /// Number of further gateways that have joined.
+    pub unreported: usize,
     /// Number of gateways that are online.
     pub present: usize,
     pub documents: usize,
@@ -82,7 +96,7 @@ pub struct ControlStatus {
     pub bundle_epoch: u64,
     /// Number of gateways that have not yet been sent their current configuration assignment.
     pub to_send: usize,
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
     /// Whether the process is still reading its control topics for the first time.
     pub reading: bool,
 }

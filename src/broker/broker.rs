@@ -95,6 +95,7 @@ impl Broker {
             clock,
             retention_clock,
             disk_errors: Default::default(),
+            gateway_observer: Default::default(),
         };
         let broker = Self {
             publish_memory: Arc::new(Semaphore::new(PUBLISH_BYTES.max(3 * MESSAGE_BYTES_MAX))),

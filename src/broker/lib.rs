@@ -45,6 +45,7 @@ use std::time::Duration;
 
 pub use auth::{TokenError, token};
 pub use listener::SharedPort;
+pub use store::GatewayObserver;
 
 use broker::Broker;
 use listener::{Listeners, PortUsage};
@@ -125,6 +126,11 @@ impl RunningBroker {
     pub fn register_metrics(&self, metrics: &Metrics) {
         let collector = BrokerCollector { broker: self.broker.clone(), ports: self.ports.clone() };
         metrics.register(|registry| registry.register_collector(Box::new(collector)));
+    }
+
+    /// Tells `observer` from now on which gateways connect, and which lose their connection. Only the first call counts.
+    pub fn observe_gateways(&self, observer: GatewayObserver) {
+        self.broker.store.gateway_observer.get_or_init(|| observer);
     }
 
     /// Closes all connections and saves the subscriptions' positions. Returns `false` if that took too long.

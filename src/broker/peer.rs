@@ -78,6 +78,10 @@ impl Peer {
         }
     }
 
+    pub fn is_gateway(&self) -> bool {
+        self.instance.is_some()
+    }
+
     pub fn send(&self, kind: Type, command: &impl Message) {
         self.queue(|out| frame::put(out, kind, command, 0), &Bytes::new());
     }

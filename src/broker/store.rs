@@ -4,7 +4,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 
 use pulsar::message::proto::ServerError;
 use tokio::sync::{Notify, oneshot};
@@ -40,7 +40,14 @@ pub struct Store {
     pub clock: Clock,
     pub retention_clock: RetentionClock,
     pub disk_errors: LogThrottle,
+    pub gateway_observer: OnceLock<GatewayObserver>,
 }
+
+/// A function that is called with a topic and `true` when a gateway subscribes to it. It gets `false` when the topic's
+/// last consumer was a gateway whose connection has ended before it closed that consumer.
+///
+/// The topic is locked meanwhile, so the calls are in order and must be short.
+pub type GatewayObserver = Box<dyn Fn(&str, bool) + Send + Sync>;
 
 impl Store {
     /// Logs a disk error, and returns it for the client.

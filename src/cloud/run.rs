@@ -126,7 +126,7 @@ pub fn start(
     let _ = files::create_data_dir(&config.cloud.data_dir);
     let retention_clock = Arc::new(RetentionClock::open(&config.cloud.data_dir, clock.clone()));
     retention::watch_clock(tasks, retention_clock.clone(), monitors.first().cloned());
-    let control = Control::start(tasks, config, monitors.clone(), &clock, retention_clock.clone(), metrics)?;
+    let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
     let replays = Replays::new(tasks, config, control.senders.clone(), &clock)?;
     let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
     let tls = load_tls(tasks, config, &clock, metrics)?;
@@ -163,7 +163,7 @@ pub fn start(
             access: api::AccessControl::new(config),
             tls,
             operator_log,
-            problems: lock_watch::start(tasks, config, metrics),
+            problems: lock_watch::start(tasks, config, clock, metrics),
         },
     );
     Ok((monitors, control))

@@ -51,11 +51,20 @@ pub struct Problem {
     /// The cause and the remedy.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
+    /// For how long the problem has been seen, in seconds. A wrong clock has no effect on it, and a restart resets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lasted_s: Option<u64>,
 }
 
 impl Problem {
     pub fn error(code: &str, summary: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self { code: code.to_owned(), severity: Severity::Error, summary: summary.into(), detail: detail.into() }
+        Self {
+            code: code.to_owned(),
+            severity: Severity::Error,
+            summary: summary.into(),
+            detail: detail.into(),
+            lasted_s: None,
+        }
     }
 
     pub fn warning(code: &str, summary: impl Into<String>, detail: impl Into<String>) -> Self {
@@ -71,9 +80,6 @@ pub struct Health {
     /// The current problems, errors first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
-    /// The last error of a link to the broker within the last hour, even if the link works again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub link_error: Option<String>,
     /// Free space on the file system of the data directory, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub free_bytes: Option<u64>,
@@ -113,9 +119,6 @@ impl Health {
             bound(summary, TEXT_BYTES_MAX / 4);
             bound(detail, TEXT_BYTES_MAX);
         }
-        if let Some(error) = &mut self.link_error {
-            bound(error, TEXT_BYTES_MAX);
-        }
         if let Some(version) = &mut self.bundle {
             bound(version, VERSION_BYTES_MAX);
         }
@@ -131,6 +134,5 @@ impl Health {
             + 128 * (2 + self.problems.len())
             + self.alerts.as_ref().map_or(0, AlertStatus::bytes)
             + 192 * self.device_lists.len()
-            + self.link_error.as_deref().map_or(0, str::len)
     }
 }

@@ -2,4 +2,5 @@
 
 mod crashes;
 mod on_site;
+mod presence;
 mod site;

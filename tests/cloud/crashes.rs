@@ -164,8 +164,10 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
             3 => {
                 println!("files go on without the database");
                 cloud.wait_delivered(sent.count());
-                let troubles = |status: &serde_json::Value, sink: usize| status["lanes"][sink]["problems"].to_string();
-                let status = cloud.wait_for("/v1/status", |status| troubles(status, 1).contains("cannot connect"));
+                // Each sink has two entries: this lane and `episodes`.
+                let troubles =
+                    |status: &serde_json::Value, entry: usize| status["lanes"][entry]["problems"].to_string();
+                let status = cloud.wait_for("/v1/status", |status| troubles(status, 2).contains("cannot connect"));
                 assert_eq!((&status["lanes"][0]["ready"], troubles(&status, 0)), (&true.into(), "{}".to_owned()));
                 database.restart();
             }

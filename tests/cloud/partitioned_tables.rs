@@ -165,13 +165,13 @@ fn failing_keep_for_shows_in_status_doctor_and_alert() {
          '2020-01-01'); insert into notes values ('a', 'b', 'c', 1)",
     );
     let names_cause = |value: &Value| value.to_string().contains("notes_gateway_run_lane_seq_fkey");
-    let status = site.wait(0, "/v1/status", |status| names_cause(&status["lanes"][1]["problems"]));
+    let status = site.wait(0, "/v1/status", |status| names_cause(&status["lanes"][2]["problems"]));
     assert_eq!(status["ready"], true, "events are still stored");
     site.wait(0, "/v1/alerts", names_cause);
     assert!(site.cli(0, &["doctor"]).1.contains("notes_gateway_run_lane_seq_fkey"));
 
     database.sql("delete from notes");
-    site.wait(0, "/v1/status", |status| status["lanes"][1]["problems"] == json!({}));
+    site.wait(0, "/v1/status", |status| status["lanes"][2]["problems"] == json!({}));
     assert_eq!(database.sql("select count(*) from events"), "0");
 }
 

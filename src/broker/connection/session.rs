@@ -295,7 +295,11 @@ impl Drop for Session<'_> {
     fn drop(&mut self) {
         let _closed = self.peer.closed.clone().drop_guard();
         self.producers.all().into_iter().for_each(Slot::leave_as_producer);
-        self.consumers.all().into_iter().for_each(Slot::leave_as_consumer);
+        for Slot { topic, subscription, key, .. } in self.consumers.all() {
+            if let Some(topic) = topic {
+                topic.remove_lost_consumer(&subscription, key);
+            }
+        }
     }
 }
 

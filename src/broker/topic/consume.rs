@@ -112,9 +112,13 @@ impl Topic {
         let state = &mut *self.lock_existing()?;
         let is_new = self.add_subscription(state, name, offset, is_durable)?;
         let subscriber = state.subscriptions.get_mut(name).ok_or_else(no_subscription)?;
+        let is_gateway = consumer.link.peer.is_gateway();
         subscriber.subscription.join(kind, consumer)?;
         subscriber.linger_ticks = 0;
         subscriber.linger_permit = None;
+        if is_gateway {
+            self.notify_gateway_observer(true);
+        }
         Ok(is_new)
     }
 
@@ -145,6 +149,23 @@ impl Topic {
 
     pub fn remove_consumer(self: &Arc<Self>, name: &str, key: u64) {
         self.leave(&mut self.lock(), name, key);
+    }
+
+    /// Removes a consumer whose connection has ended before its client closed it.
+    pub fn remove_lost_consumer(self: &Arc<Self>, name: &str, key: u64) {
+        let state = &mut *self.lock();
+        let was_gateway = self.leave(state, name, key).is_some_and(|consumer| consumer.link.peer.is_gateway());
+        // A gateway may have reconnected before the broker notices the end of its old connection.
+        let mut consumers = state.subscriptions.values().flat_map(|subscriber| subscriber.subscription.consumers());
+        if was_gateway && !consumers.any(|consumer| consumer.link.peer.is_gateway()) {
+            self.notify_gateway_observer(false);
+        }
+    }
+
+    fn notify_gateway_observer(&self, is_connected: bool) {
+        if let Some(observer) = self.store.gateway_observer.get() {
+            observer(&self.name.to_string(), is_connected);
+        }
     }
 
     fn leave(self: &Arc<Self>, state: &mut State, name: &str, key: u64) -> Option<Consumer<Link>> {

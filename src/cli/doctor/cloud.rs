@@ -1,5 +1,6 @@
 //! The checks that `tidegate doctor` runs for a cloud process.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -129,18 +130,18 @@ fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
 
 /// Reports the problems of the sinks that store events nevertheless.
 fn sink_problems(status: &Status) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for lane in status.lanes.iter().filter(|lane| lane.ready) {
-        for problem in lane.problems.values() {
-            let why = "events are still stored, but their disk fills up";
-            let finding =
-                Finding::from_error("sink", &problem.text, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade();
-            if !findings.contains(&finding) {
-                findings.push(finding);
-            }
-        }
+    // All lanes of a sink have the same problem.
+    let mut since_by_text = BTreeMap::new();
+    for problem in status.lanes.iter().filter(|lane| lane.ready).flat_map(|lane| lane.problems.values()) {
+        since_by_text.entry(&problem.text).or_insert(problem.since_ms);
     }
-    findings
+    let now_ms = Clock::system().unix_ms();
+    let finding = |(text, since_ms): (&String, i64)| {
+        let why = "events are still stored, but their disk fills up";
+        let finding = Finding::from_error("sink", text, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade();
+        finding.lasting(u64::try_from(now_ms.saturating_sub(since_ms) / 1000).ok())
+    };
+    since_by_text.into_iter().map(finding).collect()
 }
 
 /// Reports why history does not answer. Returns `None` if it does, if it is turned off, or if no process runs.

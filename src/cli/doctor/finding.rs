@@ -33,6 +33,11 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// Adds for how many seconds the problem has lasted, if that is known.
+    pub fn lasting(self, seconds: Option<u64>) -> Self {
+        Self { what: self.what + &crate::shared::text::lasted(seconds), ..self }
+    }
+
     pub fn ok(check: &'static str, what: impl Into<String>) -> Self {
         Self { check: check.into(), level: Level::Ok, what: what.into(), why: String::new(), remedy: String::new() }
     }

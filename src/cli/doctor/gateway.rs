@@ -103,27 +103,29 @@ fn status_findings(status: &GatewayStatus, pid: Option<u32>) -> Vec<Finding> {
         )];
     }
     for lane in status.lanes.iter().flatten() {
-        add_lane_findings(lane, &mut findings);
+        add_lane_findings(status, lane, &mut findings);
     }
     for warning in &status.warnings {
         let why = "persistent MQTT sessions, retained messages and commands are rejected";
-        findings.push(Finding::from_error(NAME, warning, why, "check the disk's free space and dmesg"));
+        let finding = Finding::from_error(NAME, warning, why, "check the disk's free space and dmesg");
+        findings.push(finding.lasting(status.lasted_s("journal-failing", None)));
     }
     findings
 }
 
-fn add_lane_findings(lane: &Lane, findings: &mut Vec<Finding>) {
+fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Finding>) {
+    let lasted_s = |code| status.lasted_s(code, Some(&lane.name));
     let about = |text: &str| format!("lane {}: {text}", lane.name);
     if let Some(reason) = &lane.refusing {
         let why = "devices get 503 responses and must keep their events";
         let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to the broker so that the \
              backlog drains";
-        findings.push(Finding::from_error("outbox", &about(reason), why, remedy));
+        findings.push(Finding::from_error("outbox", &about(reason), why, remedy).lasting(lasted_s("events-refused")));
     }
     let link = &lane.link;
     if let Some(warning) = &link.warning {
         let why = "events are still delivered, but this should be fixed";
-        findings.push(Finding::from_error("lanes", &about(warning), why, ""));
+        findings.push(Finding::from_error("lanes", &about(warning), why, "").lasting(lasted_s("lane-warning")));
     }
     if lane.dead_letters > 0 {
         let why = "the broker rejects these events; all others are delivered";
@@ -134,13 +136,15 @@ fn add_lane_findings(lane: &Lane, findings: &mut Vec<Finding>) {
     match (link.state, &link.last_error) {
         (LinkState::Down | LinkState::Connecting, Some(error)) => {
             let why = format!("nothing is lost: {waiting} events are waiting on disk");
-            findings.push(Finding::from_error("lanes", &about(error), &why, "see the pulsar findings below"));
+            let finding = Finding::from_error("lanes", &about(error), &why, "see the pulsar findings below");
+            findings.push(finding.lasting(lasted_s("uplink-down")));
         }
         (LinkState::Off, _) => {}
         (LinkState::Held, _) if !link.paused_by.contains("quiet_hours") => {
             let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
             let remedy = "wait, or raise the limit with a push or a reload";
-            findings.push(Finding::warning("lanes", about(&link.paused_by), &why, remedy));
+            findings
+                .push(Finding::warning("lanes", about(&link.paused_by), &why, remedy).lasting(lasted_s("lane-paused")));
         }
         (state, _) => {
             findings.push(Finding::ok("lanes", about(&format!("{}, {waiting} events waiting", state.text()))));

@@ -5,9 +5,9 @@ use serde_json::Value;
 
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
-use crate::shared::gateway_state::{labels, state};
+use crate::shared::gateway_state::{labels, last_known_problems, state};
 use crate::shared::table::table;
-use crate::shared::text::{ago, document_label, json_line, or_dash};
+use crate::shared::text::{ago, document_label, json_line, lasted, or_dash};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_common::event::Timestamp;
@@ -109,23 +109,23 @@ fn unknown_keys(UnknownKeyList { items: keys, dropped }: &UnknownKeyList) -> Str
 
 /// Returns a table with the figures of the last heartbeats, and then each problem with its cause.
 fn health(gateways: &[GatewayView]) -> String {
-    let head = [
-        "GATEWAY",
-        "FREE DISK",
-        "FLASH PER DAY",
-        "LINK SINCE START",
-        "CERTIFICATE",
-        "CLOCK",
-        "RESTARTS",
-        "LAST LINK ERROR",
-    ];
+    let head =
+        ["GATEWAY", "FREE DISK", "FLASH PER DAY", "LINK SINCE START", "CERTIFICATE", "CLOCK", "RESTARTS", "AS OF"];
     let mut out = table(&head, &gateways.iter().map(health_row).collect::<Vec<_>>());
     for gateway in gateways {
-        for Problem { severity, summary, detail, .. } in &gateway.problems {
-            out += &format!("\n{}: {}: {summary}: {detail}\n", gateway.gateway, severity.text());
+        let name = &gateway.gateway;
+        for Problem { severity, summary, detail, lasted_s, .. } in &gateway.problems {
+            out += &format!("\n{name}: {}: {summary}: {detail}{}\n", severity.text(), lasted(*lasted_s));
+        }
+        for Problem { severity, summary, detail, .. } in last_known_problems(gateway) {
+            out += &format!("\n{name}, {}: {}: {summary}: {detail}\n", last_seen(gateway), severity.text());
         }
     }
     out
+}
+
+fn last_seen(gateway: &GatewayView) -> String {
+    gateway.last_seen_at.as_deref().map_or_else(|| "never".to_owned(), |time| ago(Some(time)))
 }
 
 fn health_row(gateway: &GatewayView) -> Vec<String> {
@@ -142,7 +142,7 @@ fn health_row(gateway: &GatewayView) -> Vec<String> {
         or_dash(health.and_then(|health| health.certificate_expiry_s).map(date)),
         or_dash(gateway.clock_offset_ms.map(clock_offset)),
         or_dash(health.map(|health| health.restarts)),
-        or_dash(health.and_then(|health| health.link_error.as_ref())),
+        last_seen(gateway),
     ]
 }
 
@@ -166,7 +166,7 @@ fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
         labels(&gateway.labels),
         or_dash(gateway.join_token.as_ref()),
         or_dash(gateway.software.as_ref()),
-        ago(gateway.last_seen_at.as_deref()),
+        last_seen(gateway),
         or_dash(gateway.committed.as_ref().map(|running| document_label(&running.document))),
         or_dash(gateway.assignment.as_ref().map(|assigned| document_label(&assigned.document))),
         state(gateway),

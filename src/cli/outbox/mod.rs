@@ -16,12 +16,12 @@ use crate::shared::args::http_url;
 use crate::shared::data_dir::{DataDirArgs, no_outbox};
 use crate::shared::error::CliError;
 use crate::shared::gateway_client::gateway_status;
-use crate::shared::gateway_status::{GatewayStatus, Lane, Wear};
+use crate::shared::gateway_status::{GatewayStatus, Lane, LinkState, Wear};
 use crate::shared::installed::STATUS_CONFIG_HELP;
 use crate::shared::local_process;
 use crate::shared::service::act_as_service;
 use crate::shared::terminal::print;
-use crate::shared::text::{escape_control, or_dash};
+use crate::shared::text::{escape_control, lasted, or_dash};
 use tidegate_config::EdgeConfig;
 use tidegate_storage::outbox::{Inspection, LaneStatus, inspect};
 
@@ -172,7 +172,7 @@ fn marked_as_running(mut status: Value) -> Value {
 
 fn table(status: &Value) -> String {
     let OutboxStatus { running, data_dir, gateway } = OutboxStatus::deserialize(status).unwrap_or_default();
-    let incarnation = escape_control(&or_dash(gateway.incarnation));
+    let incarnation = escape_control(&or_dash(gateway.incarnation.as_ref()));
     let mut out = if running {
         format!("running, incarnation {incarnation}\n")
     } else {
@@ -182,12 +182,13 @@ fn table(status: &Value) -> String {
         "{:<16} {:>12} {:>12} {:>12} {:>12} {:>12}\n",
         "lane", "on disk", "confirmed", "waiting", "bytes", "disk bytes"
     );
-    out.extend(gateway.lanes.iter().flatten().map(lane_lines));
+    out.extend(gateway.lanes.iter().flatten().map(|lane| lane_lines(&gateway, lane)));
     out.extend(gateway.wear.as_ref().and_then(wear_line));
     out
 }
 
-fn lane_lines(lane: &Lane) -> String {
+fn lane_lines(gateway: &GatewayStatus, lane: &Lane) -> String {
+    let duration_of = |code| lasted(gateway.lasted_s(code, Some(&lane.name)));
     let Lane { last_seq, confirmed_seq, backlog_events, backlog_bytes, disk_bytes, dead_letters, .. } = lane;
     let mut out = format!(
         "{:<16} {last_seq:>12} {confirmed_seq:>12} {backlog_events:>12} {backlog_bytes:>12} {disk_bytes:>12}\n",
@@ -202,10 +203,10 @@ fn lane_lines(lane: &Lane) -> String {
         out += &format!("  {dead_letters} dead letters: see `tidegate outbox dead-letters list`\n");
     }
     if let Some(reason) = &lane.refusing {
-        out += &format!("  rejecting events: {}\n", escape_control(reason));
+        out += &format!("  rejecting events: {}{}\n", escape_control(reason), duration_of("events-refused"));
     }
-    if let Some(error) = &lane.link.last_error {
-        out += &format!("  last error: {}\n", escape_control(error));
+    if let (LinkState::Down | LinkState::Connecting, Some(error)) = (lane.link.state, &lane.link.last_error) {
+        out += &format!("  last error: {}{}\n", escape_control(error), duration_of("uplink-down"));
     }
     if !lane.lost.is_empty() {
         let lost: Vec<String> = lane.lost.iter().map(|(reason, events)| format!("{events} {reason}")).collect();

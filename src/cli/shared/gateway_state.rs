@@ -1,10 +1,12 @@
 //! Describes a gateway's reported state in words. [pure]
 
+use super::text::lasted;
 use tidegate_api::gateways::{GatewayView, ModelsView};
 use tidegate_api::members::Standing;
 use tidegate_config::layers::Labels;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::assignment_number::{NEW_EPOCH, REPLACE_UNKNOWN};
+use tidegate_fleet::health::Problem;
 use tidegate_fleet::release;
 use tidegate_fleet::report::{ModelOutcome, Outcome};
 
@@ -21,7 +23,8 @@ pub fn state(gateway: &GatewayView) -> String {
     let mut parts = identity_conflicts(gateway);
     parts.extend(absence(gateway).map(str::to_owned));
     parts.extend(assignment_state(gateway));
-    parts.extend(gateway.problems.iter().map(|problem| problem.summary.clone()));
+    parts.extend(gateway.problems.iter().map(|problem| format!("{}{}", problem.summary, lasted(problem.lasted_s))));
+    parts.extend(last_known_problems(gateway).iter().map(|problem| format!("when last seen: {}", problem.summary)));
     parts.extend(model_failures(&gateway.models));
     parts.extend(upgrade_progress(&gateway.models).map(str::to_owned));
     if gateway.lacks_trust_bundle {
@@ -36,6 +39,14 @@ pub fn state(gateway: &GatewayView) -> String {
         parts.push(format!("has a document or a device list that this cloud does not know ({REPLACE_UNKNOWN})"));
     }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
+}
+
+/// Returns the problems that a gateway had before it went offline. They may have ended since.
+pub fn last_known_problems(gateway: &GatewayView) -> &[Problem] {
+    match &gateway.health {
+        Some(health) if !gateway.present => &health.problems,
+        _ => &[],
+    }
 }
 
 /// Describes a gateway that is not a regular member of the fleet. Nothing else about it matters then.
@@ -88,6 +99,8 @@ fn absence(gateway: &GatewayView) -> Option<&'static str> {
         None
     } else if gateway.stopped {
         Some("stopped")
+    } else if gateway.disconnected_at.is_some() {
+        Some("disconnected")
     } else {
         Some("offline")
     }

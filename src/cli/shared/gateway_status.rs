@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use tidegate_common::observe::refusals::RefusalSummary;
+use tidegate_fleet::health::Problem;
 
 #[derive(Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(serde::Serialize))]
@@ -23,6 +24,16 @@ pub struct GatewayStatus {
     pub membership: Membership,
     pub refused: Option<Vec<RefusalSummary>>,
     pub warnings: Vec<String>,
+    pub problems: Vec<Problem>,
+}
+
+impl GatewayStatus {
+    /// Returns for how long the problem `code` has lasted, in seconds. With a `lane`, only a problem that names it counts.
+    pub fn lasted_s(&self, code: &str, lane: Option<&str>) -> Option<u64> {
+        let names = |problem: &Problem, lane| problem.summary.split([' ', ',']).any(|word| word == lane);
+        let mut with_code = self.problems.iter().filter(|problem| problem.code == code);
+        with_code.find(|problem| lane.is_none_or(|lane| names(problem, lane)))?.lasted_s
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -45,13 +45,22 @@ pub fn document_label(document: &NamedDocument) -> String {
 pub fn ago(time: Option<&str>) -> String {
     let then = time.and_then(|text| Timestamp::parse(text).ok());
     let Some(then) = then else { return "-".to_owned() };
-    let seconds = (Clock::system().unix_ms() - then.unix_ms()).max(0) / 1000;
+    format!("{} ago", rough_duration((Clock::system().unix_ms() - then.unix_ms()).max(0).unsigned_abs() / 1000))
+}
+
+/// Formats a duration in its largest fitting unit, such as "3 h".
+pub fn rough_duration(seconds: u64) -> String {
     match seconds {
-        0..120 => format!("{seconds} s ago"),
-        120..7_200 => format!("{} min ago", seconds / 60),
-        7_200..172_800 => format!("{} h ago", seconds / 3_600),
-        _ => format!("{} d ago", seconds / 86_400),
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} d", seconds / 86_400),
     }
+}
+
+/// Returns a remark such as " (for 3 h)" to follow a problem, or nothing if its duration is unknown.
+pub fn lasted(seconds: Option<u64>) -> String {
+    seconds.map(|seconds| format!(" (for {})", rough_duration(seconds))).unwrap_or_default()
 }
 
 /// Replaces control characters, so that text from gateways and devices cannot control the terminal or forge output

@@ -39,6 +39,7 @@ use crate::export::Exports;
 use crate::fleet::Control;
 use crate::keeper::Keeper;
 use crate::replay::Replays;
+use crate::store::lane::TOPIC_PART;
 use crate::store::lane_monitor::LaneMonitor;
 use crate::stream::LiveStream;
 use tidegate_api::status::{Health, HealthStatus, Status};
@@ -51,6 +52,7 @@ use tidegate_common::security::server::ServerTls;
 use tidegate_common::security::strangers::Strangers;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::EPISODES_LANE;
 use tidegate_config::cloud::Http;
 use tidegate_console::Page;
 
@@ -105,7 +107,7 @@ pub(super) struct ApiContext {
     pub access: AccessControl,
     pub tls: Option<ServerTls>,
     pub operator_log: OperatorLog,
-    pub problems: tokio::sync::watch::Receiver<Vec<String>>,
+    pub problems: tokio::sync::watch::Receiver<Vec<tidegate_api::status::Problem>>,
 }
 
 /// The sources of the API's connections.
@@ -432,7 +434,9 @@ fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
 
 fn status(shared: &ApiContext) -> Status {
     let lanes: Vec<_> = shared.monitors.iter().map(LaneMonitor::status).collect();
-    let ready = lanes.iter().all(|lane| lane.ready);
+    // A tenant that was provisioned without the built-in lane must not take the process out of service.
+    let ready =
+        lanes.iter().all(|lane| lane.ready || lane.lane == EPISODES_LANE && lane.problems.contains_key(TOPIC_PART));
     Status {
         ready,
         version: env!("CARGO_PKG_VERSION").to_owned(),

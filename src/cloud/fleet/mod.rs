@@ -71,7 +71,6 @@ use crate::store::senders::Senders;
 use crate::topics::FanoutWriter;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 
@@ -102,7 +101,6 @@ impl Control {
         config: &CloudConfig,
         lanes: Arc<[LaneMonitor]>,
         clock: &Clock,
-        retention_clock: Arc<RetentionClock>,
         metrics: &Metrics,
     ) -> Result<Self, SetupError> {
         let controller_key = config.control.controller_key.as_deref().map(topics::read_controller_key).transpose()?;
@@ -148,7 +146,9 @@ impl Control {
         tasks.spawn_contained("control permissions", permissions.clone().run(stop.clone()));
         tasks.spawn_contained("control tag secrets", tag_secrets::run(topics.keys.clone(), stop.clone()));
         tasks.spawn_contained("control snapshots", topics.reports.clone().save_snapshots(stop.clone()));
-        tasks.spawn_contained("control metrics", gauges.run(retention_clock, stop.clone()));
+        tasks.spawn_contained("control metrics", gauges.run(stop.clone()));
+        let views = Arc::new(Views::new(&topics, election, permissions.clone()));
+        tasks.spawn_contained("control problems", views.clone().watch_problems(stop.clone()));
         let models = Models::start(tasks, config, &topics, metrics);
 
         Ok(Self {
@@ -156,16 +156,23 @@ impl Control {
             senders: topics.keys.senders.clone(),
             joining: Arc::new(Joining::new(&topics, secrets.clone(), permissions.clone(), approvals.clone(), metrics)),
             tokens: Arc::new(JoinTokens::new(&topics, secrets.clone(), permissions.clone())),
-            gateways: Arc::new(GatewayChanges::new(&topics, secrets, permissions.clone(), approvals.clone(), lanes)),
+            gateways: Arc::new(GatewayChanges::new(&topics, secrets, permissions, approvals.clone(), lanes)),
             approvals,
             documents: Arc::new(DocumentUploads::new(&topics, checks.clone())),
             rollouts: Arc::new(RolloutRequests::new(&topics, checks)),
             requests,
             device_lists,
             descriptions: topics.descriptions.clone(),
-            views: Arc::new(Views::new(&topics, election, permissions)),
+            views,
             model_views: Arc::new(ModelViews::new(&topics, &models)),
             models,
         })
+    }
+
+    /// Returns the function with which the embedded broker says that a gateway has subscribed to a topic (`true`), or
+    /// has lost its connection (`false`).
+    pub fn connection_observer(&self) -> impl Fn(&str, bool) + Send + Sync + use<> {
+        let replica = self.replica.clone();
+        move |topic, is_connected| replica.record_connection(topic, is_connected)
     }
 }

@@ -32,6 +32,9 @@ use tidegate_pulsar::wire::LinkError;
 /// channel holds about 10 MB, enough to keep the writer busy.
 pub const CHUNKS: usize = 8;
 
+/// The name under which a lane's status has the problem that its topic cannot be found.
+pub const TOPIC_PART: &str = "topic";
+
 /// Interval between queries of the topic's partition count, which can grow. Events in a new partition wait this long.
 const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -279,7 +282,7 @@ pub async fn run_consumers(
                         PARTITION_POLL_INTERVAL
                     }
                     Ok(partitions) => {
-                        lane.monitor.clear_problem("topic");
+                        lane.monitor.clear_problem(TOPIC_PART);
                         lane.monitor.set_partitions(partitions);
                         let Some(chunks) = &chunks else { continue };
                         for index in known..partitions {
@@ -293,7 +296,7 @@ pub async fn run_consumers(
                     // Running consumers are not affected by a failed partition query.
                     Err(problem) => {
                         if known == 0 {
-                            lane.monitor.set_problem("topic", problem.to_string());
+                            lane.monitor.set_problem(TOPIC_PART, problem.to_string());
                         }
                         backoff.after_failure(random::bits())
                     }

@@ -6,8 +6,10 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
+use tidegate_api::status::Problem;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin::Admin;
@@ -20,14 +22,14 @@ const CHECK_EVERY: Duration = Duration::from_secs(30);
 const RECHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Starts the checks, and returns the current problems with their remedies.
-pub fn start(tasks: &Tasks, config: &CloudConfig, metrics: &Metrics) -> watch::Receiver<Vec<String>> {
+pub fn start(tasks: &Tasks, config: &CloudConfig, clock: Clock, metrics: &Metrics) -> watch::Receiver<Vec<Problem>> {
     let (problems, current) = watch::channel(Vec::new());
     let count = Gauge::default();
     let help = "Topics and partitions that a client has locked with an exclusive producer";
     metrics.register(|r| r.register("cloud_locked_topics", help, count.clone()));
     if !config.is_embedded && config.pulsar.has_admin() {
         let stopping = tasks.stopping().clone();
-        let work = run(Arc::new(config.clone()), problems, count);
+        let work = run(Arc::new(config.clone()), problems, count, clock);
         tasks.spawn_contained("locked topics", async move {
             stopping.run_until_cancelled(work).await;
         });
@@ -35,7 +37,7 @@ pub fn start(tasks: &Tasks, config: &CloudConfig, metrics: &Metrics) -> watch::R
     current
 }
 
-async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<String>>, count: Gauge) {
+async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Problem>>, count: Gauge, clock: Clock) {
     let log = LogThrottle::default();
     loop {
         let config = config.clone();
@@ -46,9 +48,10 @@ async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<String>>, cou
         match checking.await {
             Ok(Ok(locked)) => {
                 let found: Vec<String> = locked.iter().map(ToString::to_string).collect();
+                let found = Problem::with_times(found, &problems.borrow(), clock.unix_ms());
                 let before = problems.send_replace(found.clone());
-                for new_problem in found.iter().filter(|text| !before.contains(text)) {
-                    tracing::error!("{new_problem}");
+                for new_problem in found.iter().filter(|problem| !before.contains(problem)) {
+                    tracing::error!("{}", new_problem.text);
                 }
                 if found.is_empty() && !before.is_empty() {
                     tracing::info!("no topic is locked any more");

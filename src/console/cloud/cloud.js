@@ -48,22 +48,16 @@ function troubles(status, error) {
   const lanes = status.lanes.flatMap(({ lane, problems }) =>
     Object.entries(problems).map(([part, problem]) => ({ ...problem, where: `lane ${lane}`, part })),
   );
-  const locked = status.problems.map((text) => ({ text, where: "the broker" }));
-  const control = status.control.problems.map((text) => ({ text, where: "rollouts and gateways" }));
-  /** @type {(Partial<Api["LaneProblem"]> & { where: string, part?: string })[]} */
+  const locked = status.problems.map((problem) => ({ ...problem, where: "the broker" }));
+  const control = status.control.problems.map((problem) => ({ ...problem, where: "rollouts and gateways" }));
+  /** @type {(Api["LaneProblem"] & { where: string, part?: string })[]} */
   const problems = [...lanes, ...locked, ...control];
   const causes = groups(problems, (problem) => problem.text);
   const found = [...causes].map(([text, all]) => {
-    const since = Math.min(...all.map((problem) => problem.since_ms ?? Infinity));
+    const since = Math.min(...all.map((problem) => problem.since_ms));
     const parts = [...new Set(all.map((problem) => problem.part).filter(Boolean))].join(", ");
     const where = `${[...new Set(all.map((problem) => problem.where))].join(", ")}${parts && ` (${parts})`}`;
-    return h(
-      "li",
-      {},
-      state("bad", `Problem with ${where}`),
-      `: ${text}`,
-      since < Infinity && [" – since ", moment(since, serverNow)],
-    );
+    return h("li", {}, state("bad", `Problem with ${where}`), `: ${text} – since `, moment(since, serverNow));
   });
   const connecting = status.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
   if (connecting.length)

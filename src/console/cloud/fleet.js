@@ -1,22 +1,22 @@
 // The paginated list of gateways.
 
-import { $, ago, ask, figure, h, number, serverNow, show, state, table } from "./common.js";
+import { $, ago, ask, duration, figure, h, number, serverNow, show, state, table } from "./common.js";
 import { button, confirm, field, link, onAction } from "./actions.js";
 
 /** Gateways per page. */
 const PAGE = 100;
 
-/** @type {(kind: string, text: string, detail?: string) => Child} */
+/** @type {(kind: string, text: string, detail?: Child) => Child} */
 const line = (kind, text, detail) => h("div", {}, state(kind, text), detail);
 
 /** @param {Gateway} gateway */
-export function presence({ standing, present, last_seen_at, problems, stopped }) {
+export function presence({ standing, present, last_seen_at, problems, stopped, disconnected_at }) {
   if (standing === "pending") return state("busy", "waits for approval");
   if (standing === "revoked") return state("bad", "revoked");
   if (standing === "reserved" && !last_seen_at) return state("off", "reserved for a new machine");
   if (present) return state(problems.some(({ severity }) => severity === "error") ? "bad" : "ok", "online");
-  if (!last_seen_at) return state("off", standing === "joined" ? "joined, but silent" : "never seen");
-  return stopped ? state("off", "stopped") : state("bad", "offline");
+  if (!last_seen_at) return standing === "joined" ? state("bad", "joined, but silent") : state("off", "never seen");
+  return stopped ? state("off", "stopped") : state("bad", disconnected_at ? "disconnected" : "offline");
 }
 
 /**
@@ -24,9 +24,12 @@ export function presence({ standing, present, last_seen_at, problems, stopped })
  * @param {boolean} [withDetail]
  */
 export const problems = (gateway, withDetail) =>
-  gateway.problems.map(({ severity, summary, detail }) =>
-    line(severity === "error" ? "bad" : "warn", summary, withDetail && detail ? `: ${detail}` : ""),
-  );
+  (gateway.present ? gateway.problems : (gateway.health?.problems ?? [])).map((problem) => {
+    const { severity, summary, lasted_s } = problem;
+    const detail = withDetail && problem.detail ? `: ${problem.detail}` : "";
+    if (!gateway.present) return line("off", `When last seen: ${summary}`, detail);
+    return line(severity === "error" ? "bad" : "warn", summary, (lasted_s ? ` for ${duration(lasted_s)}` : "") + detail);
+  });
 
 /** @param {Api["DocumentVersion"]} version */
 export function named(version) {
@@ -47,8 +50,8 @@ export function configuration(gateway) {
     committed ? named(committed) : "unknown",
     trial && line("busy", `trial of ${named(trial)}`),
     !trial && assignment?.outstanding && line("busy", `waiting for ${named(assignment)}`),
-    failed && line("bad", decided.outcome, `: ${decided.reason}`),
-    refused && line("bad", "rejected", `: ${refused.reason}`),
+    failed && line("bad", decided.outcome, [" ", ago(decided.at, serverNow), `: ${decided.reason}`]),
+    refused && line("bad", "rejected", [" ", ago(refused.at, serverNow), `: ${refused.reason}`]),
     gateway.lacks_trust_bundle && line("warn", "lacks the newest trust bundle"),
     gateway.ahead && line("bad", "has changes that this cloud does not know"),
     isCloned && line("bad", "cloned", `: ${machines.length} machines use this name`),
@@ -172,19 +175,20 @@ export function fleet(view, _, query) {
   const look = async (status) => {
     const { control, lanes, alerts } = status;
     const isStoring = lanes.every((lane) => lane.ready);
-    const away = control.gateways - control.present;
+    const all = control.gateways + control.unreported;
+    const away = all - control.present;
     // The counts may be out of date while the cloud cannot receive reports.
     const deaf = control.reading ? "still loading" : control.problems.length ? "may be out of date" : "";
     const { firing } = /** @type {Api["Alerts"]} */ (alerts);
-    const fine = deaf || !control.gateways ? "none" : state("ok", "none");
+    const fine = deaf || !all ? "none" : state("ok", "none");
     show(
       $("numbers"),
-      figure("Gateways", control.reading ? "–" : number(control.gateways), deaf || "have reported"),
+      figure("Gateways", control.reading ? "–" : number(all), deaf || "have joined"),
       figure("Online", control.reading ? "–" : number(control.present), deaf || "reported recently"),
       figure(
         "Offline",
         control.reading ? "–" : away ? state("bad", number(away)) : fine,
-        deaf || (away ? "no recent report" : control.gateways ? "all are online" : "no gateways yet"),
+        deaf || (away ? "out of contact" : all ? "all are online" : "no gateways yet"),
       ),
       figure(
         "Storage",
@@ -217,7 +221,7 @@ export function fleet(view, _, query) {
         link("gateways", gateway.gateway),
         [
           presence(gateway),
-          gateway.last_seen_at && !gateway.present && h("div", { class: "soft" }, ago(gateway.last_seen_at, serverNow)),
+          gateway.last_seen_at && h("div", { class: "soft" }, ago(gateway.last_seen_at, serverNow)),
           problems(gateway),
         ],
         gateway.last_seen_at ? number(waiting(gateway)) : "–",
@@ -241,7 +245,7 @@ export function fleet(view, _, query) {
     $("back").disabled = !before.length;
     $("on").disabled = !next;
     const first = before.length * PAGE + 1;
-    const of = filter.size ? "" : ` of ${number(Math.max(control.gateways, first + page.items.length - 1))}`;
+    const of = filter.size ? "" : ` of ${number(Math.max(all, first + page.items.length - 1))}`;
     show($("place"), page.items.length ? `${number(first)}–${number(first + page.items.length - 1)}${of}` : "");
   };
   return { look };

@@ -250,7 +250,7 @@ function about(gateway) {
     "section",
     {},
     h("div", { class: "tools" }, h("h2", {}, name), actions(gateway)),
-    gateway.health && figures(gateway),
+    gateway.present && gateway.health && figures(gateway),
     facts(
       [
         "State",
@@ -260,8 +260,7 @@ function about(gateway) {
           gateway.heartbeat_interval_s ? `; reports at least every ${duration(gateway.heartbeat_interval_s)}` : "",
         ],
       ],
-      gateway.problems.length > 0 && ["Problems", problems(gateway, true)],
-      gateway.health?.link_error && ["Last link error", gateway.health.link_error],
+      problems(gateway).length > 0 && ["Problems", problems(gateway, true)],
       ["Software", gateway.software ? `version ${gateway.software}` : "unknown"],
       ["Groups", gateway.groups.join(", ") || "none"],
       labelText(labels) && ["Labels", labelText(labels)],

@@ -56,15 +56,6 @@ let ring = 0;
 let history = null;
 
 /**
- * Returns when a lane was last connected. Uses the history, because the link's own timestamp resets on each attempt.
- * @param {LaneStatus} lane
- */
-function upUntil(lane) {
-  const points = history?.rings.flatMap((one) => one.lanes[lane.name] ?? []).filter(([, , , , isUp]) => isUp);
-  return points?.length ? serverNow - 1000 * Math.min(...points.map(([secondsAgo]) => secondsAgo)) : null;
-}
-
-/**
  * Lists the current problems, most severe first, as [kind, headline, ...details].
  * @param {Status} status
  */
@@ -81,10 +72,8 @@ function troubles(status) {
     (severity === "critical" ? bad : warn)(`${rule}: ${device}`, " since ", moment(since, serverNow), `: ${summary}`);
   if (firing > open.length) warn(count(firing - open.length, "more alert"));
   const downLanes = status.lanes.filter((lane) => linkOf(lane.link) === "down");
-  for (const { code, severity, summary, detail } of status.problems) {
-    const since = code === "uplink-down" ? downSince(downLanes) : "";
-    (severity === "error" ? bad : warn)(summary, since, detail ? `: ${detail}` : "");
-  }
+  for (const { severity, summary, detail, lasted_s } of status.problems)
+    (severity === "error" ? bad : warn)(summary, ` for ${duration(lasted_s)}`, detail ? `: ${detail}` : "");
   const { downlink } = status;
   const { refused, last } = downlink;
   if (downlink.open && linkOf(downlink.link) === "down") {
@@ -92,11 +81,16 @@ function troubles(status) {
     const isKnown = downLanes.some((lane) => lane.link.last_error === error);
     warn(
       "The control link is down",
+      [" since ", moment(downlink.link.since_ms, serverNow)],
       ": the gateway cannot receive configuration, models or commands",
       !isKnown && error && `: ${error}`,
     );
   }
-  if (refused) warn("The last update from the cloud was rejected", `: ${refused.detail || refused.reason}`);
+  if (refused)
+    warn(
+      "The last update from the cloud was rejected",
+      ` ${duration(refused.age_seconds)} ago: ${refused.detail || refused.reason}`,
+    );
   if (["reverted", "refused", "fallback"].includes(last?.outcome))
     warn(`Configuration ${last.number} was ${last.outcome}`, `: ${last.detail || last.reason}`);
   const off = (serverNow - Date.now()) / 1000;
@@ -106,13 +100,6 @@ function troubles(status) {
       `: the gateway's clock is ${duration(Math.abs(off))} ${off < 0 ? "behind" : "ahead of"} this device's.`,
     );
   return found.sort(([a], [b]) => (a === b ? 0 : a === "bad" ? -1 : 1));
-}
-
-/** @param {LaneStatus[]} lanes */
-function downSince(lanes) {
-  const until = Math.max(0, ...lanes.map(upUntil));
-  if (until) return [" since ", moment(until, serverNow)];
-  return history.uptime_seconds > 86400 ? " for more than a day" : " since the gateway started";
 }
 
 /** @param {Trouble[]} found */
@@ -267,7 +254,7 @@ function lanes(status) {
   const row = (lane) => {
     const { oldest_age_seconds: ageS, drained_in_seconds: drainS } = lane;
     const now = history && rates(history.rings[0].lanes[lane.name] ?? []);
-    const error = lane.link.last_error && [
+    const error = linkOf(lane.link) === "down" && [
       lane.link.last_error,
       h("span", { class: "soft" }, " (", ago(lane.link.last_error_ms, serverNow), ")"),
     ];
@@ -285,7 +272,7 @@ function lanes(status) {
         now ? `${rate(now.accepted)}/s` : "–",
         now ? `${rate(now.confirmed)}/s` : "–",
         number(lane.last_seq),
-        error ?? "none since startup",
+        error || "none",
       ],
     };
   };
@@ -298,7 +285,7 @@ function lanes(status) {
     ["In", "num"],
     ["Out", "num"],
     ["Total accepted", "num"],
-    ["Last error", "wide"],
+    ["Error", "wide"],
   ];
   show($("lanes"), table("Lanes", columns, status.lanes.map(row), "No lanes."));
 }

@@ -43,7 +43,7 @@ interface Downlink {
   committed: Configuration;
   trial?: Configuration & { stage: string; seconds_left?: number; last_failure?: string };
   last?: { number: number; outcome: string; reason: string; detail?: string };
-  refused?: { reason: string; detail?: string };
+  refused?: { reason: string; detail?: string; age_seconds: number };
   models?: ModelStatus[];
   models_wait_for?: string;
 }

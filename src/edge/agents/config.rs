@@ -410,7 +410,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     fn export_status(&self) {
         self.trial.export_metrics();
         let mut snapshot = self.trial.snapshot(self.reader.inbox());
-        snapshot.refused = self.reporter.last_rejection();
+        snapshot.refused = self.reporter.last_rejection(self.report_header().accepted);
         snapshot.local_only = self.storage.is_ignored();
         snapshot.models = self.models.statuses();
         snapshot.models_wait_for = self.models.delay_reason();

@@ -29,7 +29,9 @@ fn push(site: &Site, text: &str, more: &[&str]) -> (i32, String, String) {
 fn problem(site: &Site, words: &str) -> String {
     let of = |status: &Value| {
         let problems = status["control"]["problems"].as_array().cloned().unwrap_or_default();
-        problems.iter().filter_map(Value::as_str).find(|text| text.contains(words)).map(str::to_owned)
+        assert!(problems.iter().all(|problem| problem["since_ms"].as_i64() > Some(0)), "{problems:?}");
+        let mut texts = problems.iter().filter_map(|problem| problem["text"].as_str());
+        texts.find(|text| text.contains(words)).map(str::to_owned)
     };
     of(&site.wait(0, "/v1/status", |status| of(status).is_some())).unwrap()
 }

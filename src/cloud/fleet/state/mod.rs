@@ -26,7 +26,7 @@ use self::device_lists::DeviceListCheck;
 use self::documents::{DocumentUpdate, Documents, UploadInfo};
 use self::layers::Layers;
 use self::membership::record::{Change, Record};
-use self::membership::{Gateway, Members, Refused};
+use self::membership::{Gateway, Members, Refused, Standing};
 use self::recent_changes::RecentChanges;
 use self::reports::answers::Answers;
 use self::reports::keys::Keys;
@@ -274,17 +274,10 @@ impl ControlState {
         self.documents.get(artifact(target?)).map(|known| known.version)
     }
 
-    /// Removes gateways that have no assigned configuration and have not reported for a long time. Returns how many
-    /// were removed.
-    pub fn forget_silent(&mut self, now_ms: u64) -> usize {
-        let rollouts = &self.rollouts;
-        let is_needed =
-            |gateway: &GatewayName| rollouts.assignment(gateway).is_some() || rollouts.rollout_of(gateway).is_some();
-        let gone = self.fleet.forget_silent(now_ms, is_needed);
-        for gateway in &gone {
-            self.keys.forget(gateway);
-        }
-        gone.len()
+    /// Returns the gateways that have joined, but of which no report is known.
+    pub fn unreported(&self) -> impl Iterator<Item = &GatewayName> {
+        let joined = self.members.after(None).filter(|(_, gateway)| gateway.standing == Standing::Joined);
+        joined.map(|(name, _)| name).filter(|name| self.fleet.get(name).is_none())
     }
 
     /// Evicts the oldest unused configuration documents once the limit is exceeded. Call this only after reading the

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::progress::ReaderId;
+use super::report_snapshot::Snapshot;
 use super::{ControlTopics, log_snapshot};
 use crate::topics::{self, Bookmark, Entry, EntryId, TopicEvent};
 use tidegate_pulsar::{names, shard};
@@ -119,12 +120,14 @@ impl Session {
         let reader = ReaderId::Reports { partition };
         let mut snapshot = reports.load_snapshot(partition).await;
         let after = snapshot.as_ref().map(|snapshot| snapshot.last_report);
+        // The snapshot, if the broker no longer has its last report.
+        let mut outdated: Option<Snapshot> = None;
         // The position of the newest report that the state includes.
         let mut newest: Option<EntryId> = None;
         let handle = |event| match event {
             // The reader has not found its last report, and goes back to the first. Reports expire, so this alone is no
             // reason to read the other topics again.
-            TopicEvent::Rewound => snapshot = None,
+            TopicEvent::Rewound => outdated = snapshot.take().or(outdated.take()),
             // An older report follows a newer one, so the broker has lost reports that the state includes. Start over.
             TopicEvent::Message(entry) if newest.is_some_and(|position| entry.position < position) => {
                 self.stop.cancel()
@@ -138,6 +141,8 @@ impl Session {
                 if let Some(entry) = entry {
                     newest = Some(entry.position);
                     reports.apply(partition, &entry);
+                } else if let Some(outdated) = outdated.take() {
+                    outdated.restore_expired(&mut replica.lock().state, replica.now_ms(), replica.present_ms);
                 }
                 reports.forward_progress();
             }),

@@ -9,6 +9,7 @@ use super::log_snapshot::UnsavedEvents;
 use super::progress::{ReadProgress, ReaderId, Topic, TopicProgress, TopicState};
 use super::report_snapshot::UnsavedReports;
 use crate::fleet::state::ControlState;
+use crate::fleet::state::rollout::GatewayName;
 use crate::topics::{Cluster, LeaderLease, TopicError};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
@@ -26,7 +27,13 @@ pub struct Replica {
     shared: Mutex<SharedState>,
     /// Locked after `shared`.
     timeline: Mutex<Timeline>,
+    /// The changes that the state does not have yet, by inbox: when its gateway lost the connection, or `None` if it
+    /// has connected. Locked after `shared`, and never for long, because the broker waits for it.
+    connection_changes: Mutex<BTreeMap<String, Option<Instant>>>,
 }
+
+/// The text in the name of an inbox that comes before the gateway's name.
+const INBOX_PREFIX: &str = "/inbox-";
 
 /// The part of the clock's time in which this process has been running.
 struct Timeline {
@@ -66,6 +73,7 @@ impl Replica {
             present_ms: millis(config.control.present_for()),
             shared: Mutex::default(),
             timeline: Mutex::new(timeline),
+            connection_changes: Mutex::default(),
         })
     }
 
@@ -78,7 +86,29 @@ impl Replica {
             shared.state.fleet.shift_times(&(timeline.started_ms..=stepped_at_ms), step_ms);
             timeline.started_ms = timeline.started_ms.saturating_add_signed(step_ms);
         }
+        self.apply_connection_changes(&mut shared.state);
         shared
+    }
+
+    /// Records that a gateway has subscribed to `topic` in the embedded broker, or has lost its connection.
+    pub fn record_connection(&self, topic: &str, is_connected: bool) {
+        if topic.contains(INBOX_PREFIX) {
+            let lost_at = if is_connected { None } else { Some(Instant::now()) };
+            self.connection_changes.lock().unwrap_or_else(PoisonError::into_inner).insert(topic.to_owned(), lost_at);
+        }
+    }
+
+    fn apply_connection_changes(&self, state: &mut ControlState) {
+        let changes = std::mem::take(&mut *self.connection_changes.lock().unwrap_or_else(PoisonError::into_inner));
+        for (topic, lost_at) in changes {
+            let Some((_, name)) = topic.split_once(INBOX_PREFIX) else { continue };
+            let gateway = GatewayName::from(name);
+            // Another tenant may have a gateway of the same name.
+            if topic == state.members.shard(&gateway).inbox_topic(&self.tenant, name) {
+                let lost_ms = lost_at.map(|at| self.now_ms().saturating_sub(millis(at.elapsed())));
+                state.fleet.set_disconnected(&gateway, lost_ms);
+            }
+        }
     }
 
     pub fn with<T>(&self, read: impl FnOnce(&ControlState) -> T) -> T {

@@ -1,10 +1,11 @@
 //! Defines the snapshots of the reported state, so that a start verifies only the reports after that.
 //!
-//! Each partition of the reports has a file, which is a cache. A process reads all retained reports if it is missing or
-//! damaged, or if the broker no longer has what it was made from.
+//! Each partition of the reports has a file. A process reads all retained reports if it is missing or damaged, or if
+//! the broker no longer has what it was made from. Only the file has the last report of a gateway that is long dead.
 
 use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,9 @@ use tidegate_fleet::artifact::request::AnswerPart;
 /// about a tenth as much as verifying those reports.
 const REPORTS_MIN: usize = 1000;
 
+/// A snapshot is also due once a report has been unsaved for this long, so that it is saved long before it expires.
+const UNSAVED_MAX: Duration = Duration::from_secs(3600);
+
 /// The body is the output of [`encode`].
 const FORMAT: StateFormat = StateFormat::new("reports", 1, u32::MAX as u64);
 
@@ -33,6 +37,8 @@ const FORMAT: StateFormat = StateFormat::new("reports", 1, u32::MAX as u64);
 pub struct UnsavedReports {
     pub count: usize,
     pub last: Bookmark,
+    /// When the first of them was read.
+    pub since: Instant,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -61,9 +67,8 @@ struct Gateway {
 }
 
 impl Snapshot {
-    /// Takes a snapshot of the partition with the most unsaved reports, and returns it with that partition.
+    /// Takes a snapshot of the due partition with the most unsaved reports, and returns it with that partition.
     pub fn take_if_due(shared: &mut SharedState) -> Option<(usize, Self)> {
-        let (&partition, &unsaved) = shared.unsaved_reports.iter().max_by_key(|(_, unsaved)| unsaved.count)?;
         // A process that cannot read the log or the keys has misjudged reports.
         let has_misjudged = shared.state.unknown_event.is_some() || shared.state.newer_record.is_some();
         if has_misjudged || !shared.progress.of(Topic::Reports).is_read {
@@ -72,9 +77,10 @@ impl Snapshot {
         // In a fleet with several shards, new gateways never report to partition 0, so the gateways are in the others.
         let other_partitions = shared.progress.reports.len() - 1;
         let gateways_per_partition = shared.state.fleet.len() / other_partitions.max(1);
-        if unsaved.count < REPORTS_MIN.max(gateways_per_partition) {
-            return None;
-        }
+        let due = shared.unsaved_reports.iter().filter(|(_, unsaved)| {
+            unsaved.count >= REPORTS_MIN.max(gateways_per_partition) || unsaved.since.elapsed() >= UNSAVED_MAX
+        });
+        let (&partition, &unsaved) = due.max_by_key(|(_, unsaved)| unsaved.count)?;
         shared.unsaved_reports.remove(&partition);
         Some((partition, Self::of(&shared.state, partition, unsaved.last)))
     }
@@ -125,6 +131,19 @@ impl Snapshot {
                 state.answers.add(gateway, id, part);
             }
         }
+    }
+
+    /// Adds the gateways that are offline, and of which the broker no longer has any report. For a snapshot whose own
+    /// last report is gone.
+    pub fn restore_expired(mut self, state: &mut ControlState, now_ms: u64, present_ms: u64) {
+        self.gateways.retain(|Gateway { name, reported, .. }| {
+            state.fleet.get(name).is_none() && now_ms.saturating_sub(reported.last_seen_ms) > present_ms
+        });
+        // The broker may have been restored, and the audit must not wait for events that it has lost.
+        for gateway in &mut self.gateways {
+            gateway.reported.progress.clear();
+        }
+        Self { since_ms: None, answers: Vec::new(), ..self }.restore(state);
     }
 
     /// Blocks on disk I/O.

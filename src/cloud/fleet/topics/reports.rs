@@ -83,8 +83,11 @@ impl ReportsTopic {
         let mut shared = self.replica.lock();
         shared.progress.reports[partition].problem = None;
         let TopicProgress { is_read, is_current, .. } = shared.progress.reports[partition];
-        let count = shared.unsaved_reports.get(&partition).map_or(0, |unsaved| unsaved.count) + 1;
-        shared.unsaved_reports.insert(partition, UnsavedReports { count, last: entry.bookmark() });
+        let last = entry.bookmark();
+        let none_yet = UnsavedReports { count: 0, last, since: Instant::now() };
+        let unsaved = shared.unsaved_reports.entry(partition).or_insert(none_yet);
+        unsaved.count += 1;
+        unsaved.last = last;
         let now_ms = self.replica.now_ms();
         // A report from the backlog has its sender's time, but no later one than now: the sender's clock may be ahead.
         let received_ms = if is_current { now_ms } else { entry.published_ms.min(now_ms) };

@@ -70,7 +70,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
     });
     GatewayView {
         gateway: name.as_str().to_owned(),
-        present: reported.is_some_and(|reported| reported.is_present(now_ms, present_ms)),
+        present: reported.is_some_and(|reported| reported.is_online(now_ms, present_ms)),
         standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
         groups: state.members.groups(name).to_vec(),
         labels: gateway.map(|gateway| gateway.profile.labels.clone()).unwrap_or_default(),
@@ -113,6 +113,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
         key: state.members.key(name).map(|key| key.id().to_string()),
         last_seen_at,
         stopped,
+        disconnected_at: reported.and_then(|reported| reported.disconnected_ms).map(time),
         duplicate_identity,
         key_conflict,
         accepted,

@@ -19,7 +19,7 @@ pub struct GatewayFilter {
 pub enum GatewayStateFilter {
     /// The gateway has reported recently.
     Online,
-    /// The gateway has stopped, has not reported recently, or has never reported.
+    /// The gateway has stopped, is disconnected, has not reported recently, or has never reported.
     Offline,
     /// The gateway is trying out a new configuration that it has not committed yet.
     Trial,
@@ -45,11 +45,11 @@ impl GatewayFilter {
             return false;
         }
         let reported = state.fleet.get(name);
-        let is_present = reported.is_some_and(|reported| reported.is_present(now_ms, present_ms));
+        let is_online = reported.is_some_and(|reported| reported.is_online(now_ms, present_ms));
         match self.state {
             None => true,
-            Some(GatewayStateFilter::Online) => is_present,
-            Some(GatewayStateFilter::Offline) => !is_present,
+            Some(GatewayStateFilter::Online) => is_online,
+            Some(GatewayStateFilter::Offline) => !is_online,
             Some(GatewayStateFilter::Trial) => reported.is_some_and(|reported| reported.trial.is_some()),
             Some(GatewayStateFilter::Failing) => needs_attention(state, name, now_ms, present_ms),
         }

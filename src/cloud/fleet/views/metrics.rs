@@ -17,7 +17,6 @@ use crate::fleet::state::membership::Members;
 use crate::fleet::state::reports::ReportedState;
 use crate::fleet::topics::Replica;
 use tidegate_common::observe::metrics::{Metrics, family};
-use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_fleet::health::Problem;
 
 /// Interval between updates of the fleet's gauges.
@@ -59,29 +58,22 @@ impl FleetGauges {
         Self { replica, metrics: FleetMetrics::new(metrics) }
     }
 
-    /// Periodically forgets silent gateways and updates the gauges, until `stop` is canceled.
-    pub async fn run(self, retention_clock: Arc<RetentionClock>, stop: CancellationToken) {
+    /// Periodically updates the gauges, until `stop` is canceled.
+    pub async fn run(self, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            self.update(&retention_clock);
+            self.update();
             stop.run_until_cancelled(tokio::time::sleep(UPDATE_INTERVAL)).await;
         }
     }
 
-    fn update(&self, retention_clock: &RetentionClock) {
+    fn update(&self) {
         let now_ms = self.replica.now_ms();
-        let mut shared = self.replica.lock();
-        let forgotten = shared.state.forget_silent(u64::try_from(retention_clock.ages().now_ms).unwrap_or(0));
-        if forgotten > 0 {
-            tracing::info!(
-                forgotten,
-                "removed gateways from the fleet list because nothing is assigned to them and they have been offline \
-                 for a long time"
-            );
-        }
+        let shared = self.replica.lock();
         let state = &shared.state;
-        let present = state.fleet.count_present(now_ms, self.replica.present_ms);
+        let present = state.fleet.count_online(now_ms, self.replica.present_ms);
+        let unreported = if shared.progress.is_all_read() { state.unreported().count() } else { 0 };
         self.metrics.gateways("present", present);
-        self.metrics.gateways("away", state.fleet.len() - present);
+        self.metrics.gateways("away", state.fleet.len() - present + unreported);
         self.metrics.rollouts(state);
         self.metrics.members(&state.members);
         self.metrics.leader.set(i64::from(shared.is_leader));
@@ -176,15 +168,20 @@ impl Collector for GatewayCollector {
         let online = Gauges::default();
         let problem_gauges = Gauges::default();
         let families = GATEWAY_GAUGES.map(|_| Gauges::default());
+        // While the reports are still being read, a gateway without one may well be online.
+        let unreported_max = if self.0.lock().progress.is_all_read() { SERIES_MAX } else { 0 };
         self.0.with(|state| {
             for (gateway, reported) in state.fleet.after(None).take(SERIES_MAX) {
                 let labels = vec![("gateway", gateway.to_string())];
-                online.get_or_create(&labels).set(reported.is_present(now_ms, present_ms).into());
+                online.get_or_create(&labels).set(reported.is_online(now_ms, present_ms).into());
                 for (family, gauge) in families.iter().zip(GATEWAY_GAUGES) {
                     if let Some(value) = (gauge.value)(reported) {
                         family.get_or_create(&labels).set(value);
                     }
                 }
+            }
+            for gateway in state.unreported().take(unreported_max.saturating_sub(state.fleet.len())) {
+                online.get_or_create(&vec![("gateway", gateway.to_string())]).set(0);
             }
             let all_problems = state.fleet.after(None).flat_map(|(gateway, _)| {
                 problems(state, gateway, now_ms, present_ms).into_iter().map(move |problem| (gateway, problem))

@@ -10,7 +10,10 @@ pub mod problems;
 mod rollouts;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
 
 use self::gateway::gateway_view;
 use self::gateway_filter::GatewayFilter;
@@ -25,7 +28,7 @@ use tidegate_api::Page;
 use tidegate_api::documents::DocumentPage;
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::rollouts::{RolloutLogView, RolloutView};
-use tidegate_api::status::ControlStatus;
+use tidegate_api::status::{ControlStatus, Problem};
 use tidegate_fleet::artifact::Sha256Digest;
 
 /// Maximum in-memory size of one page of gateways, in bytes. Its JSON is at most twice as large, and clients accept 10
@@ -38,17 +41,35 @@ const GATEWAY_BASE_BYTES: usize = 1024;
 /// Estimated size of a machine's view, in bytes.
 const MACHINE_BYTES: usize = 256;
 
+/// Longest time until a problem of the control plane is noticed, and so gets its time.
+const PROBLEMS_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The service that answers questions about the fleet.
 pub struct Views {
     replica: Arc<Replica>,
     trust: Arc<Trust>,
     election: Arc<Election>,
     permissions: Arc<Permissions>,
+    /// The problems in the last status.
+    problems: Mutex<Vec<Problem>>,
 }
 
 impl Views {
     pub(super) fn new(topics: &ControlTopics, election: Arc<Election>, permissions: Arc<Permissions>) -> Self {
-        Self { replica: topics.replica.clone(), trust: topics.trust.clone(), election, permissions }
+        Self {
+            replica: topics.replica.clone(),
+            trust: topics.trust.clone(),
+            election,
+            permissions,
+            problems: Mutex::default(),
+        }
+    }
+
+    /// Looks for problems until `stop` is canceled, so that their times are right although nobody asks for the status.
+    pub(super) async fn watch_problems(self: Arc<Self>, stop: CancellationToken) {
+        while stop.run_until_cancelled(tokio::time::sleep(PROBLEMS_INTERVAL)).await.is_some() {
+            self.status();
+        }
     }
 
     /// Returns a page of the gateways that have reported, have an assignment or are listed in the keys topic,
@@ -141,6 +162,8 @@ impl Views {
         if is_read {
             problems.extend(state.ahead().problem(state.fleet.after(None).map(|(gateway, _)| gateway), now_ms));
         }
+        let mut known = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        *known = Problem::with_times(problems, &known, self.replica.clock.unix_ms());
 
         let (epoch, leader) = state.rollouts.leader();
         ControlStatus {
@@ -149,14 +172,15 @@ impl Views {
             leader: (!leader.is_empty()).then(|| leader.to_owned()),
             epoch,
             gateways: state.fleet.len(),
-            present: state.fleet.count_present(now_ms, self.replica.present_ms),
+            unreported: state.unreported().count(),
+            present: state.fleet.count_online(now_ms, self.replica.present_ms),
             documents: state.documents.newest_first().count(),
             bundle: state.documents.trust().bundle_version().map(str::to_owned),
             log: state.rollouts.index(),
             to_send: state.to_send.len(),
             log_id: state.rollouts.log().map(str::to_owned),
             bundle_epoch: state.documents.trust().epoch(),
-            problems,
+            problems: known.clone(),
             reading: !is_read,
         }
     }

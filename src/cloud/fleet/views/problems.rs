@@ -48,16 +48,19 @@ impl GatewayCondition {
         };
         let Some(reported) = state.fleet.get(name) else { return Some(unreported) };
 
-        let is_online = reported.is_present(now_ms, present_ms);
+        let is_online = reported.is_online(now_ms, present_ms);
         let problems = problems(state, name, now_ms, present_ms);
         let has_error = problems.iter().any(|problem| problem.severity == Severity::Error);
         let has_backlog = reported.lanes.iter().any(|lane| lane.events >= BACKLOG_MIN);
         let last_seen_ms = timestamp(reported.last_seen_ms).unix_ms();
+        // The broker may notice a dead connection only after the reports are overdue.
+        let disconnected_ms = reported.disconnected_ms.filter(|at_ms| reported.is_present(*at_ms, present_ms));
+        let offline_since_ms = disconnected_ms.map_or(last_seen_ms, |at_ms| timestamp(at_ms).unix_ms());
         Some(Self {
             is_online,
             is_delivering: is_online && !has_error && !has_backlog,
             last_seen_ms: Some(last_seen_ms),
-            offline_since_ms: (!is_online).then_some(last_seen_ms),
+            offline_since_ms: (!is_online).then_some(offline_since_ms),
             problems,
             alerts: reported.alerts.clone(),
             incarnation: reported.incarnation.clone(),
@@ -67,19 +70,25 @@ impl GatewayCondition {
     }
 }
 
-/// Returns the last message that the gateway rejected, unless the gateway has been assigned a new configuration since
-/// then.
+/// Returns the last message that the gateway rejected, unless the gateway has been assigned or has accepted a new
+/// configuration since then.
 pub(super) fn current_rejection<'s>(state: &'s ControlState, gateway: &GatewayName) -> Option<&'s RejectedMessage> {
-    let since = state.rollouts.assignment(gateway).map_or(0, |assigned| assigned.at_ms);
-    state.fleet.get(gateway)?.rejected.as_ref().filter(|refused| refused.received_ms >= since)
+    let reported = state.fleet.get(gateway)?;
+    let assigned_ms = state.rollouts.assignment(gateway).map_or(0, |assigned| assigned.at_ms);
+    let accepted_ms = reported.accepted.map_or(0, |(_, since_ms)| since_ms);
+    reported.rejected.as_ref().filter(|refused| refused.received_ms >= assigned_ms.max(accepted_ms))
 }
 
 /// Returns the problems that `gateway` reports while it is online, and those that only the cloud can see.
 pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64, present_ms: u64) -> Vec<Problem> {
-    let Some(reported) = state.fleet.get(gateway).filter(|reported| reported.is_present(now_ms, present_ms)) else {
+    let Some(reported) = state.fleet.get(gateway).filter(|reported| reported.is_online(now_ms, present_ms)) else {
         return Vec::new();
     };
     let mut problems = reported.health.as_ref().map(|health| health.problems.clone()).unwrap_or_default();
+    let seconds_since = |time_ms: u64| now_ms.saturating_sub(time_ms) / 1000;
+    for lasted_s in problems.iter_mut().flat_map(|problem| &mut problem.lasted_s) {
+        *lasted_s = lasted_s.saturating_add(seconds_since(reported.present_ms));
+    }
     // A gateway that knows that its clock is wrong says so itself. Otherwise either clock may be the wrong one.
     let knows_fault = problems.iter().any(|problem| problem.code == "clock-wrong");
     let offset_ms = reported.clock_offset_ms.filter(|offset| offset.unsigned_abs() > DRIFT_MS_MAX);
@@ -89,7 +98,8 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
              both, and give each a time service",
             describe_offset(offset_ms)
         );
-        problems.push(Problem::warning("clock-wrong", "The clocks of gateway and server differ", detail));
+        let problem = Problem::warning("clock-wrong", "The clocks of gateway and server differ", detail);
+        problems.push(Problem { lasted_s: reported.clocks_differ_since_ms.map(seconds_since), ..problem });
     }
     if let Err(error) = state.layers().next_change(gateway) {
         problems.push(Problem::warning(
@@ -104,7 +114,8 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
              survive a reboot. Otherwise run \"tidegate gateways replace {former} --with {gateway}\", or remove \
              {former}."
         );
-        problems.push(Problem::warning("joined-again", format!("This machine has joined before, as {former}"), detail));
+        let problem = Problem::warning("joined-again", format!("This machine has joined before, as {former}"), detail);
+        problems.push(Problem { lasted_s: Some(seconds_since(reported.first_seen_ms)), ..problem });
     }
     problems
 }

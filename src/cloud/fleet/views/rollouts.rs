@@ -63,7 +63,7 @@ fn waiting_view(
         scored: None,
     };
     let Some(reported) = state.fleet.get(gateway) else { return view };
-    view.present = reported.is_present(now_ms, present_ms);
+    view.present = reported.is_online(now_ms, present_ms);
     if let Some(model) = model {
         let result =
             reported.model_results.iter().find(|result| result.name == model.name && result.version == model.version);

@@ -104,7 +104,8 @@ pub struct Reporter {
     process: String,
     queue: mpsc::Sender<(GatewayReport, ReportKind)>,
     unsent_rejections: VecDeque<GatewayReport>,
-    last_rejection: Option<RejectionStatus>,
+    /// The last rejection, with the assignment that had been accepted at that time.
+    last_rejection: Option<(RejectionStatus, AssignmentNumber)>,
     /// Time of the next check whether a heartbeat is due. `None` while disconnected.
     presence_due: Option<Instant>,
     connected_at: Instant,
@@ -194,13 +195,17 @@ impl Reporter {
     pub fn send_rejection(&mut self, header: &ReportHeader, reason: &'static str, detail: &str) {
         tracing::warn!(reason, detail, "rejected a control message from the cloud");
         self.metrics.count_rejection(reason);
-        self.last_rejection = Some(RejectionStatus { reason: reason.to_owned(), detail: detail.to_owned() });
+        let at = Instant::now().into_std();
+        let status = RejectionStatus { reason: reason.to_owned(), detail: detail.to_owned(), at };
+        self.last_rejection = Some((status, header.accepted));
         let body = ReportBody::Refused { reason: reason.to_owned(), detail: detail.to_owned() };
         self.send(header.with(body), ReportKind::Rejection);
     }
 
-    pub fn last_rejection(&self) -> Option<RejectionStatus> {
-        self.last_rejection.clone()
+    /// Returns the last rejection, unless the assignment `accepted` has come after it.
+    pub fn last_rejection(&self, accepted: AssignmentNumber) -> Option<RejectionStatus> {
+        let (status, accepted_before) = self.last_rejection.as_ref()?;
+        (*accepted_before == accepted).then(|| status.clone())
     }
 
     pub fn resend_rejections(&mut self) {

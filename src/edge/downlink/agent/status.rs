@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use crate::agent::Inbox;
 use crate::link::Link;
@@ -33,7 +34,8 @@ pub struct Snapshot {
     pub last: Option<Decision>,
     /// Number of configuration results that the cloud has not acknowledged yet.
     pub reports_waiting: usize,
-    /// The last message from the cloud that the gateway rejected since it started, with the reason.
+    /// The last message from the cloud that the gateway rejected since it started, unless it has accepted a newer
+    /// assignment since.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<RejectionStatus>,
     /// IDs of the trusted keys, by role.
@@ -105,6 +107,12 @@ pub struct Decision {
 pub struct RejectionStatus {
     pub reason: String,
     pub detail: String,
+    #[serde(rename = "age_seconds", serialize_with = "serialize_age")]
+    pub at: Instant,
+}
+
+fn serialize_age<S: Serializer>(at: &Instant, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_u64(at.elapsed().as_secs())
 }
 
 /// Shared handle to the latest [`Snapshot`]. Cheap to clone.

@@ -36,6 +36,9 @@ const ROOM_MIN: f64 = 0.2;
 /// Time for which a write may wait for the disk, in seconds.
 const DISK_WAIT_S_MAX: f64 = 30.0;
 
+/// Longest time between two checks. While the control link is up, its heartbeats cause them more often.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(90);
+
 /// What the checks need besides the components of [`HttpContext`]. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Vitals {
@@ -48,6 +51,14 @@ pub struct Vitals {
     fallback: Option<String>,
     /// The value of each watched counter, and when it last changed.
     changes: Arc<Mutex<BTreeMap<String, (u64, Instant)>>>,
+    onsets: Arc<Mutex<Onsets>>,
+}
+
+#[derive(Default)]
+struct Onsets {
+    checked_at: Option<Instant>,
+    /// When each problem of the last check was first seen, by its summary.
+    by_summary: BTreeMap<String, Instant>,
 }
 
 impl Vitals {
@@ -78,6 +89,19 @@ impl Vitals {
         known.1.elapsed()
     }
 
+    /// Sets for how long each problem has lasted, and forgets the problems that have ended.
+    fn add_durations(&self, problems: &mut [Problem]) {
+        let now = Instant::now();
+        let mut onsets = self.onsets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_summary = BTreeMap::new();
+        for problem in problems {
+            let onset = onsets.by_summary.get(&problem.summary).copied().unwrap_or(now);
+            problem.lasted_s = Some(now.saturating_duration_since(onset).as_secs());
+            by_summary.insert(problem.summary.clone(), onset);
+        }
+        *onsets = Onsets { checked_at: Some(now), by_summary };
+    }
+
     fn has_grown(&self, name: String, value: u64, within: Duration) -> bool {
         self.unchanged_for(name, value) < within && value > 0
     }
@@ -98,6 +122,14 @@ impl Samples {
     /// Returns the sum of the series whose labels contain `part`.
     fn sum(&self, name: &str, part: &str) -> f64 {
         self.of(name).filter(|(labels, _)| labels.contains(part)).map(|(_, value)| value).sum()
+    }
+}
+
+/// Checks the health unless that was done recently, so that a problem has its time although nobody asks.
+pub fn check_if_due(gateway: &HttpContext) {
+    let checked_at = gateway.vitals.onsets.lock().unwrap_or_else(PoisonError::into_inner).checked_at;
+    if checked_at.is_none_or(|at| at.elapsed() > CHECK_INTERVAL_MAX) {
+        check(gateway);
     }
 }
 
@@ -144,17 +176,15 @@ pub fn check(gateway: &HttpContext) -> Health {
     }
     problems
         .extend(vitals.fallback.iter().map(|why| Problem::warning("upgrade-fallback", "An earlier release runs", why)));
+    problems.extend(commands_problem(gateway));
     problems.sort_by_key(|problem| problem.severity);
-    let control = gateway.downlink.snapshot().link;
-    let errors =
-        links.values().chain([&control]).filter_map(|link| Some((link.last_error_ms?, link.last_error.clone()?)));
+    vitals.add_durations(&mut problems);
     let lists = gateway.authenticator.device_lists().into_iter().filter_map(|(owner, id)| {
         let version = ListVersion { epoch: id.epoch, version: id.version, digest: id.digest };
         Some((ListOwner::try_from(owner).ok()?, version))
     });
     Health {
         problems,
-        link_error: errors.filter(|(at_ms, _)| now_ms.abs_diff(*at_ms) < 3_600_000).max().map(|(_, error)| error),
         free_bytes,
         // A start and its downloads say little about a day.
         flash_bytes_per_day: Some(gateway.outbox.wear())
@@ -169,6 +199,15 @@ pub fn check(gateway: &HttpContext) -> Health {
         alerts: None,
         device_lists: lists.collect(),
     }
+}
+
+/// Returns a problem if the control link works, except for the commands. After a connect, they may take a moment.
+fn commands_problem(gateway: &HttpContext) -> Option<Problem> {
+    let control = gateway.downlink.snapshot().link;
+    let warning = control.warning.filter(|_| control.state == LinkState::Up);
+    let lasted = gateway.vitals.unchanged_for("commands".into(), warning.is_some().into());
+    let cause = warning.filter(|_| lasted > OUTAGE_MIN)?;
+    Some(Problem::warning("commands-down", "Commands from the cloud do not arrive", cause))
 }
 
 fn clock_problem(clock: &Clock) -> Option<Problem> {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::HttpContext;
+use super::{HttpContext, health};
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::polls;
 use tidegate_common::sys::tasks::Tasks;
@@ -72,11 +72,16 @@ struct RingView {
 }
 
 impl History {
-    /// Samples all lanes now, and then periodically until `tasks` stops.
+    /// Samples all lanes now, and then periodically until `tasks` stops. The same wake-ups serve to notice problems.
     pub fn start(self, tasks: &Tasks, gateway: HttpContext) {
-        let sample = move || self.add(self.started.elapsed().as_secs(), &gateway.outbox.status(), &gateway.links);
-        sample();
-        polls::start(tasks, "status history", Duration::from_secs(RINGS[0].step_s), sample);
+        let sample = move |gateway: &HttpContext| {
+            self.add(self.started.elapsed().as_secs(), &gateway.outbox.status(), &gateway.links);
+        };
+        sample(&gateway);
+        polls::start(tasks, "status history", Duration::from_secs(RINGS[0].step_s), move || {
+            sample(&gateway);
+            health::check_if_due(&gateway);
+        });
     }
 
     fn add(&self, at_s: u64, lanes: &[LaneStatus], links: &Links) {

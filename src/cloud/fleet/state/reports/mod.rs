@@ -10,15 +10,13 @@ pub mod rejection;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::fleet::state::reports::processes::Processes;
 use crate::fleet::state::reports::rejection::ReportRejection;
 use crate::fleet::state::rollout::{self, GatewayName, Verdict, VerdictModel};
-use tidegate_common::sys::clock::SKEW_MS_MAX;
-use tidegate_common::sys::duration::millis;
+use tidegate_common::sys::clock::{DRIFT_MS_MAX, SKEW_MS_MAX};
 use tidegate_common::sys::text::shorten;
 use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
@@ -30,20 +28,12 @@ use tidegate_fleet::report::{
     GatewayReport, LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
 };
 
-/// Maximum number of gateways whose reported state is kept, at about 1 KB each. Rollouts have the same limit.
-pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
-
 /// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical gateways
-/// several times over.
+/// several times over. Beyond it, gateways are kept without their details. The keys topic limits their number.
 pub const BYTES_MAX: usize = 256 << 20;
 
-/// Time after which a gateway that has stopped reporting is removed from the fleet.
-///
-/// Gateways with an assigned configuration or model are kept. Pulsar retains reports for no longer than this.
-pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
-
-/// Time after which a gateway that has stopped reporting is removed when the gateway table is full.
-const SILENT_MAX_FULL: Duration = Duration::from_secs(3600);
+/// Time after the end of a gateway's connection in which a report may still be one from before, in milliseconds.
+const IN_FLIGHT_MS_MAX: u64 = 30_000;
 
 /// Maximum stored length of a lane, version or incarnation name, in bytes. Matches the configuration's limit.
 const NAME_MAX: usize = 64;
@@ -81,6 +71,10 @@ pub struct ReportedState {
     pub accepted: Option<(AssignmentNumber, u64)>,
     /// Whether the gateway shut down cleanly.
     pub stopped: bool,
+    /// When the gateway lost its connection to the embedded broker, in Unix milliseconds. `None` if it has connected
+    /// since, if it has closed the connection on purpose, or if this process cannot know.
+    #[serde(skip)]
+    pub disconnected_ms: Option<u64>,
     /// Time of the gateway's latest heartbeat, in Unix milliseconds on this machine's clock. Zero if there was none.
     pub present_ms: u64,
     /// Uptime of the gateway process at its latest heartbeat, in seconds.
@@ -96,6 +90,8 @@ pub struct ReportedState {
     pub alerts: Option<ReportedAlerts>,
     /// The gateway's clock minus this machine's, in milliseconds, including the time that a heartbeat was under way.
     pub clock_offset_ms: Option<i64>,
+    /// Time of the first heartbeat in a row whose offset was above [`DRIFT_MS_MAX`], in Unix milliseconds.
+    pub clocks_differ_since_ms: Option<u64>,
     /// The most recent outcome that the gateway reported for a configuration update. It may refer to an older update
     /// while a new one is pending.
     pub decided: Option<AssignmentResult>,
@@ -186,7 +182,7 @@ pub struct Fleet {
 
 impl Fleet {
     /// Updates a gateway's state from its report. Fails if the report refers to an update that this cloud has not
-    /// issued yet, or if the table of gateways is full.
+    /// issued yet.
     pub fn apply(&mut self, report: GatewayReport, received_ms: u64, log: LogContext) -> Result<(), ReportRejection> {
         self.since_ms.get_or_insert(received_ms);
         let gateway = GatewayName::from(report.gateway.as_str());
@@ -194,11 +190,6 @@ impl Fleet {
             && number > log.index
         {
             return Err(ReportRejection::Ahead { number, index: log.index });
-        }
-        // Anyone who can write reports can invent gateways. A gateway with an assignment is admitted even if the table
-        // is full, or its rollout would proceed without it. The log has at most `GATEWAYS_MAX` such gateways.
-        if self.is_full() && log.assigned.is_none() && !self.gateways.contains_key(&gateway) {
-            return Err(ReportRejection::Full);
         }
         let reported = self.gateways.entry(gateway.clone()).or_insert_with(|| ReportedState::new(&report, received_ms));
         self.bytes = self.bytes.saturating_sub(reported.counted_bytes);
@@ -219,18 +210,11 @@ impl Fleet {
         self.since_ms = self.since_ms.max(since_ms);
     }
 
-    /// Removes and returns the gateways that have not reported for a long time, except those with an assigned
-    /// configuration or model.
-    pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&GatewayName) -> bool) -> Vec<GatewayName> {
-        let patience = if self.is_full() { SILENT_MAX_FULL } else { SILENT_MAX };
-        let patience_ms = millis(patience);
-        let is_silent = |reported: &ReportedState| now_ms.saturating_sub(reported.last_seen_ms) > patience_ms;
-        let gone = self.gateways.iter().filter(|(gateway, reported)| is_silent(reported) && !is_assigned(gateway));
-        let gone: Vec<GatewayName> = gone.map(|(gateway, _)| gateway.clone()).collect();
-        for gateway in &gone {
-            self.forget(gateway);
+    /// Sets [`ReportedState::disconnected_ms`] of a gateway that has reported.
+    pub fn set_disconnected(&mut self, gateway: &GatewayName, disconnected_ms: Option<u64>) {
+        if let Some(reported) = self.gateways.get_mut(gateway) {
+            reported.disconnected_ms = disconnected_ms;
         }
-        gone
     }
 
     /// Moves the times within `received_ms` along with a clock that was set `step_ms` forward.
@@ -241,13 +225,17 @@ impl Fleet {
             }
         };
         self.since_ms.iter_mut().for_each(shift);
+        self.gateways.values_mut().flat_map(|reported| &mut reported.disconnected_ms).for_each(shift);
         for reported in self.gateways.values_mut().filter(|reported| received_ms.contains(&reported.last_seen_ms)) {
             shift(&mut reported.last_seen_ms);
+            shift(&mut reported.present_ms);
+            reported.rejected.iter_mut().for_each(|rejected| shift(&mut rejected.received_ms));
             reported.accepted.iter_mut().for_each(|(_, since_ms)| shift(since_ms));
             reported.alerts.iter_mut().for_each(|alerts| shift(&mut alerts.received_ms));
             reported.processes.shift_times(step_ms);
             // One of the two clocks has changed, so only the next heartbeat can tell.
             reported.clock_offset_ms = None;
+            reported.clocks_differ_since_ms = None;
         }
     }
 
@@ -266,13 +254,8 @@ impl Fleet {
         self.since_ms
     }
 
-    /// Returns the number of gateways that are online. See [`ReportedState::is_present`].
-    pub fn count_present(&self, now_ms: u64, present_for_ms: u64) -> usize {
-        self.gateways.values().filter(|reported| reported.is_present(now_ms, present_for_ms)).count()
-    }
-
-    fn is_full(&self) -> bool {
-        self.gateways.len() >= GATEWAYS_MAX || self.bytes >= BYTES_MAX
+    pub fn count_online(&self, now_ms: u64, present_for_ms: u64) -> usize {
+        self.gateways.values().filter(|reported| reported.is_online(now_ms, present_for_ms)).count()
     }
 
     pub fn len(&self) -> usize {
@@ -345,6 +328,7 @@ impl ReportedState {
         // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
         // gateway.
         self.last_seen_ms = received_ms;
+        self.disconnected_ms.take_if(|at_ms| received_ms.saturating_sub(*at_ms) > IN_FLIGHT_MS_MAX);
         self.incarnation = incarnation;
         self.software = sanitize_name(report.software);
         self.committed = report.committed;
@@ -367,6 +351,9 @@ impl ReportedState {
                 }
                 let sent_ms = report.at_ms.filter(|_| is_live);
                 self.clock_offset_ms = sent_ms.map(|sent_ms| sent_ms.wrapping_sub(received_ms).cast_signed());
+                let clocks_differ = self.clock_offset_ms.is_some_and(|offset| offset.unsigned_abs() > DRIFT_MS_MAX);
+                self.clocks_differ_since_ms =
+                    self.clocks_differ_since_ms.or(Some(received_ms)).filter(|_| clocks_differ);
                 self.present_ms = received_ms;
                 self.models = models.into_iter().take(MODELS_MAX).collect();
                 self.uptime_s = uptime_s;
@@ -504,8 +491,13 @@ impl ReportedState {
         RECORD + health + alerts + lanes + progress + models + results + reasons + names
     }
 
-    /// Returns whether the gateway is online: not stopped, and seen within `present_for_ms` or twice its announced
-    /// report interval.
+    /// Returns whether operators and alerts see the gateway as online: it is present, and not disconnected.
+    pub fn is_online(&self, now_ms: u64, present_for_ms: u64) -> bool {
+        self.disconnected_ms.is_none() && self.is_present(now_ms, present_for_ms)
+    }
+
+    /// Returns whether the gateway has not stopped, and was seen within `present_for_ms` or twice its announced report
+    /// interval. Rollouts go by this, so that a brief reconnect changes nothing.
     pub fn is_present(&self, now_ms: u64, present_for_ms: u64) -> bool {
         let two_intervals_ms = self.next_s.saturating_mul(2_000);
         let is_recent = now_ms.saturating_sub(self.last_seen_ms) <= present_for_ms.max(two_intervals_ms);

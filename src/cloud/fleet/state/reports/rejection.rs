@@ -36,16 +36,11 @@ pub enum ReportRejection {
         /// Length of the rollout log, which is also the highest serial number that an update can have.
         index: u64,
     },
-    #[error(
-        "the fleet has reached the maximum number of gateways; remove decommissioned ones (tidegate gateways remove)"
-    )]
-    Full,
 }
 
 impl ReportRejection {
     /// All values of [`Self::code`], for initializing the metric labels.
-    pub const CODES: [&str; 8] =
-        ["unreadable", "unsigned", "forged", "stranger", "revoked", "not-joined", "ahead", "full"];
+    pub const CODES: [&str; 7] = ["unreadable", "unsigned", "forged", "stranger", "revoked", "not-joined", "ahead"];
 
     /// Returns the machine-readable reason, used as a metric label.
     pub fn code(&self) -> &'static str {
@@ -57,7 +52,6 @@ impl ReportRejection {
             Self::Revoked => "revoked",
             Self::NotJoined => "not-joined",
             Self::Ahead { .. } => "ahead",
-            Self::Full => "full",
         }
     }
 }

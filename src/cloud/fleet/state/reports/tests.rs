@@ -89,7 +89,7 @@ fn gateway_is_present_until_its_report_timeout_expires() {
 }
 
 #[test]
-fn fleet_memory_is_bounded_and_silent_unassigned_gateways_expire() {
+fn fleet_memory_is_bounded_without_forgetting_a_gateway() {
     let mut fleet = Fleet::default();
     let lane = |n: usize| LaneBacklog { name: format!("{n}{}", "\n".repeat(60_000)), events: 1, bytes: 1 };
     let ghost = |n: usize, lanes: usize| {
@@ -111,22 +111,31 @@ fn fleet_memory_is_bounded_and_silent_unassigned_gateways_expire() {
     }
     let sum = |fleet: &Fleet| fleet.gateways.values().map(ReportedState::bytes).sum::<usize>();
     assert_eq!(fleet.bytes, sum(&fleet));
-    // At the memory limit, new gateways are rejected and known ones are stored without optional details.
+    // At the memory limit, gateways are stored without optional details.
     fleet.bytes = BYTES_MAX;
-    assert_eq!(fleet.apply(ghost(1_000, 1), 1_000, at(0)), Err(ReportRejection::Full));
     fleet.apply(ghost(1, 2), 1_000, at(0)).unwrap();
     assert_eq!(fleet.gateways[&GatewayName::from("ghost-1")].lanes.len(), 0);
     assert!(fleet.bytes <= BYTES_MAX);
-    let hour = 1_000 + 3_600_000;
     fleet.bytes = BYTES_MAX;
-    assert!(fleet.forget_silent(hour, |_| false).is_empty());
-    let gone = fleet.forget_silent(hour + 1, |gateway| gateway.as_str() == "ghost-7");
-    assert_eq!((gone.len(), fleet.len()), (99, 1));
-    fleet.bytes = sum(&fleet);
     fleet.apply(ghost(1_000, 1), 1_000, at(0)).unwrap();
-    assert!(fleet.forget_silent(1_000 + 3 * 86_400_000, |_| false).is_empty(), "there is room");
-    assert_eq!(fleet.forget_silent(1_001 + 3 * 86_400_000, |_| false).len(), 2);
-    assert_eq!(fleet.bytes, 0);
+    assert_eq!((fleet.gateways[&GatewayName::from("ghost-1000")].lanes.len(), fleet.len()), (0, 101));
+}
+
+#[test]
+fn disconnected_gateway_is_offline_but_stays_present_for_rollouts() {
+    let mut fleet = Fleet::default();
+    let gateway = GatewayName::from("press-7");
+    let heartbeat = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: vec![], models: vec![], health: None };
+    let is_online_after_heartbeat = |fleet: &mut Fleet, at_ms| {
+        fleet.apply(report(0, heartbeat.clone()), at_ms, at(0)).unwrap();
+        assert!(fleet.get(&gateway).unwrap().is_present(at_ms, 0));
+        fleet.count_online(at_ms, 0) == 1
+    };
+    assert!(is_online_after_heartbeat(&mut fleet, 1_000));
+
+    fleet.set_disconnected(&gateway, Some(2_000));
+    assert!(!is_online_after_heartbeat(&mut fleet, 2_100), "the report was in flight");
+    assert!(is_online_after_heartbeat(&mut fleet, 60_000), "it reports without reading its inbox");
 }
 
 #[test]
@@ -148,11 +157,9 @@ fn status_of_alerts_is_kept_until_a_new_one_or_a_new_incarnation() {
     assert_eq!(reported(&fleet).alerts, None);
 }
 
-/// After a restart, reports from unassigned gateways may arrive first.
 #[test]
 fn full_fleet_table_still_accepts_reports_from_assigned_gateways() {
     let mut fleet = Fleet { bytes: BYTES_MAX, ..Fleet::default() };
-    assert_eq!(fleet.apply(report(0, ReportBody::Leaving), 1, at(0)), Err(ReportRejection::Full));
     assert_eq!(fleet.apply(report(0, decided(5, Outcome::Reverted)), 1, at(5)), Ok(()));
     assert_eq!(verdicts(&fleet), [(5, Verdict::Failure, "code: words".into())]);
 }
