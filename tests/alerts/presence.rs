@@ -143,8 +143,7 @@ fn tenant_without_the_lane_for_episodes_works_and_asks_for_provisioning() {
     site.broker.admin("DELETE", "persistent/before-episodes/telemetry/episodes/partitions?force=true", "");
     site.add_cloud(CloudOptions::default());
     let status = site.wait(0, "/v1/status", |status| status["ready"] == true);
-    let episodes = &status["lanes"][1];
-    assert_eq!(episodes["lane"], "episodes");
+    assert_eq!(status["lanes"][1]["lane"], "episodes");
     site.wait(0, "/v1/status", |status| status["lanes"][1]["problems"].to_string().contains("broker provision"));
 
     // Granting must not create the topic, and revoking must find the end of the other lanes.

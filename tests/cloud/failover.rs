@@ -32,8 +32,9 @@ const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
 
 fn stored_by(cloud: &Cloud) -> f64 {
     let metrics = ureq::get(cloud.url() + "/metrics").call().unwrap().body_mut().read_to_string().unwrap();
-    let line =
-        metrics.lines().find(|line| line.starts_with("tidegate_cloud_stored_total") && line.contains("postgres"));
+    let line = metrics
+        .lines()
+        .find(|line| line.starts_with("tidegate_cloud_stored_total{lane=\"telemetry\",sink=\"postgres\"}"));
     line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap()
 }
 

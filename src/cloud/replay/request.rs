@@ -238,6 +238,13 @@ mod tests {
     }
 
     #[test]
+    fn only_configured_lane_is_the_default_beside_the_built_in_one() {
+        let request = serde_json::from_str(r#"{"target":"count"}"#).unwrap();
+        let made = super::plan(&request, "t", &["telemetry".into(), EPISODES_LANE.into()]).unwrap();
+        assert_eq!(made.lane(), "telemetry");
+    }
+
+    #[test]
     fn replay_request_parses_source_filter_and_target() {
         let made = plan(
             r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"7:9",

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use pulsar::message::proto::ServerError;
 use serde::{Deserialize, Serialize};
 
 use super::{Cluster, EntryId, TopicError, UNNAMED, newest};
 use tidegate_pulsar::names;
+use tidegate_pulsar::wire::LinkError;
 
 /// Number of partitions whose end is requested at the same time. Each takes a connection.
 const CONCURRENT_MAX: usize = 16;
@@ -28,7 +30,12 @@ impl Cut {
     pub async fn now(cluster: &Cluster, topics: &[String], at_ms: u64) -> Result<Self, TopicError> {
         let mut partitions = Vec::new();
         for topic in topics {
-            partitions.extend((0..cluster.partitions(topic).await?).map(|index| names::partition(topic, index)));
+            let count = match cluster.partitions(topic).await {
+                // A lane that is not provisioned yet has no entries.
+                Err(TopicError::Link(LinkError::Refused { code: ServerError::TopicNotFound, .. })) => 0,
+                count => count?,
+            };
+            partitions.extend((0..count).map(|index| names::partition(topic, index)));
         }
         let end_of = |partition: String| async move {
             let end = newest(cluster, &partition).await?.filter(|end| *end != UNNAMED);

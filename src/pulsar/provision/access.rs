@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use serde::Deserialize;
 use serde_json::json;
 
 use super::apply::{ProvisionError, access_error, connect};
@@ -91,15 +92,14 @@ pub fn grant(
         let mut missing = Vec::new();
         for permission in needed {
             let is_new = !dry_run && !permission.is_shared && create_topic(admin, &permission)? == Changed::Done;
-            let roles = if is_new { None } else { actions_by_role(admin, &permission)? };
-            // In a tenant that was provisioned without this lane, gateways must still be able to join. A grant would
-            // create the topic without a partition, and `provision` could not mend that.
-            if roles.is_none() && permission == episodes {
-                continue;
-            }
-            let mut actions = roles.and_then(|mut roles| roles.remove(role)).unwrap_or_default();
+            let mut actions = if is_new { Vec::new() } else { actions(admin, &permission, role)? };
             if actions.iter().any(|action| action == permission.action) {
                 unchanged.push(permission);
+                continue;
+            }
+            // In a tenant that was provisioned without this lane, gateways must still be able to join. A grant would
+            // create the topic without a partition, and `provision` could not fix that.
+            if permission == episodes && !has_partitions(admin, &permission)? {
                 continue;
             }
             // The request replaces the role's actions, so include the existing ones.
@@ -111,6 +111,15 @@ pub fn grant(
         }
         Ok((missing.into_iter().map(|(permission, _)| permission).collect(), unchanged))
     })
+}
+
+fn has_partitions(admin: &Admin, topic: &Permission) -> Result<bool, AdminError> {
+    #[derive(Deserialize)]
+    struct Metadata {
+        partitions: u32,
+    }
+    let metadata: Option<Metadata> = admin.get(&format!("{}/partitions", topic.path))?;
+    Ok(metadata.is_some_and(|metadata| metadata.partitions > 0))
 }
 
 /// Returns whether one request has granted a gateway's own topics. After each request, every broker looks through all
