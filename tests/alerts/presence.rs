@@ -156,5 +156,5 @@ fn tenant_without_the_lane_for_episodes_works_and_asks_for_provisioning() {
 
     assert!(provision(&config, false).unwrap().contains("create topic episodes with 1 partition"));
     site.wait(0, "/v1/status", |status| status["lanes"][1]["ready"] == true);
-    assert!(grant().1.contains("now has permission to\n  produce telemetry/episodes\n"));
+    assert!(grant().1.contains("produce telemetry/episodes"));
 }

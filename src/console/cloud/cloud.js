@@ -60,25 +60,11 @@ function troubles(status, error) {
     return h("li", {}, state("bad", `Problem with ${where}`), `: ${text} – since `, moment(since, serverNow));
   });
   const connecting = status.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
-  if (connecting.length)
-    found.push(
-      h(
-        "li",
-        { class: "warn" },
-        state("busy", "Connecting"),
-        `: lane ${[...new Set(connecting.map((lane) => lane.lane))].join(", ")}`,
-      ),
-    );
-  if (status.control.reading && !status.control.problems.length) {
-    found.push(
-      h(
-        "li",
-        { class: "warn" },
-        state("busy", "Loading"),
-        ": this process has just started and is still loading gateways and rollouts.",
-      ),
-    );
-  }
+  /** @type {(word: string, text: string) => number} */
+  const busy = (word, text) => found.push(h("li", { class: "warn" }, state("busy", word), `: ${text}`));
+  if (connecting.length) busy("Connecting", `lane ${[...new Set(connecting.map((lane) => lane.lane))].join(", ")}`);
+  if (status.control.reading && !control.length)
+    busy("Loading", "this process has just started and is still loading gateways and rollouts.");
   if (error) found.push(noData(error));
   showTroubles(found);
 }

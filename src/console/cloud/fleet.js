@@ -28,7 +28,11 @@ export const problems = (gateway, withDetail) =>
     const { severity, summary, lasted_s } = problem;
     const detail = withDetail && problem.detail ? `: ${problem.detail}` : "";
     if (!gateway.present) return line("off", `When last seen: ${summary}`, detail);
-    return line(severity === "error" ? "bad" : "warn", summary, (lasted_s ? ` for ${duration(lasted_s)}` : "") + detail);
+    return line(
+      severity === "error" ? "bad" : "warn",
+      summary,
+      (lasted_s ? ` for ${duration(lasted_s)}` : "") + detail,
+    );
   });
 
 /** @param {Api["DocumentVersion"]} version */
@@ -185,11 +189,7 @@ export function fleet(view, _, query) {
       $("numbers"),
       figure("Gateways", control.reading ? "–" : number(all), deaf || "have joined"),
       figure("Online", control.reading ? "–" : number(control.present), deaf || "reported recently"),
-      figure(
-        "Offline",
-        control.reading ? "–" : away ? state("bad", number(away)) : fine,
-        deaf || (away ? "out of contact" : all ? "all are online" : "no gateways yet"),
-      ),
+      figure("Offline", control.reading ? "–" : away ? state("bad", number(away)) : fine, deaf || "out of contact"),
       figure(
         "Storage",
         isStoring ? state("ok", "working") : state("bad", "stopped"),

@@ -4,7 +4,6 @@
 import {
   $,
   Freshness,
-  ago,
   ask,
   bytes,
   count,
@@ -71,14 +70,13 @@ function troubles(status) {
   for (const { rule, device, severity, summary, since } of open)
     (severity === "critical" ? bad : warn)(`${rule}: ${device}`, " since ", moment(since, serverNow), `: ${summary}`);
   if (firing > open.length) warn(count(firing - open.length, "more alert"));
-  const downLanes = status.lanes.filter((lane) => linkOf(lane.link) === "down");
   for (const { severity, summary, detail, lasted_s } of status.problems)
     (severity === "error" ? bad : warn)(summary, ` for ${duration(lasted_s)}`, detail ? `: ${detail}` : "");
   const { downlink } = status;
   const { refused, last } = downlink;
   if (downlink.open && linkOf(downlink.link) === "down") {
     const error = downlink.link.last_error;
-    const isKnown = downLanes.some((lane) => lane.link.last_error === error);
+    const isKnown = status.lanes.some((lane) => lane.link.last_error === error);
     warn(
       "The control link is down",
       [" since ", moment(downlink.link.since_ms, serverNow)],
@@ -109,10 +107,7 @@ function tell(found) {
   show($("troubles"), h("ul", { class: "troubles" }, found.map(item)));
 }
 
-/**
- * @param {LaneStatus[]} lanes
- * @param {(lane: LaneStatus) => number} of
- */
+/** @type {(lanes: LaneStatus[], of: (lane: LaneStatus) => number) => number} */
 const sum = (lanes, of) => lanes.reduce((all, lane) => all + of(lane), 0);
 
 /**
@@ -243,7 +238,13 @@ function charts() {
 
 /** @param {Api["Alerts"]} alerts */
 function ended({ rules, ended }) {
-  const rows = ended.map((it) => [it.rule, it.device, moment(it.since, serverNow), moment(it.until, serverNow), it.summary]);
+  const rows = ended.map((it) => [
+    it.rule,
+    it.device,
+    moment(it.since, serverNow),
+    moment(it.until, serverNow),
+    it.summary,
+  ]);
   const columns = [["Rule"], ["Device"], ["From"], ["Until"], ["End", "wide"]];
   show($("ended"), table("Past alerts", columns, rows, `None. This gateway has ${count(rules, "rule")}.`));
 }
@@ -254,10 +255,6 @@ function lanes(status) {
   const row = (lane) => {
     const { oldest_age_seconds: ageS, drained_in_seconds: drainS } = lane;
     const now = history && rates(history.rings[0].lanes[lane.name] ?? []);
-    const error = linkOf(lane.link) === "down" && [
-      lane.link.last_error,
-      h("span", { class: "soft" }, " (", ago(lane.link.last_error_ms, serverNow), ")"),
-    ];
     return {
       key: lane.name,
       cells: [
@@ -272,7 +269,6 @@ function lanes(status) {
         now ? `${rate(now.accepted)}/s` : "–",
         now ? `${rate(now.confirmed)}/s` : "–",
         number(lane.last_seq),
-        error || "none",
       ],
     };
   };
@@ -285,7 +281,6 @@ function lanes(status) {
     ["In", "num"],
     ["Out", "num"],
     ["Total accepted", "num"],
-    ["Error", "wide"],
   ];
   show($("lanes"), table("Lanes", columns, status.lanes.map(row), "No lanes."));
 }
