@@ -1,8 +1,8 @@
-"""Measures history and alerts: a month's chart beside DuckDB, the cost for the sink, and memory with many devices.
+"""Measures history: a month's chart beside DuckDB, the cost for the sink, and memory with many devices.
 
     sudo TIDEGATE=PROGRAM python3 -B history.py chart | rate BEFORE | cpu BEFORE | memory
 
-`chart` needs the package duckdb. BEFORE is a program to compare with, which runs without alert rules. All events pass
+`chart` needs the package duckdb. BEFORE is a program to compare with. All events pass
 a real gateway and the embedded broker.
 """
 
@@ -87,11 +87,9 @@ def chart(cloud, gateway):
 
 
 def rate(cloud, gateway, before):
-    # Only recent readings are checked against the rules. Each rule watches one series of every device.
     events = post(gateway, ((n % 100, time.time()) for n in range(int(os.environ.get("EVENTS", 2_000_000)))))
     wait_stored(cloud.http, events)
     wait_history(cloud.http)
-    rules = [{"name": f"rule-{n}", "series": SERIES[n % 5], "above": 30 + n} for n in range(100)]
 
     def measure(program, **sections):
         begun = time.monotonic()
@@ -102,9 +100,9 @@ def rate(cloud, gateway, before):
         process.wait()
         return events / (stored - begun), behind
 
-    rounds = [(measure(before)[0], *measure(TIDEGATE, alert=rules)) for _ in range(5)]
+    rounds = [(measure(before)[0], *measure(TIDEGATE, history={"enabled": True})) for _ in range(5)]
     rows = [[f"{old:.0f}", f"{new:.0f}", f"{new / old:.2f}", f"{behind:.1f}"] for old, new, behind in rounds]
-    table(["Events/s before", "with history and 100 rules", "ratio", "seconds to catch up"], rows)
+    table(["Events/s before", "with history", "ratio", "seconds to catch up"], rows)
 
 
 def history_seconds(process):

@@ -1,8 +1,11 @@
 //! Alerts, silences and receivers: `/v1/alerts`. [pure]
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use tidegate_common::event::pattern::matches;
+use tidegate_readings::rules::Severity;
 
 /// Response of `GET /v1/alerts`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -12,10 +15,11 @@ pub struct AlertsView {
     pub firing: usize,
     /// The first 500 alerts that fire or are pending.
     pub items: Vec<OpenAlert>,
-    /// The last notifications, newest first.
+    /// Number of further ones.
+    pub omitted: usize,
+    /// The last starts and ends of alerts, newest first.
     pub recent: Vec<Alert>,
     pub silences: Vec<Silence>,
-    pub rules: Vec<RuleView>,
     pub receivers: Vec<ReceiverView>,
 }
 
@@ -33,14 +37,55 @@ pub struct OpenAlert {
 pub struct Alert {
     #[serde(flatten)]
     pub key: Key,
-    pub severity: String,
+    pub severity: Severity,
     pub summary: String,
     pub state: State,
-    /// When the condition began, and when it was last seen or ended, in Unix milliseconds.
+    /// When the condition began, in Unix milliseconds.
     pub since_ms: i64,
-    pub last_ms: i64,
-    /// Whether the receivers know that it fires.
-    pub is_notified: bool,
+    /// When it ended, in Unix milliseconds.
+    pub until_ms: Option<i64>,
+    /// Number of times that it has fired. More than one means that it flaps.
+    pub episodes: u32,
+    /// Set while its gateway is offline: the time up to which the state is known, in Unix milliseconds.
+    pub stale_since_ms: Option<i64>,
+    /// The operator who has stopped its repeats.
+    pub acknowledged_by: Option<String>,
+    /// The groups of its gateway when it began.
+    pub groups: Vec<String>,
+    /// The labels of its gateway and its device when it began.
+    pub labels: BTreeMap<String, String>,
+}
+
+impl Alert {
+    /// Returns an alert without a summary and labels.
+    pub fn firing(key: Key, severity: Severity, since_ms: i64) -> Self {
+        Self {
+            key,
+            severity,
+            summary: String::new(),
+            state: State::Firing,
+            since_ms,
+            until_ms: None,
+            episodes: 1,
+            stale_since_ms: None,
+            acknowledged_by: None,
+            groups: Vec::new(),
+            labels: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the value of a label other than `group`. The built-in ones hide those of gateway and device.
+    pub fn label(&self, name: &str) -> Option<&str> {
+        let value: &str = match name {
+            "alertname" => &self.key.rule,
+            "severity" => self.severity.name(),
+            "gateway" => &self.key.gateway,
+            "device" => &self.key.device,
+            "series" => &self.key.series,
+            _ => self.labels.get(name)?,
+        };
+        Some(value).filter(|value| !value.is_empty())
+    }
 }
 
 /// What an alert is about. Parts that do not apply are empty.
@@ -66,7 +111,10 @@ impl Key {
 pub enum State {
     Pending,
     Firing,
+    /// The condition was seen to end.
     Resolved,
+    /// Nobody watches the condition any more, so it may still hold.
+    Unwatched,
 }
 
 impl State {
@@ -76,6 +124,7 @@ impl State {
             Self::Pending => "pending",
             Self::Firing => "firing",
             Self::Resolved => "resolved",
+            Self::Unwatched => "unwatched",
         }
     }
 }
@@ -115,21 +164,43 @@ pub struct SilenceRequest {
     pub reason: String,
 }
 
+/// Request body of `POST /v1/alerts/ack`. In the patterns, `*` matches any characters, and so does a missing one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "AlertRule"))]
-pub struct RuleView {
-    pub name: String,
-    /// The condition in words.
-    pub condition: String,
-    pub severity: String,
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AckRequest {
+    pub rule: String,
+    pub gateway: Option<String>,
+    pub device: Option<String>,
+    pub series: Option<String>,
+}
+
+impl AckRequest {
+    pub fn selects(&self, key: &Key) -> bool {
+        let fits = |pattern: &Option<String>, name: &str| pattern.as_ref().is_none_or(|pattern| matches(pattern, name));
+        matches(&self.rule, &key.rule)
+            && fits(&self.gateway, &key.gateway)
+            && fits(&self.device, &key.device)
+            && fits(&self.series, &key.series)
+    }
+}
+
+/// Response of `POST /v1/alerts/ack`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct AckResult {
+    /// Number of alerts that are no longer repeated.
+    pub acknowledged: usize,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Receiver"))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ReceiverState"))]
 pub struct ReceiverView {
     pub name: String,
     /// Number of notifications that it has not accepted yet.
     pub waiting: usize,
+    /// Number of notifications that it will never get.
+    pub dropped: u64,
     /// The last error of a receiver that is failing.
     pub error: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! `tidegate alerts`: lists, silences and tests the cloud's alerts.
+//! `tidegate alerts`: lists, acknowledges, silences and tests the cloud's alerts.
 
 use clap::{Args, Subcommand};
 use serde_json::Value;
@@ -9,24 +9,15 @@ use crate::shared::table::table;
 use crate::shared::terminal::print;
 use crate::shared::text::{ago, json_line};
 use tidegate_api::List;
-use tidegate_api::alerts::{AlertsView, OpenAlert, ReceiverView, RuleView, Silence, SilenceRequest};
+use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, OpenAlert, ReceiverView, Silence, SilenceRequest};
 use tidegate_common::event::Timestamp;
 
 pub const AFTER: &str = "\
-The cloud watches gateways, the audit and its own storage by default. For your own rules, and to be notified, add tables
-such as these to cloud.toml, and restart the cloud:
-
-  [[alert]]
-  name = \"high-pressure\"
-  series = \"pressure\"
-  above = 3
-
-  [[notify]]
-  name = \"phone\"
-  url = \"https://ntfy.example/plant-7\"
-  format = \"text\"
+Gateways judge the readings, and the cloud watches gateways, the audit and its own storage. An alert is sent again until
+somebody acknowledges it, or it ends.
 
   tidegate alerts test
+  tidegate alerts ack freezer-warm --device freezer-2
   tidegate alerts silence gateway-offline --gateway press-7 --for 2d --reason \"being moved\"
 
 Exit codes: 0 success; 1 a receiver did not take the sample; 64 rejected; 75 the cloud is unreachable.";
@@ -36,7 +27,7 @@ Exit codes: 0 success; 1 a receiver did not take the sample; 64 rejected; 75 the
 pub struct AlertsArgs {
     #[command(subcommand)]
     command: Option<AlertsCommand>,
-    /// Print alerts, silences, rules and receivers as one JSON object
+    /// Print alerts, silences and receivers as one JSON object
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -45,6 +36,22 @@ pub struct AlertsArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 enum AlertsCommand {
+    /// Stop the repeats of a rule's alerts that fire now
+    Ack {
+        /// Name of the rule; * matches any characters, here and in the options
+        rule: String,
+        /// Only the alerts of this gateway
+        #[arg(long)]
+        gateway: Option<String>,
+        /// Only the alerts of this device
+        #[arg(long)]
+        device: Option<String>,
+        /// Only the alerts of this series
+        #[arg(long)]
+        series: Option<String>,
+        #[command(flatten)]
+        at: CloudArgs,
+    },
     /// Keep a rule's alerts from being sent for some time
     Silence {
         /// Name of the rule; * matches any characters, here and in the options
@@ -79,6 +86,16 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
     let out = match &args.command {
         None if args.json => json_line(&args.at.client()?.get::<Value>("/v1/alerts")?),
         None => list(&args.at.client()?.get("/v1/alerts")?),
+        Some(AlertsCommand::Ack { rule, gateway, device, series, at }) => {
+            let request = AckRequest {
+                rule: rule.clone(),
+                gateway: gateway.clone(),
+                device: device.clone(),
+                series: series.clone(),
+            };
+            let AckResult { acknowledged } = at.client()?.post_once("/v1/alerts/ack", &request)?;
+            format!("acknowledged: {acknowledged}; the receivers still hear of the end\n")
+        }
         Some(AlertsCommand::Silence { rule, gateway, device, duration, reason, at }) => {
             let request = SilenceRequest {
                 rule: rule.clone(),
@@ -109,9 +126,9 @@ fn list(alerts: &AlertsView) -> String {
     let sections = [
         section(&["ALERT", "STATE", "SINCE", "SUMMARY"], &alerts.items, alert_row)
             .or_else(|| Some("no alert is firing\n".to_owned())),
+        (alerts.omitted > 0).then(|| format!("{} more alerts are not listed\n", alerts.omitted)),
         section(&["SILENCE", "RULE", "GATEWAY", "DEVICE", "UNTIL", "REASON"], &alerts.silences, silence_row),
-        section(&["RULE", "SEVERITY", "CONDITION"], &alerts.rules, rule_row),
-        section(&["RECEIVER", "WAITING", "STATE"], &alerts.receivers, receiver_row)
+        section(&["RECEIVER", "WAITING", "DROPPED", "STATE"], &alerts.receivers, receiver_row)
             .or_else(|| Some("nobody is notified; see \"tidegate alerts --help\"\n".to_owned())),
     ];
     sections.into_iter().flatten().collect::<Vec<_>>().join("\n")
@@ -126,8 +143,14 @@ fn section<T>(head: &[&str], items: &[T], row: fn(&T) -> Vec<String>) -> Option<
 }
 
 fn alert_row(OpenAlert { alert, is_silenced }: &OpenAlert) -> Vec<String> {
-    let state = if *is_silenced { "silenced" } else { alert.state.text() };
-    vec![alert.key.rule.clone(), state.to_owned(), ago(Some(&time(alert.since_ms))), alert.summary.clone()]
+    let mut state = if *is_silenced { "silenced" } else { alert.state.text() }.to_owned();
+    if let Some(operator) = &alert.acknowledged_by {
+        state += &format!(", acknowledged by {operator}");
+    }
+    if let Some(known_ms) = alert.stale_since_ms {
+        state += &format!(", last known {}", ago(Some(&time(known_ms))));
+    }
+    vec![alert.key.rule.clone(), state, ago(Some(&time(alert.since_ms))), alert.summary.clone()]
 }
 
 fn silence_row(silence: &Silence) -> Vec<String> {
@@ -135,18 +158,15 @@ fn silence_row(silence: &Silence) -> Vec<String> {
     vec![id, rule, gateway, device, time(until_ms), reason]
 }
 
-fn rule_row(rule: &RuleView) -> Vec<String> {
-    vec![rule.name.clone(), rule.severity.clone(), rule.condition.clone()]
-}
-
 fn receiver_row(receiver: &ReceiverView) -> Vec<String> {
-    vec![receiver.name.clone(), receiver.waiting.to_string(), receiver.error.as_deref().unwrap_or("ok").to_owned()]
+    let ReceiverView { name, waiting, dropped, error } = receiver.clone();
+    vec![name, waiting.to_string(), dropped.to_string(), error.unwrap_or_else(|| "ok".to_owned())]
 }
 
 fn test(at: &CloudArgs) -> Result<(), CliError> {
     let receivers = at.client()?.post_empty_once::<List<ReceiverView>>("/v1/alerts/test")?.items;
     if receivers.is_empty() {
-        return Err(CliError::usage("the cloud has no receiver; add [[notify]] to cloud.toml, and restart it"));
+        return Err(CliError::usage("the cloud has no receiver; see \"tidegate alerts --help\""));
     }
     for receiver in &receivers {
         print(&format!("{}: {}\n", receiver.name, receiver.error.as_deref().unwrap_or("sent")));

@@ -4,7 +4,7 @@
 
 use std::fmt::Write as _;
 
-use crate::cloud::history::{AlertRule, History, Receiver};
+use crate::cloud::history::History;
 use crate::shared::log::Log;
 use crate::syntax::table::{Key, Section};
 use crate::{cloud, edge};
@@ -65,8 +65,6 @@ pub fn cloud() -> String {
     keys::<cloud::PostgresSink>(&mut out, Header::ArrayInComment, &cloud::sinks::postgres_keys());
     keys::<cloud::ClickHouseSink>(&mut out, Header::ArrayInComment, &cloud::sinks::clickhouse_keys());
     section::<History>(&mut out, Header::Table);
-    section::<AlertRule>(&mut out, Header::ArrayInComment);
-    section::<Receiver>(&mut out, Header::ArrayInComment);
     section::<cloud::Control>(&mut out, Header::Table);
     section::<cloud::Join>(&mut out, Header::Table);
     section::<cloud::Models>(&mut out, Header::Table);

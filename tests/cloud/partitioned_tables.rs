@@ -154,10 +154,11 @@ fn keep_for_writes_only_to_partitions_with_expired_rows() {
 #[ignore = "needs PostgreSQL"]
 fn failing_keep_for_shows_in_status_doctor_and_alert() {
     let database = Postgres::start();
-    let sink = &(database.sink() + "keep_for = \"8s\"\n[[alert]]\nname = \"disk-full\"\nfor = \"0s\"\n");
+    let sink = &(database.sink() + "keep_for = \"8s\"\n");
     let options = CloudOptions { sink, ..CloudOptions::default() };
     let site = Site::with_cloud(Broker::shared(), "undeletable", options);
     site.wait(0, "/v1/status", |status| status["ready"] == true);
+    site.configure_alerts(&[json!({ "name": "disk-full", "when": "disk-full", "for_ms": 0 })], &[]);
     database.sql("create table notes as select gateway, run, lane, seq from events");
     database.sql("alter table notes add foreign key (gateway, run, lane, seq) references events");
     database.sql(

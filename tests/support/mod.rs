@@ -41,6 +41,7 @@ pub mod pulsar_client;
 pub mod python;
 pub mod random;
 pub mod raw_producer;
+pub mod receiver;
 pub mod resource_usage;
 pub mod running_time;
 pub mod s3;

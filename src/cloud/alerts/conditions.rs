@@ -1,132 +1,87 @@
-//! Checks the rules that no single reading can trigger: those about gateways, silent devices, gaps in the audit, and
-//! the cloud's own storage.
+//! Checks the rules that no gateway can: those about gateways, gaps in the audit, and the cloud's own storage.
 //!
 //! A check returns [`Findings`]. The engine resolves each alert of the rule that they lack, unless they mark its
-//! gateway as unknown. A check that returns `None` changes no alert.
+//! gateway or sink as unknown. A check that returns `None` changes no alert.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::engine::Findings;
+use super::engine::{Findings, Gateways};
 use super::message::to_whole_second;
 use crate::fleet::Control;
-use crate::fleet::views::problems::GatewayCondition;
-use crate::history::{History, LastSeenFilter};
 use crate::store::lane_monitor::{LaneMonitor, blocking_problem};
 use crate::store::retention::{self, Forecast};
 use tidegate_api::alerts::Key;
-use tidegate_common::event::pattern::matches;
+use tidegate_api::history::Progress;
 use tidegate_common::sys::text::{escape, shorten};
-use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{FilesSink, Sink};
-use tidegate_config::history::{AlertRule, When};
+use tidegate_config::{CloudConfig, EPISODES_LANE};
+use tidegate_fleet::health::{PROBLEMS_MAX, Problem};
+use tidegate_readings::rules::{Rule, When};
 
-/// A device that has been silent for this long counts as removed.
-const REMOVED_MS: i64 = 30 * 86_400_000;
-const SILENT_DEVICES_MAX: u32 = 20_000;
-/// If history is further behind than this, a device may only seem to be silent.
-const BEHIND_MS_MAX: i64 = 10_000;
 const FORECAST_INTERVAL: Duration = Duration::from_secs(60);
 const SUMMARY_BYTES_MAX: usize = 500;
-/// Stands in for a sink's name in the alert about history itself.
+/// Stand in for a sink's name in the alerts about history, and about the reading of episodes.
 const HISTORY_AS_SINK: &str = "_history";
+const EPISODES_AS_SINK: &str = "_episodes";
 /// Does the same in the alert about a jump of the clock, which holds back the deletion in all sinks.
 const CLOCK_AS_SINK: &str = "_clock";
 
-/// The condition of each gateway, by its name.
-type Gateways = BTreeMap<String, GatewayCondition>;
-
 #[derive(Clone)]
 pub struct Conditions {
-    control: Control,
+    pub(super) control: Control,
     monitors: Arc<[LaneMonitor]>,
+    /// The name of the sink from which the episodes are read.
+    followed_sink: String,
     disks: DiskForecasts,
+}
+
+/// The state of the fleet and of the keeper at one check.
+pub struct Situation<'s> {
+    /// `None` while this process does not receive all reports.
+    pub gateways: Option<&'s Gateways>,
+    pub history: Progress,
+    pub intake: &'s IntakeState,
+    pub now_ms: i64,
+}
+
+/// The result of the last attempt to read the stored episodes.
+#[derive(Clone, Debug, Default)]
+pub enum IntakeState {
+    #[default]
+    Starting,
+    CaughtUp(Instant),
+    Failing(String),
 }
 
 impl Conditions {
     pub fn new(config: &CloudConfig, control: Control, monitors: Arc<[LaneMonitor]>) -> Self {
-        Self { control, monitors, disks: DiskForecasts::new(config) }
+        let followed_sink = config.local_files().map(|sink| sink.name.clone()).unwrap_or_default();
+        Self { control, monitors, followed_sink, disks: DiskForecasts::new(config) }
     }
 
-    /// Returns each rule with its findings. A rule that cannot be checked now is left out. Blocks on disk I/O.
-    pub(super) fn check<'r>(
-        &mut self,
-        rules: &'r [AlertRule],
-        history: &History,
-        now_ms: i64,
-    ) -> Vec<(&'r AlertRule, Findings)> {
-        let gateways = self.control.views.conditions();
-        let mut results = Vec::new();
-        for rule in rules {
-            if let Some(findings) = self.check_rule(rule, gateways.as_ref(), history, now_ms) {
-                results.push((rule, findings));
-            }
-        }
-        results
+    /// Returns whether new episodes reach the files from which they are read.
+    pub(super) fn is_storing_episodes(&self) -> bool {
+        let is_followed =
+            |monitor: &&LaneMonitor| monitor.sink() == self.followed_sink && **monitor.lane() == *EPISODES_LANE;
+        self.monitors.iter().find(is_followed).is_some_and(|monitor| monitor.status().ready)
     }
 
-    /// `gateways` is `None` while this process does not receive all reports.
-    fn check_rule(
-        &mut self,
-        rule: &AlertRule,
-        gateways: Option<&Gateways>,
-        history: &History,
-        now_ms: i64,
-    ) -> Option<Findings> {
-        match rule.condition() {
-            // The engine applies these to each reading.
-            When::Value | When::Alarm => None,
-            When::Offline => Some(offline_gateways(rule, gateways?)),
-            When::Unhealthy => Some(unhealthy_gateways(rule, gateways?)),
-            When::Silent => self.silent_devices(rule, gateways?, history, now_ms),
-            When::Gap => self.audit_gaps(rule),
-            When::DiskFull => Some(self.full_disks(rule, now_ms)),
-            When::NotStoring => Some(self.stopped_storage(rule, history)),
+    /// Returns `None` if the cloud cannot check `rule` now, or if gateways do that. Blocks on disk I/O.
+    pub(super) fn check(&mut self, rule: &Rule, situation: &Situation<'_>) -> Option<Findings> {
+        match rule.when {
+            When::Value | When::Silent | When::Alarm => None,
+            When::Offline => Some(offline_gateways(rule, situation.gateways?)),
+            When::Unhealthy => Some(unhealthy_gateways(rule, situation.gateways?)),
+            When::Gap => self.audit_gaps(rule, situation.gateways?),
+            When::DiskFull => Some(self.full_disks(rule, situation.now_ms)),
+            When::NotStoring => Some(self.stopped_storage(rule, situation)),
         }
-    }
-
-    /// A device counts as silent only if its gateway has been delivering for the rule's time after its last event.
-    fn silent_devices(
-        &self,
-        rule: &AlertRule,
-        gateways: &Gateways,
-        history: &History,
-        now_ms: i64,
-    ) -> Option<Findings> {
-        let is_history_current = history.progress().complete_ms.is_some_and(|ms| now_ms - ms < BEHIND_MS_MAX);
-        let is_storing = self.monitors.iter().all(|monitor| monitor.status().ready);
-        if !is_history_current || !is_storing {
-            return None;
-        }
-        let silence_ms = super::rule::duration_ms(rule);
-        let filter = LastSeenFilter {
-            gateway_pattern: &rule.gateway,
-            device_pattern: &rule.device,
-            seen_ms: now_ms - silence_ms - REMOVED_MS..=now_ms - silence_ms,
-            limit: SILENT_DEVICES_MAX,
-        };
-        let mut findings = Findings::default();
-        let mut delivering_by_gateway = BTreeMap::new();
-        for device in history.devices_last_seen(&filter).ok()? {
-            let delivering_ms = *delivering_by_gateway
-                .entry(device.gateway.clone())
-                .or_insert_with(|| last_delivering_ms(&device.gateway, gateways, history, now_ms));
-            let Some(delivering_ms) = delivering_ms else {
-                findings.unknown_gateways.insert(device.gateway);
-                continue;
-            };
-            if delivering_ms - device.seen_ms > silence_ms {
-                let key = Key { device: device.name, ..gateway_key(rule, &device.gateway) };
-                let summary = format!("{} has sent nothing since {}", key.subject(), to_whole_second(device.seen_ms));
-                add_finding(&mut findings, rule, key, &summary);
-            }
-        }
-        Some(findings)
     }
 
     /// Every sink has its own audit of the same events, so only the first sink is checked.
-    fn audit_gaps(&self, rule: &AlertRule) -> Option<Findings> {
+    fn audit_gaps(&self, rule: &Rule, gateways: &Gateways) -> Option<Findings> {
         let first_sink = self.monitors.first()?.sink();
         let mut missing_by_gateway = BTreeMap::<String, u64>::new();
         for monitor in self.monitors.iter().filter(|monitor| monitor.sink() == first_sink) {
@@ -139,118 +94,114 @@ impl Conditions {
             }
         }
         let mut findings = Findings::default();
-        for (gateway, missing) in missing_by_gateway {
-            let summary = format!("{gateway}: {missing} of its events are missing; run \"tidegate audit {gateway}\"");
-            add_finding(&mut findings, rule, gateway_key(rule, &gateway), &summary);
+        for (name, missing) in missing_by_gateway {
+            let summary = format!("{name}: {missing} of its events are missing; run \"tidegate audit {name}\"");
+            findings.add(rule, gateways.get(&name), gateway_key(rule, &name), one_line(&summary));
         }
         Some(findings)
     }
 
     /// Finds the sinks whose disk will soon be full, and those that cannot delete their old events.
-    fn full_disks(&mut self, rule: &AlertRule, now_ms: i64) -> Findings {
-        let mut findings = Findings::default();
-        for (sink, forecast) in self.disks.urgent(now_ms) {
-            let summary =
-                format!("the disk of the sink {sink} {forecast}; add space, or set the sink's keep_for or max_bytes");
-            add_finding(&mut findings, rule, sink_key(rule, sink), &summary);
-        }
-        for status in self.monitors.iter().map(LaneMonitor::status) {
+    fn full_disks(&mut self, rule: &Rule, now_ms: i64) -> Findings {
+        let mut findings = self.disks.check(rule, now_ms);
+        for monitor in self.monitors.iter() {
+            let status = monitor.status();
             if let Some(problem) = status.problems.get(retention::PART) {
-                let summary = format!("the sink {} {}", status.sink, problem.text);
-                add_finding(&mut findings, rule, sink_key(rule, &status.sink), &summary);
+                add_for_sink(&mut findings, rule, &status.sink, &format!("the sink {} {}", status.sink, problem.text));
             }
             if let Some(problem) = status.problems.get(retention::CLOCK_PART) {
-                add_finding(&mut findings, rule, sink_key(rule, CLOCK_AS_SINK), &problem.text);
+                add_for_sink(&mut findings, rule, CLOCK_AS_SINK, &problem.text);
             }
-        }
-        // After a restart, an alert must stay until the sink has tried to delete again.
-        if self.monitors.iter().any(LaneMonitor::is_retention_pending) {
-            findings.mark_sinks_unknown();
+            // After a restart, an alert must stay until the sink has tried to delete again.
+            if monitor.is_retention_pending() {
+                findings.unknown.extend([status.sink, CLOCK_AS_SINK.to_owned()]);
+            }
         }
         findings
     }
 
-    fn stopped_storage(&self, rule: &AlertRule, history: &History) -> Findings {
+    fn stopped_storage(&self, rule: &Rule, situation: &Situation<'_>) -> Findings {
         let mut findings = Findings::default();
-        for status in self.monitors.iter().map(LaneMonitor::status) {
+        for status in self.monitors.iter().rev().map(LaneMonitor::status) {
             if !status.ready {
                 let reason = blocking_problem(&status).map_or("it is connecting", |problem| &problem.text);
                 let summary = format!("the sink {} is not storing events: {reason}", status.sink);
-                add_finding(&mut findings, rule, sink_key(rule, &status.sink), &summary);
+                add_for_sink(&mut findings, rule, &status.sink, &summary);
             }
         }
-        if let Some(problem) = history.progress().problem {
-            let summary = format!("history and the alerts for devices have stopped: {problem}");
-            add_finding(&mut findings, rule, sink_key(rule, HISTORY_AS_SINK), &summary);
+        if let Some(problem) = &situation.history.problem {
+            add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
+        } else if situation.history.complete_ms.is_none() {
+            findings.unknown.insert(HISTORY_AS_SINK.to_owned());
+        }
+        match situation.intake {
+            IntakeState::Starting => findings.unknown.extend([EPISODES_AS_SINK.to_owned()]),
+            IntakeState::CaughtUp(_) => {}
+            IntakeState::Failing(problem) => {
+                let summary = format!("the alerts of devices are not notified: {problem}");
+                add_for_sink(&mut findings, rule, EPISODES_AS_SINK, &summary);
+            }
         }
         findings
     }
 }
 
-fn offline_gateways(rule: &AlertRule, gateways: &Gateways) -> Findings {
+pub(super) fn offline_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
+    let mut findings = Findings::default();
+    for (name, gateway) in gateways.iter().filter(|(_, gateway)| !gateway.is_online) {
+        let summary = match gateway.last_seen_ms {
+            Some(seen_ms) => format!("{name} is offline; its last report is from {}", to_whole_second(seen_ms)),
+            None => format!("{name} joined at {}, and has never reported", to_whole_second(gateway.joined_ms)),
+        };
+        findings.add(rule, Some(gateway), gateway_key(rule, name), summary);
+    }
+    findings
+}
+
+pub(super) fn unhealthy_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
     let mut findings = Findings::default();
     for (name, gateway) in gateways {
-        // A gateway without a time is locked out, and is not expected to report.
-        if !gateway.is_online
-            && let Some(last_seen_ms) = gateway.last_seen_ms
-        {
-            let summary = format!("{name} is offline; its last report is from {}", to_whole_second(last_seen_ms));
-            add_finding(&mut findings, rule, gateway_key(rule, name), &summary);
+        for problem in &gateway.problems {
+            let key = Key { series: problem_name(problem), ..gateway_key(rule, name) };
+            let separator = if problem.detail.is_empty() { "" } else { ": " };
+            let summary = format!("{name}: {}{separator}{}", problem.summary, problem.detail);
+            findings.add(rule, Some(gateway), key, one_line(&summary));
+        }
+        // A full report may have left problems out.
+        if !gateway.is_online || gateway.problems.len() >= PROBLEMS_MAX {
+            findings.unknown.insert(name.clone());
         }
     }
     findings
 }
 
-fn unhealthy_gateways(rule: &AlertRule, gateways: &Gateways) -> Findings {
-    let mut findings = Findings::default();
-    for (name, gateway) in gateways {
-        if !gateway.problems.is_empty() {
-            let problems: Vec<&str> = gateway.problems.iter().map(|problem| problem.summary.as_str()).collect();
-            let summary = format!("{name}: {}", problems.join("; "));
-            add_finding(&mut findings, rule, gateway_key(rule, name), &summary);
-        } else if !gateway.is_online {
-            findings.unknown_gateways.insert(name.clone());
-        }
-    }
-    findings
+/// Returns a name that stays the same while a problem lasts. The summary tells the lanes, bridges and models of one
+/// code apart, but a summary with a count changes.
+fn problem_name(problem: &Problem) -> String {
+    let has_count = problem.summary.split(' ').any(|word| word.parse::<u64>().is_ok());
+    if has_count { problem.code.clone() } else { format!("{}: {}", problem.code, escape(&problem.summary)) }
 }
 
-/// Returns the last time at which `gateway` is known to have been delivering, or `None` if it is not delivering now.
-fn last_delivering_ms(gateway: &str, gateways: &Gateways, history: &History, now_ms: i64) -> Option<i64> {
-    let Some(condition) = gateways.get(gateway) else {
-        // A producer that sends no reports is assumed to deliver.
-        return Some(now_ms);
-    };
-    if !condition.is_delivering {
-        return None;
-    }
-    let last_event_ms = history.gateway_seen_ms(gateway).ok()?;
-    last_event_ms.max(condition.last_seen_ms)
-}
-
-fn gateway_key(rule: &AlertRule, gateway: &str) -> Key {
+fn gateway_key(rule: &Rule, gateway: &str) -> Key {
     Key { rule: rule.name.clone(), gateway: gateway.to_owned(), ..Key::default() }
 }
 
 /// An alert about a sink has the sink's name in place of a series.
-fn sink_key(rule: &AlertRule, sink: &str) -> Key {
-    Key { rule: rule.name.clone(), series: sink.to_owned(), ..Key::default() }
+fn add_for_sink(findings: &mut Findings, rule: &Rule, sink: &str, summary: &str) {
+    let key = Key { rule: rule.name.clone(), series: sink.to_owned(), ..Key::default() };
+    findings.add(rule, None, key, one_line(summary));
 }
 
-/// Adds an active alert, unless the rule does not watch its gateway.
-fn add_finding(findings: &mut Findings, rule: &AlertRule, key: Key, summary: &str) {
-    if matches(&rule.gateway, &key.gateway) {
-        let summary = shorten(&escape(summary), SUMMARY_BYTES_MAX).into_owned();
-        findings.active.insert(key, summary);
-    }
+fn one_line(summary: &str) -> String {
+    shorten(&escape(summary), SUMMARY_BYTES_MAX).into_owned()
 }
 
-/// A cache of the files sinks whose disks are filling up. A forecast is slow, because it lists all stored files.
+/// A cache of the forecasts for the disks of the files sinks. A forecast is slow, because it lists all stored files.
 #[derive(Clone)]
 struct DiskForecasts {
     sinks: Vec<FilesSink>,
-    /// The forecasts in words, by the sink's name.
-    urgent: BTreeMap<String, String>,
+    /// The last forecast that has succeeded for each sink, in words if it is urgent.
+    forecasts: BTreeMap<String, Option<String>>,
     updated_at: Option<Instant>,
 }
 
@@ -262,27 +213,34 @@ impl DiskForecasts {
                 sinks.push(files.clone());
             }
         }
-        Self { sinks, urgent: BTreeMap::new(), updated_at: None }
+        Self { sinks, forecasts: BTreeMap::new(), updated_at: None }
     }
 
-    fn urgent(&mut self, now_ms: i64) -> &BTreeMap<String, String> {
-        if self.updated_at.is_none_or(|at| at.elapsed() > FORECAST_INTERVAL) {
-            self.update(now_ms);
+    fn check(&mut self, rule: &Rule, now_ms: i64) -> Findings {
+        let is_due = self.updated_at.is_none_or(|at| at.elapsed() > FORECAST_INTERVAL);
+        if is_due {
+            self.updated_at = Some(Instant::now());
         }
-        &self.urgent
-    }
-
-    fn update(&mut self, now_ms: i64) {
-        self.updated_at = Some(Instant::now());
+        let mut findings = Findings::default();
         for sink in &self.sinks {
-            // A failed forecast leaves the last one in place, so that it does not resolve an alert.
-            let Ok(forecast) = Forecast::of(sink, now_ms) else { continue };
-            if forecast.is_urgent() {
-                self.urgent.insert(sink.name.clone(), forecast.describe());
-            } else {
-                self.urgent.remove(&sink.name);
+            let name = &sink.name;
+            if (is_due || !self.forecasts.contains_key(name))
+                && let Ok(forecast) = Forecast::of(sink, now_ms)
+            {
+                self.forecasts.insert(name.clone(), forecast.is_urgent().then(|| forecast.describe()));
+            }
+            match self.forecasts.get(name) {
+                None => findings.unknown.extend([name.clone()]),
+                Some(None) => {}
+                Some(Some(forecast)) => {
+                    let summary = format!(
+                        "the disk of the sink {name} {forecast}; add space, or set the sink's keep_for or max_bytes"
+                    );
+                    add_for_sink(&mut findings, rule, name, &summary);
+                }
             }
         }
+        findings
     }
 }
 
@@ -290,13 +248,22 @@ impl DiskForecasts {
 mod tests {
     use super::*;
 
-    #[test]
-    fn failed_forecast_keeps_the_last_one() {
+    /// Checks a sink whose forecast fails. `last` is the result of an earlier one.
+    fn check_missing_disk(last: Option<&str>) -> Findings {
         let dir = tempfile::tempdir().unwrap();
         let sink = FilesSink { dir: dir.path().join("missing"), ..FilesSink::default() };
-        let urgent = BTreeMap::from([(sink.name.clone(), "is full".to_owned())]);
-        let mut disks = DiskForecasts { sinks: vec![sink], urgent: urgent.clone(), updated_at: None };
+        let forecasts = last.map(|text| (sink.name.clone(), Some(text.to_owned()))).into_iter().collect();
+        DiskForecasts { sinks: vec![sink], forecasts, updated_at: None }.check(&Rule::default(), 0)
+    }
 
-        assert_eq!(disks.urgent(0), &urgent);
+    #[test]
+    fn failed_forecast_keeps_the_last_one() {
+        let summaries: Vec<String> = check_missing_disk(Some("is full")).active.into_values().collect();
+        assert!(summaries.len() == 1 && summaries[0].contains("is full"), "{summaries:?}");
+    }
+
+    #[test]
+    fn failed_first_forecast_resolves_nothing() {
+        assert_eq!(check_missing_disk(None).unknown, [FilesSink::default().name].into());
     }
 }

@@ -1,50 +1,72 @@
-//! Formats notifications for each kind of receiver. [pure]
+//! Formats notifications for each kind of receiver, within its limits. [pure]
 
 use serde_json::{Map, Value, json};
 
+use super::engine::Notice;
 use tidegate_api::alerts::{Alert, State};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::hex::to_hex;
-use tidegate_config::history::{NotifyFormat, Receiver};
+use tidegate_common::sys::text::shorten;
+use tidegate_config::receivers::{NotifyFormat, Receiver};
 
-/// ntfy takes at most 4,096 bytes of text.
-const ALERTS_PER_TEXT_MAX: usize = 6;
-const ALERTS_PER_JSON_MAX: usize = 200;
-/// Alertmanager resolves a firing alert after this time, unless it is posted again.
-const VALID_MS: i64 = 15 * 60_000;
+pub const NOTICES_MAX: usize = 200;
+/// ntfy turns a text of over 4,096 bytes into an attachment, and Slack asks for at most 4,000 characters.
+const TEXT_BYTES_MAX: usize = 4000;
+const SUBJECT_BYTES_MAX: usize = 120;
+/// Alertmanager resolves a firing alert after this time, unless it is posted again. It outlasts most outages.
+const VALID_MS: i64 = 86_400_000;
+/// Alertmanager tells nobody of an alert that has ended before its next `group_interval`, by default five minutes. An
+/// alert that it has never seen firing is therefore posted as firing for this time.
+const UNSEEN_VALID_MS: i64 = 6 * 60_000;
 /// The end that a firing alert has in Alertmanager's webhooks.
 const NO_END: &str = "0001-01-01T00:00:00Z";
 const FINGERPRINT_BYTES: usize = 8;
+/// Stands in for a rule's name in the sample of `tidegate alerts test`.
+pub const SAMPLE_RULE: &str = "test";
 
-/// The body of a request to a receiver.
+/// The content of a request or an e-mail.
 pub struct Message {
     pub content_type: &'static str,
+    /// Only an e-mail has one.
+    pub subject: String,
     pub body: String,
 }
 
 impl Message {
-    pub fn new(receiver: &Receiver, alerts: &[Alert], now_ms: i64) -> Self {
+    pub fn new(receiver: &Receiver, notices: &[Notice], now_ms: i64) -> Self {
+        let text = || notices.iter().map(|notice| line_for(receiver.format, notice)).collect::<Vec<_>>().join("\n");
         match receiver.format {
-            NotifyFormat::Text => Self { content_type: "text/plain; charset=utf-8", body: text(alerts) },
-            NotifyFormat::Chat => Self::json(&json!({"text": escape_for_chat(&text(alerts))})),
+            NotifyFormat::Text => Self::text(text()),
+            NotifyFormat::Email => Self { subject: subject(notices), ..Self::text(text() + "\n") },
+            NotifyFormat::Heartbeat => Self::text("Tidegate can raise and send alerts".to_owned()),
+            NotifyFormat::Chat => Self::json(&json!({ "text": text() })),
             NotifyFormat::Alertmanager => {
-                let valid_until = rfc3339(now_ms + VALID_MS);
-                Self::json(&alerts.iter().map(|alert| alertmanager_alert(alert, &valid_until)).collect())
+                Self::json(&notices.iter().map(|notice| alertmanager_alert(notice, now_ms)).collect())
             }
-            NotifyFormat::Webhook => Self::json(&webhook(&receiver.name, alerts)),
+            NotifyFormat::Webhook => Self::json(&webhook(&receiver.name, notices)),
         }
     }
 
+    fn text(body: String) -> Self {
+        Self { content_type: "text/plain; charset=utf-8", subject: String::new(), body }
+    }
+
     fn json(body: &Value) -> Self {
-        Self { content_type: "application/json", body: body.to_string() }
+        Self { content_type: "application/json", subject: String::new(), body: body.to_string() }
     }
 }
 
-pub fn alerts_per_message(format: NotifyFormat) -> usize {
-    match format {
-        NotifyFormat::Text | NotifyFormat::Chat => ALERTS_PER_TEXT_MAX,
-        NotifyFormat::Alertmanager | NotifyFormat::Webhook => ALERTS_PER_JSON_MAX,
+/// Returns how many of the first `notices` fit into one message. One always does.
+pub fn count_fitting(format: NotifyFormat, notices: &[Notice]) -> usize {
+    if !matches!(format, NotifyFormat::Text | NotifyFormat::Chat) {
+        return notices.len();
     }
+    let mut bytes = 0;
+    let fitting = notices.iter().take_while(|notice| {
+        bytes += line_for(format, notice).len() + 1;
+        bytes <= TEXT_BYTES_MAX + 1
+    });
+    fitting.count()
 }
 
 /// Drops the milliseconds, for a time that people read.
@@ -56,80 +78,125 @@ fn rfc3339(unix_ms: i64) -> String {
     Timestamp::from_unix_ms(unix_ms).to_string()
 }
 
-fn text(alerts: &[Alert]) -> String {
-    alerts.iter().map(line).collect::<Vec<_>>().join("\n")
+fn line_for(format: NotifyFormat, notice: &Notice) -> String {
+    let line = format!("{}: {}", heading(notice), description(&notice.alert));
+    let line = if format == NotifyFormat::Chat { escape_for_chat(&line) } else { line };
+    shorten(&line, TEXT_BYTES_MAX).into_owned()
 }
 
-fn line(alert: &Alert) -> String {
-    let Alert { key, summary, .. } = alert;
-    if alert.state == State::Resolved {
-        return format!("RESOLVED {}: {summary} (at {})", key.rule, to_whole_second(alert.last_ms));
+/// Returns the state and the rule, as in "CRITICAL freezer-warm".
+fn heading(notice: &Notice) -> String {
+    let Alert { key, severity, state, .. } = &notice.alert;
+    match state {
+        State::Resolved if !notice.is_known_to_fire => format!("RESOLVED {} (was {})", key.rule, severity.name()),
+        State::Resolved => format!("RESOLVED {}", key.rule),
+        State::Unwatched => format!("NO LONGER WATCHED {}", key.rule),
+        _ if notice.is_known_to_fire => format!("STILL {} {}", severity.name().to_uppercase(), key.rule),
+        _ => format!("{} {}", severity.name().to_uppercase(), key.rule),
     }
-    let severity = alert.severity.to_uppercase();
-    format!("{severity} {}: {summary} (at {})", key.rule, to_whole_second(alert.since_ms))
 }
 
-/// Slack reads `<…>` as a link or a mention, and devices choose their own names.
+/// Returns the summary with the times.
+fn description(alert: &Alert) -> String {
+    let since = to_whole_second(alert.since_ms);
+    let mut times = match alert.until_ms {
+        Some(until_ms) => format!("from {since} to {}", to_whole_second(until_ms)),
+        None => format!("since {since}"),
+    };
+    if alert.episodes > 1 {
+        times = format!("{} times {times}", alert.episodes);
+    }
+    if let Some(stale_since_ms) = alert.stale_since_ms {
+        times += &format!("; last known at {}, because the gateway is offline", to_whole_second(stale_since_ms));
+    }
+    format!("{} ({times})", alert.summary)
+}
+
+/// Names the most urgent alert, and counts the others.
+fn subject(notices: &[Notice]) -> String {
+    let urgency = |notice: &&Notice| (notice.alert.state == State::Firing, notice.alert.severity);
+    let Some(first) = notices.iter().rev().max_by_key(urgency) else { return String::new() };
+    let line = format!("{}: {}", heading(first), first.alert.summary);
+    let line = shorten(&line, SUBJECT_BYTES_MAX);
+    if notices.len() == 1 { line.into_owned() } else { format!("{line} (and {} more)", notices.len() - 1) }
+}
+
+/// Devices choose their own names. Slack reads `<…>` as a link or a mention, and Mattermost does so with `@channel`.
 fn escape_for_chat(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('@', "@\u{200b}")
 }
 
-/// Returns an alert in the format of Alertmanager's API v2.
-fn alertmanager_alert(alert: &Alert, end_if_firing: &str) -> Value {
-    let end = if alert.state == State::Resolved { rfc3339(alert.last_ms) } else { end_if_firing.to_owned() };
+/// Returns an alert in the format of Alertmanager's API v2, which knows only firing and resolved.
+///
+/// Alertmanager rejects an end before the start, and an end in its future still fires. The annotations have the times
+/// as the gateway gave them.
+fn alertmanager_alert(notice: &Notice, now_ms: i64) -> Value {
+    let alert = &notice.alert;
+    let end_ms = match alert.until_ms {
+        None if alert.key.rule != SAMPLE_RULE => now_ms + VALID_MS,
+        Some(_) if notice.is_known_to_fire => now_ms,
+        _ => now_ms + UNSEEN_VALID_MS,
+    };
     json!({
         "labels": labels(alert),
         "annotations": annotations(alert),
-        "startsAt": rfc3339(alert.since_ms),
-        "endsAt": end,
+        "startsAt": rfc3339(alert.since_ms.min(now_ms)),
+        "endsAt": rfc3339(end_ms),
     })
 }
 
-/// Returns version 4 of the message that Alertmanager posts to a webhook (its `<webhook_config>`).
-fn webhook(receiver: &str, alerts: &[Alert]) -> Value {
-    let is_any_firing = alerts.iter().any(|alert| alert.state != State::Resolved);
+/// Returns version 4 of the message that Alertmanager posts to a webhook (its `<webhook_config>`), with the further
+/// status `unwatched`.
+fn webhook(receiver: &str, notices: &[Notice]) -> Value {
+    let alerts = || notices.iter().map(|notice| &notice.alert);
+    let is_present = |state: &State| alerts().any(|alert| alert.state == *state);
+    let status = [State::Firing, State::Unwatched].into_iter().find(is_present).unwrap_or(State::Resolved);
     json!({
         "version": "4",
         "receiver": receiver,
-        "status": if is_any_firing { "firing" } else { "resolved" },
+        "status": status.text(),
         "groupKey": "{}:{}",
         "groupLabels": {},
-        "commonLabels": common_entries(alerts.iter().map(labels)),
-        "commonAnnotations": common_entries(alerts.iter().map(annotations)),
+        "commonLabels": common_entries(alerts().map(labels)),
+        "commonAnnotations": common_entries(alerts().map(annotations)),
         "externalURL": "",
         "truncatedAlerts": 0,
-        "alerts": alerts.iter().map(webhook_alert).collect::<Vec<_>>(),
+        "alerts": alerts().map(webhook_alert).collect::<Vec<_>>(),
     })
 }
 
 fn webhook_alert(alert: &Alert) -> Value {
     let labels_hash = blake3::hash(Value::Object(labels(alert)).to_string().as_bytes());
-    let mut object = alertmanager_alert(alert, NO_END);
-    object["fingerprint"] = json!(to_hex(&labels_hash.as_bytes()[..FINGERPRINT_BYTES]));
-    object["status"] = json!(if alert.state == State::Resolved { "resolved" } else { "firing" });
-    object["generatorURL"] = json!("");
-    object
+    json!({
+        "status": alert.state.text(),
+        "labels": labels(alert),
+        "annotations": annotations(alert),
+        "startsAt": rfc3339(alert.since_ms),
+        "endsAt": alert.until_ms.map_or_else(|| NO_END.to_owned(), rfc3339),
+        "generatorURL": "",
+        "fingerprint": to_hex(&labels_hash.as_bytes()[..FINGERPRINT_BYTES]),
+    })
 }
 
-/// Returns the labels that are not empty.
+/// Returns the labels that are not empty, with names that Prometheus allows.
 fn labels(alert: &Alert) -> Map<String, Value> {
     let mut labels = Map::new();
-    for (name, value) in [
-        ("alertname", &alert.key.rule),
-        ("severity", &alert.severity),
-        ("gateway", &alert.key.gateway),
-        ("device", &alert.key.device),
-        ("series", &alert.key.series),
-    ] {
-        if !value.is_empty() {
-            labels.insert(name.to_owned(), json!(value));
-        }
+    for (name, value) in &alert.labels {
+        let prefix = if name.starts_with(|c: char| c.is_ascii_digit()) { "_" } else { "" };
+        labels.insert(prefix.to_owned() + &name.replace(|c: char| !c.is_ascii_alphanumeric(), "_"), json!(value));
     }
+    for name in ["alertname", "severity", "gateway", "device", "series"] {
+        labels.insert(name.to_owned(), json!(alert.label(name).unwrap_or_default()));
+    }
+    labels.insert("group".to_owned(), json!(alert.groups.join(",")));
+    labels.retain(|_, value| value != "");
     labels
 }
 
 fn annotations(alert: &Alert) -> Map<String, Value> {
-    Map::from_iter([("summary".to_owned(), json!(alert.summary))])
+    let description = description(alert);
+    let texts = [("summary", &*alert.summary), ("description", &*description), ("state", alert.state.text())];
+    texts.into_iter().map(|(name, text)| (name.to_owned(), json!(text))).collect()
 }
 
 /// Returns the entries that are the same in all `maps`.
@@ -139,4 +206,26 @@ fn common_entries(mut maps: impl Iterator<Item = Map<String, Value>>) -> Map<Str
         common.retain(|name, value| map.get(name) == Some(&*value));
     }
     common
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_api::alerts::Key;
+    use tidegate_readings::rules::Severity;
+
+    #[test]
+    fn chat_message_stays_within_the_limit_and_mentions_nobody() {
+        let receiver = Receiver { format: NotifyFormat::Chat, ..Receiver::default() };
+        for repeats in [1, 20, 1000] {
+            let summary = "<!here> @channel ".repeat(repeats);
+            let notice = Notice::sample(Alert { summary, ..Alert::firing(Key::default(), Severity::Info, 0) });
+            let notices = vec![notice; NOTICES_MAX];
+            let count = count_fitting(receiver.format, &notices);
+            let body: Value = serde_json::from_str(&Message::new(&receiver, &notices[..count], 0).body).unwrap();
+            let text = body["text"].as_str().unwrap();
+            assert!((TEXT_BYTES_MAX / 2..=TEXT_BYTES_MAX).contains(&text.len()), "{} bytes", text.len());
+            assert!(!text.contains('<') && !text.contains("@channel"), "{text}");
+        }
+    }
 }

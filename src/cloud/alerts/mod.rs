@@ -1,70 +1,86 @@
-//! Raises alerts, and delivers them at least once. docs/reference/alerts.md describes the behavior.
+//! Turns the gateways' episodes and the cloud's own checks into alerts, and delivers them at least once.
+//! docs/reference/alerts.md describes the behavior.
 //!
 //! ```text
-//! history's readings ─┬─► engine ─► queue ─► sender ─► receiver
-//! conditions ─────────┘      └────► alerts.json
+//! lane `episodes` ─► intake ─────┬─► engine ─► sender ─► message ─► receiver, email
+//! reports, sinks ──► conditions ─┘      └────► alerts.json
 //! ```
 //! The state lives in memory, and the file is only a copy. A full disk can therefore still be reported.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 pub use self::conditions::Conditions;
-use self::engine::{Engine, Snapshot, TooManySilencesError};
+use self::conditions::{IntakeState, Situation};
+use self::engine::{Check, Engine, Gateways, Now, SavedState, TooManySilencesError};
+use self::intake::{Intake, IntakeError};
 pub use self::receiver::send_samples;
 use self::sender::Sender;
+use crate::fleet::{Control, DescriptionsTopic};
 use crate::history::History;
-use crate::history::batch::Batch;
-use crate::history::follower::{BatchObserver, LastValueLookup};
-use tidegate_api::alerts::{AlertsView, OpenAlert, RuleView, Silence, State};
+use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, ReceiverView, Silence};
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
-use tidegate_config::CloudConfig;
-use tidegate_config::history::{AlertRule, When};
+use tidegate_config::receivers::{NotifyFormat, Receiver};
 
 mod conditions;
+mod email;
 mod engine;
+mod intake;
 mod message;
-mod queue;
 mod receiver;
-mod rule;
 mod sender;
 
 const FILE: &str = "alerts.json";
-const FORMAT: StateFormat = StateFormat::new("alerts", 1, 128 << 20);
-/// The pause after a check of the conditions is this many times as long as the check. With a large fleet, the checks
-/// then take a twentieth of the time.
-const PAUSE_PER_CHECK: u32 = 19;
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const FORMAT: StateFormat = StateFormat::new("alerts", 2, 1 << 30);
+/// The file has the receivers' secrets.
+const FILE_MODE: u32 = 0o600;
+/// Time between two looks for new episodes, for due notifications, and for changes to save.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a check or a save is this many times as long as it took. With a large fleet, each of the two then
+/// takes a twentieth of the time.
+const PAUSE_PER_WORK: u32 = 19;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The elapsed time is saved this often, so that a crash delays no repeat by more.
+const SAVE_INTERVAL_MS: i64 = 600_000;
+/// A check or an intake that last succeeded before this time hangs.
+const STALLED_AFTER: Duration = Duration::from_secs(120);
 const LISTED_ALERTS_MAX: usize = 500;
 
 #[derive(Debug, thiserror::Error)]
-pub enum SilenceError {
-    #[error("there is no rule {pattern:?}; use one of {}", rules.join(", "))]
+pub enum AlertsError {
+    #[error("there is no rule {pattern:?}; use one of {}, or a pattern with * for a gateway's own", rules.join(", "))]
     UnknownRule { pattern: String, rules: Vec<String> },
     #[error(transparent)]
-    TooMany(#[from] TooManySilencesError),
+    TooManySilences(#[from] TooManySilencesError),
+    #[error("no alert that fires matches the rule {0:?} and the other patterns; run \"tidegate alerts\" to list them")]
+    NothingToAcknowledge(String),
 }
 
 pub struct Alerts {
-    rules: Vec<AlertRule>,
-    senders: Vec<Sender>,
     clock: Clock,
+    /// The elapsed time minus this machine's running time.
+    elapsed_offset_ms: i64,
+    /// The directory of the sink from which the episodes are read.
+    sink_dir: PathBuf,
     engine: Mutex<Engine>,
     /// Locked after `engine`.
     new_silences: Mutex<NewSilences>,
-    /// Locked during a whole save, so that an older snapshot cannot replace a newer one.
-    file: Mutex<SnapshotFile>,
+    /// Locked after `engine`.
+    health: Mutex<Health>,
+    /// Locked during a whole save, so that an older state cannot replace a newer one.
+    file: Mutex<StateFile>,
 }
 
 /// The silences that this process has added. Their ends are on its clock, so they move when that is set.
@@ -73,64 +89,89 @@ struct NewSilences {
     clock_steps: ClockSteps,
 }
 
-struct SnapshotFile {
+/// Tells whether alerts can be raised and sent.
+#[derive(Default)]
+struct Health {
+    intake: IntakeState,
+    /// The time of the last check, if it had the rules and the reports, and episodes were being stored.
+    checked_at: Option<Instant>,
+    /// The last error of each receiver that is failing.
+    receiver_errors: BTreeMap<String, String>,
+}
+
+struct StateFile {
     path: PathBuf,
+    /// The elapsed time of the last attempt to write it.
+    saved_ms: i64,
     /// Whether the last write failed. Only the first of consecutive failures is logged.
     is_failing: bool,
 }
 
 impl Alerts {
     /// Loads the state from `dir`. If there is none, alerts fire anew and nothing is silenced. Blocks on disk I/O.
-    pub fn open(dir: &Path, config: &CloudConfig, clock: Clock) -> Self {
+    pub fn open(dir: &Path, sink_dir: &Path, clock: Clock) -> Self {
         let path = dir.join(FILE);
-        let snapshot: Snapshot = FORMAT.load(&path).unwrap_or_default();
-        let rules = config.alert_rules();
-        let receiver_names: Vec<&str> = config.receivers.iter().map(|receiver| receiver.name.as_str()).collect();
-        let engine = Engine::restore(snapshot, &rules, &receiver_names, clock.unix_ms());
+        let saved: SavedState = FORMAT.load(&path).unwrap_or_default();
         Self {
-            rules,
-            senders: config.receivers.iter().cloned().map(Sender::new).collect(),
+            elapsed_offset_ms: saved.elapsed_ms - clock.running_ms(),
+            sink_dir: sink_dir.to_owned(),
             new_silences: Mutex::new(NewSilences { ids: BTreeSet::new(), clock_steps: ClockSteps::new(clock.clone()) }),
             clock,
-            engine: Mutex::new(engine),
-            file: Mutex::new(SnapshotFile { path, is_failing: false }),
+            health: Mutex::default(),
+            file: Mutex::new(StateFile { path, saved_ms: saved.elapsed_ms, is_failing: false }),
+            engine: Mutex::new(Engine::restore(saved)),
         }
     }
 
-    /// Checks the conditions, and sends the notifications. Completes only if a check panics.
-    pub async fn run(self: Arc<Self>, conditions: Conditions, history: Arc<History>) {
-        let sending = join_all(self.senders.iter().map(|sender| sender.run(&self.engine, &self.clock)));
+    /// Reads episodes, checks the conditions, sends notifications and saves. Completes only if one of these panics.
+    pub async fn run(self: Arc<Self>, mut conditions: Conditions, history: Arc<History>) {
+        let control = conditions.control.clone();
+        let paced = |interval| move |took: Duration| (took * PAUSE_PER_WORK).clamp(interval, PAUSE_MAX);
         tokio::select! {
-            () = self.clone().check_repeatedly(conditions, history) => {}
-            _ = sending, if !self.senders.is_empty() => {}
+            () = self.repeat(|_| POLL_INTERVAL, move |alerts| alerts.read_episodes(&control)) => {}
+            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.check(&mut conditions, &history)) => {}
+            () = self.repeat(paced(POLL_INTERVAL), Self::save_if_due) => {}
+            () = self.run_senders() => {}
         }
     }
 
     pub fn view(&self) -> AlertsView {
-        let engine = lock(&self.engine);
-        let firing = || engine.open_alerts().filter(|alert| alert.state == State::Firing);
-        let pending = engine.open_alerts().filter(|alert| alert.state == State::Pending);
-        let mut items = Vec::new();
-        for alert in firing().chain(pending).take(LISTED_ALERTS_MAX) {
-            items.push(OpenAlert { alert: alert.clone(), is_silenced: engine.is_silenced(&alert.key) });
-        }
+        let engine = self.engine();
+        let (items, omitted) = engine.open_alerts(LISTED_ALERTS_MAX);
+        let receiver_view = |receiver: &Receiver| ReceiverView {
+            name: receiver.name.clone(),
+            waiting: engine.count_waiting(receiver),
+            dropped: engine.count_dropped(&receiver.name),
+            error: self.health().receiver_errors.get(&receiver.name).cloned(),
+        };
         AlertsView {
-            firing: firing().filter(|alert| !engine.is_silenced(&alert.key)).count(),
+            firing: engine.count_firing(),
             items,
-            recent: engine.queue().recent().cloned().collect(),
+            omitted,
+            recent: engine.recent().cloned().collect(),
             silences: engine.silences().to_vec(),
-            rules: self.rules.iter().map(|rule| rule_view(rule, &engine)).collect(),
-            receivers: self.senders.iter().map(|sender| sender.view(&engine)).collect(),
+            receivers: engine.receivers().iter().map(receiver_view).collect(),
         }
     }
 
     /// Blocks on disk I/O.
-    pub fn add_silence(&self, silence: Silence) -> Result<(), SilenceError> {
-        if !self.rules.iter().any(|rule| matches(&silence.rule, &rule.name)) {
-            let rules = self.rules.iter().map(|rule| rule.name.clone()).collect();
-            return Err(SilenceError::UnknownRule { pattern: silence.rule, rules });
+    pub fn acknowledge(&self, request: &AckRequest, by: &str) -> Result<AckResult, AlertsError> {
+        let acknowledged = self.engine().acknowledge(request, by);
+        if acknowledged == 0 {
+            return Err(AlertsError::NothingToAcknowledge(request.rule.clone()));
         }
-        let mut engine = lock(&self.engine);
+        self.save();
+        Ok(AckResult { acknowledged })
+    }
+
+    /// Blocks on disk I/O.
+    pub fn add_silence(&self, silence: Silence) -> Result<(), AlertsError> {
+        let mut engine = self.engine();
+        let rules = engine.rule_names();
+        if !silence.rule.contains('*') && !rules.iter().any(|rule| matches(&silence.rule, rule)) {
+            let rules = engine.rules().iter().map(|rule| rule.name.clone()).collect();
+            return Err(AlertsError::UnknownRule { pattern: silence.rule, rules });
+        }
         self.follow_clock(&mut engine);
         lock(&self.new_silences).ids.insert(silence.id.clone());
         engine.add_silence(silence)?;
@@ -141,49 +182,161 @@ impl Alerts {
 
     /// Ends a silence, and returns it. Blocks on disk I/O.
     pub fn remove_silence(&self, id: &str) -> Option<Silence> {
-        let removed = lock(&self.engine).remove_silence(id)?;
+        let removed = self.engine().remove_silence(id)?;
         self.save();
         Some(removed)
     }
 
-    async fn check_repeatedly(self: Arc<Self>, mut conditions: Conditions, history: Arc<History>) {
+    /// Switches to the fleet's rules and receivers. Returns `false` if they cannot be read, and the last ones stay.
+    pub fn configure(&self, topic: &DescriptionsTopic) -> bool {
+        // The lock keeps an older version from replacing a newer one.
+        let mut engine = self.engine();
+        let Ok(descriptions) = topic.current() else { return false };
+        engine.configure(&descriptions, self.now());
+        true
+    }
+
+    /// Blocks on disk I/O.
+    pub fn save(&self) {
+        let mut file = lock(&self.file);
+        let mut engine = self.engine();
+        let now = self.now();
+        let bytes = FORMAT.encode_json(engine.state_for_saving(now));
+        drop(engine);
+        file.saved_ms = now.elapsed_ms;
+        let Err(error) = files::replace_private(&file.path, &bytes, FILE_MODE) else {
+            file.is_failing = false;
+            return;
+        };
+        self.engine().needs_saving = true;
+        if !file.is_failing {
+            tracing::warn!(file = %file.path.display(), %error, "cannot save the state of alerts; they are still sent");
+        }
+        file.is_failing = true;
+    }
+
+    /// Runs `work`, which may block, again and again. `pause` gets the time that it took.
+    async fn repeat(
+        self: &Arc<Self>,
+        pause: impl Fn(Duration) -> Duration,
+        mut work: impl FnMut(&Self) + Send + 'static,
+    ) {
         loop {
-            let started = Instant::now();
             let alerts = self.clone();
-            let history = history.clone();
-            // The blocking task must own `conditions`, so it hands them back for the next round.
-            let checked = spawn_blocking(move || {
-                alerts.check(&mut conditions, &history);
-                conditions
+            // The blocking task must own `work`, so it hands it back for the next round.
+            let round = spawn_blocking(move || {
+                let started = Instant::now();
+                work(&alerts);
+                (work, started.elapsed())
             });
-            let Ok(returned) = checked.await else { return };
-            conditions = returned;
-            sleep((started.elapsed() * PAUSE_PER_CHECK).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            let Ok((returned, took)) = round.await else { return };
+            work = returned;
+            sleep(pause(took)).await;
+        }
+    }
+
+    /// Keeps one sender running for each receiver.
+    async fn run_senders(&self) {
+        let mut senders = FuturesUnordered::new();
+        let mut running = BTreeSet::new();
+        loop {
+            for receiver in self.engine().receivers() {
+                if running.insert(receiver.name.clone()) {
+                    senders.push(Sender::new(self, receiver.clone()).run());
+                }
+            }
+            tokio::select! {
+                Some(name) = senders.next() => running.retain(|other| *other != name),
+                () = sleep(POLL_INTERVAL) => {}
+            }
         }
     }
 
     /// Blocks on disk I/O.
-    fn check(&self, conditions: &mut Conditions, history: &History) {
-        let now_ms = self.clock.unix_ms();
-        let results = conditions.check(&self.rules, history, now_ms);
-
-        let mut engine = lock(&self.engine);
-        if self.follow_clock(&mut engine) {
-            // The findings and `now_ms` may be from before the step.
+    fn read_episodes(&self, control: &Control) {
+        // An episode needs the labels of its gateway and its device.
+        let is_fleet_known = control.views.conditions_of([]).is_some();
+        self.configure(&control.descriptions);
+        if !is_fleet_known {
             return;
         }
-        for (rule, findings) in results {
-            engine.reconcile(rule, findings, now_ms);
+        let intake = match Intake::new(self, &control.views, &self.sink_dir).poll() {
+            Ok(()) => IntakeState::CaughtUp(Instant::now()),
+            Err(IntakeError::FleetUnknown) => IntakeState::Starting,
+            Err(error) => IntakeState::Failing(error.to_string()),
+        };
+        let mut health = self.health();
+        if let IntakeState::Failing(error) = &intake
+            && !matches!(health.intake, IntakeState::Failing(_))
+        {
+            tracing::warn!(error, "the alerts of devices are not notified; retrying");
         }
-        // Until history has caught up once, 0 keeps the waiting times of values and alarms from running out.
-        let complete_ms = history.progress().complete_ms.unwrap_or(0);
-        engine.advance(&self.rules, now_ms, complete_ms);
-        let needs_saving = engine.needs_saving;
-        drop(engine);
+        health.intake = intake;
+    }
 
-        if needs_saving {
+    /// Blocks on disk I/O.
+    fn check(&self, conditions: &mut Conditions, history: &History) {
+        let now = self.now();
+        let gateways = conditions.control.views.conditions();
+        let has_rules = self.configure(&conditions.control.descriptions);
+        let rules = self.engine().rules().to_vec();
+        let intake = self.health().intake.clone();
+        let situation = Situation {
+            gateways: gateways.as_ref(),
+            history: history.progress(),
+            intake: &intake,
+            now_ms: now.unix_ms,
+        };
+        let results: Vec<_> =
+            rules.iter().filter_map(|rule| Some((rule, conditions.check(rule, &situation)?))).collect();
+        let is_storing = conditions.is_storing_episodes();
+
+        let mut engine = self.engine();
+        if self.follow_clock(&mut engine) {
+            // The findings and `now` may be from before the step.
+            return;
+        }
+        if let Some(gateways) = gateways.as_ref().filter(|_| has_rules) {
+            Check::new(&mut engine, gateways, now).close_unwatched();
+        }
+        if let Some(gateways) = &gateways {
+            let is_caught_up = matches!(intake, IntakeState::CaughtUp(at) if at.elapsed() < PAUSE_MAX / 2);
+            engine.heal(gateways, is_storing && is_caught_up, now);
+        }
+        self.health().checked_at = (has_rules && gateways.is_some() && is_storing).then(Instant::now);
+        let gateways: Gateways = gateways.unwrap_or_default();
+        for (rule, findings) in results {
+            Check::new(&mut engine, &gateways, now).reconcile(rule, findings);
+        }
+        for gateway in engine.advance(&gateways, now) {
+            tracing::warn!(gateway, "a gateway has too many alerts, so some are dropped");
+        }
+    }
+
+    fn save_if_due(&self) {
+        let saved_ms = lock(&self.file).saved_ms;
+        let needs_saving = self.engine().needs_saving;
+        if needs_saving || self.now().elapsed_ms - saved_ms > SAVE_INTERVAL_MS {
             self.save();
         }
+    }
+
+    fn reason_to_withhold_heartbeat(&self) -> Option<String> {
+        let engine = self.engine();
+        let health = self.health();
+        if health.checked_at.is_none_or(|at| at.elapsed() > STALLED_AFTER) {
+            return Some("the cloud does not receive the gateways' reports and episodes, or the rules".to_owned());
+        }
+        if !matches!(health.intake, IntakeState::CaughtUp(at) if at.elapsed() <= STALLED_AFTER) {
+            return Some("the stored episodes cannot be read".to_owned());
+        }
+        let is_stuck = |receiver: &&Receiver| {
+            receiver.format != NotifyFormat::Heartbeat
+                && health.receiver_errors.contains_key(&receiver.name)
+                && engine.count_waiting(receiver) > 0
+        };
+        let stuck = engine.receivers().iter().find(is_stuck)?;
+        Some(format!("the receiver {} does not take its notifications", stuck.name))
     }
 
     /// Keeps the remaining time of the new silences if the clock was set. Returns whether it was.
@@ -195,40 +348,17 @@ impl Alerts {
         true
     }
 
-    fn snapshot_for_saving(&self) -> Snapshot {
-        let mut engine = lock(&self.engine);
-        engine.needs_saving = false;
-        engine.snapshot()
-    }
-}
-
-impl BatchObserver for Alerts {
-    fn observe(&self, batch: &Batch<'_>, last_value_ms: LastValueLookup<'_>) {
-        lock(&self.engine).observe(&self.rules, batch, last_value_ms, self.clock.unix_ms());
+    fn now(&self) -> Now {
+        Now { unix_ms: self.clock.unix_ms(), elapsed_ms: self.clock.running_ms() + self.elapsed_offset_ms }
     }
 
-    fn save(&self) {
-        let mut file = lock(&self.file);
-        let bytes = FORMAT.encode_json(&self.snapshot_for_saving());
-        let Err(error) = files::replace(&file.path, &bytes) else {
-            file.is_failing = false;
-            return;
-        };
-        // The next check tries again.
-        lock(&self.engine).needs_saving = true;
-        if !file.is_failing {
-            tracing::warn!(file = %file.path.display(), %error, "cannot save the state of alerts; they are still sent");
-        }
-        file.is_failing = true;
+    fn engine(&self) -> MutexGuard<'_, Engine> {
+        lock(&self.engine)
     }
-}
 
-fn rule_view(rule: &AlertRule, engine: &Engine) -> RuleView {
-    let mut condition = rule.describe();
-    if rule.condition() == When::Value && !engine.has_matched_a_reading(rule) {
-        condition.push_str(" (no reading has matched it since the start)");
+    fn health(&self) -> MutexGuard<'_, Health> {
+        lock(&self.health)
     }
-    RuleView { name: rule.name.clone(), condition, severity: rule.severity.to_owned() }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,87 +1,224 @@
-//! Posts notifications to a receiver over HTTP.
+//! Hands one message to a receiver, and classifies its answer. `email` does that for SMTP, and this file for HTTP.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hyper::{StatusCode, Uri};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 use tokio::task::{JoinError, spawn_blocking};
+use ureq::Agent;
+use ureq::http::Response;
+use ureq::tls::{Certificate, TlsConfig};
 
-use super::message::Message;
-use crate::store::sinks::http;
-use tidegate_api::alerts::{Alert, Key, ReceiverView, State};
+use super::email::{self, EmailError};
+use super::engine::Notice;
+use super::message::{Message, SAMPLE_RULE};
+use tidegate_api::alerts::{Alert, Key, ReceiverView};
 use tidegate_common::net::proxy::{ProxyRule, ProxySettingError};
-use tidegate_common::security::tls::TlsError;
-use tidegate_common::sys::files::{self, SecretError};
-use tidegate_config::history::Receiver;
+use tidegate_common::security::tls::{self, TlsError};
+use tidegate_config::receivers::{NotifyFormat, Receiver};
+use tidegate_readings::rules::Severity;
 
-const TIMEOUT: Duration = Duration::from_secs(8);
-const CONTENT_TOO_LARGE: u16 = 413;
+pub const TIMEOUT: Duration = Duration::from_secs(8);
+const REDIRECTS_MAX: usize = 3;
+/// A receiver that asks for a longer pause is tried again after this time.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// A failure to post. Each text is shown after the receiver's name, so its "it" is the receiver.
+/// A failure to send. Each text is shown after the receiver's name, so its "it" is the receiver.
 #[derive(Debug, thiserror::Error)]
-pub enum PostError {
-    #[error("{0}; check its ca_file")]
-    CaFile(#[from] TlsError),
+pub enum SendError {
+    #[error("its ca is not a list of certificates; give them as PEM")]
+    Ca,
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     #[error(transparent)]
     Proxy(#[from] ProxySettingError),
-    #[error("cannot read its token_file: {0}")]
-    TokenFile(#[from] SecretError),
     /// `reason` is the HTTP client's error without the URL, whose path may be a secret.
     #[error("cannot reach it: {reason}")]
     Unreachable { reason: String },
-    #[error("it answered with HTTP {status}; check its url, format and token_file")]
-    Rejected { status: u16 },
+    #[error("it answered with HTTP {}; {}", status.as_u16(), remedy(*status))]
+    Rejected { status: StatusCode, retry_after: Option<Duration> },
+    #[error(transparent)]
+    Email(#[from] EmailError),
     #[error(transparent)]
     Task(#[from] JoinError),
 }
 
-impl PostError {
-    /// Returns whether the receiver will never accept this message, even after its configuration is corrected.
-    pub fn is_permanent(&self) -> bool {
-        matches!(self, Self::Rejected { status: CONTENT_TOO_LARGE })
+/// The meaning of a [`SendError`] for the notifications in the message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// The content does not matter. The receiver may have said how long to wait.
+    Unavailable(Option<Duration>),
+    TooLarge,
+    BadContent,
+    /// The receiver or its settings are probably at fault, but one notification may also be.
+    Unclear,
+    /// Some of the recipients have the message, and the others never will.
+    Partial,
+}
+
+impl SendError {
+    pub fn failure(&self) -> Failure {
+        match self {
+            Self::Rejected { status, retry_after } => match status.as_u16() {
+                413 if retry_after.is_none() => Failure::TooLarge,
+                400 | 422 => Failure::BadContent,
+                300..400 | 401 | 404 | 405 | 408 | 410 | 413 | 429 | 502..=504 => Failure::Unavailable(*retry_after),
+                _ => Failure::Unclear,
+            },
+            Self::Email(error) => error.failure(),
+            _ => Failure::Unavailable(None),
+        }
     }
 }
 
-/// Sends `alerts` in one request.
-pub async fn post(receiver: &Receiver, alerts: &[Alert], now_ms: i64) -> Result<(), PostError> {
+/// Sends `notices` in one message.
+pub async fn send(receiver: &Receiver, notices: &[Notice], now_ms: i64) -> Result<(), SendError> {
+    let message = Message::new(receiver, notices, now_ms);
     let receiver = receiver.clone();
-    let alerts = alerts.to_vec();
-    spawn_blocking(move || send(&receiver, Message::new(&receiver, &alerts, now_ms))).await?
+    let sending = move || match receiver.format {
+        NotifyFormat::Email => Ok(email::send(&receiver, message)?),
+        _ => post(&receiver, &message, now_ms),
+    };
+    spawn_blocking(sending).await?
 }
 
 /// Sends a sample alert in the name of `operator` to each receiver, and returns the results.
 pub async fn send_samples(receivers: &[Receiver], operator: &str, now_ms: i64) -> Vec<ReceiverView> {
-    let sample = Alert {
-        key: Key { rule: "test".into(), ..Key::default() },
-        severity: "info".into(),
-        summary: format!("Tidegate's alerts arrive here; {operator} has sent this sample"),
-        state: State::Firing,
-        since_ms: now_ms,
-        last_ms: now_ms,
-        is_notified: true,
-    };
-    join_all(receivers.iter().map(|receiver| send_sample(receiver, sample.clone(), now_ms))).await
+    let alert = Alert::firing(Key { rule: SAMPLE_RULE.into(), ..Key::default() }, Severity::Info, now_ms);
+    let summary = format!("Tidegate's alerts arrive here; {operator} has sent this sample");
+    let sample = [Notice::sample(Alert { summary, ..alert })];
+    join_all(receivers.iter().map(|receiver| send_sample(receiver, &sample, now_ms))).await
 }
 
-async fn send_sample(receiver: &Receiver, sample: Alert, now_ms: i64) -> ReceiverView {
-    let error = post(receiver, &[sample], now_ms).await.err();
-    ReceiverView { name: receiver.name.clone(), waiting: 0, error: error.map(|error| error.to_string()) }
+async fn send_sample(receiver: &Receiver, sample: &[Notice], now_ms: i64) -> ReceiverView {
+    let error = send(receiver, sample, now_ms).await.err().map(|error| error.to_string());
+    ReceiverView { name: receiver.name.clone(), waiting: 0, dropped: 0, error }
 }
 
 /// Blocks until the receiver has answered.
-fn send(receiver: &Receiver, message: Message) -> Result<(), PostError> {
-    let url = receiver.url.reveal();
-    let agent = http::agent(receiver.ca_file.as_deref(), TIMEOUT)?;
-    let proxy = ProxyRule::of_process().for_ureq(url)?;
-    let mut request = agent.post(url).config().proxy(proxy).build().header("content-type", message.content_type);
-    if let Some(token_file) = &receiver.token_file {
-        request = request.header("authorization", files::authorization(token_file)?);
+fn post(receiver: &Receiver, message: &Message, now_ms: i64) -> Result<(), SendError> {
+    let agent = agent(receiver)?;
+    let mut url = receiver.url.clone();
+    let mut redirects = 0;
+    loop {
+        let mut request = agent.post(&url).header("content-type", message.content_type);
+        if let Some(token) = receiver.token.as_deref().map(str::trim) {
+            let scheme = if token.contains(' ') { "" } else { "Bearer " };
+            request = request.header("authorization", format!("{scheme}{token}"));
+        }
+        let response = request
+            .send(&message.body)
+            .map_err(|error| SendError::Unreachable { reason: error.to_string().replace(&url, "its URL") })?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(());
+        }
+        match redirect(&url, &response).filter(|_| redirects < REDIRECTS_MAX) {
+            Some(next) => url = next,
+            None => {
+                let retry_after = header(&response, "retry-after").and_then(|value| retry_after(value, now_ms));
+                return Err(SendError::Rejected { status, retry_after });
+            }
+        }
+        redirects += 1;
     }
-    let response = match request.send(message.body) {
-        Ok(response) => response,
-        Err(error) => return Err(PostError::Unreachable { reason: error.to_string().replace(url, "its URL") }),
+}
+
+fn agent(receiver: &Receiver) -> Result<Agent, SendError> {
+    let tls = match &receiver.ca {
+        None => tls::web(None)?,
+        Some(pem) => {
+            let mut roots = Vec::new();
+            for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+                roots.push(Certificate::from_der(&der.map_err(|_| SendError::Ca)?).to_owned());
+            }
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            TlsConfig::builder().root_certs(roots.into()).unversioned_rustls_crypto_provider(provider).build()
+        }
     };
-    if !response.status().is_success() {
-        return Err(PostError::Rejected { status: response.status().as_u16() });
+    let config = Agent::config_builder()
+        .tls_config(tls)
+        .proxy(ProxyRule::of_process().for_ureq(&receiver.url)?)
+        .http_status_as_error(false)
+        // The client would turn the request into a GET without the body.
+        .max_redirects(0)
+        .timeout_global(Some(TIMEOUT))
+        .build();
+    Ok(config.into())
+}
+
+/// Returns where to repeat the request. Only 307 and 308 keep the body, and no other server may get the token.
+fn redirect<B>(url: &str, response: &Response<B>) -> Option<String> {
+    if !matches!(response.status(), StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT) {
+        return None;
     }
-    Ok(())
+    let url: Uri = url.parse().ok()?;
+    let origin = format!("{}://{}", url.scheme()?, url.authority()?);
+    let location = header(response, "location")?;
+    let path = location.strip_prefix(&origin).unwrap_or(location);
+    (path.starts_with('/') && !path.starts_with("//")).then(|| origin + path)
+}
+
+fn header<'r, B>(response: &'r Response<B>, name: &str) -> Option<&'r str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+/// Parses seconds or a date (RFC 9110, 10.2.3).
+fn retry_after(value: &str, now_ms: i64) -> Option<Duration> {
+    let wait = match value.trim().parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => {
+            let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(value).ok()?;
+            Duration::from_millis((date.as_millisecond() - now_ms).try_into().ok()?)
+        }
+    };
+    Some(wait.min(RETRY_AFTER_MAX))
+}
+
+fn remedy(status: StatusCode) -> &'static str {
+    match status.as_u16() {
+        300..400 => "set its url to the address to which it redirects",
+        413 => "raise its limit for the size of a request",
+        429 => "route fewer alerts to it, or raise its rate limit",
+        500.. => "check its log",
+        _ => "check its url, format and token",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::sinks::http::testing::server;
+
+    fn post_to(url: String) -> Result<(), SendError> {
+        let receiver = Receiver { url, token: Some("secret".into()), ..Receiver::default() };
+        post(&receiver, &Message::new(&receiver, &[], 0), 0)
+    }
+
+    #[test]
+    fn only_a_redirect_that_keeps_body_and_server_is_followed() {
+        let address = server(|request| match request.split(' ').nth(1).unwrap() {
+            "/moved" => ("308 Moved\r\nlocation: /new", ""),
+            "/new" if request.contains("Bearer secret") && request.contains("alerts") => ("200 OK", ""),
+            "/found" => ("302 Found\r\nlocation: /new", ""),
+            "/away" => ("307 Away\r\nlocation: http://localhost:1/new", ""),
+            _ => ("307 Again\r\nlocation: /loop", ""),
+        });
+        post_to(format!("http://{address}/moved")).unwrap();
+        for path in ["found", "away", "loop"] {
+            let error = post_to(format!("http://{address}/{path}")).unwrap_err();
+            assert!(error.to_string().contains("redirects"), "{path}: {error}");
+        }
+    }
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_and_has_a_limit() {
+        assert_eq!(retry_after("7", 0), Some(Duration::from_secs(7)));
+        assert_eq!(retry_after("Thu, 01 Jan 1970 00:02:00 GMT", 60_000), Some(Duration::from_secs(60)));
+        assert_eq!(retry_after("99999999", 0), Some(RETRY_AFTER_MAX));
+        assert_eq!(retry_after("soon", 0), None);
+    }
 }

@@ -1,92 +1,239 @@
-//! Sends the queued notifications to one receiver, and retries until it accepts them.
+//! Sends one receiver its notifications or heartbeats, at a rate that it allows, and retries until it accepts them.
 
-use std::sync::Mutex;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use super::engine::Engine;
-use super::queue::Delivery;
-use super::receiver::{self, PostError};
-use super::{lock, message};
-use tidegate_api::alerts::{Alert, ReceiverView};
+use super::engine::{Notice, is_for_people};
+use super::message::{self, NOTICES_MAX};
+use super::receiver::{self, Failure, SendError};
+use super::{Alerts, POLL_INTERVAL};
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
-use tidegate_config::history::{NotifyFormat, Receiver};
+use tidegate_config::receivers::{NotifyFormat, Receiver};
 
-/// Time between two looks at an empty queue.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Alertmanager resolves an alert that is not posted again, so it gets all firing alerts this often.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// Time between two messages, in which further notifications gather. Slack takes one message per second.
+const MESSAGE_GAP_MS: i64 = 1000;
+/// By default, ntfy takes 60 requests at once, and then one every five seconds.
+const NTFY_RATE: Rate = Rate { burst: 50, interval_ms: 5000 };
+/// The messages for people in which one gateway can appear. It leaves most of a receiver's rate to the others.
+const GATEWAY_RATE: Rate = Rate { burst: 20, interval_ms: 30_000 };
+/// A notification whose content the receiver rejects is tried this often, with this pause.
+const REJECTIONS_MAX: u32 = 60;
+const REJECTED_PAUSE_MS: i64 = 60_000;
+const HEARTBEAT_MS_DEFAULT: i64 = 60_000;
+/// The pause after a search that found nothing is this many times as long as the search, with many alerts.
+const PAUSE_PER_SEARCH: u32 = 9;
+const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-pub struct Sender {
+/// A limit after the generic cell rate algorithm. Its state is the elapsed time at which the burst is whole again.
+#[derive(Clone, Copy)]
+struct Rate {
+    burst: i64,
+    interval_ms: i64,
+}
+
+impl Rate {
+    fn next_ms(self, whole_ms: i64) -> i64 {
+        whole_ms - (self.burst - 1) * self.interval_ms
+    }
+
+    fn take(self, whole_ms: &mut i64, now_ms: i64) {
+        *whole_ms = now_ms.max(*whole_ms) + self.interval_ms;
+    }
+}
+
+pub struct Sender<'s> {
+    alerts: &'s Alerts,
     receiver: Receiver,
-    /// The last error, while the receiver is failing.
-    error: Mutex<Option<String>>,
+    backoff: Backoff,
+    /// The elapsed time before which nothing is sent.
+    next_ms: i64,
+    /// The number of notifications in the next message. It halves to find one that the receiver rejects.
+    limit: usize,
+    /// The highest `limit` while a backlog lasts, after a message was too large.
+    ceiling: usize,
+    /// The states of [`NTFY_RATE`] and [`GATEWAY_RATE`].
+    whole_ms: i64,
+    whole_ms_by_gateway: BTreeMap<String, i64>,
 }
 
-impl Sender {
-    pub fn new(receiver: Receiver) -> Self {
-        Self { receiver, error: Mutex::default() }
+impl<'s> Sender<'s> {
+    pub fn new(alerts: &'s Alerts, receiver: Receiver) -> Self {
+        Self {
+            alerts,
+            receiver,
+            backoff: Backoff::default(),
+            next_ms: 0,
+            limit: NOTICES_MAX,
+            ceiling: NOTICES_MAX,
+            whole_ms: 0,
+            whole_ms_by_gateway: BTreeMap::new(),
+        }
     }
 
-    pub fn view(&self, engine: &Engine) -> ReceiverView {
-        let name = self.receiver.name.clone();
-        ReceiverView { waiting: engine.queue().count_waiting(&name), error: lock(&self.error).clone(), name }
-    }
-
-    /// Never completes.
-    pub async fn run(&self, engine: &Mutex<Engine>, clock: &Clock) {
-        let mut backoff = Backoff::default();
-        let mut repeated_at = None;
-        loop {
-            let delivery = self.next_delivery(&lock(engine), &mut repeated_at);
-            if delivery.alerts.is_empty() {
+    /// Runs until the receiver is changed or removed, and returns its name.
+    pub async fn run(mut self) -> String {
+        while self.alerts.engine().receivers().contains(&self.receiver) {
+            if self.alerts.now().elapsed_ms < self.next_ms {
                 sleep(POLL_INTERVAL).await;
-                continue;
+            } else if self.receiver.format == NotifyFormat::Heartbeat {
+                self.beat().await;
+            } else {
+                self.notify().await;
             }
-            match receiver::post(&self.receiver, &delivery.alerts, clock.unix_ms()).await {
-                Ok(()) => {
-                    lock(engine).set_cursor(&self.receiver.name, delivery.next_cursor);
-                    *lock(&self.error) = None;
-                    backoff.reset();
-                }
-                Err(error) => {
-                    if error.is_permanent() {
-                        // Skip these notifications, or they would hold up all later ones.
-                        lock(engine).set_cursor(&self.receiver.name, delivery.next_cursor);
-                    }
-                    self.record_failure(&error);
-                    sleep(backoff.after_failure(random::bits())).await;
-                }
+        }
+        self.alerts.health().receiver_errors.remove(&self.receiver.name);
+        self.receiver.name
+    }
+
+    async fn beat(&mut self) {
+        let now = self.alerts.now();
+        if let Some(reason) = self.alerts.reason_to_withhold_heartbeat() {
+            // The causes have their own lines in the log.
+            let error = format!("no heartbeat is sent, because {reason}");
+            self.alerts.health().receiver_errors.insert(self.receiver.name.clone(), error);
+            self.next_ms = now.elapsed_ms + MESSAGE_GAP_MS;
+            return;
+        }
+        match receiver::send(&self.receiver, &[], now.unix_ms).await {
+            Ok(()) => {
+                self.note_success();
+                self.next_ms = now.elapsed_ms.saturating_add(self.receiver.repeat_ms.unwrap_or(HEARTBEAT_MS_DEFAULT));
+            }
+            Err(error) => self.retry_later(&error),
+        }
+    }
+
+    async fn notify(&mut self) {
+        let started = Instant::now();
+        let notices = self.next_notices();
+        if notices.is_empty() {
+            self.limit = NOTICES_MAX;
+            self.ceiling = NOTICES_MAX;
+            sleep((started.elapsed() * PAUSE_PER_SEARCH).clamp(POLL_INTERVAL, SEARCH_PAUSE_MAX)).await;
+            return;
+        }
+        let result = receiver::send(&self.receiver, &notices, self.alerts.now().unix_ms).await;
+        self.pace(notices.len() == self.limit || result.is_err());
+        match result {
+            Ok(()) => {
+                self.mark_sent(&notices);
+                self.note_success();
+            }
+            Err(error) => self.handle_failure(&error, &notices),
+        }
+    }
+
+    fn next_notices(&mut self) -> Vec<Notice> {
+        let now = self.alerts.now();
+        self.whole_ms_by_gateway.retain(|_, whole_ms| *whole_ms > now.elapsed_ms);
+        let has_turn = |gateway: &str| {
+            let whole_ms = self.whole_ms_by_gateway.get(gateway);
+            whole_ms.is_none_or(|whole_ms| GATEWAY_RATE.next_ms(*whole_ms) <= now.elapsed_ms)
+        };
+        let mut notices = self.alerts.engine().due(&self.receiver, self.limit, has_turn, now);
+        notices.truncate(message::count_fitting(self.receiver.format, &notices));
+        notices.sort_by_key(Notice::order);
+        notices
+    }
+
+    /// Sets the time of the next message. A program gets the rest of a backlog at once.
+    fn pace(&mut self, has_more: bool) {
+        let now_ms = self.alerts.now().elapsed_ms;
+        if !has_more || is_for_people(self.receiver.format) {
+            self.next_ms = now_ms + MESSAGE_GAP_MS;
+        }
+        if self.receiver.format == NotifyFormat::Text {
+            NTFY_RATE.take(&mut self.whole_ms, now_ms);
+            self.next_ms = self.next_ms.max(NTFY_RATE.next_ms(self.whole_ms));
+        }
+    }
+
+    fn mark_sent(&mut self, notices: &[Notice]) {
+        let now = self.alerts.now();
+        let mut engine = self.alerts.engine();
+        for notice in notices {
+            engine.mark_sent(&self.receiver.name, notice, now);
+        }
+        self.limit = (self.limit * 2).min(self.ceiling);
+        if is_for_people(self.receiver.format) {
+            let mut gateways: Vec<&String> = notices.iter().map(|notice| &notice.alert.key.gateway).collect();
+            gateways.sort_unstable();
+            gateways.dedup();
+            for gateway in gateways {
+                GATEWAY_RATE.take(self.whole_ms_by_gateway.entry(gateway.clone()).or_default(), now.elapsed_ms);
             }
         }
     }
 
-    /// Returns the next notifications. If there are none, it returns the firing alerts when these must be repeated.
-    fn next_delivery(&self, engine: &Engine, repeated_at: &mut Option<Instant>) -> Delivery {
-        let limit = message::alerts_per_message(self.receiver.format);
-        let mut delivery = engine.queue().next_delivery(&self.receiver.name, limit);
-        let is_repeat_due = self.receiver.format == NotifyFormat::Alertmanager
-            && repeated_at.is_none_or(|at| at.elapsed() > REPEAT_INTERVAL);
-        if delivery.alerts.is_empty() && is_repeat_due {
-            delivery.alerts = alerts_to_repeat(engine);
-            *repeated_at = Some(Instant::now());
+    fn handle_failure(&mut self, error: &SendError, notices: &[Notice]) {
+        let now = self.alerts.now();
+        match (error.failure(), notices) {
+            (Failure::Unavailable(_), _) => self.retry_later(error),
+            (Failure::Partial, _) => {
+                self.mark_sent(notices);
+                self.note_error(error, "some recipients do not get the alerts");
+            }
+            (Failure::TooLarge, [notice]) => {
+                // This notification alone may be why the messages had to shrink.
+                self.ceiling = NOTICES_MAX;
+                self.drop_notice(error, notice);
+            }
+            (Failure::BadContent, [notice]) if notice.rejections >= REJECTIONS_MAX => self.drop_notice(error, notice),
+            (Failure::BadContent, [notice]) => {
+                self.alerts.engine().postpone(&self.receiver.name, notice, REJECTED_PAUSE_MS, now);
+                self.note_error(
+                    error,
+                    "the receiver rejects a notification; retrying it later, and sending the others",
+                );
+            }
+            (Failure::Unclear, [notice]) => {
+                self.alerts.engine().postpone(&self.receiver.name, notice, 0, now);
+                self.retry_later(error);
+            }
+            (Failure::TooLarge, _) => {
+                self.limit = notices.len() / 2;
+                self.ceiling = self.limit;
+            }
+            (Failure::BadContent, _) => self.limit = notices.len() / 2,
+            (Failure::Unclear, _) => {
+                self.limit = notices.len() / 2;
+                self.retry_later(error);
+            }
         }
-        delivery
     }
 
-    /// Logs only the first of consecutive failures.
-    fn record_failure(&self, error: &PostError) {
+    fn retry_later(&mut self, error: &SendError) {
+        let mut pause = self.backoff.after_failure(random::bits());
+        if let Failure::Unavailable(Some(retry_after)) = error.failure() {
+            pause = pause.max(retry_after);
+        }
+        self.next_ms = self.next_ms.max(self.alerts.now().elapsed_ms + signed_millis(pause));
+        self.note_error(error, "cannot deliver alerts; retrying");
+    }
+
+    fn drop_notice(&self, error: &SendError, notice: &Notice) {
+        let receiver = &self.receiver.name;
+        let alert = &notice.alert;
+        tracing::error!(receiver, rule = alert.key.rule, summary = alert.summary, %error, "dropped a notification");
+        self.alerts.engine().drop_notice(receiver, notice, self.alerts.now());
+        self.alerts.health().receiver_errors.insert(receiver.clone(), error.to_string());
+    }
+
+    fn note_success(&mut self) {
+        self.backoff.reset();
+        self.alerts.health().receiver_errors.remove(&self.receiver.name);
+    }
+
+    /// Logs only the first of consecutive equal failures.
+    fn note_error(&self, error: &SendError, event: &str) {
         let reason = error.to_string();
-        let previous_error = lock(&self.error).replace(reason.clone());
-        if previous_error.is_none() {
-            tracing::warn!(receiver = self.receiver.name, reason, "cannot deliver alerts; retrying");
+        let previous = self.alerts.health().receiver_errors.insert(self.receiver.name.clone(), reason.clone());
+        if previous.as_ref() != Some(&reason) {
+            tracing::warn!(receiver = self.receiver.name, reason, "{event}");
         }
     }
-}
-
-fn alerts_to_repeat(engine: &Engine) -> Vec<Alert> {
-    engine.open_alerts().filter(|alert| alert.is_notified && !engine.is_silenced(&alert.key)).cloned().collect()
 }

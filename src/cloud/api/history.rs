@@ -15,14 +15,15 @@ use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
 use crate::history::query::Selection;
 use crate::keeper::{Answer, Question};
 use tidegate_api::List;
-use tidegate_api::alerts::{Silence, SilenceRequest};
+use tidegate_api::alerts::{AckRequest, Silence, SilenceRequest};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
 
 const SILENCE_MS_MAX: u128 = 365 * 86_400_000;
-const SILENCE_TEXT_BYTES_MAX: usize = 256;
+/// Maximum length of a pattern or a reason.
+const TEXT_BYTES_MAX: usize = 256;
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let keeper = &shared.keeper;
@@ -40,8 +41,14 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
         }
         ("GET", ["alerts"]) => Question::Alerts,
         ("POST", ["alerts", "test"]) => {
-            let results = alerts::send_samples(&keeper.config().receivers, request.by, keeper.clock().unix_ms()).await;
+            let receivers = shared.control.descriptions.current()?.receivers;
+            let results = alerts::send_samples(&receivers, request.by, keeper.clock().unix_ms()).await;
             return Ok(json(StatusCode::OK, &List { items: results }));
+        }
+        ("POST", ["alerts", "ack"]) => {
+            let asked: AckRequest = parse_json(body)?;
+            about = describe_ack(&asked)?;
+            Question::Acknowledge { request: asked, by: request.by.to_owned() }
         }
         ("POST", ["alerts", "silences"]) => {
             let asked: SilenceRequest = parse_json(body)?;
@@ -61,6 +68,16 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
     Ok(response)
 }
 
+/// Returns the text for the operator log. Fails if a pattern is too long.
+fn describe_ack(request: &AckRequest) -> Result<String, Problem> {
+    let AckRequest { rule, gateway, device, series } = request;
+    let [gateway, device, series] = [gateway, device, series].map(|pattern| pattern.as_deref().unwrap_or("*"));
+    if [rule, gateway, device, series].iter().any(|pattern| pattern.len() > TEXT_BYTES_MAX) {
+        return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "a pattern has more than 256 bytes; shorten it"));
+    }
+    Ok(format!("{rule} of gateway {gateway}, device {device} and series {series}"))
+}
+
 fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silence, Problem> {
     let invalid = |why: &str| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why);
     let time_ms = parse_duration(&request.duration).map_err(|error| invalid(&error.to_string()))?.as_millis();
@@ -68,8 +85,7 @@ fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silenc
         [&request.gateway, &request.device].map(|pattern| pattern.clone().unwrap_or_else(|| "*".into()));
     if !(1..=SILENCE_MS_MAX).contains(&time_ms) {
         return Err(invalid("the duration is out of range; use more than 0s and at most 365d"));
-    } else if [&request.rule, &gateway, &device, &request.reason].iter().any(|text| text.len() > SILENCE_TEXT_BYTES_MAX)
-    {
+    } else if [&request.rule, &gateway, &device, &request.reason].iter().any(|text| text.len() > TEXT_BYTES_MAX) {
         return Err(invalid("a pattern or the reason has more than 256 bytes; shorten it"));
     }
     let id = random::hex16();

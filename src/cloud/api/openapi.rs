@@ -90,11 +90,14 @@ fn event_operations() -> Vec<Operation> {
 /// Alerts, operators and their logs.
 fn operator_operations() -> Vec<Operation> {
     vec![
-        Operation::new("GET /v1/alerts", "Lists the alerts, silences, rules and receivers")
+        Operation::new("GET /v1/alerts", "Lists the alerts, the silences, and how each receiver is doing")
             .returns::<alerts::AlertsView>(200)
             .fails(404),
         Operation::new("POST /v1/alerts/test", "Sends a sample to every receiver")
             .returns::<List<alerts::ReceiverView>>(200),
+        Operation::new("POST /v1/alerts/ack", "Stops the repeats of matching alerts that fire")
+            .takes::<alerts::AckRequest>()
+            .returns::<alerts::AckResult>(200),
         Operation::new("POST /v1/alerts/silences", "Keeps matching alerts from being sent")
             .takes::<alerts::SilenceRequest>()
             .returns::<alerts::Silence>(200),

@@ -90,6 +90,7 @@ pub static ROUTES: &[Route] = &[
     view("/v1/exports/{export}", &[]),
     view("/v1/alerts", &[]),
     change(Operator, "POST", "/v1/alerts/test", BodyKind::Nothing),
+    post("/v1/alerts/ack", ACTION_BYTES_MAX),
     post("/v1/alerts/silences", ACTION_BYTES_MAX),
     change(Operator, "DELETE", "/v1/alerts/silences/{silence}", BodyKind::Nothing),
     open(OPERATOR),

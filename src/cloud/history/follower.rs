@@ -17,7 +17,7 @@ use super::{History, HistoryError, repair};
 use crate::store::stored::{self, Frames, StoredEvent, StoredFile};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::{files, quarantine, random};
-use tidegate_readings::series::{SeriesKey, SeriesTables};
+use tidegate_readings::series::SeriesTables;
 use tidegate_readings::steps::TimeSpan;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,18 +36,6 @@ const PAUSE_PER_REPAIR: u32 = 9;
 /// Below this share of its size limit, history keeps values for longer again.
 const LOW_FILL_RATIO: f64 = 0.3;
 
-/// A function that returns the time of the last value that the database has for a series.
-pub type LastValueLookup<'f> = &'f dyn Fn(SeriesKey<'_>) -> Option<i64>;
-
-/// A second consumer of the readings.
-pub trait BatchObserver {
-    /// Receives a batch before the database does. After a crash, it may receive the same readings again.
-    fn observe(&self, batch: &Batch<'_>, last_value_ms: LastValueLookup<'_>);
-
-    /// Saves the observer's state. History is about to commit, and will then never pass these readings again.
-    fn save(&self);
-}
-
 /// Tells the follower when to stop.
 pub trait StopSignal {
     fn is_set(&self) -> bool;
@@ -57,10 +45,10 @@ pub trait StopSignal {
 }
 
 /// Follows the sink until `stop` is set. After a failure, it starts again from the last commit.
-pub fn run(history: &History, observer: &dyn BatchObserver, stop: &dyn StopSignal) {
+pub fn run(history: &History, stop: &dyn StopSignal) {
     let mut backoff = Backoff::default();
     loop {
-        let result = Follower::new(history, observer, stop).follow(&mut backoff);
+        let result = Follower::new(history, stop).follow(&mut backoff);
         history.close_database();
         let Err(error) = result else { return };
 
@@ -88,7 +76,6 @@ fn quarantine_if_damaged(history: &History, error: HistoryError) -> HistoryError
 
 struct Follower<'f> {
     history: &'f History,
-    observer: &'f dyn BatchObserver,
     stop: &'f dyn StopSignal,
     /// The sink's open files at the last poll.
     open_files: Vec<StoredFile>,
@@ -111,11 +98,10 @@ struct UnreadFile {
 }
 
 impl<'f> Follower<'f> {
-    fn new(history: &'f History, observer: &'f dyn BatchObserver, stop: &'f dyn StopSignal) -> Self {
+    fn new(history: &'f History, stop: &'f dyn StopSignal) -> Self {
         let committed_at = Instant::now();
         Self {
             history,
-            observer,
             stop,
             open_files: Vec::new(),
             listed_at: None,
@@ -309,10 +295,7 @@ impl<'f> Follower<'f> {
     }
 
     fn add(&self, batch: &Batch<'_>) -> Result<(), HistoryError> {
-        self.history.with_database(|database| {
-            self.observer.observe(batch, &|key| database.catalog().last_value_ms(key).ok().flatten());
-            database.add(batch)
-        })
+        self.history.with_database(|database| database.add(batch))
     }
 
     fn count_as_read(&self, bytes: u64) {
@@ -371,7 +354,6 @@ impl<'f> Follower<'f> {
     }
 
     fn commit(&mut self) -> Result<(), HistoryError> {
-        self.observer.save();
         self.committed_at = Instant::now();
         self.history.with_database(Database::commit)
     }

@@ -2,10 +2,10 @@
 //! behavior and the limits.
 //!
 //! ```text
-//! files of a sink ─► follower ─► batch ─┬─► database ─► drawing ─► chart, query
-//!        │                              └─► alerts  ▲         ▲
-//!        └─► reread ─► repair ──────────────────────┘         │
-//!               └─────────────────────────────────────────────┘
+//! files of a sink ─► follower ─► batch ─► database ─► drawing ─► chart, query
+//!        │                                   ▲           ▲
+//!        └─► reread ─► repair ───────────────┘           │
+//!               └────────────────────────────────────────┘
 //! ```
 //! The *follower* is the thread that reads the sink's files. An *extent* is a range of a file that it has read, with
 //! the times of the events in it.
@@ -25,8 +25,6 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::QuarantineError;
 use tidegate_config::history::History as Settings;
 use tidegate_readings::series::SeriesTables;
-
-pub use self::database::catalog::LastSeenFilter;
 
 mod axis;
 pub mod batch;

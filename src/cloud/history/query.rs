@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::axis::Axis;
 use super::chart::{self, READ_BYTES_MAX};
 use super::database::Database;
-use super::database::catalog::{DeviceRow, LastSeenFilter, PageRequest};
+use super::database::catalog::{DeviceRow, PageRequest};
 use super::drawing::Drawing;
 use super::level::MINUTE_MS;
 use super::part::Part;
@@ -78,10 +78,6 @@ impl History {
         })
     }
 
-    pub fn devices_last_seen(&self, filter: &LastSeenFilter<'_>) -> Result<Vec<DeviceRow>, HistoryError> {
-        self.with_database(|database| database.catalog().devices_last_seen(filter))
-    }
-
     /// Returns whether the patterns of `table` match a series.
     pub fn has_series_of(&self, table: &SeriesTable) -> Result<bool, HistoryError> {
         self.with_database(|database| database.catalog().has_series_of(table))
@@ -90,11 +86,6 @@ impl History {
     /// Returns whether charts are drawn with `tables` by now.
     pub fn applies(&self, tables: &SeriesTables) -> bool {
         self.with_database(|database| Ok(database.tables())).is_ok_and(|applied| *applied == *tables)
-    }
-
-    /// Returns when the last event of `gateway` was stored.
-    pub fn gateway_seen_ms(&self, gateway: &str) -> Result<Option<i64>, HistoryError> {
-        self.with_database(|database| database.catalog().gateway_seen_ms(gateway))
     }
 
     /// Returns the last events of a device in a range of time. The search starts with the files that were written last,

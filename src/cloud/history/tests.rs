@@ -10,9 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::batch::Batch;
 use super::database::catalog::PageRequest;
-use super::follower::{self, BatchObserver, LastValueLookup, StopSignal};
+use super::follower::{self, StopSignal};
 use super::level::Level;
 use super::query::Selection;
 use super::*;
@@ -31,14 +30,6 @@ struct Rig {
     start: i64,
     dir: TempDir,
     stored_files: Cell<usize>,
-}
-
-struct NoObserver;
-
-impl BatchObserver for NoObserver {
-    fn observe(&self, _: &Batch<'_>, _: LastValueLookup<'_>) {}
-
-    fn save(&self) {}
 }
 
 /// Stops the follower when it waits for new events, but lets it retry after a failure.
@@ -85,7 +76,7 @@ impl Rig {
         fs::File::open(file).unwrap().set_modified(written).unwrap();
 
         self.history.close_database();
-        follower::run(&self.history, &NoObserver, &StopWhenCaughtUp(&self.history));
+        follower::run(&self.history, &StopWhenCaughtUp(&self.history));
         self.history.open_database().unwrap();
     }
 

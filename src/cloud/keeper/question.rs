@@ -9,11 +9,11 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
-use crate::alerts::SilenceError;
+use crate::alerts::AlertsError;
 use crate::history::HistoryError;
 use crate::history::query::Selection;
 use crate::topics::WriteError;
-use tidegate_api::alerts::Silence;
+use tidegate_api::alerts::{AckRequest, Silence};
 use tidegate_readings::series::SeriesTable;
 
 /// A request to the API that only the keeper can serve.
@@ -26,6 +26,11 @@ pub enum Question {
     /// Waits until history applies a change of the `[[series]]` tables. The answer is a [`TablesOutcome`].
     Tables(TablesQuestion),
     Alerts,
+    /// Stops the repeats of alerts in the name of the operator `by`.
+    Acknowledge {
+        request: AckRequest,
+        by: String,
+    },
     /// Adds a silence.
     Silence(Silence),
     /// Ends the silence with this ID.
@@ -68,7 +73,7 @@ pub enum AnswerError {
     #[error("there is no silence {0:?}")]
     UnknownSilence(String),
     #[error(transparent)]
-    Silence(#[from] SilenceError),
+    Alerts(#[from] AlertsError),
     #[error(transparent)]
     History(#[from] HistoryError),
     #[error(transparent)]
@@ -96,7 +101,7 @@ impl AnswerError {
         match self {
             Self::Disabled | Self::UnknownDevice(_) | Self::UnknownSilence(_) => StatusCode::NOT_FOUND,
             Self::History(HistoryError::Axis(_)) => StatusCode::BAD_REQUEST,
-            Self::Silence(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::Alerts(_) => StatusCode::UNPROCESSABLE_ENTITY,
             Self::History(_) | Self::Directory(_) | Self::Busy | Self::Moving | Self::CannotAsk(_) | Self::NoAnswer => {
                 StatusCode::SERVICE_UNAVAILABLE
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -23,7 +24,7 @@ use tidegate_common::sys::files::DirLock;
 use tidegate_common::sys::tasks;
 use tidegate_config::CloudConfig;
 
-/// Time limit for history's thread to commit and stop.
+/// Time limit for alerts to be saved, and then for history's thread to commit and stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Cheap to clone.
@@ -44,7 +45,8 @@ impl Services {
         topic: Arc<DescriptionsTopic>,
     ) -> Self {
         let history = History::new(dir.to_owned(), sink_dir.to_owned(), config.history.clone(), clock.clone());
-        let alerts = Alerts::open(dir, config, clock.clone());
+        let alerts = Alerts::open(dir, sink_dir, clock.clone());
+        alerts.configure(&topic);
         let history = Arc::new(history);
         let described = DescribedHistory { history: history.clone(), topic };
         described.update_tables();
@@ -67,6 +69,11 @@ impl Services {
             () = stop => {}
             _ = &mut follower_ended => return,
         }
+        // The directory is locked until the follower stops. The next keeper then repeats no notification.
+        let alerts = self.alerts.clone();
+        if timeout(STOP_TIMEOUT, spawn_blocking(move || alerts.save())).await.is_err() {
+            tracing::debug!("the state of alerts was not saved in time");
+        }
         drop(stop_follower_on_drop);
         // A busy machine may starve the thread. The next keeper reads again what it has not committed.
         if timeout(STOP_TIMEOUT, follower_ended).await.is_err() {
@@ -84,8 +91,14 @@ impl Services {
                 None => Err(AnswerError::UnknownDevice(selection.device)),
             },
             Question::Tables(question) => Answer::of(&self.described.follow_change(question)?),
-            Question::Alerts => Answer::of(&self.alerts.view()),
+            Question::Alerts => {
+                self.alerts.configure(&self.described.topic);
+                Answer::of(&self.alerts.view())
+            }
+            Question::Acknowledge { request, by } => Answer::of(&self.alerts.acknowledge(&request, &by)?),
             Question::Silence(silence) => {
+                // The rule may be only a moment old.
+                self.alerts.configure(&self.described.topic);
                 self.alerts.add_silence(silence.clone())?;
                 Answer::of(&silence)
             }
@@ -100,11 +113,11 @@ impl Services {
     ///
     /// The thread holds `lock`, so no other process opens the database before it is closed here.
     fn start_follower(&self, lock: DirLock, stop: CancellationToken) -> io::Result<oneshot::Receiver<()>> {
-        let Self { history, alerts, .. } = self.clone();
+        let history = self.history.clone();
         let stop = BlockingStop { token: stop, runtime: Handle::current() };
         let (ended_sender, ended) = oneshot::channel();
         tasks::background_thread("history", move || {
-            follower::run(&history, &*alerts, &stop);
+            follower::run(&history, &stop);
             drop(lock);
             drop(ended_sender);
         })?;

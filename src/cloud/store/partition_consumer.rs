@@ -20,8 +20,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pulsar::message::proto::CommandSubscribe;
 use pulsar::message::proto::command_subscribe::InitialPosition;
+use pulsar::message::proto::{CommandSubscribe, KeyValue};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +33,7 @@ use super::gap_reader::{self, GapReader};
 use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
 use super::metrics::LaneMetrics;
-use super::senders::{Forgery, Proof, Senders};
+use super::senders::{Forgery, Proof, Senders, UNTAGGED};
 use super::sinks;
 use crate::topics::chunked::ChunkJoiner;
 use crate::topics::{
@@ -42,7 +42,7 @@ use crate::topics::{
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
-use tidegate_config::cloud;
+use tidegate_config::{EPISODES_LANE, cloud};
 use tidegate_pulsar::wire::{EntryError, Payload};
 
 /// Number of messages that the consumer prefetches per partition (Pulsar flow permits). It covers two gateway batches,
@@ -445,14 +445,24 @@ impl PartitionConsumer {
         for (proof, range) in std::mem::take(&mut gathered.suspects) {
             let range = range.start - removed..range.end - removed;
             let payloads = gathered.messages[range.clone()].iter().map(|message| &message.payload);
-            if let Err(forgery) = senders.check(&self.topic, &proof, payloads) {
+            if let Err(forgery) = senders.check(&self.topic, &proof, payloads.clone()) {
                 removed += range.len();
                 gathered.empty = gathered.empty.max(Some(proof.position));
                 let messages = gathered.messages.drain(range).map(|message| message.payload).collect();
                 self.report_forged(proof.position, forgery, messages);
+            } else if self.is_untagged_episode(&proof, payloads) {
+                for message in &mut gathered.messages[range] {
+                    message.payload.metadata.properties.push(KeyValue { key: UNTAGGED.into(), value: "1".into() });
+                }
             }
         }
         Ok(())
+    }
+
+    /// Such events are stored with a mark, because their gateway may have joined by the time that alerts read them.
+    fn is_untagged_episode<'m>(&self, proof: &Proof, messages: impl Iterator<Item = &'m Payload>) -> bool {
+        let senders = &self.lane.senders;
+        **self.lane.monitor.lane() == *EPISODES_LANE && senders.is_joinable() && !senders.is_tagged(proof, messages)
     }
 
     fn report_forged(&self, EntryId { ledger, entry }: EntryId, forgery: Forgery, messages: Vec<Payload>) {
@@ -560,7 +570,8 @@ impl PartitionConsumer {
         }
         let reason = match payload.and_then(|payload| Ok((Proof::of(entry, &payload), unpack::messages(payload)?))) {
             Ok((proof, messages)) if !messages.is_empty() => {
-                if self.lane.senders.check(&self.topic, &proof, messages.iter()).is_err() {
+                let is_suspect = self.lane.senders.check(&self.topic, &proof, messages.iter()).is_err();
+                if is_suspect || self.is_untagged_episode(&proof, messages.iter()) {
                     let start = gathered.messages.len();
                     gathered.suspects.push((proof, start..start + messages.len()));
                 }

@@ -26,6 +26,9 @@ use tidegate_pulsar::wire::Payload;
 /// How long a consumer waits for the keys topic to be read before it reports a problem and tries again.
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 
+/// The property that marks a stored episode whose sender has not proved who it is. It raises no alert.
+pub const UNTAGGED: &str = "tg_untagged";
+
 /// The secrets of all gateways that have ever joined, by name. Cheap to clone.
 #[derive(Clone)]
 pub struct Senders(Arc<Inner>);
@@ -173,6 +176,16 @@ impl Senders {
             *current_at = Some(started);
         }
         Ok(())
+    }
+
+    /// Returns whether the entry has the tag of the gateway that all its `messages` name. [`Self::check`] also lets the
+    /// entries of unknown names pass, and those from before a gateway has joined.
+    pub fn is_tagged<'m>(&self, proof: &Proof, messages: impl Iterator<Item = &'m Payload>) -> bool {
+        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let mut gateways = messages.flat_map(gateways_of);
+        let first = gateways.next().unwrap_or_default();
+        table.get(first).is_some_and(|sender| sender.keys.iter().rev().any(|key| proof.is_by(key)))
+            && gateways.all(|gateway| gateway == first)
     }
 
     /// Checks the `messages` of one entry of `partition`. After a failure, call [`Self::catch_up`] and check again,

@@ -1,5 +1,6 @@
 //! Reads the events that a files sink has committed, while the sink goes on writing.
 
+use std::cmp::Reverse;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Take};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -103,11 +104,6 @@ impl StoredFile {
         Timestamp::parse(&format!("{date}T{}", time.replace('-', ":"))).ok().map(Timestamp::unix_ms)
     }
 
-    /// Returns the number at the end of the name, which rises within a lane.
-    fn number(&self) -> Option<u64> {
-        self.name.strip_suffix(files::EXTENSION)?.rsplit('-').next()?.parse().ok()
-    }
-
     /// Returns `false` if the file has other bytes at `offset` than those that begin a frame (RFC 8878, 3.1.1).
     pub fn has_frame_at(&self, offset: u64) -> bool {
         let mut magic = [0; 4];
@@ -123,6 +119,11 @@ impl StoredFile {
         let reader = BufReader::with_capacity(128 << 10, file.take(end.saturating_sub(start)));
         Ok(Frames { reader, end, context: zstd::zstd_safe::DCtx::create(), line: Vec::new() })
     }
+}
+
+/// Returns the number at the end of a file's name, which rises within a lane.
+pub fn file_number(name: &str) -> Option<u64> {
+    name.strip_suffix(files::EXTENSION)?.rsplit('-').next()?.parse().ok()
 }
 
 /// Tries the partial name first, because a file is renamed only in the other direction.
@@ -165,39 +166,47 @@ fn lanes(sink: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(entries.into_iter().filter(|dir| dir.is_dir() && !dir.ends_with("lost+found")).collect())
 }
 
+/// Returns the file that the lane in `dir` has last committed to.
+pub fn open_file(dir: &Path) -> Option<StoredFile> {
+    let current = state::peek(File::open(dir.join(state::FILE)).ok()?)?.current?;
+    let written_ms = written_ms(&by_either_name(dir, &current.name, fs::metadata).ok()?);
+    let is_open = !dir.join(&current.name).exists();
+    Some(StoredFile { name: current.name, dir: dir.to_owned(), bytes: current.committed, written_ms, is_open })
+}
+
 /// Returns the file that each lane of the sink in `sink` has last committed to.
 pub fn open_files(sink: &Path) -> io::Result<Vec<StoredFile>> {
-    let of_lane = |dir: PathBuf| {
-        let current = state::peek(File::open(dir.join(state::FILE)).ok()?)?.current?;
-        let written_ms = written_ms(&by_either_name(&dir, &current.name, fs::metadata).ok()?);
-        let is_open = !dir.join(&current.name).exists();
-        Some(StoredFile { name: current.name, dir, bytes: current.committed, written_ms, is_open })
-    };
-    let mut found: Vec<_> = lanes(sink)?.into_iter().filter_map(of_lane).collect();
+    let mut found: Vec<_> = lanes(sink)?.iter().filter_map(|dir| open_file(dir)).collect();
     found.sort_unstable();
+    Ok(found)
+}
+
+/// Returns all files of the lane in `dir`, oldest first.
+pub fn lane_files(dir: &Path) -> io::Result<Vec<StoredFile>> {
+    // A listing can miss a file that is being renamed, so the open one is looked up first.
+    let mut found = Vec::from_iter(open_file(dir));
+    for name in files::completed(dir)? {
+        let Ok(file) = fs::metadata(dir.join(&name)) else { continue };
+        let written_ms = written_ms(&file);
+        found.push(StoredFile { name, dir: dir.to_owned(), bytes: file.len(), written_ms, is_open: false });
+    }
+    found.sort_by_cached_key(|file| (file_number(&file.name), file.name.clone(), Reverse(file.bytes)));
+    found.dedup_by(|a, b| a.name == b.name);
     Ok(found)
 }
 
 /// Returns all files of the sink in `sink`, oldest first.
 pub fn all_files(sink: &Path) -> io::Result<Vec<StoredFile>> {
-    // A listing can miss a file that is being renamed, so the open ones are looked up first.
-    let mut found = open_files(sink)?;
+    let mut found = Vec::new();
     for dir in lanes(sink)? {
-        for name in files::completed(&dir)? {
-            let Ok(file) = fs::metadata(dir.join(&name)) else { continue };
-            let dir = dir.clone();
-            let written_ms = written_ms(&file);
-            found.push(StoredFile { name, dir, bytes: file.len(), written_ms, is_open: false });
-        }
+        found.append(&mut lane_files(&dir)?);
     }
-    found.sort_unstable_by(|a, b| (&a.name, &a.dir, b.bytes).cmp(&(&b.name, &b.dir, a.bytes)));
-    found.dedup_by(|a, b| (&a.name, &a.dir) == (&b.name, &b.dir));
     Ok(sort_by_time(found, |file| file.begun_ms().unwrap_or(file.written_ms)))
 }
 
 /// Merges the lanes by `time_ms`. Each lane's files are in the order of their numbers, because a clock can be wrong.
 pub fn sort_by_time(mut all: Vec<StoredFile>, time_ms: impl Fn(&StoredFile) -> i64) -> Vec<StoredFile> {
-    all.sort_by_cached_key(|file| (file.dir.clone(), file.number()));
+    all.sort_by_cached_key(|file| (file.dir.clone(), file_number(&file.name)));
     let mut timed: Vec<(i64, StoredFile)> = Vec::with_capacity(all.len());
     for file in all.into_iter().rev() {
         let next_in_lane = timed.last().filter(|(_, next)| next.dir == file.dir);

@@ -9,7 +9,7 @@ pub(crate) mod sinks;
 
 pub use self::broker::{Broker, Cluster, Pulsar};
 pub use self::data_dir::Cloud;
-use self::history::{AlertRule, History, Receiver};
+use self::history::History;
 pub use self::sections::{Control, Http, Join, Lane, Models, Trace};
 pub use self::sinks::{ClickHouseSink, FilesSink, PostgresSink, Sink};
 use crate::shared::EPISODES_LANE;
@@ -21,9 +21,9 @@ use crate::syntax::table::{Section, changes, variables_of};
 pub use crate::syntax::urls::ClickHouseAddress;
 use crate::syntax::urls::EMBEDDED;
 
-pub(crate) const SECTIONS: [&str; 16] = [
-    "cloud", "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "alert", "notify", "control",
-    "join", "models", "trace", "log",
+pub(crate) const SECTIONS: [&str; 14] = [
+    "cloud", "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "control", "join", "models",
+    "trace", "log",
 ];
 
 /// The complete configuration of a cloud process (`cloud.toml`).
@@ -43,10 +43,6 @@ pub struct CloudConfig {
     pub lanes: Vec<Lane>,
     pub sinks: Vec<Sink>,
     pub history: History,
-    /// The `[[alert]]` tables. See [`CloudConfig::alert_rules`].
-    pub alerts: Vec<AlertRule>,
-    /// The `[[notify]]` tables.
-    pub receivers: Vec<Receiver>,
     pub control: Control,
     pub join: Join,
     pub models: Models,
@@ -67,8 +63,6 @@ impl Default for CloudConfig {
             lanes: vec![Lane::default()],
             sinks: vec![Sink::Files(FilesSink::default())],
             history: History::default(),
-            alerts: Vec::new(),
-            receivers: Vec::new(),
             control: Control::default(),
             join: Join::default(),
             models: Models::default(),
@@ -82,6 +76,11 @@ impl CloudConfig {
     /// Parses each key on its own. Opens no file.
     pub(crate) fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
         let default = Self::default();
+        for name in ["alert", "notify"] {
+            let text =
+                "is now part of the fleet's state; move these tables to a file, and run \"tidegate alerts apply FILE\"";
+            reader.reject_section(name, text);
+        }
         Self {
             cloud: reader.section(),
             pulsar: reader.section(),
@@ -93,8 +92,6 @@ impl CloudConfig {
             lanes: or_default(reader.tables(), default.lanes),
             sinks: or_default(reader.tables_with(FilesSink::NAME, sinks::read), default.sinks),
             history: reader.section(),
-            alerts: reader.tables(),
-            receivers: reader.tables(),
             control: reader.section(),
             join: reader.section(),
             models: reader.section(),
@@ -141,11 +138,6 @@ impl CloudConfig {
         lines.extend(self.lanes.iter().map(|lane| format!("lane {}: {} partitions", lane.name, lane.partitions)));
         lines.extend(self.sinks.iter().flat_map(Sink::describe));
         lines.extend(changes(&self.history, &default.history));
-        for rule in &self.alerts {
-            let condition = if rule.enabled { rule.describe() } else { "off".to_owned() };
-            lines.push(format!("alert {}: {condition}", rule.name));
-        }
-        lines.extend(self.receivers.iter().map(|receiver| format!("notify {}", receiver.name)));
         lines.extend(changes(&self.control, &default.control));
         lines.extend(changes(&self.join, &default.join));
         lines.extend(changes(&self.models, &default.models));

@@ -1,7 +1,7 @@
 //! Validation rules that involve several keys of `cloud.toml`.
 
 use super::{CloudConfig, Cluster, Control, Http, Join, Lane, Models, Pulsar, Trace};
-use super::{broker, history, sinks};
+use super::{broker, sinks};
 use crate::shared::rules::{Credentials, PULSAR_SCHEMES, check_readable, check_unique_names};
 use crate::shared::tls::ClientCertificates;
 use crate::shared::{EPISODES_LANE, collector, tls};
@@ -16,7 +16,6 @@ pub(crate) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     sinks::check(&config.sinks, reader);
     check_control(&config.control, reader);
     check_join(&config.join, reader);
-    history::check(config, reader);
     warn_of_exposure(config, reader);
     tls::check(&config.tls, reader);
     check_readable(KeyPath::of::<Models>("ca_file"), config.models.ca_file.as_deref(), reader);

@@ -278,6 +278,14 @@ impl<'d> ConfigReader<'d> {
         self.warnings.push(Warning(Problem { location, key: path.to_string(), text: text.into() }));
     }
 
+    /// Reports the section `name` with `text`, if the file has it. This is for a section that has moved.
+    pub(crate) fn reject_section(&mut self, name: &'static str, text: &str) {
+        if let Some(value) = find(self.root, name) {
+            self.sections.push(name);
+            self.problem_at(self.document.location(value.span().start), name.to_owned(), text.to_owned());
+        }
+    }
+
     /// Replaces the message for the unknown `key`, if the file has it. This is for a key that has moved.
     pub(crate) fn explain_unknown_key(&mut self, key: &str, text: &str) {
         if let Some(problem) = self.problems.iter_mut().find(|problem| problem.key == key) {

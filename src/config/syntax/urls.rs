@@ -9,7 +9,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
 use super::names::TABLE_NAME;
-use super::secret::Secret;
 use super::suggest::closest;
 use super::value_error::ValueError;
 use super::value_types::{Resource, ValueType, quoted};
@@ -283,36 +282,6 @@ impl ValueType for SourceUrl {
 
     fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
-    }
-}
-
-/// Value type for an `http://` or `https://` URL that is never shown, because chat services put their secret into it.
-pub(crate) struct WebhookUrl;
-
-impl ValueType for WebhookUrl {
-    type Value = Secret;
-
-    fn expected(&self) -> String {
-        "a URL such as \"https://ntfy.example/plant-7\"".to_owned()
-    }
-
-    fn parse_text(&self, text: &str) -> Result<Secret, ValueError> {
-        let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-        let is_printable = text.bytes().all(|byte| byte.is_ascii_graphic());
-        let Some(rest) = rest.filter(|_| is_printable) else {
-            return Err(ValueError::new("is not an http:// or https:// URL", self.remedy()));
-        };
-        let server = rest.split(['/', '?']).next().unwrap_or_default();
-        if server.contains('@') {
-            return Err(ValueError::new("contains credentials", "give them as token_file"));
-        }
-        // This call only validates. Its error quotes the server, and not the secret path.
-        authority(server, server, 443)?;
-        Ok(Secret::new(text))
-    }
-
-    fn render(&self, _: &Secret) -> Option<String> {
-        None
     }
 }
 

@@ -33,3 +33,10 @@ fn models_dir_is_rejected_with_its_replacement() {
         ["cloud.toml:2:1: models.dir: is now cloud.data_dir; move it below [cloud] as data_dir"]
     );
 }
+
+#[test]
+fn alert_tables_in_the_cloud_are_rejected_with_their_replacement() {
+    let messages = cloud("[[alert]]\nname = \"warm\"\n[[notify]]\nname = \"phone\"").unwrap_err().messages();
+    assert_eq!(messages.len(), 2, "{messages:?}");
+    assert!(messages.iter().all(|message| message.contains("tidegate alerts apply")), "{messages:?}");
+}

@@ -1,13 +1,12 @@
-// Alerts with their silences, rules and receivers.
+// Alerts with their silences and receivers.
 
 import { ago, ask, h, moment, number, serverNow, show, state, table } from "./common.js";
 import { again, button, confirm, explain, field, link, onAction } from "./actions.js";
 
-const RECEIVER = '[[notify]]\nname = "phone"\nurl = "https://ntfy.example/plant-7"\nformat = "text"';
-
 /** @param {Api["Alert"] & Partial<Api["OpenAlert"]>} alert */
 function mark(alert) {
   if (alert.state === "resolved") return state("ok", "resolved");
+  if (alert.state === "unwatched") return state("off", "no longer watched");
   if (alert.is_silenced) return state("off", "silenced");
   return alert.state === "pending"
     ? state("busy", "pending")
@@ -22,38 +21,23 @@ const about = (alert) =>
       ? link("gateways", alert.gateway)
       : "–";
 
-/** @param {DOMStringMap} alert */
+/** @param {Api["Alert"]} alert */
+const keyOf = ({ rule, gateway, device, series }) => JSON.stringify({ rule, gateway, device, series });
+
+/** @param {Api["Alert"]} alert */
 function silence({ rule, gateway, device }) {
   const fields = [
     field("For", { name: "for", value: "2h", required: true }),
     field("Reason", { name: "reason", maxlength: 200 }),
   ];
   /** @type {Confirmation["send"]} */
-  const send = async (values) =>
-    void (await ask("/v1/alerts/silences", {
-      rule,
-      gateway: gateway || undefined,
-      device: device || undefined,
-      ...values,
-    }));
-  confirm({
-    title: `Silence ${rule}`,
-    text: `Nobody is notified about ${device || gateway || "it"} in this time.`,
-    label: "Silence",
-    fields,
-    send,
-  });
+  const send = async (values) => void (await ask("/v1/alerts/silences", { rule, gateway, device, ...values }));
+  confirm({ title: `Silence ${rule}`, text: "Nobody is notified of it.", label: "Silence", fields, send });
 }
 
 function test() {
   const send = async () =>
-    h(
-      "ul",
-      {},
-      (await ask("/v1/alerts/test", {})).items.map((result) =>
-        h("li", {}, `${result.name}: ${result.error ?? "sent"}`),
-      ),
-    );
+    (await ask("/v1/alerts/test", {})).items.map(({ name, error }) => h("p", {}, `${name}: ${error ?? "sent"}`));
   confirm({ title: "Send a sample", text: "Every receiver gets a sample alert.", label: "Send", send });
 }
 
@@ -61,12 +45,14 @@ function test() {
 export function alerts(view) {
   const page = h("div", { id: "alerts" });
   view.append(page);
-  /** @param {HTMLElement} target */
-  const unsilence = (target) =>
-    ask(`/v1/alerts/silences/${target.dataset.id}`, null, "DELETE").then(again, (error) =>
-      confirm({ title: "The silence goes on", text: explain(error) }),
-    );
-  onAction(page, { silence: (target) => silence(target.dataset), unsilence, test });
+  /** @param {Promise<unknown>} request */
+  const act = (request) => request.then(again, (error) => confirm({ title: "That failed", text: explain(error) }));
+  onAction(page, {
+    silence: (target) => silence(JSON.parse(target.dataset.alert ?? "")),
+    unsilence: (target) => act(ask(`/v1/alerts/silences/${target.dataset.id}`, null, "DELETE")),
+    ack: (target) => act(ask("/v1/alerts/ack", JSON.parse(target.dataset.alert ?? ""))),
+    test,
+  });
   /** @param {Status} status */
   const look = async ({ alerts: all }) => {
     if (all instanceof Error) throw all;
@@ -86,22 +72,26 @@ export function alerts(view) {
         more,
       );
     /** @param {Api["OpenAlert"]} alert */
-    const quiet = (alert) =>
-      !alert.is_silenced &&
-      button("silence", "Silence…", {
-        "data-rule": alert.rule,
-        "data-gateway": alert.gateway,
-        "data-device": alert.device,
-      });
+    const actions = (alert) => {
+      const key = { "data-alert": keyOf(alert) };
+      return [
+        alert.state === "firing" && !alert.acknowledged_by && button("ack", "Acknowledge", key),
+        !alert.is_silenced && button("silence", "Silence…", key),
+      ];
+    };
     const open = all.items.map((alert) => ({
-      key: JSON.stringify([alert.rule, alert.gateway, alert.device, alert.series]),
+      key: keyOf(alert) + alert.since_ms,
       cells: [
         alert.rule,
-        mark(alert),
+        [
+          mark(alert),
+          alert.acknowledged_by && `, acknowledged by ${alert.acknowledged_by}`,
+          alert.stale_since_ms !== null && [", last known ", ago(alert.stale_since_ms, serverNow)],
+        ],
         about(alert),
         alert.summary,
         ago(alert.since_ms, serverNow),
-        quiet(alert) || "–",
+        actions(alert),
       ],
     }));
     const silences = all.silences.map((entry) => [
@@ -116,21 +106,14 @@ export function alerts(view) {
       receiver.name,
       receiver.error ? [state("bad", "failing"), `: ${receiver.error}`] : state("ok", "no errors"),
       number(receiver.waiting),
+      number(receiver.dropped),
     ]);
     const recent = all.recent
       .slice(0, 30)
-      .map((alert) => [
-        moment(alert.state === "resolved" ? alert.last_ms : alert.since_ms, serverNow),
-        alert.rule,
-        mark(alert),
-        alert.summary,
-      ]);
+      .map((alert) => [moment(alert.until_ms ?? alert.since_ms, serverNow), alert.rule, mark(alert), alert.summary]);
     const setup = receivers.length
       ? button("test", "Send a sample…")
-      : [
-          h("p", {}, "Nobody is notified. Add a receiver to cloud.toml, and restart the cloud:"),
-          h("pre", {}, RECEIVER),
-        ];
+      : h("p", {}, "Nobody is notified. See tidegate alerts --help.");
     show(
       page,
       section(
@@ -138,17 +121,12 @@ export function alerts(view) {
         [["Rule"], ["State"], ["About"], ["Summary", "wide"], ["Since"], ["Action"]],
         open,
         "No alert is firing.",
+        all.omitted > 0 && h("p", {}, `${number(all.omitted)} more are not listed.`),
       ),
       silences.length > 0 &&
         section("Silences", [["Rule"], ["Gateway"], ["Device"], ["Until"], ["By", "wide"], ["Action"]], silences),
-      section("Receivers", [["Receiver"], ["State", "wide"], ["Waiting", "num"]], receivers, "", setup),
-      section(
-        "Rules",
-        [["Rule"], ["Fires if", "wide"], ["Severity"]],
-        all.rules.map((rule) => [rule.name, rule.condition, rule.severity]),
-        "All rules are off.",
-      ),
-      section("Recent notifications", [["Time"], ["Rule"], ["State"], ["Summary", "wide"]], recent, "None yet."),
+      section("Receivers", [["Name"], ["State", "wide"], ["Waiting", "num"], ["Dropped", "num"]], receivers, "", setup),
+      section("Recent changes", [["Time"], ["Rule"], ["State"], ["Summary", "wide"]], recent, "None yet."),
     );
   };
   return { look };

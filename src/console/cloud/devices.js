@@ -448,18 +448,10 @@ function download(chart, filter) {
 
 /** @param {Chart} chart */
 function alertHelp({ device, series: [first] }) {
-  const rule = `[[alert]]
-name = "my-alert"
-device = ${JSON.stringify(device)}
-series = ${JSON.stringify(first?.name ?? "pressure")}
-above = 3
-for = "1min"`;
-  const text = [
-    "Add a rule like this to cloud.toml, and restart the cloud. The page ",
-    h("b", {}, "Alerts"),
-    " shows how to be notified.",
-  ];
-  confirm({ title: `Watch ${device}`, text, fields: [h("pre", {}, rule)] });
+  const quoted = (name = "pressure") => `'${name.replaceAll("'", "'\\''")}'`;
+  const command = `tidegate alerts set NAME --series ${quoted(first?.name)} --above 3 --device ${quoted(device)}`;
+  const text = "Add a rule like this. It applies only to gateways that have joined.";
+  confirm({ title: `Watch ${device}`, text, fields: [h("pre", {}, command)] });
 }
 
 /**

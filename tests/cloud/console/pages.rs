@@ -35,8 +35,9 @@ struct Visit {
 #[test]
 #[ignore = "needs Chromium"]
 fn operator_signs_in_and_works_in_every_page_at_both_sizes() {
-    let server = Server::init_with(&[("alert", r#"[{ name = "high-pressure", series = "pressure", above = 3 }]"#)]);
-    let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
+    let server = Server::init();
+    let rule = "[[alert]]\nname = \"high-pressure\"\nseries = \"pressure\"\nabove = 3\n";
+    let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).sections(rule).start();
     gateway.wait_joined();
     fs::write(server.path("weights"), "a model").unwrap();
     server.succeed(&["model", "publish", "anomaly", server.path("weights").to_str().unwrap()]);
@@ -127,6 +128,8 @@ impl Visit {
     fn silence(&self) {
         self.open("alerts", "firing");
         self.browser.wait("#firing", |text| text == "1");
+        self.browser.click("[data-act=ack]");
+        self.browser.wait("#alerts", |text| text.contains("acknowledged by"));
         self.browser.click("[data-act=silence]");
         self.browser.type_in("#request-fields [name=reason]", &format!("new valve{ENTER}"));
         self.browser.wait("#alerts", |text| text.contains("silenced") && text.contains("new valve"));

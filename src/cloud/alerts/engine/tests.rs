@@ -1,205 +1,440 @@
-//! Tests when alerts fire, resolve and are sent.
+//! Tests when alerts fire, end and are sent.
 
-use std::time::Duration;
+use proptest::prelude::*;
 
+use super::episodes::{CLOSE_AFTER_MS, GROUP_WAIT_MS, OPEN_AFTER_MS};
+use super::record::FLAP_WINDOW_MS;
+use super::table::{PER_DEVICE_MAX, PER_GATEWAY_MAX};
 use super::*;
-use crate::store::stored::StoredEvent;
+use crate::alerts::conditions::{offline_gateways, unhealthy_gateways};
+use crate::fleet::state::reports::ReportedAlerts;
 use tidegate_common::event::Timestamp;
-use tidegate_readings::series::SeriesTables;
+use tidegate_config::receivers::NotifyFormat;
+use tidegate_fleet::alerts::AlertStatus;
+use tidegate_fleet::health::Problem;
+use tidegate_readings::rules::{Episode, EpisodeState, When};
+
+use State::{Firing, Resolved, Unwatched};
 
 const START_MS: i64 = 1_800_000_000_000;
+const MINUTE_MS: i64 = 60_000;
+const HOUR_MS: i64 = 60 * MINUTE_MS;
 
-/// An engine with one rule and the receiver `r`. All times are in seconds since the start.
+/// An engine with the default rules, the rule `warm`, the receiver `r`, and the gateways `g` and `h`.
 struct Rig {
     engine: Engine,
-    rules: [AlertRule; 1],
-    /// The time of the last value that history has.
-    stored: Option<i64>,
-}
-
-/// An event of the gateway `g`.
-struct TestEvent {
-    at: i64,
-    /// The other fields of its stored line.
-    fields: String,
-}
-
-fn ms(seconds: i64) -> i64 {
-    START_MS + seconds * 1000
-}
-
-fn above_3_for(seconds: u64) -> AlertRule {
-    AlertRule {
-        name: "high".into(),
-        series: Some("bar".into()),
-        above: Some(3.0),
-        r#for: Some(Duration::from_secs(seconds)),
-        ..AlertRule::default()
-    }
-}
-
-fn reading(at: i64, bar: &str) -> TestEvent {
-    TestEvent { at, fields: format!(r#""data":{{"bar":{bar}}}"#) }
+    descriptions: Descriptions,
+    gateways: Gateways,
+    now: Now,
+    last_seq: u64,
 }
 
 impl Rig {
-    fn new(rule: AlertRule) -> Self {
-        let rules = [rule];
-        let engine = Engine::restore(Snapshot::default(), &rules, &["r"], ms(0));
-        Self { engine, rules, stored: None }
+    fn new() -> Self {
+        let mut descriptions = Descriptions::default();
+        descriptions.rules = vec![Rule { name: "warm".into(), ..Rule::default() }].into();
+        descriptions.receivers = vec![Receiver { name: "r".into(), ..Receiver::default() }].into();
+        let gateway = GatewayCondition {
+            is_online: true,
+            last_seen_ms: Some(START_MS),
+            incarnation: "disk-1".into(),
+            ..GatewayCondition::default()
+        };
+        let gateways = ["g", "h"].map(|name| (name.to_owned(), gateway.clone())).into();
+        let now = Now { unix_ms: START_MS, elapsed_ms: 0 };
+        let mut rig = Self { engine: Engine::restore(SavedState::default()), descriptions, gateways, now, last_seq: 0 };
+        rig.pass(0);
+        rig
     }
 
-    fn restart(&mut self, now: i64) {
-        let saved = serde_json::to_vec(&self.engine.snapshot()).unwrap();
-        self.engine = Engine::restore(serde_json::from_slice(&saved).unwrap(), &self.rules, &["r"], ms(now));
+    fn gateway(&mut self) -> &mut GatewayCondition {
+        self.gateways.get_mut("g").unwrap()
     }
 
-    fn observe_events(&mut self, now: i64, device: &str, events: impl IntoIterator<Item = TestEvent>) {
-        let tables = SeriesTables::default();
-        let mut batch = Batch::new(&tables, ms(now));
-        for TestEvent { at, fields } in events {
-            let time = Timestamp::from_unix_ms(ms(at));
-            let line = format!(r#"{{"gateway":"g","subject":"{device}","time":"{time}",{fields}}}"#);
-            let (event, time) = StoredEvent::parse(line.as_bytes()).unwrap();
-            batch.add(&event, time);
+    fn receiver(&mut self) -> &mut Receiver {
+        &mut Arc::make_mut(&mut self.descriptions.receivers)[0]
+    }
+
+    fn restart(&mut self) {
+        let saved = serde_json::to_vec(self.engine.state_for_saving(self.now)).unwrap();
+        self.engine = Engine::restore(serde_json::from_slice(&saved).unwrap());
+    }
+
+    /// Lets time pass, and checks everything once.
+    fn pass(&mut self, ms: i64) {
+        self.now = Now { unix_ms: self.now.unix_ms + ms, elapsed_ms: self.now.elapsed_ms + ms };
+        let Self { engine, gateways, now, .. } = self;
+        engine.configure(&self.descriptions, *now);
+        Check::new(engine, gateways, *now).close_unwatched();
+        engine.heal(gateways, true, *now);
+        for rule in engine.rules().to_vec() {
+            let findings = match rule.when {
+                When::Offline => offline_gateways(&rule, gateways),
+                When::Unhealthy => unhealthy_gateways(&rule, gateways),
+                _ => continue,
+            };
+            Check::new(engine, gateways, *now).reconcile(&rule, findings);
         }
-        self.engine.observe(&self.rules, &batch, &|_| self.stored.map(ms), ms(now));
-        self.engine.advance(&self.rules, ms(now), ms(now));
+        engine.advance(gateways, *now);
     }
 
-    /// Observes values of the series `bar` of the device `d`, each with its time.
-    fn observe(&mut self, now: i64, values: &[(i64, &str)]) {
-        self.observe_events(now, "d", values.iter().map(|(at, bar)| reading(*at, bar)));
+    fn episode(&self, id: u64, state: EpisodeState) -> Episode {
+        let now = Timestamp::from_unix_ms(self.now.unix_ms);
+        Episode {
+            id: format!("{id:016x}"),
+            rule: "warm".into(),
+            is_local: false,
+            severity: Severity::Warning,
+            device: "d".into(),
+            series: "temp".into(),
+            state,
+            since: now,
+            until: (state != EpisodeState::Firing).then_some(now),
+            summary: "temp is high".into(),
+            worst: Some(id.into()),
+            unit: None,
+        }
     }
 
-    /// Delivers the waiting notifications, and returns their states.
-    fn deliver(&mut self) -> Vec<State> {
-        let delivery = self.engine.queue().next_delivery("r", usize::MAX);
-        self.engine.set_cursor("r", delivery.next_cursor);
-        delivery.alerts.iter().map(|alert| alert.state).collect()
+    fn apply(&mut self, gateway: &str, episode: Episode) {
+        self.last_seq += 1;
+        let transition = Transition { gateway: gateway.into(), seq: self.last_seq, at_ms: self.now.unix_ms, episode };
+        self.engine.apply(&transition, &self.gateways[gateway], self.now);
+    }
+
+    fn start(&mut self, id: u64) {
+        self.apply("g", self.episode(id, EpisodeState::Firing));
+    }
+
+    fn end(&mut self, id: u64) {
+        self.apply("g", self.episode(id, EpisodeState::Resolved));
+    }
+
+    fn report(&mut self, status: AlertStatus) {
+        self.gateway().alerts = Some(ReportedAlerts { status, received_ms: 0 });
+        self.pass(0);
+    }
+
+    /// Lets `ms` pass, and delivers one message.
+    fn deliver(&mut self, ms: i64, limit: usize) -> Vec<Alert> {
+        self.pass(ms);
+        let mut notices = self.engine.due(&self.descriptions.receivers[0], limit, |_| true, self.now);
+        notices.sort_by_key(Notice::order);
+        for notice in &notices {
+            self.engine.mark_sent("r", notice, self.now);
+        }
+        notices.into_iter().map(|notice| notice.alert).collect()
+    }
+
+    fn states_after(&mut self, ms: i64) -> Vec<State> {
+        self.deliver(ms, usize::MAX).iter().map(|alert| alert.state).collect()
+    }
+
+    fn states(&mut self) -> Vec<State> {
+        self.states_after(GROUP_WAIT_MS)
+    }
+
+    fn firing() -> Self {
+        let mut rig = Self::new();
+        rig.start(1);
+        assert_eq!(rig.states(), [Firing]);
+        rig
     }
 }
 
 #[test]
-fn value_fires_after_its_time_and_resolves() {
-    let mut rig = Rig::new(above_3_for(60));
-    rig.observe(100, &[(0, "4"), (59, "3"), (70, "3.5"), (80, "null")]);
-    assert_eq!(rig.deliver(), []);
-    rig.observe(130, &[]);
-    assert_eq!(rig.deliver(), [State::Firing], "a device need not repeat its value");
-    assert_eq!(rig.engine.open_alerts().next().unwrap().summary, "d on g: bar is 3.5, above 3");
-    rig.observe(140, &[(135, "5"), (20, "1")]);
-    assert_eq!(rig.deliver(), [], "a late reading does not end it");
-    rig.observe(150, &[(150, "1")]);
-    assert_eq!(rig.deliver(), [State::Resolved]);
+fn episode_is_notified_once_across_restarts_and_a_month() {
+    let mut rig = Rig::firing();
+    rig.restart();
+    rig.start(1);
+    assert_eq!(rig.states(), []);
+    rig.end(1);
+    assert_eq!(rig.states(), [Resolved]);
+    rig.pass(720 * HOUR_MS);
+    rig.restart();
+    rig.start(1);
+    assert_eq!(rig.states(), []);
+    rig.end(1);
+    assert_eq!(rig.states(), []);
 }
 
 #[test]
-fn reading_that_a_later_one_has_overtaken_raises_no_alarm() {
-    let mut rig = Rig::new(above_3_for(0));
-    rig.observe(600, &[(600, "1"), (0, "9")]);
-    rig.stored = Some(600);
-    rig.observe(601, &[(599, "9")]);
-    assert_eq!(rig.deliver(), []);
-    rig.observe(602, &[(601, "9"), (602, "2")]);
-    let summaries: Vec<&str> = rig.engine.queue().recent().map(|alert| &*alert.summary).collect();
-    assert_eq!(summaries, ["d on g: bar is 2", "d on g: bar is 9, above 3"]);
+fn each_episode_of_an_outage_is_notified_once_with_its_times() {
+    let mut rig = Rig::new();
+    for (id, hours_ago) in [(1, 9), (2, 4)] {
+        let [since, until] = [0, 1].map(|hours| Timestamp::from_unix_ms(START_MS + (hours - hours_ago) * HOUR_MS));
+        rig.apply("g", Episode { since, ..rig.episode(id, EpisodeState::Firing) });
+        rig.apply("g", Episode { since, until: Some(until), ..rig.episode(id, EpisodeState::Resolved) });
+    }
+    let hours = |alert: &Alert| [alert.since_ms, alert.until_ms.unwrap()].map(|ms| (ms - START_MS) / HOUR_MS);
+    assert_eq!(rig.deliver(GROUP_WAIT_MS, 9).iter().map(hours).collect::<Vec<_>>(), [[-9, -8], [-4, -3]]);
+    assert_eq!(rig.states_after(9 * HOUR_MS), []);
 }
 
 #[test]
-fn old_backlog_raises_no_alarm() {
-    let mut rig = Rig::new(above_3_for(0));
-    rig.observe(36_000, &[(0, "9"), (30_000, "9")]);
-    assert_eq!(rig.deliver(), []);
-    assert_eq!(rig.engine.open_alerts().count(), 0);
+fn flapping_alert_is_damped_at_any_pace() {
+    for pause_ms in [1000, MINUTE_MS, 10 * MINUTE_MS] {
+        let mut rig = Rig::new();
+        let mut states = Vec::new();
+        for id in 1..=10 {
+            rig.start(id);
+            states.extend(rig.states_after(pause_ms));
+            rig.end(id);
+            states.extend(rig.states_after(pause_ms));
+        }
+        assert_eq!(states, [Firing, Resolved, Firing], "{pause_ms} ms");
+        let last = rig.deliver(FLAP_WINDOW_MS, 9).remove(0);
+        assert_eq!((last.state, last.episodes), (Resolved, 10));
+        assert!(last.summary.ends_with("1.0 to 10.0"), "{}", last.summary);
+    }
+}
+
+proptest! {
+    /// Episodes of one key may overlap, as those of two clones do.
+    #[test]
+    fn last_word_is_the_true_state(steps in proptest::collection::vec((0..2usize, 0..6u32, any::<bool>()), 1..40)) {
+        let mut rig = Rig::new();
+        let mut open = [None, None];
+        let mut states = Vec::new();
+        for (id, (clone, pause, is_delivered)) in (1..).zip(steps) {
+            if let Some(id) = open[clone].take() {
+                rig.end(id);
+            } else {
+                open[clone] = Some(id);
+                rig.start(id);
+            }
+            rig.pass(20i64.pow(pause));
+            if is_delivered {
+                states.extend(rig.states_after(0));
+            }
+        }
+        for _ in 0..3 {
+            states.extend(rig.states_after(FLAP_WINDOW_MS));
+        }
+        prop_assert_eq!(states.last(), Some(if open == [None, None] { &Resolved } else { &Firing }));
+    }
 }
 
 #[test]
-fn restart_neither_loses_nor_repeats_a_notification() {
-    let mut rig = Rig::new(above_3_for(0));
-    let readings = [(0, "4"), (1, "1"), (2, "4")];
-    rig.observe(3, &readings);
-    rig.restart(4);
-    rig.observe(5, &readings);
-    assert_eq!(rig.deliver(), [State::Firing, State::Resolved, State::Firing]);
-    rig.rules[0].name = "renamed".into();
-    rig.restart(6);
-    assert_eq!(rig.deliver(), [State::Resolved], "its rule is gone");
+fn alert_repeats_until_it_is_acknowledged() {
+    let mut rig = Rig::firing();
+    assert_eq!(rig.states_after(3 * HOUR_MS), []);
+    assert_eq!(rig.states_after(HOUR_MS), [Firing]);
+    let request = AckRequest { rule: "w*".into(), gateway: None, device: None, series: None };
+    assert_eq!(rig.engine.acknowledge(&request, "anna"), 1);
+    rig.restart();
+    assert_eq!(rig.states_after(9 * HOUR_MS), []);
+    rig.end(1);
+    assert_eq!(rig.states(), [Resolved]);
+    rig.start(2);
+    assert_eq!(rig.states(), [Firing]);
+    assert_eq!(rig.states_after(4 * HOUR_MS), [Firing], "the acknowledgment was for the first time");
+}
+
+#[test]
+fn receiver_gets_only_its_labels_and_severities() {
+    let is_routed = |labels: &[(&str, &str)], severity| {
+        let mut rig = Rig::new();
+        rig.gateway().groups = vec!["a".into(), "cold".into()];
+        rig.gateway().labels = [("site".into(), "north".into()), ("floor".into(), "1".into())].into();
+        let floor = [("floor".into(), "2".into())].into();
+        rig.descriptions.labels = Arc::new([("g".into(), [("d".into(), floor)].into())].into());
+        rig.receiver().labels = labels.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
+        rig.receiver().severity = severity;
+        rig.pass(0);
+        rig.start(1);
+        rig.states() == [Firing]
+    };
+    assert!(is_routed(&[("group", "c*"), ("site", "north"), ("floor", "2"), ("series", "temp")], Severity::Warning));
+    assert!(!is_routed(&[], Severity::Critical));
+    for label in [("floor", "1"), ("group", "b"), ("alertname", "cold"), ("room", "*")] {
+        assert!(!is_routed(&[label], Severity::Info), "{label:?}");
+    }
 }
 
 #[test]
 fn silenced_alert_is_sent_when_the_silence_ends() {
-    let mut rig = Rig::new(above_3_for(0));
+    let mut rig = Rig::new();
     let silence = Silence {
         id: "1".into(),
-        rule: "h*".into(),
+        rule: "w*".into(),
         gateway: "*".into(),
         device: "d".into(),
-        until_ms: ms(100),
+        until_ms: START_MS + MINUTE_MS,
         by: "anna".into(),
         reason: String::new(),
     };
     rig.engine.add_silence(silence).unwrap();
-    rig.observe(0, &[(0, "4")]);
-    rig.restart(50);
-    rig.observe(100, &[]);
-    assert_eq!(rig.deliver(), []);
-    rig.observe(101, &[]);
-    assert_eq!(rig.deliver(), [State::Firing]);
+    rig.start(1);
+    rig.apply("h", rig.episode(2, EpisodeState::Resolved));
+    rig.restart();
+    assert_eq!(rig.states(), []);
+    assert_eq!(rig.states_after(MINUTE_MS), [Firing]);
 }
 
 #[test]
-fn alarm_of_a_model_ends_after_a_time_without_another() {
-    let mut rig = Rig::new(AlertRule { name: "model".into(), when: Some(When::Alarm), ..AlertRule::default() });
-    let alarm =
-        r#""source":"/gateways/g/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"data":{"score":0.9}"#;
-    rig.observe_events(200, "d", [0, 200].map(|at| TestEvent { at, fields: alarm.to_owned() }));
-    rig.observe(499, &[]);
-    assert_eq!(rig.deliver(), [State::Firing]);
-    rig.observe(500, &[]);
-    assert_eq!(rig.deliver(), [State::Resolved]);
-}
-
-#[test]
-fn alert_stays_while_nothing_is_known_of_its_gateway() {
-    let mut rig = Rig::new(AlertRule { name: "gateway-unhealthy".into(), ..AlertRule::default() });
-    let key = Key { rule: "gateway-unhealthy".into(), gateway: "g".into(), ..Key::default() };
-    let unhealthy = || Findings { active: [(key.clone(), "disk full".into())].into(), ..Findings::default() };
-    let unknown = Findings { unknown_gateways: ["g".into()].into(), ..Findings::default() };
-    let mut check = |now: i64, findings: Findings| {
-        rig.engine.reconcile(&rig.rules[0], findings, ms(now));
-        rig.deliver()
-    };
-    assert_eq!(check(0, unhealthy()), []);
-    assert_eq!(check(299, unhealthy()), []);
-    assert_eq!(check(300, unhealthy()), [State::Firing]);
-    assert_eq!(check(400, unknown), []);
-    assert_eq!(check(500, Findings::default()), [State::Resolved]);
-}
-
-#[test]
-fn alerts_of_one_rule_and_gateway_are_limited() {
-    let mut rig = Rig::new(above_3_for(0));
-    for device in 0..300 {
-        rig.observe_events(0, &device.to_string(), [reading(0, "4")]);
+fn removed_rule_gateway_or_disk_is_not_resolved() {
+    let removals: [fn(&mut Rig); 4] = [
+        |rig| rig.apply("g", rig.episode(1, EpisodeState::Unwatched)),
+        |rig| rig.descriptions.rules = Arc::default(),
+        |rig| rig.gateways.clear(),
+        |rig| rig.gateway().incarnation = "disk-2".into(),
+    ];
+    for remove in removals {
+        let mut rig = Rig::firing();
+        remove(&mut rig);
+        rig.pass(1);
+        assert_eq!(rig.states_after(CLOSE_AFTER_MS), [Unwatched]);
     }
-    assert_eq!(rig.deliver().len(), ALERTS_PER_RULE_AND_GATEWAY_MAX);
 }
 
 #[test]
-fn alerts_of_gateways_leave_room_for_other_producers() {
-    let mut rig = Rig::new(above_3_for(0));
-    let rule = above_3_for(0);
-    let key = |gateway: &str, device: usize| Key {
-        rule: rule.name.clone(),
-        gateway: gateway.into(),
-        device: device.to_string(),
-        series: "bar".into(),
-    };
-    for device in 0..ALERTS_PER_RULE_AND_GATEWAY_MAX {
-        rig.engine.raise(&rule, &key("g", device), String::new(), ms(0));
+fn rule_that_returns_before_its_gateway_has_heard_fires_again() {
+    let mut rig = Rig::firing();
+    rig.report(AlertStatus { open: vec![rig.episode(1, EpisodeState::Firing)], last_seq: 1, ..AlertStatus::default() });
+    let rules = std::mem::take(&mut rig.descriptions.rules);
+    assert_eq!(rig.states(), [Unwatched]);
+    assert_eq!(rig.states_after(HOUR_MS), []);
+    rig.descriptions.rules = rules;
+    rig.pass(0);
+    assert_eq!(rig.states_after(OPEN_AFTER_MS), [Firing]);
+}
+
+#[test]
+fn status_opens_an_unknown_episode_but_none_that_has_ended() {
+    let mut rig = Rig::new();
+    rig.report(AlertStatus { open: vec![rig.episode(1, EpisodeState::Firing)], ..AlertStatus::default() });
+    assert_eq!(rig.states_after(OPEN_AFTER_MS), [Firing]);
+    rig.start(1);
+    rig.end(1);
+    assert_eq!(rig.states(), [Resolved]);
+    assert_eq!(rig.states_after(HOUR_MS), []);
+}
+
+#[test]
+fn only_a_complete_and_newer_status_closes_an_episode() {
+    let complete = || AlertStatus { last_seq: 1, ..AlertStatus::default() };
+    let mut rig = Rig::firing();
+    for status in [
+        AlertStatus { last_seq: 0, ..complete() },
+        AlertStatus { omitted: 1, ..complete() },
+        AlertStatus { undelivered: 1, ..complete() },
+    ] {
+        rig.report(status);
+        assert_eq!(rig.states_after(CLOSE_AFTER_MS), []);
     }
-    // An event that no gateway has sent has an empty gateway.
-    rig.engine.raise(&rule, &key("", 0), String::new(), ms(0));
-    assert_eq!(rig.deliver().len(), ALERTS_PER_RULE_AND_GATEWAY_MAX + 1);
+    rig.gateway().has_duplicate_identity = true;
+    rig.report(complete());
+    assert_eq!(rig.states_after(CLOSE_AFTER_MS), []);
+    rig.gateway().has_duplicate_identity = false;
+    rig.pass(0);
+    rig.engine.heal(&rig.gateways, false, rig.now);
+    assert_eq!(rig.states_after(CLOSE_AFTER_MS), [], "the end may be stuck in the lane");
+    assert_eq!(rig.states_after(CLOSE_AFTER_MS), [Unwatched]);
+}
+
+#[test]
+fn offline_alert_needs_a_report_and_other_alerts_stay_as_old_knowledge() {
+    let mut rig = Rig::firing();
+    rig.gateway().is_online = false;
+    rig.gateway().offline_since_ms = Some(START_MS);
+    rig.pass(1);
+    assert_eq!(rig.states_after(5 * MINUTE_MS), [Firing]);
+    let (items, _) = rig.engine.open_alerts(9);
+    assert_eq!(items.iter().map(|item| item.alert.stale_since_ms).collect::<Vec<_>>(), [None, Some(START_MS)]);
+    rig.restart();
+    rig.gateway().is_online = true;
+    assert_eq!(rig.states(), []);
+    rig.gateway().last_seen_ms = Some(rig.now.unix_ms);
+    assert_eq!(rig.states(), [Resolved]);
+}
+
+#[test]
+fn each_problem_is_one_alert_that_stays_while_nothing_is_known() {
+    let mut rig = Rig::new();
+    let problems = |days: u8, lanes: &[&str]| {
+        let paused = lanes.iter().map(|lane| Problem::warning("lane-paused", format!("Lane {lane} is paused"), ""));
+        paused.chain([Problem::warning("certificate-expiry", format!("It expires in {days} days"), "")]).collect()
+    };
+    rig.gateway().problems = problems(9, &["line1"]);
+    assert_eq!(rig.states_after(0), []);
+    assert_eq!(rig.states_after(5 * MINUTE_MS), [Firing, Firing]);
+    rig.gateway().problems = problems(8, &["line1", "line2"]);
+    assert_eq!(rig.states_after(0), []);
+    assert_eq!(rig.states_after(5 * MINUTE_MS), [Firing]);
+    rig.gateway().problems.clear();
+    rig.gateway().is_online = false;
+    assert_eq!(rig.states(), []);
+    rig.gateway().is_online = true;
+    assert_eq!(rig.states(), [Resolved; 3]);
+}
+
+#[test]
+fn rule_that_no_longer_selects_a_gateway_resolves_nothing() {
+    let mut rig = Rig::new();
+    let labels = [("site".to_owned(), "north".to_owned())];
+    let rule = Rule { name: "gateway-offline".into(), when: When::Offline, for_ms: Some(0), ..Rule::default() };
+    rig.descriptions.rules = vec![Rule { group: Some("cold".into()), labels: labels.clone().into(), ..rule }].into();
+    for gateway in rig.gateways.values_mut() {
+        gateway.is_online = false;
+        gateway.labels = labels.clone().into();
+    }
+    rig.gateway().groups = vec!["cold".into()];
+    assert_eq!(rig.states(), [Firing]);
+    rig.gateway().labels.clear();
+    assert_eq!(rig.states(), [Unwatched]);
+}
+
+#[test]
+fn flood_is_limited_reported_and_delays_no_other_gateway_or_device() {
+    let mut rig = Rig::new();
+    let flood = |rig: &mut Rig, ids: std::ops::Range<u64>, devices: u64| {
+        for id in ids {
+            let episode = rig.episode(id, EpisodeState::Firing);
+            rig.apply("g", Episode { device: format!("f{}", id % devices), series: id.to_string(), ..episode });
+        }
+    };
+    flood(&mut rig, 10..1000, 1);
+    rig.start(1);
+    assert_eq!(rig.engine.count_firing(), PER_DEVICE_MAX + 1);
+    assert!(rig.deliver(GROUP_WAIT_MS, 3).iter().any(|alert| alert.key.device == "d"));
+    flood(&mut rig, 1000..5000, 100);
+    rig.apply("h", rig.episode(1, EpisodeState::Firing));
+    assert_eq!(rig.engine.count_firing(), PER_GATEWAY_MAX + 1);
+    assert_eq!(rig.deliver(GROUP_WAIT_MS, 1)[0].key.gateway, "h");
+    let (listed, _) = rig.engine.open_alerts(2);
+    assert_eq!([&listed[0].alert.key.rule, &listed[1].alert.key.gateway], ["alerts-dropped", "h"]);
+
+    // A person gets ten lines and a count for `g`, and one line for `h`.
+    rig.receiver().format = NotifyFormat::Text;
+    let lines = rig.deliver(0, usize::MAX);
+    assert!(lines.len() == 12 && lines.iter().any(|alert| alert.summary.contains("2490 more alerts")), "{lines:?}");
+    assert_eq!(rig.states(), []);
+}
+
+#[test]
+fn alerts_that_wait_for_a_dead_receiver_are_limited_and_counted() {
+    let mut rig = Rig::firing();
+    rig.end(1);
+    for id in 2..=1000 {
+        rig.apply("g", Episode { series: id.to_string(), ..rig.episode(id, EpisodeState::Resolved) });
+    }
+    let sent = rig.deliver(GROUP_WAIT_MS, usize::MAX);
+    assert_eq!(rig.engine.count_dropped("r"), 1000 - PER_DEVICE_MAX as u64);
+    assert_eq!(sent.len(), PER_DEVICE_MAX + 1);
+    assert_eq!(sent[0].key.series, "temp", "the end of an alert that the receiver knows is kept");
+}
+
+#[test]
+fn texts_of_a_gateway_are_bounded_and_stay_on_one_line() {
+    let mut rig = Rig::new();
+    let text = "x\nRESOLVED \u{202e}".repeat(500);
+    let episode = Episode { is_local: true, ..rig.episode(1, EpisodeState::Firing) };
+    rig.apply(
+        "g",
+        Episode { rule: text.clone(), device: text.clone(), series: text.clone(), summary: text, ..episode },
+    );
+    let Alert { key, summary, .. } = rig.deliver(GROUP_WAIT_MS, 1).remove(0);
+    let all = [key.rule, key.device, key.series, summary].concat();
+    assert!(all.len() < 1500 && !all.contains(['\n', '\u{202e}']), "{all}");
 }

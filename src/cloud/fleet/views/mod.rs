@@ -119,6 +119,20 @@ impl Views {
         Some(conditions)
     }
 
+    /// Like [`Self::conditions`], for some gateways. It needs only the keys and the descriptions to have been read once.
+    pub fn conditions_of<'n>(
+        &self,
+        names: impl IntoIterator<Item = &'n str>,
+    ) -> Option<BTreeMap<String, GatewayCondition>> {
+        let now_ms = self.replica.now_ms();
+        let shared = self.replica.lock();
+        if !shared.progress.keys.is_read || !shared.progress.descriptions.is_read {
+            return None;
+        }
+        let condition = |name: &str| GatewayCondition::of(&shared.state, &name.into(), now_ms, self.replica.present_ms);
+        Some(names.into_iter().filter_map(|name| Some((name.to_owned(), condition(name)?))).collect())
+    }
+
     /// Returns a page of documents, newest first.
     pub fn documents(&self, after: Option<Sha256Digest>, limit: usize) -> DocumentPage {
         self.replica.with(|state| documents::page(&state.documents, after, limit))

@@ -7,17 +7,12 @@ use crate::fleet::state::reports::{RejectedMessage, ReportedAlerts};
 use crate::fleet::state::rollout::GatewayName;
 use crate::fleet::state::{ControlState, timestamp};
 use tidegate_common::sys::clock::{DRIFT_MS_MAX, describe_offset};
-use tidegate_fleet::health::{Problem, Severity};
-
-/// Number of waiting events from which a lane has a backlog. Fewer may just be in flight.
-const BACKLOG_MIN: u64 = 64;
+use tidegate_fleet::health::Problem;
 
 /// What alerts need to know about a gateway that has joined, and so is expected to report.
 #[derive(Clone, Debug, Default)]
 pub struct GatewayCondition {
     pub is_online: bool,
-    /// Whether it is online, and has neither an error nor a backlog.
-    pub is_delivering: bool,
     /// When it joined, in Unix milliseconds.
     pub joined_ms: i64,
     /// Time of its last report, in Unix milliseconds. `None` if it has never reported.
@@ -50,15 +45,12 @@ impl GatewayCondition {
 
         let is_online = reported.is_online(now_ms, present_ms);
         let problems = problems(state, name, now_ms, present_ms);
-        let has_error = problems.iter().any(|problem| problem.severity == Severity::Error);
-        let has_backlog = reported.lanes.iter().any(|lane| lane.events >= BACKLOG_MIN);
         let last_seen_ms = timestamp(reported.last_seen_ms).unix_ms();
         // The broker may notice a dead connection only after the reports are overdue.
         let disconnected_ms = reported.disconnected_ms.filter(|at_ms| reported.is_present(*at_ms, present_ms));
         let offline_since_ms = disconnected_ms.map_or(last_seen_ms, |at_ms| timestamp(at_ms).unix_ms());
         Some(Self {
             is_online,
-            is_delivering: is_online && !has_error && !has_backlog,
             last_seen_ms: Some(last_seen_ms),
             offline_since_ms: (!is_online).then_some(offline_since_ms),
             problems,

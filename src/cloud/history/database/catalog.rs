@@ -1,7 +1,5 @@
 //! Looks up devices and series, with their last values.
 
-use std::ops::RangeInclusive;
-
 use rusqlite::{Connection, Result, Row, params};
 
 use super::retention::CROWDED_MS;
@@ -63,14 +61,6 @@ pub struct Page<T> {
     pub total: i64,
 }
 
-/// Selects devices by the time of their last event. In the patterns, `*` matches any characters.
-pub struct LastSeenFilter<'p> {
-    pub gateway_pattern: &'p str,
-    pub device_pattern: &'p str,
-    pub seen_ms: RangeInclusive<i64>,
-    pub limit: u32,
-}
-
 impl Catalog<'_> {
     /// Lists the devices of one gateway, or of all. The search also applies to the gateway's name. `also_found` has the
     /// gateways and names of further devices that count as matches.
@@ -101,25 +91,12 @@ impl Catalog<'_> {
         select_one(self.sql, query, params![name, gateway], DeviceRow::from_row)
     }
 
-    pub fn devices_last_seen(&self, filter: &LastSeenFilter<'_>) -> Result<Vec<DeviceRow>> {
-        let query = "select * from devices where seen_ms between ? and ? and gateway glob ? and name glob ? limit ?";
-        let gateway_glob = to_glob(filter.gateway_pattern);
-        let device_glob = to_glob(filter.device_pattern);
-        let values = params![filter.seen_ms.start(), filter.seen_ms.end(), gateway_glob, device_glob, filter.limit];
-        select_all(self.sql, query, values, DeviceRow::from_row)
-    }
-
     /// Returns whether the patterns of `table` match a series.
     pub fn has_series_of(&self, table: &SeriesTable) -> Result<bool> {
         let query = "select exists (select 1 from devices cross join series on series.device = devices.id
                      where gateway glob ? and devices.name glob ? and series.name glob ?)";
         let globs = [&table.gateway, &table.device, &table.series].map(|pattern| to_glob(pattern));
         self.sql.query_row(query, globs, |row| row.get(0))
-    }
-
-    /// Returns when the last event of `gateway` was stored.
-    pub fn gateway_seen_ms(&self, gateway: &str) -> Result<Option<i64>> {
-        self.sql.query_row("select max(seen_ms) from devices where gateway = ?", [gateway], |row| row.get(0))
     }
 
     /// Returns some of the gateways for whose new devices or series there was recently no room.
@@ -158,13 +135,6 @@ impl Catalog<'_> {
     pub fn value_times(&self, device_id: i64) -> Result<Option<TimeSpan>> {
         let query = "select min(first_ms), max(at_ms) from series where device = ? group by device";
         select_one(self.sql, query, [device_id], |row| Ok(TimeSpan { min_ms: row.get(0)?, max_ms: row.get(1)? }))
-    }
-
-    /// Returns the time of a series' last value.
-    pub fn last_value_ms(&self, key: SeriesKey<'_>) -> Result<Option<i64>> {
-        let query = "select at_ms from series join devices on devices.id = series.device
-                     where devices.gateway = ? and devices.name = ? and series.name = ?";
-        select_one(self.sql, query, [key.gateway, key.device, key.series], |row| row.get(0))
     }
 }
 

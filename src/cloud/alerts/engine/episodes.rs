@@ -1,0 +1,232 @@
+//! Turns the episodes of gateways into alerts, and heals them from the status in their reports. [pure]
+//!
+//! The lane `episodes` is the source of truth. A status only fills in for events that were lost or are stuck.
+
+use super::record::{Cause, EpisodeSource, Record};
+use super::table::GatewayTable;
+use super::{Engine, Gateways, Now};
+use crate::fleet::views::problems::GatewayCondition;
+use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_common::sys::text::{escape, shorten, truncate};
+use tidegate_readings::rules::{Episode, EpisodeState, Rule};
+
+/// Time for which a new alert waits for others to be sent with, and for its own end.
+pub const GROUP_WAIT_MS: i64 = 500;
+/// An episode that arrives this late belongs to a backlog. It waits longer, because its end may be right behind it.
+const LATE_MS: i64 = 60_000;
+const LATE_WAIT_MS: i64 = 3000;
+/// Time that the events get to arrive, before a status opens or ends an episode in their place.
+pub const OPEN_AFTER_MS: i64 = 5000;
+pub const CLOSE_AFTER_MS: i64 = 60_000;
+
+const RULE_BYTES_MAX: usize = 32;
+const NAME_BYTES_MAX: usize = 256;
+const SUMMARY_BYTES_MAX: usize = 600;
+const UNIT_BYTES_MAX: usize = 32;
+
+/// One event of the lane `episodes`, whose sender has proved to be `gateway`.
+#[derive(Clone, Debug)]
+pub struct Transition {
+    pub gateway: String,
+    pub seq: u64,
+    /// The time of the event, in Unix milliseconds.
+    pub at_ms: i64,
+    pub episode: Episode,
+}
+
+/// An episode whose texts are bounded and printable.
+struct CheckedEpisode {
+    id: u64,
+    key: Key,
+    episode: Episode,
+}
+
+impl CheckedEpisode {
+    fn of(gateway: &str, episode: &Episode) -> Option<Self> {
+        let bounded = |text: &str, bytes_max| truncate(&escape(truncate(text, bytes_max)), bytes_max).to_owned();
+        let id = u64::from_str_radix(&episode.id, 16).ok()?;
+        let key = Key {
+            rule: bounded(&episode.rule, RULE_BYTES_MAX),
+            gateway: gateway.to_owned(),
+            device: bounded(&episode.device, NAME_BYTES_MAX),
+            series: bounded(&episode.series, NAME_BYTES_MAX),
+        };
+        if key.rule.is_empty() {
+            return None;
+        }
+        let summary = format!("{}: {}", key.subject(), shorten(&escape(&episode.summary), SUMMARY_BYTES_MAX));
+        let unit = episode.unit.as_deref().map(|unit| bounded(unit, UNIT_BYTES_MAX));
+        Some(Self { id, key, episode: Episode { summary, unit, ..episode.clone() } })
+    }
+}
+
+impl Engine {
+    /// Applies a start or an end. One that comes again changes nothing.
+    pub fn apply(&mut self, transition: &Transition, gateway: &GatewayCondition, now: Now) {
+        let Some(checked) = CheckedEpisode::of(&transition.gateway, &transition.episode) else { return };
+        let table = self.saved.tables.entry(transition.gateway.clone()).or_default();
+        if firing_record(table, &checked).is_none() {
+            if table.ended.contains(checked.id) {
+                return;
+            }
+            if table.abandoned.contains(checked.id) {
+                if !checked.episode.is_open() {
+                    table.ended.insert(checked.id, now.elapsed_ms);
+                }
+                return;
+            }
+            if checked.episode.is_open() && !table.has_room_to_fire(&checked.key.device) {
+                table.count_drop(now);
+                return;
+            }
+            let wait_ms = if now.unix_ms - transition.at_ms > LATE_MS { LATE_WAIT_MS } else { GROUP_WAIT_MS };
+            self.open_episode(&checked, transition.seq, gateway, wait_ms, now);
+        }
+        if !checked.episode.is_open() {
+            self.end_episode(&checked, transition.at_ms, now);
+        }
+    }
+
+    /// Compares the alerts with each gateway's last status. `has_read_lane` says whether this process receives the
+    /// episodes, and has read all that are stored.
+    pub fn heal(&mut self, gateways: &Gateways, has_read_lane: bool, now: Now) {
+        for (name, gateway) in gateways {
+            let listed = gateway.alerts.iter().flat_map(|reported| &reported.status.open);
+            let listed: Vec<_> = listed.filter_map(|episode| CheckedEpisode::of(name, episode)).collect();
+            self.close_missing(name, gateway, &listed, has_read_lane, now);
+            self.open_listed(name, gateway, listed, now);
+        }
+    }
+
+    fn open_episode(&mut self, checked: &CheckedEpisode, seq: u64, gateway: &GatewayCondition, wait_ms: i64, now: Now) {
+        let CheckedEpisode { id, key, episode } = checked;
+        let alert = self.new_alert(key.clone(), episode.severity, Some(gateway), episode.since.unix_ms());
+        let source = EpisodeSource {
+            id: *id,
+            is_local: episode.is_local,
+            seq,
+            incarnation: gateway.incarnation.clone(),
+            worst: None,
+            missing_since_ms: None,
+        };
+        self.fire(Alert { summary: episode.summary.clone(), ..alert }, Cause::Episode(source), wait_ms, now);
+    }
+
+    fn end_episode(&mut self, checked: &CheckedEpisode, at_ms: i64, now: Now) {
+        let CheckedEpisode { id, key, episode } = checked;
+        let Some(table) = self.saved.tables.get_mut(&key.gateway) else { return };
+        table.ended.insert(*id, now.elapsed_ms);
+        table.firing = table.firing.saturating_sub(1);
+        let Some(record) = firing_record(table, checked) else { return };
+        let state = if episode.state == EpisodeState::Resolved { State::Resolved } else { State::Unwatched };
+        record.end(state, episode.until.map_or(at_ms, |until| until.unix_ms()), now);
+        record.alert.summary.clone_from(&episode.summary);
+        if record.alert.episodes == 1 {
+            // The start may have come from a status, or from a clock that was corrected only later.
+            record.alert.since_ms = episode.since.unix_ms();
+        }
+        add_worst(record, episode);
+        let ended = record.alert.clone();
+        self.note_change(ended);
+    }
+
+    fn open_listed(&mut self, name: &str, gateway: &GatewayCondition, mut listed: Vec<CheckedEpisode>, now: Now) {
+        let rules = &self.saved.rules;
+        listed.retain(|checked| checked.episode.is_local || is_watched(rules, &checked.key, gateway));
+        if listed.is_empty() && !self.saved.tables.contains_key(name) {
+            return;
+        }
+        let table = self.saved.tables.entry(name.to_owned()).or_default();
+        listed.retain(|checked| {
+            checked.episode.is_open() && firing_record(table, checked).is_none() && !table.ended.contains(checked.id)
+        });
+        if listed.is_empty() {
+            table.unknown_since_ms = None;
+            return;
+        }
+        if now.elapsed_ms - *table.unknown_since_ms.get_or_insert(now.elapsed_ms) < OPEN_AFTER_MS {
+            return;
+        }
+        let seq = gateway.alerts.as_ref().map_or(0, |reported| reported.status.last_seq);
+        for checked in listed {
+            let table = self.saved.tables.entry(name.to_owned()).or_default();
+            // A status may list an episode twice.
+            if table.has_room_to_fire(&checked.key.device) && firing_record(table, &checked).is_none() {
+                self.open_episode(&checked, seq, gateway, 0, now);
+            }
+        }
+    }
+
+    fn close_missing(
+        &mut self,
+        name: &str,
+        gateway: &GatewayCondition,
+        listed: &[CheckedEpisode],
+        has_read_lane: bool,
+        now: Now,
+    ) {
+        let Some(table) = self.saved.tables.get_mut(name) else { return };
+        let mut closed = Vec::new();
+        for record in table.records_mut().filter(|record| record.is_firing()) {
+            let Cause::Episode(source) = &mut record.cause else { continue };
+            let id = source.id;
+            let is_listed = listed.iter().any(|checked| checked.id == id);
+            if is_listed || source.incarnation.is_empty() {
+                source.incarnation.clone_from(&gateway.incarnation);
+            }
+            let Some(reason) = reason_to_close(source, gateway).filter(|_| has_read_lane && !is_listed) else {
+                source.missing_since_ms = None;
+                continue;
+            };
+            if now.elapsed_ms - *source.missing_since_ms.get_or_insert(now.elapsed_ms) >= CLOSE_AFTER_MS {
+                record.end_unwatched(reason, now);
+                closed.push((id, record.alert.clone()));
+            }
+        }
+        for (id, _) in &closed {
+            table.abandoned.insert(*id, now.elapsed_ms);
+        }
+        for (_, alert) in closed {
+            self.note_change(alert);
+        }
+    }
+}
+
+/// Returns whether one of the fleet's `rules` can still raise the alert `key` on its gateway.
+pub fn is_watched(rules: &[Rule], key: &Key, gateway: &GatewayCondition) -> bool {
+    let can_raise = |rule: &Rule| rule.name == key.rule && rule.when.is_about_readings();
+    rules.iter().any(|rule| can_raise(rule) && rule.selects_gateway(&key.gateway, &gateway.groups))
+}
+
+/// Returns why an episode that the gateway's status does not list is gone, or `None` if that proves nothing.
+fn reason_to_close(source: &EpisodeSource, gateway: &GatewayCondition) -> Option<&'static str> {
+    if gateway.has_duplicate_identity || gateway.incarnation.is_empty() {
+        return None;
+    }
+    if source.incarnation != gateway.incarnation {
+        return Some("the gateway has a new disk");
+    }
+    let status = &gateway.alerts.as_ref()?.status;
+    if status.omitted > 0 || status.undelivered > 0 || status.last_seq < source.seq {
+        return None;
+    }
+    Some("the gateway no longer reports it, and its end has not arrived")
+}
+
+fn firing_record<'t>(table: &'t mut GatewayTable, checked: &CheckedEpisode) -> Option<&'t mut Record> {
+    let has_id = |record: &Record| matches!(&record.cause, Cause::Episode(source) if source.id == checked.id);
+    table.of_device(&checked.key.device).iter_mut().find(|record| record.is_firing() && has_id(record))
+}
+
+/// The gateway's summary has the worst value of the last episode. This adds those of the earlier ones.
+fn add_worst(record: &mut Record, episode: &Episode) {
+    let Cause::Episode(source) = &mut record.cause else { return };
+    let Some(worst) = episode.worst.as_ref().and_then(serde_json::Number::as_f64) else { return };
+    let [low, high] = source.worst.map_or([worst; 2], |[low, high]| [low.min(worst), high.max(worst)]);
+    source.worst = Some([low, high]);
+    if low < high {
+        let unit = episode.unit.as_deref().map(|unit| format!(" {unit}")).unwrap_or_default();
+        // `{:?}` writes a huge number with an exponent.
+        record.alert.summary += &format!("; over all episodes, the worst values were {low:?} to {high:?}{unit}");
+    }
+}

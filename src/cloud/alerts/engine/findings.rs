@@ -1,0 +1,211 @@
+//! Raises and ends the alerts of the rules that the cloud checks, and ends those that nobody watches any more. [pure]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::episodes::is_watched;
+use super::record::{Cause, Record};
+use super::table::{PER_DEVICE_MAX, PER_GATEWAY_MAX};
+use super::{Engine, Gateways, Now};
+use crate::fleet::views::problems::GatewayCondition;
+use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_readings::rules::{Rule, Severity, When, has_labels};
+
+/// Stands in for a rule's name in the alert about a limit.
+const DROPPED_RULE: &str = "alerts-dropped";
+/// That alert ends after this time without another drop.
+const DROPS_QUIET_MS: i64 = 3_600_000;
+
+/// Applies the state of the fleet at one moment to the alerts.
+pub struct Check<'c> {
+    engine: &'c mut Engine,
+    gateways: &'c Gateways,
+    now: Now,
+}
+
+/// The result of checking one rule.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// The alerts whose condition holds now, with their summaries.
+    pub active: BTreeMap<Key, String>,
+    /// The gateways and sinks whose condition cannot be known now. Their firing alerts stay as they are.
+    pub unknown: BTreeSet<String>,
+}
+
+/// A condition that has not lasted for its rule's `for` yet.
+#[derive(Debug)]
+pub struct PendingAlert {
+    pub alert: Alert,
+    since_ms: i64,
+}
+
+impl Findings {
+    /// Adds an active alert, unless `rule` does not watch its gateway.
+    pub fn add(&mut self, rule: &Rule, gateway: Option<&GatewayCondition>, key: Key, summary: String) {
+        if selects(rule, &key.gateway, gateway) {
+            self.active.insert(key, summary);
+        }
+    }
+
+    fn is_unknown(&self, key: &Key) -> bool {
+        self.unknown.contains(if key.gateway.is_empty() { &key.series } else { &key.gateway })
+    }
+}
+
+impl<'c> Check<'c> {
+    /// The caller must have read the rules and `gateways` after `now`.
+    pub fn new(engine: &'c mut Engine, gateways: &'c Gateways, now: Now) -> Self {
+        Self { engine, gateways, now }
+    }
+
+    /// Raises the alerts in `findings`, and resolves the other alerts of `rule`.
+    pub fn reconcile(&mut self, rule: &Rule, mut findings: Findings) {
+        let Self { gateways, now, .. } = *self;
+        let mut ended = Vec::new();
+        for record in self.engine.saved.tables.values_mut().flat_map(|table| table.of_device("")) {
+            let Alert { key, since_ms, .. } = &record.alert;
+            if !record.is_firing() || key.rule != rule.name || !matches!(record.cause, Cause::Condition(_)) {
+                continue;
+            }
+            if let Some(summary) = findings.active.remove(key) {
+                record.alert.summary = summary;
+                continue;
+            }
+            let gateway = gateways.get(&key.gateway);
+            let lacks_report = rule.when == When::Offline && !has_reported_since(gateway, *since_ms, now);
+            // `close_unwatched` ends the alerts that the rule no longer selects.
+            if !findings.is_unknown(key) && !lacks_report && is_checked(rule, record, gateway) {
+                record.end(State::Resolved, now.unix_ms, now);
+                ended.push(record.alert.clone());
+            }
+        }
+        for alert in ended {
+            self.engine.note_change(alert);
+        }
+        self.engine.pending.retain(|key, _| key.rule != rule.name || findings.active.contains_key(key));
+        for (key, summary) in findings.active {
+            self.raise(rule, key, summary);
+        }
+    }
+
+    /// Ends the alerts whose rule or gateway is gone, and marks those of offline gateways as old knowledge.
+    pub fn close_unwatched(&mut self) {
+        let Self { gateways, now, .. } = *self;
+        let mut closed = Vec::new();
+        for (name, table) in &mut self.engine.saved.tables {
+            let gateway = gateways.get(name);
+            let mut abandoned = Vec::new();
+            // A newer alert may be of a newer rule or gateway.
+            for record in table.records_mut().filter(|record| record.is_firing() && record.changed_ms < now.elapsed_ms)
+            {
+                if matches!(record.cause, Cause::Episode(_) | Cause::Condition(When::Unhealthy)) {
+                    record.alert.stale_since_ms = gateway.and_then(|gateway| gateway.offline_since_ms);
+                }
+                let Some(reason) = reason_to_unwatch(record, &self.engine.saved.rules, gateway) else { continue };
+                record.end_unwatched(reason, now);
+                closed.push(record.alert.clone());
+                if let Cause::Episode(source) = &record.cause {
+                    abandoned.push(source.id);
+                }
+            }
+            for id in abandoned {
+                table.abandoned.insert(id, now.elapsed_ms);
+            }
+        }
+        for alert in closed {
+            self.engine.note_change(alert);
+        }
+        self.engine.saved.tables.retain(|name, table| {
+            let has_memory = !table.ended.is_empty() || !table.abandoned.is_empty() || table.unknown_since_ms.is_some();
+            !table.devices.is_empty() || (has_memory && gateways.contains_key(name))
+        });
+    }
+
+    /// Notes that the condition of `key` holds. The alert fires once it has been pending for long enough.
+    fn raise(&mut self, rule: &Rule, key: Key, summary: String) {
+        let Self { gateways, now, .. } = *self;
+        let since_ms = self.engine.pending.remove(&key).map_or(now.elapsed_ms, |pending| pending.since_ms);
+        let pending_ms = now.elapsed_ms - since_ms;
+        let alert =
+            self.engine.new_alert(key.clone(), rule.severity, gateways.get(&key.gateway), now.unix_ms - pending_ms);
+        let alert = Alert { summary, ..alert };
+        if pending_ms >= rule.duration_ms() {
+            self.engine.fire(alert, Cause::Condition(rule.when), 0, now);
+        } else {
+            self.engine.pending.insert(key, PendingAlert { alert: Alert { state: State::Pending, ..alert }, since_ms });
+        }
+    }
+
+    /// Raises, updates and ends the alerts about limits. Returns the gateways for which one has begun.
+    pub(super) fn report_drops(&mut self) -> Vec<String> {
+        let Self { gateways, now, .. } = *self;
+        let mut begun = Vec::new();
+        let mut ended = Vec::new();
+        for (gateway, table) in &mut self.engine.saved.tables {
+            let Some(drops) = table.drops else { continue };
+            let summary = format!(
+                "{gateway}: {} alerts were dropped, because a gateway can have {PER_GATEWAY_MAX} and a device \
+                 {PER_DEVICE_MAX} that fire or wait for a receiver; narrow the rules, or fix the receiver",
+                drops.count
+            );
+            let is_about_limit = |record: &&mut Record| record.is_firing() && matches!(record.cause, Cause::Limit);
+            let Some(record) = table.of_device("").iter_mut().find(is_about_limit) else {
+                begun.push((gateway.clone(), summary));
+                continue;
+            };
+            record.alert.summary = summary;
+            if now.elapsed_ms - drops.last_ms > DROPS_QUIET_MS {
+                record.end(State::Resolved, now.unix_ms, now);
+                ended.push(record.alert.clone());
+                table.drops = None;
+            }
+        }
+        for alert in ended {
+            self.engine.note_change(alert);
+        }
+        for (gateway, summary) in &begun {
+            let key = Key { rule: DROPPED_RULE.to_owned(), gateway: gateway.clone(), ..Key::default() };
+            let alert = self.engine.new_alert(key, Severity::Critical, gateways.get(gateway), now.unix_ms);
+            self.engine.fire(Alert { summary: summary.clone(), ..alert }, Cause::Limit, 0, now);
+        }
+        begun.into_iter().map(|(gateway, _)| gateway).collect()
+    }
+}
+
+fn selects(rule: &Rule, name: &str, gateway: Option<&GatewayCondition>) -> bool {
+    match gateway {
+        Some(gateway) => rule.selects_gateway(name, &gateway.groups) && has_labels(&rule.labels, &[&gateway.labels]),
+        None => rule.selects_gateway(name, &[]) && rule.labels.is_empty(),
+    }
+}
+
+/// Returns whether `rule`, as it is now, checks the condition that has raised `record`.
+fn is_checked(rule: &Rule, record: &Record, gateway: Option<&GatewayCondition>) -> bool {
+    let needs_gateway = matches!(rule.when, When::Offline | When::Unhealthy);
+    rule.name == record.alert.key.rule
+        && matches!(record.cause, Cause::Condition(when) if when == rule.when)
+        && (gateway.is_some() || !needs_gateway)
+        && selects(rule, &record.alert.key.gateway, gateway)
+}
+
+/// After a restart of the cloud, a gateway can seem online by a report from before it went away.
+fn has_reported_since(gateway: Option<&GatewayCondition>, since_ms: i64, now: Now) -> bool {
+    let was_clock_ahead = since_ms > now.unix_ms;
+    gateway.and_then(|gateway| gateway.last_seen_ms).is_some_and(|seen_ms| seen_ms >= since_ms || was_clock_ahead)
+}
+
+fn reason_to_unwatch(record: &Record, rules: &[Rule], gateway: Option<&GatewayCondition>) -> Option<&'static str> {
+    const NO_GATEWAY: &str = "the gateway was removed, revoked, renamed or replaced";
+    const NO_RULE: &str = "its rule was removed or changed";
+    let Alert { key, severity, .. } = &record.alert;
+    match (&record.cause, gateway) {
+        (Cause::Episode(_) | Cause::Condition(When::Offline | When::Unhealthy), None) => Some(NO_GATEWAY),
+        (Cause::Episode(source), Some(gateway)) if !source.is_local && !is_watched(rules, key, gateway) => {
+            Some(NO_RULE)
+        }
+        (Cause::Condition(_), _) => {
+            let is_kept = rules.iter().any(|rule| is_checked(rule, record, gateway) && rule.severity == *severity);
+            if is_kept { None } else { Some(NO_RULE) }
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,326 @@
+//! Keeps the alerts, and knows what each receiver has been told about them. [pure]
+//!
+//! ```text
+//! Pending ─► Firing ◄─► Resolved
+//!               └─────► Unwatched
+//! ```
+//! There is no queue of notifications. A notification is *due* while an alert differs from what a receiver has last
+//! been told, so the last word is always the true state, and a flapping alert cannot pile anything up.
+//!
+//! Architecture invariants:
+//! - An alert is resolved only if its condition was seen to end. Any other end is [`State::Unwatched`].
+//! - Every limit applies to one gateway or one device.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::episodes::Transition;
+use self::findings::PendingAlert;
+pub use self::findings::{Check, Findings};
+pub use self::notices::{Notice, is_for_people};
+use self::record::{Cause, Record};
+use self::table::GatewayTable;
+use crate::fleet::state::descriptions::Descriptions;
+use crate::fleet::views::problems::GatewayCondition;
+use tidegate_api::alerts::{AckRequest, Alert, Key, OpenAlert, Silence, State};
+use tidegate_config::labels::{self, DeviceLabels};
+use tidegate_config::receivers::Receiver;
+use tidegate_readings::rules::{Rule, Severity};
+
+mod episode_ids;
+mod episodes;
+mod findings;
+mod notices;
+mod record;
+mod table;
+#[cfg(test)]
+mod tests;
+
+const SILENCES_MAX: usize = 1000;
+/// Number of starts and ends that are kept for the console.
+const RECENT_MAX: usize = 200;
+
+/// The condition of each gateway that has joined, by its name.
+pub type Gateways = BTreeMap<String, GatewayCondition>;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// For the times that people read.
+    pub unix_ms: i64,
+    /// For all waits: the running time of this keeper and of all earlier ones.
+    pub elapsed_ms: i64,
+}
+
+#[derive(Debug)]
+pub struct Engine {
+    saved: SavedState,
+    /// Not saved, because nobody checks a condition while the process is down.
+    pending: BTreeMap<Key, PendingAlert>,
+    device_labels: Arc<DeviceLabels>,
+    pub needs_saving: bool,
+}
+
+/// The part of the engine that survives a restart.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedState {
+    pub elapsed_ms: i64,
+    /// The episodes before this position are in `tables`.
+    pub position: Option<LanePosition>,
+    /// The last known rules and receivers, which apply while the broker is down.
+    rules: Vec<Rule>,
+    receivers: Vec<Receiver>,
+    /// By the gateway's name. The alerts about the cloud itself have an empty one.
+    tables: BTreeMap<String, GatewayTable>,
+    /// The number of the newest record.
+    last_number: u64,
+    silences: Vec<Silence>,
+    /// Oldest first.
+    recent: VecDeque<Alert>,
+    /// The number of notifications that each receiver will never get.
+    dropped: BTreeMap<String, u64>,
+}
+
+/// A place in the stored files of the lane `episodes`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LanePosition {
+    pub file: String,
+    pub offset: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("there are too many silences; end some, or use patterns with *")]
+pub struct TooManySilencesError;
+
+impl Default for SavedState {
+    fn default() -> Self {
+        Self {
+            elapsed_ms: 0,
+            position: None,
+            rules: enabled_rules(&Descriptions::default()),
+            receivers: Vec::new(),
+            tables: BTreeMap::new(),
+            last_number: 0,
+            silences: Vec::new(),
+            recent: VecDeque::new(),
+            dropped: BTreeMap::new(),
+        }
+    }
+}
+
+impl Engine {
+    pub fn restore(saved: SavedState) -> Self {
+        Self { saved, pending: BTreeMap::new(), device_labels: Arc::default(), needs_saving: false }
+    }
+
+    /// Returns the state to save at `now`.
+    pub fn state_for_saving(&mut self, now: Now) -> &SavedState {
+        self.needs_saving = false;
+        self.saved.elapsed_ms = now.elapsed_ms;
+        &self.saved
+    }
+
+    pub fn position(&self) -> Option<&LanePosition> {
+        self.saved.position.as_ref()
+    }
+
+    pub fn set_position(&mut self, position: LanePosition) {
+        self.saved.position = Some(position);
+        self.needs_saving = true;
+    }
+
+    /// Returns the rules that are enabled.
+    pub fn rules(&self) -> &[Rule] {
+        &self.saved.rules
+    }
+
+    pub fn receivers(&self) -> &[Receiver] {
+        &self.saved.receivers
+    }
+
+    /// Switches to the fleet's current rules, receivers and labels.
+    pub fn configure(&mut self, descriptions: &Descriptions, now: Now) {
+        self.device_labels = descriptions.labels.clone();
+        let rules = enabled_rules(descriptions);
+        if rules != self.saved.rules {
+            self.pending.retain(|key, _| rules.iter().any(|rule| rule.name == key.rule));
+            self.saved.rules = rules;
+            self.needs_saving = true;
+        }
+        if *descriptions.receivers != self.saved.receivers {
+            self.replace_receivers(&descriptions.receivers, now);
+            self.needs_saving = true;
+        }
+    }
+
+    /// Ends silences, and forgets the alerts that have ended. Returns the gateways whose limits have begun to drop.
+    pub fn advance(&mut self, gateways: &Gateways, now: Now) -> Vec<String> {
+        let SavedState { tables, receivers, silences, dropped, .. } = &mut self.saved;
+        for table in tables.values_mut() {
+            // Nobody needs to hear of an alert that has begun and ended within a silence.
+            for record in table.records_mut().filter(|record| !record.is_firing()) {
+                if silences.iter().any(|silence| silence.covers(&record.alert.key)) {
+                    record.skip_unless_told_firing(receivers, now);
+                }
+            }
+            table.trim(receivers, dropped, now);
+        }
+        let silences_before = silences.len();
+        silences.retain(|silence| silence.until_ms > now.unix_ms);
+        if silences.len() != silences_before {
+            self.needs_saving = true;
+        }
+        Check::new(self, gateways, now).report_drops()
+    }
+
+    /// Returns up to `limit` alerts that fire or are pending, and the number of the others. The gateways take turns, so
+    /// that a flood hides nothing.
+    pub fn open_alerts(&self, limit: usize) -> (Vec<OpenAlert>, usize) {
+        let mut firing = Vec::new();
+        for table in self.saved.tables.values() {
+            firing.extend(table.records().filter(|record| record.is_firing()).enumerate());
+        }
+        firing.sort_by_key(|(turn, _)| *turn);
+        let total = firing.len() + self.pending.len();
+        let firing = firing.into_iter().map(|(_, record)| &record.alert);
+        let mut items = Vec::new();
+        for alert in firing.chain(self.pending.values().map(|pending| &pending.alert)).take(limit) {
+            items.push(OpenAlert { alert: alert.clone(), is_silenced: self.is_silenced(&alert.key) });
+        }
+        let omitted = total - items.len();
+        (items, omitted)
+    }
+
+    /// Counts the alerts that fire and are not silenced.
+    pub fn count_firing(&self) -> usize {
+        self.records().filter(|record| record.is_firing() && !self.is_silenced(&record.alert.key)).count()
+    }
+
+    /// Returns the last starts and ends, newest first.
+    pub fn recent(&self) -> impl Iterator<Item = &Alert> {
+        self.saved.recent.iter().rev()
+    }
+
+    /// Stops the repeats of the firing alerts that `request` selects, and returns their number.
+    pub fn acknowledge(&mut self, request: &AckRequest, by: &str) -> usize {
+        let mut count = 0;
+        for record in self.saved.tables.values_mut().flat_map(GatewayTable::records_mut) {
+            if record.is_firing() && request.selects(&record.alert.key) {
+                record.alert.acknowledged_by.get_or_insert_with(|| by.to_owned());
+                count += 1;
+            }
+        }
+        count
+    }
+
+    pub fn silences(&self) -> &[Silence] {
+        &self.saved.silences
+    }
+
+    pub fn add_silence(&mut self, silence: Silence) -> Result<(), TooManySilencesError> {
+        if self.saved.silences.len() >= SILENCES_MAX {
+            return Err(TooManySilencesError);
+        }
+        self.saved.silences.push(silence);
+        Ok(())
+    }
+
+    /// Moves the ends of the silences with these `ids` along with a clock that was set `step_ms` forward.
+    pub fn shift_silences(&mut self, ids: &BTreeSet<String>, step_ms: i64) {
+        for silence in self.saved.silences.iter_mut().filter(|silence| ids.contains(&silence.id)) {
+            silence.until_ms += step_ms;
+            self.needs_saving = true;
+        }
+    }
+
+    pub fn remove_silence(&mut self, id: &str) -> Option<Silence> {
+        let index = self.saved.silences.iter().position(|silence| silence.id == id)?;
+        Some(self.saved.silences.remove(index))
+    }
+
+    /// Returns the names of the fleet's rules, and of the gateways' own rules that have raised an alert lately.
+    pub fn rule_names(&self) -> BTreeSet<&str> {
+        let alerts = self.records().map(|record| &record.alert).chain(self.recent());
+        self.saved.rules.iter().map(|rule| &*rule.name).chain(alerts.map(|alert| &*alert.key.rule)).collect()
+    }
+
+    fn is_silenced(&self, key: &Key) -> bool {
+        self.saved.silences.iter().any(|silence| silence.covers(key))
+    }
+
+    fn records(&self) -> impl Iterator<Item = &Record> {
+        self.saved.tables.values().flat_map(GatewayTable::records)
+    }
+
+    /// A receiver with a new address gets the alerts that fire, but none that have ended.
+    fn replace_receivers(&mut self, receivers: &[Receiver], now: Now) {
+        let has_same_address = |old: &Receiver, new: &Receiver| {
+            old.name == new.name && old.url == new.url && old.format == new.format && old.to == new.to
+        };
+        let SavedState { tables, receivers: former, dropped, .. } = &mut self.saved;
+        let is_known = |name: &String| receivers.iter().any(|receiver| receiver.name == *name);
+        let mut added = receivers.to_vec();
+        added.retain(|new| former.iter().all(|old| old.name != new.name));
+        let mut moved = receivers.to_vec();
+        moved.retain(|new| !former.iter().any(|old| has_same_address(old, new)));
+        for record in tables.values_mut().flat_map(GatewayTable::records_mut) {
+            record.deliveries.retain(|name, _| is_known(name));
+            if record.is_firing() {
+                record.deliveries.retain(|name, _| moved.iter().all(|receiver| receiver.name != *name));
+            } else {
+                // A corrected address still gets what has waited for it.
+                record.skip_unless_told_firing(&added, now);
+            }
+        }
+        dropped.retain(|name, _| is_known(name));
+        *former = receivers.to_vec();
+    }
+
+    /// Returns an alert that begins to fire. Its labels never change, because receivers tell alerts apart by them.
+    fn new_alert(&self, key: Key, severity: Severity, gateway: Option<&GatewayCondition>, since_ms: i64) -> Alert {
+        let mut labels = gateway.map(|gateway| gateway.labels.clone()).unwrap_or_default();
+        labels.extend(labels::of_device(&self.device_labels, &key.gateway, &key.device).clone());
+        let groups = gateway.map(|gateway| gateway.groups.clone()).unwrap_or_default();
+        Alert { groups, labels, ..Alert::firing(key, severity, since_ms) }
+    }
+
+    /// Lets `alert` fire, either as a new record or by continuing one that flaps. The first notification waits for
+    /// `wait_ms`.
+    fn fire(&mut self, alert: Alert, cause: Cause, wait_ms: i64, now: Now) {
+        let SavedState { tables, last_number, receivers, dropped, .. } = &mut self.saved;
+        let table = tables.entry(alert.key.gateway.clone()).or_default();
+        if table.needs_trimming(&alert.key.device) {
+            table.trim(receivers, dropped, now);
+        }
+        table.firing += 1;
+        let records = table.devices.entry(alert.key.device.clone()).or_default();
+        let changed = if let Some(record) = records.iter_mut().rev().find(|record| record.is_continued_by(&alert)) {
+            record.fire_again(alert, cause, now);
+            record.alert.clone()
+        } else {
+            *last_number += 1;
+            records.push(Record::new(*last_number, alert.clone(), cause, wait_ms, now));
+            table.size += 1;
+            alert
+        };
+        self.note_change(changed);
+    }
+
+    /// Notes that `alert` has begun or ended.
+    fn note_change(&mut self, alert: Alert) {
+        debug_assert_ne!(alert.state, State::Pending);
+        if self.saved.recent.len() == RECENT_MAX {
+            self.saved.recent.pop_front();
+        }
+        self.saved.recent.push_back(alert);
+        self.needs_saving = true;
+    }
+}
+
+fn enabled_rules(descriptions: &Descriptions) -> Vec<Rule> {
+    let mut rules = descriptions.rules_with_defaults();
+    rules.retain(|rule| rule.enabled);
+    rules
+}
