@@ -5,6 +5,7 @@ use super::desired::DesiredSetup;
 use super::observe::Observed;
 use crate::names::Shard;
 use crate::shard::{GATEWAYS_MAX, GATEWAYS_PLANNED};
+use tidegate_config::EPISODES_LANE;
 
 /// Share of a limit from which there is a warning, in percent.
 const WARN_PERCENT: usize = 80;
@@ -45,7 +46,9 @@ pub fn warnings(desired: &DesiredSetup, observed: &Observed) -> Vec<String> {
         ));
     }
     let limit = |max: Option<i64>, count| usize::try_from(max?).ok().filter(|max| is_near(count, *max));
-    let partitions = desired.topics.iter().filter_map(|topic| topic.partitions).min().unwrap_or(1);
+    // Only gateways with recent episodes produce to that lane, and the audit drops a repeated event.
+    let configured = desired.topics.iter().filter(|topic| topic.lane != EPISODES_LANE);
+    let partitions = configured.filter_map(|topic| topic.partitions).min().unwrap_or(1);
     let producers = gateways.div_ceil(partitions as usize);
     if let Some(max) = limit(broker.producers_max, producers) {
         all.push(format!(
