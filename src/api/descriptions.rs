@@ -1,4 +1,4 @@
-//! The `[[series]]` tables and the labels of devices: `/v1/descriptions`. [pure]
+//! The `[[series]]` tables, the labels of devices, the alert rules and the receivers: `/v1/descriptions`. [pure]
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,8 @@ pub struct DescriptionsView {
     pub series: SeriesTables,
     /// The labels of devices, by gateway and then by device.
     pub labels: DeviceLabels,
+    /// The alert rules that operators have set, without the default ones.
+    pub rules: Vec<Rule>,
 }
 
 /// Request of `POST /v1/descriptions`. Repeating it has no further effect.
@@ -23,14 +25,14 @@ pub struct DescriptionsView {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct DescriptionsChange {
-    /// The version that was read. The change is refused if there is a newer one. It is required with `series`.
+    /// The version that was read. The change is refused if there is a newer one. It is required with `series`,
+    /// `rules` and `receivers`.
     pub version: Option<u64>,
     /// Replaces all tables.
     pub series: Option<SeriesTables>,
-    /// Replaces all alert rules.
+    /// Replaces all alert rules. Even if they are the same, they also replace those that a restored cloud has lost.
     pub rules: Option<Vec<Rule>>,
-    /// Replaces all receivers.
-    #[cfg_attr(feature = "testing", schemars(with = "Option<Vec<serde_json::Value>>"))]
+    /// Replaces all receivers, and requires the role admin. Each keeps the secrets that it leaves out.
     pub receivers: Option<Vec<Receiver>>,
     /// Sets these labels, by gateway and then by device. An empty value deletes a label.
     pub labels: DeviceLabels,
@@ -44,5 +46,7 @@ pub struct ChangedDescriptions {
     /// A change of `no_value` applies exactly to the events that were stored since then, in Unix milliseconds. It is
     /// null if the tables are unchanged, or if history cannot tell.
     pub stored_from_ms: Option<i64>,
+    /// The names of the receivers that were added or changed, if only in a secret.
+    pub receivers: Vec<String>,
     pub warnings: Vec<String>,
 }

@@ -22,6 +22,7 @@ pub mod operators;
 pub mod replays;
 pub mod requests;
 pub mod rollouts;
+pub mod rules;
 pub mod status;
 
 /// A list that is short enough for one response.

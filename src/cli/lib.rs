@@ -125,7 +125,7 @@ enum Command {
     /// Write stored events as CSV, Parquet or NDJSON
     #[command(after_long_help = export::AFTER)]
     Export(export::ExportArgs),
-    /// List, silence and test alerts
+    /// List alerts, and set their rules and receivers
     #[command(after_long_help = alerts::AFTER)]
     Alerts(alerts::AlertsArgs),
     /// List, admit, restart, revoke or replace gateways

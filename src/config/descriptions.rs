@@ -1,15 +1,17 @@
-//! Reads and writes the file that has a fleet's `[[series]]` tables and the labels of its devices.
+//! Reads and writes the two files of a fleet's descriptions: one with its `[[series]]` tables and the labels of its
+//! devices, and one with its alert rules and receivers.
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::shared::labels::{self, DeviceLabels, Labels};
-use crate::shared::series;
+use crate::shared::labels::{self, DeviceLabels, Labels, inline_table, toml_key};
+use crate::shared::receivers::{self, Receiver, ReceiverEntry};
+use crate::shared::{fleet_rules, series};
 use crate::syntax::document::Document;
 use crate::syntax::env::Env;
 use crate::syntax::problem::{ConfigErrors, Problem};
 use crate::syntax::reader::{ConfigReader, OtherMode};
-use crate::syntax::value_types::quoted;
+use tidegate_readings::rules::Rule;
 use tidegate_readings::series::SeriesTables;
 
 const LABELS: &str = "labels";
@@ -21,6 +23,13 @@ pub struct DescriptionsFile {
     pub tables: SeriesTables,
     /// `None` if the file has no section `[labels]`.
     pub labels: Option<DeviceLabels>,
+}
+
+#[derive(Debug, PartialEq)]
+pub struct AlertsFile {
+    pub rules: Vec<Rule>,
+    /// `None` if the file has neither `[[notify]]` nor `notify = []`.
+    pub receivers: Option<Vec<ReceiverEntry>>,
 }
 
 impl DescriptionsFile {
@@ -41,30 +50,52 @@ impl DescriptionsFile {
     pub fn to_toml(&self) -> String {
         let mut paragraphs = Vec::new();
         for table in &self.tables.0 {
-            let lines: String = series::assignments(table).into_iter().map(|line| line + "\n").collect();
-            paragraphs.push(format!("[[series]]\n{lines}"));
+            paragraphs.push(paragraph("series", &series::assignments(table)));
         }
         if self.labels.as_ref().is_some_and(DeviceLabels::is_empty) {
             paragraphs.push(format!("[{LABELS}]\n"));
         }
         for (gateway, devices) in self.labels.iter().flatten() {
             let lines: String = devices.iter().map(|(device, labels)| device_line(device, labels) + "\n").collect();
-            paragraphs.push(format!("[{LABELS}.{}]\n{lines}", key(gateway)));
+            paragraphs.push(format!("[{LABELS}.{}]\n{lines}", toml_key(gateway)));
         }
         paragraphs.join("\n")
     }
 }
 
-/// Returns a device's line in the section of its gateway.
-pub fn device_line(device: &str, labels: &Labels) -> String {
-    let pairs: Vec<String> = labels.iter().map(|(name, value)| format!("{} = {}", key(name), quoted(value))).collect();
-    format!("{} = {{ {} }}", key(device), pairs.join(", "))
+impl AlertsFile {
+    /// `name` is the file's path, for errors and for `$CONFIG_DIR`.
+    pub fn parse(name: &str, text: String) -> Result<Self, ConfigErrors> {
+        let document = Document::new(name, text);
+        let root = document.parse().map_err(ConfigErrors::new)?;
+        let env = Env::empty();
+        let mut reader = ConfigReader::new(&document, &root, &env);
+        let file =
+            Self { rules: fleet_rules::read_rules(&mut reader), receivers: receivers::read_entries(&mut reader) };
+        let other = OtherMode {
+            file: "the file for \"tidegate devices series apply\"",
+            sections: &["series", LABELS],
+            variables: Vec::new(),
+        };
+        reader.finish(file, &other).map(|(file, _warnings)| file)
+    }
+
+    /// Returns the text of a file that has no secrets.
+    pub fn text_of(rules: &[Rule], receivers: &[Receiver]) -> String {
+        let rules = rules.iter().map(|rule| paragraph("alert", &fleet_rules::assignments(rule)));
+        let receivers = receivers.iter().map(|receiver| paragraph("notify", &receiver.assignments()));
+        rules.chain(receivers).collect::<Vec<_>>().join("\n")
+    }
 }
 
-fn key(name: &str) -> String {
-    let is_bare = !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c));
-    // A JSON string is also a TOML key, which a TOML string in three quotes is not.
-    if is_bare { name.to_owned() } else { serde_json::Value::from(name).to_string() }
+/// Returns a device's line in the section of its gateway.
+pub fn device_line(device: &str, labels: &Labels) -> String {
+    format!("{} = {}", toml_key(device), inline_table(labels))
+}
+
+fn paragraph(table: &str, assignments: &[String]) -> String {
+    let lines: String = assignments.iter().map(|line| format!("{line}\n")).collect();
+    format!("[[{table}]]\n{lines}")
 }
 
 /// Stops at the first problem.
@@ -127,6 +158,44 @@ freezer-2 = { name = "Kühltruhe", place = "Berlin" }
         for text in [text, "[labels]\n", ""] {
             assert_eq!(parse(text).unwrap().to_toml(), text);
         }
+    }
+
+    #[test]
+    fn alerts_file_is_written_as_it_was_read() {
+        let text = r#"[[alert]]
+name = "freezer-warm"
+group = "stores"
+labels = { kind = "freezer" }
+series = "temp"
+above = -15
+hysteresis = 0.5
+for = "10min"
+severity = "critical"
+
+[[alert]]
+name = "gateway-offline"
+enabled = false
+
+[[notify]]
+name = "mail"
+url = "smtps://…@mail.example"
+format = "email"
+from = "tidegate@example.com"
+to = ["anna@example.com"]
+repeat = "1h"
+"#;
+        let AlertsFile { rules, receivers } = AlertsFile::parse("alerts.toml", text.to_owned()).unwrap();
+        let receivers: Vec<Receiver> = receivers.unwrap().into_iter().map(|entry| entry.receiver).collect();
+        assert_eq!(AlertsFile::text_of(&rules, &receivers), text);
+        assert_eq!(rules[1], Rule { enabled: false, ..fleet_rules::initial_rule("gateway-offline") });
+    }
+
+    #[test]
+    fn errors_of_alerts_file_name_their_lines() {
+        let text = "[[alert]]\nname = \"a\"\ntopic = \"siren\"\n[[notify]]\nname = \"b\"\nurl = \"ftp://s3cret\"";
+        let messages = AlertsFile::parse("alerts.toml", text.to_owned()).unwrap_err().messages();
+        assert_eq!(messages[0], format!("alerts.toml:3:1: alert.topic: {}", fleet_rules::NO_SWITCH));
+        assert!(messages[1].starts_with("alerts.toml:6:7: notify.url: is not a valid URL"), "{messages:?}");
     }
 
     #[test]

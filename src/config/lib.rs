@@ -9,7 +9,7 @@
 //! 4. `load` turns a file into a configuration. It knows both files, to report a key that is in the wrong one.
 //! 5. `documents` lays pushed documents over a gateway's local configuration, and compares the results.
 //! 6. [`mode`] tells the two files apart, and [`generate`] writes the reference files.
-//! 7. [`descriptions`] reads and writes the file with a fleet's `[[series]]` tables and labels of devices.
+//! 7. [`descriptions`] reads and writes the files with a fleet's tables, labels, alert rules and receivers.
 
 pub mod cloud;
 pub mod descriptions;
@@ -29,7 +29,7 @@ pub use edge::mapping::filter;
 pub use edge::{EdgeConfig, inference, joined, modbus};
 pub use load::JoinedError;
 pub use mode::Mode;
-pub use shared::{EPISODES_LANE, labels, log, receivers, series};
+pub use shared::{EPISODES_LANE, fleet_rules, labels, log, receivers, series};
 pub use syntax::document::CONFIG_DIR;
 pub use syntax::env::{Env, EnvFileError, PASSPHRASE_VARIABLE};
 pub use syntax::names::{gateway_name, to_gateway_name};

@@ -66,7 +66,7 @@ pub fn check_content_type(text: &str) -> Result<(), NameError> {
     if is_valid { Ok(()) } else { Err(NameError::ContentTypeNotAscii { text: text.to_owned() }) }
 }
 
-fn check_text(field: &'static str, text: &str, max: usize) -> Result<(), NameError> {
+pub(crate) fn check_text(field: &'static str, text: &str, max: usize) -> Result<(), NameError> {
     if text.is_empty() {
         return Err(NameError::Empty { field });
     }

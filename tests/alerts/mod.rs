@@ -1,8 +1,12 @@
 //! Tests alerts, from a reading on a gateway to a notification at its receiver.
 
+mod center;
 mod crashes;
 mod delivery;
+mod dry_run;
+mod fleet_rules;
 pub mod notified;
 mod on_site;
 mod presence;
+mod rule_files;
 mod site;

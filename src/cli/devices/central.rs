@@ -11,15 +11,19 @@ use crate::shared::error::CliError;
 use crate::shared::server_files::ARTIFACT_KEY;
 use tidegate_api::documents::StoredDeviceList;
 use tidegate_api::gateways::GatewayView;
+use tidegate_api::members::Standing;
+use tidegate_api::requests::{GatewayActionRequest, SentCommand};
 use tidegate_api::status::Status;
 use tidegate_config::gateway_name;
 use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
-use tidegate_fleet::artifact::{DeviceList, Envelope, PayloadKind, PublicKey, TrustStore};
+use tidegate_fleet::artifact::{Action, DeviceList, Envelope, PayloadKind, PublicKey, TrustStore};
 use tidegate_fleet::assignment_number::NEW_EPOCH;
 
 /// Time for which `--wait` waits for the gateways that are online.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which the removal of a device waits for a gateway that is offline. The cloud allows no longer one.
+const FORGET_EXPIRES_IN: &str = "365d";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct CentralArgs {
@@ -113,6 +117,16 @@ impl CentralList {
                 "this replaces a list on {replaced} that the cloud does not know; check `tidegate devices list`, and \
                  repeat the changes that were lost"
             ));
+        }
+        Ok(())
+    }
+
+    /// Tells this list's gateways to close the alerts of `device`. Its next event makes it watched again.
+    pub fn forget_device(&self, device: &str) -> Result<(), CliError> {
+        let action = Action::ForgetDevice { device: device.to_owned() };
+        let request = GatewayActionRequest { action, expires_in: Some(FORGET_EXPIRES_IN.to_owned()) };
+        for gateway in self.gateways()?.iter().filter(|gateway| gateway.standing == Standing::Joined) {
+            self.cloud.post::<SentCommand>(&format!("/v1/gateways/{}/requests", encode(&gateway.gateway)), &request)?;
         }
         Ok(())
     }

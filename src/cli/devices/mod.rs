@@ -24,6 +24,7 @@ use crate::shared::standalone_files::given_or_found;
 use crate::shared::terminal::{print, print_warnings};
 use tidegate_common::sys::files;
 use tidegate_config::EdgeConfig;
+use tidegate_fleet::names::check_device;
 use tidegate_identity::devices_file::{Device, Role};
 use tidegate_identity::secrets::{self, NoRandomness};
 use tidegate_storage::service_user;
@@ -82,7 +83,7 @@ pub enum CredentialCommand {
     Disable(NameArgs),
     /// Allow a disabled device to connect again
     Enable(NameArgs),
-    /// Remove a device; its credentials remain blocked
+    /// Remove a device and end its alerts; its credentials remain blocked
     Remove(NameArgs),
     /// Give a device a new token or password, which is shown only once
     Rotate(RotateArgs),
@@ -205,21 +206,7 @@ fn change(command: &CredentialCommand) -> Result<(), CliError> {
         CredentialCommand::List(_) => Ok(()),
         CredentialCommand::Disable(args) => disable(args),
         CredentialCommand::Enable(args) => enable(args),
-        CredentialCommand::Remove(args) => {
-            let file = args.which.find()?;
-            file.edit(|text| file.with_entry(text, &args.name, |text| text.remove(&args.name)))?;
-            let name = &args.name;
-            let path = &file;
-            print_note(&format!(
-                "removed {name}. An entry remains in {path} to block its credentials, including any certificate or \
-                 JWT with this name"
-            ));
-            print_note(&format!(
-                "to restore access, run `tidegate devices enable {name}`, or `tidegate devices add {name}` for a new \
-                 credential, with the same options"
-            ));
-            Ok(())
-        }
+        CredentialCommand::Remove(args) => remove(args),
         CredentialCommand::Rotate(args) => rotate(args),
     }
 }
@@ -260,6 +247,27 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
         print_secret(&secret)?;
     }
     file.print_config_hint();
+    Ok(())
+}
+
+fn remove(NameArgs { name, which }: &NameArgs) -> Result<(), CliError> {
+    let file = which.find()?;
+    // A mapping can give a device a name that no list can have, such as `cellar/freezer`.
+    if matches!(file, DeviceStore::File(_)) || check_device(name).is_ok() {
+        file.edit(|text| file.with_entry(text, name, |text| text.remove(name)))?;
+        print_note(&format!(
+            "removed {name}. An entry remains in {file} to block its credentials, including any certificate or JWT \
+             with this name"
+        ));
+        print_note(&format!(
+            "to restore access, run `tidegate devices enable {name}`, or `tidegate devices add {name}` for a new \
+             credential, with the same options"
+        ));
+    }
+    if let DeviceStore::Central(list) = &file {
+        list.forget_device(name)?;
+        print_note(&format!("the alerts of {name} end as \"no longer watched\", unless it sends again"));
+    }
     Ok(())
 }
 

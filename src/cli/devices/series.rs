@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::shared::cloud_client::{CloudArgs, CloudClient, print_cloud_warnings};
+use crate::shared::descriptions::{PATH, differences, read_file, refuse_unasked_removal};
 use crate::shared::error::{CliError, config_error};
-use crate::shared::files;
 use crate::shared::terminal::print;
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
 use tidegate_common::event::Timestamp;
@@ -17,10 +17,6 @@ use tidegate_config::labels::{self, DeviceLabels, Labels};
 use tidegate_config::series::{assignments, marker};
 use tidegate_config::units::parse_duration;
 use tidegate_readings::series::{SeriesTable, SeriesTables};
-
-const PATH: &str = "/v1/descriptions";
-/// Maximum size of a file. It fits the most tables and labels that the cloud takes, with comments.
-const FILE_BYTES_MAX: usize = 4 << 20;
 
 pub const AFTER: &str = "\
 A table says what a payload does not. It changes charts, exports and alerts without a restart, also for the past, but
@@ -183,9 +179,7 @@ fn no_such_table() -> CliError {
 
 fn apply(path: &Path, may_remove: bool, at: &CloudArgs) -> Result<(), CliError> {
     let name = path.display().to_string();
-    let text = String::from_utf8(files::read(path, FILE_BYTES_MAX)?.to_vec())
-        .map_err(|_| CliError::usage(format!("{name} is not UTF-8; save it as UTF-8 text")))?;
-    let file = DescriptionsFile::parse(&name, text).map_err(config_error)?;
+    let file = DescriptionsFile::parse(&name, read_file(path)?).map_err(config_error)?;
     let cloud = at.client()?;
     let old: DescriptionsView = cloud.get(PATH)?;
     let labels = file.labels.map(|new| label_changes(&old.labels, &new)).unwrap_or_default();
@@ -193,11 +187,8 @@ fn apply(path: &Path, may_remove: bool, at: &CloudArgs) -> Result<(), CliError> 
     let mut differences = table_differences(&old.series, &file.tables);
     differences.extend(label_differences(&old.labels, &labels));
     print(&differences.concat());
-    if !may_remove && differences.iter().any(|line| line.starts_with('-')) {
-        return Err(CliError::usage(format!(
-            "{name} lacks the lines marked with -, which another operator may have set, so nothing was changed; add \
-             them to the file, or pass --yes"
-        )));
+    if !may_remove {
+        refuse_unasked_removal(&name, &differences)?;
     }
     store(&cloud, &old, file.tables, labels)
 }
@@ -236,14 +227,8 @@ fn markers(tables: &SeriesTables) -> Vec<impl PartialEq> {
     with_markers.map(|table| (&table.gateway, &table.device, &table.series, &table.no_value)).collect()
 }
 
-/// Returns a line with `-` for each table that goes, and a line with `+` for each that comes.
 fn table_differences(old: &SeriesTables, new: &SeriesTables) -> Vec<String> {
-    let mut lines = Vec::new();
-    for (sign, tables, others) in [('-', old, new), ('+', new, old)] {
-        let only_here = tables.0.iter().filter(|table| !others.0.contains(table));
-        lines.extend(only_here.map(|table| format!("{sign} {}\n", assignments(table).join(", "))));
-    }
-    lines
+    differences(&old.0, &new.0, |table| assignments(table).join(", "))
 }
 
 /// Returns the changes that turn `old` into `new`. An empty value deletes a label.

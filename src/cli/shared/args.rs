@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use chrono::{Days, Local, NaiveDate, NaiveDateTime, TimeDelta, TimeZone as _};
 use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
@@ -67,6 +68,12 @@ pub enum ArgumentError {
     Time,
     #[error("the URL must start with http:// or https://")]
     Url,
+}
+
+/// Returns a parser for one of the words in `names`, which the help lists.
+pub fn one_of<T: Copy + Send + Sync>(names: &'static [(&'static str, T)]) -> impl TypedValueParser<Value = T> {
+    let find = move |word: String| names.iter().find(|(name, _)| *name == word).map(|(_, value)| *value);
+    PossibleValuesParser::new(names.iter().map(|(name, _)| *name)).try_map(move |word| find(word).ok_or("unknown word"))
 }
 
 pub fn label(text: &str) -> Result<(String, String), ArgumentError> {

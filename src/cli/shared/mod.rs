@@ -6,6 +6,7 @@ pub mod authority;
 pub mod bundle;
 pub mod cloud_client;
 pub mod data_dir;
+pub mod descriptions;
 pub mod devices;
 pub mod effective_config;
 pub mod embedded;

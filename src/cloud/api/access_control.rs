@@ -102,6 +102,11 @@ impl AccessControl {
         })
     }
 
+    /// Fails unless the operator has `role`. This is for a request whose body asks for more than its route allows.
+    pub(super) fn require(&self, role: Role, request: &Request) -> Result<(), Problem> {
+        require_role(self.operator(request)?, role).map(drop)
+    }
+
     /// Returns whether the client may read the cloud's state. Public routes use this to decide how much they tell.
     pub(super) fn may_view(&self, request: &Request) -> bool {
         let has_credential = request.headers.contains_key(header::AUTHORIZATION) || request.peer.certificate.is_some();

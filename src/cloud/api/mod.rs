@@ -71,6 +71,7 @@ pub mod operators;
 mod replays;
 mod response;
 mod routes;
+mod rules;
 mod stream;
 
 /// Maximum number of open API connections. When they are all taken, one without a credential gives way. Live stream
@@ -354,7 +355,9 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
         ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             shared.control.replica.is_starting()
         }
-        ["descriptions" | "export"] => shared.control.replica.is_starting(),
+        ["descriptions" | "export"] | ["alerts", "rules" | "receivers" | "dry-run"] => {
+            shared.control.replica.is_starting()
+        }
         _ => false,
     };
     let until = tokio::time::Instant::now() + WAIT_MAX;
@@ -394,10 +397,11 @@ async fn dispatch<B: Buf>(
         ["join" | "join-tokens" | "unknown-keys", ..] => {
             Box::pin(join::handle(&shared.control, authorized, request.peer.from, &body.bytes)).await
         }
+        ["alerts", "rules" | "receivers" | "dry-run"] => Box::pin(rules::handle(shared, authorized, &body.bytes)).await,
         ["devices" | "series" | "events" | "export" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, &body.bytes)).await
         }
-        ["descriptions"] => Box::pin(descriptions::handle(shared, authorized, &body.bytes)).await,
+        ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, &body.bytes)).await,
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await

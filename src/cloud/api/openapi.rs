@@ -14,7 +14,7 @@ use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use tidegate_api::operators::Role;
 use tidegate_api::{
     List, Page, ProblemDocument, alerts, audit, descriptions, documents, exports, gateways, history, in_use, members,
-    models, operators, replays, requests, rollouts, status,
+    models, operators, replays, requests, rollouts, rules, status,
 };
 use tidegate_common::openapi::{self, AddSchema, reference};
 use tidegate_fleet::artifact::envelope::WireEnvelope;
@@ -75,11 +75,14 @@ fn event_operations() -> Vec<Operation> {
         Operation::new("GET /v1/events", "Returns a device's last stored events between two times")
             .returns::<history::EventPage>(200)
             .fails(404),
-        Operation::new("GET /v1/descriptions", "Returns the series tables and the labels of devices")
+        Operation::new("GET /v1/descriptions", "Returns the series tables, the labels of devices and the alert rules")
             .returns::<descriptions::DescriptionsView>(200),
-        Operation::new("POST /v1/descriptions", "Replaces the series tables, or changes labels of devices")
-            .takes::<descriptions::DescriptionsChange>()
-            .returns::<descriptions::ChangedDescriptions>(200),
+        Operation::new(
+            "POST /v1/descriptions",
+            "Replaces the series tables, alert rules or receivers, or changes labels",
+        )
+        .takes::<descriptions::DescriptionsChange>()
+        .returns::<descriptions::ChangedDescriptions>(200),
         Operation::new("GET /v1/export", "Streams the stored events between two times as csv, parquet or ndjson")
             .returns_media(200, "*/*"),
         Operation::new("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is")
@@ -102,6 +105,13 @@ fn operator_operations() -> Vec<Operation> {
             .takes::<alerts::SilenceRequest>()
             .returns::<alerts::Silence>(200),
         Operation::new("DELETE /v1/alerts/silences/{silence}", "Ends a silence").returns::<alerts::Silence>(200),
+        Operation::new("GET /v1/alerts/rules", "Lists the rules, with their series and the gateways that lack them")
+            .returns::<rules::FleetRules>(200),
+        Operation::new("GET /v1/alerts/receivers", "Lists the receivers without their secrets")
+            .returns::<rules::FleetReceivers>(200),
+        Operation::new("POST /v1/alerts/dry-run", "Finds the episodes that rules would have had in the last week")
+            .takes::<rules::DryRunRequest>()
+            .returns::<rules::DryRun>(200),
         Operation::new("GET /v1/operator", "Returns the operator who owns this request's token or certificate")
             .returns::<operators::Operator>(200),
         Operation::new("GET /v1/operator-log", "Lists who requested which change and its result, newest first")

@@ -17,8 +17,8 @@ const GATEWAY_LIST_BYTES_MAX: usize = 8 << 20;
 /// few group names.
 const ACTION_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum body size of a change of tables and labels, in bytes. It fits all of them, and one message of the broker.
-const DESCRIPTIONS_BYTES_MAX: usize = 3 << 20;
+/// Maximum body size of a change of the descriptions, in bytes. It fits all of them, and one message of the broker.
+const DESCRIPTIONS_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum body size of a request to join, in bytes. It fits a receipt with the most groups and labels.
 const JOIN_BYTES_MAX: usize = 32 << 10;
@@ -86,6 +86,9 @@ pub static ROUTES: &[Route] = &[
     view("/v1/events", &["gateway", "device", "from", "to"]),
     view("/v1/descriptions", &[]),
     post("/v1/descriptions", DESCRIPTIONS_BYTES_MAX),
+    view("/v1/alerts/rules", &[]),
+    Route { role: Admin, ..view("/v1/alerts/receivers", &[]) },
+    post("/v1/alerts/dry-run", DESCRIPTIONS_BYTES_MAX),
     view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", PATHS]),
     view("/v1/exports/{export}", &[]),
     view("/v1/alerts", &[]),

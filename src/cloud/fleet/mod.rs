@@ -18,7 +18,7 @@
 //! | `topics` | Reads and writes the topics, saves snapshots, and follows the trust bundle. |
 //! | `joining` | Gives gateways their names, credentials and permissions, and takes them away. |
 //! | `rollouts` | Accepts documents and rollouts, and runs the rollouts in the leader. |
-//! | `requests` | Sends commands, requests, device lists and trust bundles to single gateways. |
+//! | `requests` | Sends commands, requests, device lists, alert rules and trust bundles to single gateways. |
 //! | `models` | Publishes models, and assigns them. |
 //! | `views` | Builds the API's responses and the gauges. |
 //!
@@ -52,6 +52,7 @@ use self::joining::permissions::Permissions;
 use self::joining::tokens::JoinTokens;
 use self::joining::{JoinSecrets, Joining, tag_secrets};
 use self::models::Models;
+use self::requests::alert_rules::RuleSender;
 use self::requests::bundles::BundleSender;
 use self::requests::commands::GatewayRequests;
 use self::requests::device_lists::DeviceLists;
@@ -132,6 +133,7 @@ impl Control {
             let leases = election.clone().start(tasks, &topics.replica);
             tasks.spawn_contained("controller", Controller::new(&topics, config).run(leases, stop.clone()));
             tasks.spawn_contained("control device lists", device_lists.clone().run(stop.clone()));
+            tasks.spawn_contained("control alert rules", RuleSender::new(&topics, requests.clone()).run(stop.clone()));
             let snapshots = topics::save_log_snapshots(topics.replica.clone(), config.pulsar.clone(), tasks.clone());
             tasks.spawn_contained("control log snapshots", snapshots);
             tasks.spawn_contained("control sender", sender.run(stop.clone()));

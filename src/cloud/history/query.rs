@@ -83,6 +83,15 @@ impl History {
         self.with_database(|database| database.catalog().has_series_of(table))
     }
 
+    /// Returns a page of the devices that follow the one with `id`.
+    pub fn devices_after(&self, id: i64) -> Result<Vec<DeviceRow>, HistoryError> {
+        self.with_database(|database| database.catalog().devices_after(id, DEVICES_PER_PAGE))
+    }
+
+    pub fn series_names(&self, device_id: i64) -> Result<Vec<String>, HistoryError> {
+        self.with_database(|database| database.catalog().series_names(device_id))
+    }
+
     /// Returns whether charts are drawn with `tables` by now.
     pub fn applies(&self, tables: &SeriesTables) -> bool {
         self.with_database(|database| Ok(database.tables())).is_ok_and(|applied| *applied == *tables)

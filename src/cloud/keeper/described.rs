@@ -1,15 +1,20 @@
-//! Gives history the fleet's `[[series]]` tables, and adds the labels of devices to its answers.
+//! Gives history the fleet's `[[series]]` tables, adds the labels of devices to its answers, and applies alert rules to
+//! what it has.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, TryLockError};
 use std::time::{Duration, Instant};
 
-use super::question::{TablesOutcome, TablesQuestion};
+use super::question::{AnswerError, TablesOutcome, TablesQuestion};
+use super::{dry_run, watched};
 use crate::fleet::DescriptionsTopic;
 use crate::fleet::state::descriptions::Descriptions;
 use crate::history::query::Selection;
 use crate::history::{History, HistoryError};
 use tidegate_api::history::{Chart, DevicePage, DeviceView};
+use tidegate_api::rules::{DryRun, Watched};
+use tidegate_common::sys::clock::Clock;
 use tidegate_config::labels::{self, DeviceLabels};
+use tidegate_readings::rules::Rule;
 
 /// Time for which an operator's change waits until history applies it, and then for the search of its series. Both
 /// together are shorter than the time for which the relay waits.
@@ -21,9 +26,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct DescribedHistory {
     pub history: Arc<History>,
     pub topic: Arc<DescriptionsTopic>,
+    clock: Clock,
+    /// Allows one dry run at a time, so that other questions are still answered.
+    dry_run_lock: Arc<Mutex<()>>,
 }
 
 impl DescribedHistory {
+    pub fn new(history: Arc<History>, topic: Arc<DescriptionsTopic>, clock: Clock) -> Self {
+        Self { history, topic, clock, dry_run_lock: Arc::default() }
+    }
+
     /// Passes the fleet's tables on. While they are not known, history keeps those that it has saved.
     pub fn update_tables(&self) -> Option<Descriptions> {
         let current = self.topic.current().ok()?;
@@ -65,6 +77,18 @@ impl DescribedHistory {
             }
         }
         Ok(TablesOutcome { is_applied, unmatched, stored_from_ms: self.history.progress().stored_from_ms })
+    }
+
+    pub fn count_watched(&self, rules: &[Rule]) -> Result<Vec<Watched>, AnswerError> {
+        Ok(watched::count(&self.history, &self.topic.rule_targets()?, rules)?)
+    }
+
+    pub fn dry_run(&self, rules: &[Rule]) -> Result<DryRun, AnswerError> {
+        let turn = self.dry_run_lock.try_lock();
+        if matches!(turn, Err(TryLockError::WouldBlock)) {
+            return Err(AnswerError::DryRunInProgress);
+        }
+        Ok(dry_run::run(&self.history, &self.topic.rule_targets()?, rules, self.clock.unix_ms())?)
     }
 
     fn wait_until_applied(&self, version: u64) -> bool {

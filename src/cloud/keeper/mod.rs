@@ -26,9 +26,11 @@ use tidegate_config::CloudConfig;
 
 mod candidate;
 mod described;
+mod dry_run;
 mod question;
 mod relay;
 mod services;
+mod watched;
 
 /// Number of questions that are answered at a time.
 const ANSWERS_MAX: usize = 4;

@@ -10,10 +10,12 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
 use crate::alerts::AlertsError;
+use crate::fleet::RequestError;
 use crate::history::HistoryError;
 use crate::history::query::Selection;
 use crate::topics::WriteError;
 use tidegate_api::alerts::{AckRequest, Silence};
+use tidegate_readings::rules::Rule;
 use tidegate_readings::series::SeriesTable;
 
 /// A request to the API that only the keeper can serve.
@@ -25,6 +27,10 @@ pub enum Question {
     Events(Selection),
     /// Waits until history applies a change of the `[[series]]` tables. The answer is a [`TablesOutcome`].
     Tables(TablesQuestion),
+    /// Counts the series that each of these rules watches.
+    Watched(Vec<Rule>),
+    /// Tries these rules on the stored events.
+    DryRun(Vec<Rule>),
     Alerts,
     /// Stops the repeats of alerts in the name of the operator `by`.
     Acknowledge {
@@ -80,6 +86,10 @@ pub enum AnswerError {
     Directory(Arc<DirectoryError>),
     #[error("the history is busy; try again")]
     Busy,
+    #[error("another dry run is in progress; try again in a minute")]
+    DryRunInProgress,
+    #[error(transparent)]
+    Fleet(#[from] RequestError),
     /// This process stopped being the keeper before it could answer.
     #[error("the history is moving; try again")]
     Moving,
@@ -105,6 +115,7 @@ impl AnswerError {
             Self::History(_) | Self::Directory(_) | Self::Busy | Self::Moving | Self::CannotAsk(_) | Self::NoAnswer => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
+            Self::DryRunInProgress | Self::Fleet(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Relayed { status, .. } => *status,
             Self::Json(_) | Self::Task(_) => StatusCode::INTERNAL_SERVER_ERROR,
         }

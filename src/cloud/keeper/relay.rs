@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{Answer, AnswerError, Keeper, Question};
+use super::{Answer, AnswerError, Keeper, Question, dry_run};
 use crate::topics::{Cluster, Entry, OutgoingMessage, TopicError, WriteError, Writer, listen};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -60,7 +60,8 @@ impl Relay {
     }
 
     pub async fn ask(&self, question: Question) -> Result<Answer, AnswerError> {
-        timeout(ANSWER_TIMEOUT, self.exchange(question)).await.unwrap_or(Err(AnswerError::NoAnswer))
+        let work = if matches!(question, Question::DryRun(_)) { dry_run::TIME_MAX } else { Duration::ZERO };
+        timeout(ANSWER_TIMEOUT + work, self.exchange(question)).await.unwrap_or(Err(AnswerError::NoAnswer))
     }
 
     async fn exchange(&self, question: Question) -> Result<Answer, AnswerError> {

@@ -48,7 +48,7 @@ impl Services {
         let alerts = Alerts::open(dir, sink_dir, clock.clone());
         alerts.configure(&topic);
         let history = Arc::new(history);
-        let described = DescribedHistory { history: history.clone(), topic };
+        let described = DescribedHistory::new(history.clone(), topic, clock.clone());
         described.update_tables();
         Self { history, described, alerts: Arc::new(alerts) }
     }
@@ -91,6 +91,8 @@ impl Services {
                 None => Err(AnswerError::UnknownDevice(selection.device)),
             },
             Question::Tables(question) => Answer::of(&self.described.follow_change(question)?),
+            Question::Watched(rules) => Answer::of(&self.described.count_watched(&rules)?),
+            Question::DryRun(rules) => Answer::of(&self.described.dry_run(&rules)?),
             Question::Alerts => {
                 self.alerts.configure(&self.described.topic);
                 Answer::of(&self.alerts.view())

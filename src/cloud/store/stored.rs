@@ -23,6 +23,7 @@ const LINE_BYTES_MAX: u64 = 400 << 20;
 pub struct StoredEvent<'l> {
     #[serde(alias = "node")] // in files from before 0.3.0
     gateway: Option<Text<'l>>,
+    run: Option<Text<'l>>,
     lane: Option<Text<'l>>,
     source: Option<Text<'l>>,
     subject: Option<Text<'l>>,
@@ -59,6 +60,15 @@ impl<'l> StoredEvent<'l> {
     /// Returns the gateway, which is empty for an event of another producer.
     pub fn gateway(&self) -> &str {
         text(&self.gateway)
+    }
+
+    /// Returns when the gateway received the event. Without `tgreceived`, that is within minutes of the event's `time`.
+    pub fn arrival(&self, time: Timestamp) -> Timestamp {
+        self.extensions.tgreceived.unwrap_or(time)
+    }
+
+    pub fn run(&self) -> &str {
+        text(&self.run)
     }
 
     pub fn lane(&self) -> &str {

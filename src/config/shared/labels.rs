@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::syntax::value_types::quoted;
+
 /// Limits of one gateway's or device's labels. With them, a request to join that carries a receipt stays below 32 KiB.
 pub const LABELS_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 64;
@@ -63,6 +65,18 @@ pub fn of_device<'l>(all: &'l DeviceLabels, gateway: &str, device: &str) -> &'l 
 /// Returns the gateway, the name and the labels of each device.
 pub fn devices(all: &DeviceLabels) -> impl Iterator<Item = (&String, &String, &Labels)> {
     all.iter().flat_map(|(gateway, devices)| devices.iter().map(move |(device, labels)| (gateway, device, labels)))
+}
+
+/// Returns `labels` in TOML, as in `{ place = "Berlin" }`.
+pub(crate) fn inline_table(labels: &Labels) -> String {
+    let pair = |(name, value): (&String, &String)| format!("{} = {}", toml_key(name), quoted(value));
+    format!("{{ {} }}", labels.iter().map(pair).collect::<Vec<_>>().join(", "))
+}
+
+pub(crate) fn toml_key(name: &str) -> String {
+    let is_bare = !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c));
+    // A JSON string is also a TOML key, which a TOML string in three quotes is not.
+    if is_bare { name.to_owned() } else { serde_json::Value::from(name).to_string() }
 }
 
 fn is_line(text: &str, bytes_max: usize) -> bool {

@@ -1,6 +1,7 @@
 //! The sections and rules that `edge.toml` and `cloud.toml` have in common.
 
 pub(crate) mod collector;
+pub mod fleet_rules;
 pub mod labels;
 pub mod log;
 pub mod receivers;

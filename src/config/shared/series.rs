@@ -5,7 +5,7 @@ use std::time::Duration;
 use toml::de::DeValue;
 
 use crate::syntax::reader::{ConfigReader, KeyPath};
-use crate::syntax::table::{Section, key, section};
+use crate::syntax::table::{changed_keys, key, section};
 use crate::syntax::value_error::ValueError;
 use crate::syntax::value_types::{Flag, List, OneOrList, Optional, Time, ValueType, decimal_text, quoted, wrong_type};
 use tidegate_common::sys::duration::signed_millis;
@@ -61,9 +61,7 @@ impl Series {
 
 /// Returns the keys that `table` sets, each as `key = value`.
 pub fn assignments(table: &SeriesTable) -> Vec<String> {
-    let defaults = Series::default().values();
-    let values = Series::from(table.clone()).values().into_iter().filter(|value| !defaults.contains(value));
-    values.filter_map(|(key, value)| Some(format!("{key} = {}", value?))).collect()
+    changed_keys(&Series::from(table.clone()), &Series::default())
 }
 
 /// Reads a marker from a command line. Only a finite number is taken as one.
@@ -89,8 +87,8 @@ impl From<SeriesTable> for Series {
     }
 }
 
-/// Value type for a text whose limits [`SeriesTable::check`] knows.
-struct AnyText;
+/// Value type for a text whose limits its table checks.
+pub(super) struct AnyText;
 
 impl ValueType for AnyText {
     type Value = String;
@@ -108,8 +106,8 @@ impl ValueType for AnyText {
     }
 }
 
-/// Value type for a 64-bit float whose limits [`SeriesTable::check`] knows.
-struct Number;
+/// Value type for a 64-bit float whose limits its table checks.
+pub(super) struct Number;
 
 impl ValueType for Number {
     type Value = f64;

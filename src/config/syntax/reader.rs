@@ -22,7 +22,7 @@ use super::value_types::{Resource, ValueType};
 /// Maximum number of tables in an array such as `[[lane]]` or `[[sink]]`, because each one needs memory and
 /// connections.
 const TABLES_MAX: usize = 32;
-/// Maximum number of `[[alert]]`, `[[modbus]]` or `[[series]]` tables, which cost little.
+/// Maximum number of `[[alert]]`, `[[modbus]]`, `[[notify]]` or `[[series]]` tables, which cost little.
 const SMALL_TABLES_MAX: usize = 1000;
 
 /// Maximum number of unknown keys reported per table, which bounds the work for a wrong file.
@@ -241,7 +241,7 @@ impl<'d> ConfigReader<'d> {
             self.problem_at(self.document.location(value.span().start), name.to_owned(), text);
             return None;
         };
-        let max = if matches!(name, "alert" | "modbus" | "series") { SMALL_TABLES_MAX } else { TABLES_MAX };
+        let max = if matches!(name, "alert" | "modbus" | "notify" | "series") { SMALL_TABLES_MAX } else { TABLES_MAX };
         let mut tables = Vec::new();
         for (index, item) in array.iter().enumerate() {
             let location = self.document.location(item.span().start);
@@ -288,7 +288,7 @@ impl<'d> ConfigReader<'d> {
 
     /// Replaces the message for the unknown `key`, if the file has it. This is for a key that has moved.
     pub(crate) fn explain_unknown_key(&mut self, key: &str, text: &str) {
-        if let Some(problem) = self.problems.iter_mut().find(|problem| problem.key == key) {
+        for problem in self.problems.iter_mut().filter(|problem| problem.key == key) {
             text.clone_into(&mut problem.text);
         }
     }

@@ -118,6 +118,13 @@ pub(crate) fn changes<S: Section>(now: &S, before: &S) -> Vec<String> {
     changed_values(S::NAME, now.values(), before.values())
 }
 
+/// Returns the keys that `table` sets to another value than `defaults`, each as `key = value`.
+pub(crate) fn changed_keys<S: Section>(table: &S, defaults: &S) -> Vec<String> {
+    let defaults = defaults.values();
+    let values = table.values().into_iter().filter(|value| !defaults.contains(value));
+    values.filter_map(|(key, value)| Some(format!("{key} = {}", value?))).collect()
+}
+
 /// Does the work of [`changes`] without generics, so that it is compiled only once.
 fn changed_values(section: &str, now: KeyValues, before: KeyValues) -> Vec<String> {
     let mut lines = Vec::new();

@@ -476,7 +476,7 @@ fn wrong_scheme(text: &str, scheme: &str, remedy: String) -> ValueError {
 
 /// Validates `rest` as a host with an optional port and returns `host:port`, using `default_port` if needed.
 /// Errors quote `text`.
-fn authority(text: &str, rest: &str, default_port: u16) -> Result<String, ValueError> {
+pub(crate) fn authority(text: &str, rest: &str, default_port: u16) -> Result<String, ValueError> {
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     if let Some(start) = rest.find(['/', '?', '#']) {
         return Err(ValueError::quoting(text, "has extra text after the port", format!("remove {:?}", &rest[start..])));

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::device_list::ListOwner;
 use super::{Envelope, PayloadKind, Rejection, VerifiedPayload, json};
 use crate::alerts::RulesVersion;
-use crate::names::{check_device, check_id};
+use crate::names::{check_device, check_id, check_text};
 use tidegate_common::event::Timestamp;
 use tidegate_config::modbus::Span;
 use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
@@ -28,6 +28,8 @@ pub const WAIT_S_MAX: u32 = 60;
 pub const MODBUS_COUNT_MAX: u16 = 1000;
 
 const MODBUS_DEVICE_BYTES_MAX: usize = 512;
+/// No rule watches a device with a longer name.
+const WATCHED_NAME_BYTES_MAX: usize = 256;
 
 /// A request, signed with a controller key. Unknown fields are rejected, because they could be restrictions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +151,9 @@ impl Action {
                 Err(ActionError::RuleCount { count: rules.rules.len() })
             }
             Self::AlertRules { rules, .. } => Ok(rules.rules.iter().try_for_each(Rule::check)?),
-            Self::Commands { device } | Self::ForgetDevice { device } => Ok(check_device(device)?),
+            // A mapping can give a device a name that is no topic level, such as `cellar/freezer`.
+            Self::ForgetDevice { device } => Ok(check_text("the device name", device, WATCHED_NAME_BYTES_MAX)?),
+            Self::Commands { device } => Ok(check_device(device)?),
             Self::CommandState { device, id, .. } | Self::CancelCommand { device, id } => {
                 check_device(device)?;
                 Ok(check_id(id)?)

@@ -83,6 +83,11 @@ impl Evaluator {
         &self.rules
     }
 
+    /// Returns the number of series that it remembers.
+    pub fn series_count(&self) -> usize {
+        self.series_count
+    }
+
     /// Returns the latest elapsed time that the evaluator has seen.
     pub fn now_ms(&self) -> i64 {
         self.now_ms

@@ -40,7 +40,7 @@ pub enum Probe {
     Join(&'static str),
 }
 
-pub const ROWS: [(&str, &[Probe]); 23] = [
+pub const ROWS: [(&str, &[Probe]); 25] = [
     (
         "Send events as the device",
         &[
@@ -90,6 +90,7 @@ pub const ROWS: [(&str, &[Probe]); 23] = [
             Http(Cloud, "GET /v1/gateways", ""),
             Http(Cloud, "GET /v1/status", ""),
             Http(Cloud, "GET /v1/audit", ""),
+            Http(Cloud, "GET /v1/alerts/rules", ""),
             Http(Cloud, "GET /v1/operator-log", ""),
             Http(Cloud, "GET /metrics", ""),
         ],
@@ -103,12 +104,20 @@ pub const ROWS: [(&str, &[Probe]); 23] = [
             StoreDocument { is_signed: true },
         ],
     ),
+    (
+        "Read and change the receivers of alerts",
+        &[
+            Http(Cloud, "GET /v1/alerts/receivers", ""),
+            Http(Cloud, "POST /v1/descriptions", r#"{"version":0,"receivers":[]}"#),
+        ],
+    ),
     ("Upload a document without the artifact key", &[StoreDocument { is_signed: false }]),
     ("Read all events", &[Consume("telemetry/telemetry-partition-0"), Consume("cloud/history")]),
     (
         "Read the gateway's documents and commands",
         &[Consume("control/inbox-press-7"), Consume("control/commands-press-7"), Consume("rollouts/documents")],
     ),
+    ("Read the receivers' secrets", &[Consume("rollouts/descriptions")]),
     ("Write to the rollout log", &[Produce("rollouts/config"), Produce("rollouts/keys"), Produce("cloud/history")]),
     ("Write to a lane", &[Produce("telemetry/telemetry-partition-0")]),
     ("Have events stored in the gateway's name", &[ForgeEvent]),

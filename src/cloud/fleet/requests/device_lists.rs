@@ -6,31 +6,19 @@
 //!
 //! A list's *owner* is the gateway or group that it is signed for. A *shortfall* is what one gateway lacks.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 
 use super::commands::GatewayRequests;
-use super::{RESEND_DELAY, RESEND_DELAY_MAX, WINDOW};
+use super::resender::{self, GatewayCopy};
+use crate::fleet::state::ControlState;
 use crate::fleet::state::device_lists::Shortfall;
 use crate::fleet::state::rollout::GatewayName;
 use crate::fleet::topics::{ControlTopics, DocumentsTopic, Replica, RequestError, Topic, Trust};
 use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::artifact::{Action, DeviceList, Envelope, Rejection};
-
-const TICK: Duration = Duration::from_millis(250);
-
-/// The schedule for a gateway that may lack lists.
-struct Attempt {
-    /// The last shortfall that was sent, or `None` before the first send.
-    sent: Option<Shortfall>,
-    again_at: Instant,
-    /// The time between the last send and `again_at`.
-    delay: Duration,
-}
 
 /// The service that stores and sends device lists.
 pub struct DeviceLists {
@@ -72,47 +60,25 @@ impl DeviceLists {
 
     /// Sends the missing lists to gateways that are online while this process is the leader, until `stop` is canceled.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut attempts = BTreeMap::new();
-        while stop.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
-            let due = self.take_due(&mut attempts);
-            let sends: Vec<_> = due.into_iter().map(|(gateway, shortfall)| self.send(gateway, shortfall)).collect();
-            stop.run_until_cancelled(futures_util::stream::iter(sends).buffer_unordered(WINDOW).count()).await;
-        }
+        resender::run(&*self, &self.replica, stop).await;
+    }
+}
+
+impl GatewayCopy for DeviceLists {
+    type Shortfall = Shortfall;
+
+    const TOPIC: Topic = Topic::Documents;
+
+    fn to_check(state: &mut ControlState) -> &mut BTreeSet<GatewayName> {
+        &mut state.lists_to_check
     }
 
-    /// Returns what to send now. Looks at the gateways that have reported, and at those whose delay has passed.
-    fn take_due(&self, attempts: &mut BTreeMap<GatewayName, Attempt>) -> Vec<(GatewayName, Shortfall)> {
-        let now = Instant::now();
-        let now_ms = self.replica.now_ms();
-        let mut shared = self.replica.lock();
-        let changed = std::mem::take(&mut shared.state.lists_to_check);
-        if !shared.is_leader {
-            attempts.clear();
-            return Vec::new();
-        }
-        for gateway in &changed {
-            attempts.entry(gateway.clone()).or_insert(Attempt { sent: None, again_at: now, delay: RESEND_DELAY });
-        }
-        let state = &shared.state;
-        let mut due = Vec::new();
-        // A gateway leaves `attempts` once it is offline or lacks nothing. Its next report brings it back.
-        attempts.retain(|gateway, attempt| {
-            if now < attempt.again_at && !changed.contains(gateway) {
-                return true;
-            }
-            if !state.fleet.get(gateway).is_some_and(|reported| reported.is_present(now_ms, self.replica.present_ms)) {
-                return false;
-            }
-            let Some(shortfall) = state.device_lists().shortfall(gateway) else { return false };
-            let is_in_flight = attempt.sent.as_ref().is_some_and(|sent| sent.covers(&shortfall));
-            if !is_in_flight || now >= attempt.again_at {
-                let delay = if is_in_flight { (attempt.delay * 2).min(RESEND_DELAY_MAX) } else { RESEND_DELAY };
-                *attempt = Attempt { sent: Some(shortfall.clone()), again_at: now + delay, delay };
-                due.push((gateway.clone(), shortfall));
-            }
-            true
-        });
-        due
+    fn shortfall(state: &ControlState, gateway: &GatewayName) -> Option<Shortfall> {
+        state.device_lists().shortfall(gateway)
+    }
+
+    fn covers(sent: &Shortfall, later: &Shortfall) -> bool {
+        sent.covers(later)
     }
 
     async fn send(&self, gateway: GatewayName, shortfall: Shortfall) {

@@ -1,14 +1,16 @@
-//! Sends commands, requests, device lists and trust bundles to single gateways.
+//! Sends commands, requests, device lists, alert rules and trust bundles to single gateways.
 
+pub(super) mod alert_rules;
 pub(super) mod bundles;
 pub(crate) mod commands;
 pub(super) mod device_lists;
+mod resender;
 
 use std::time::Duration;
 
-/// Delay before the same bundle or lists are sent again. It doubles, because the gateway may keep rejecting them.
+/// Delay before the same bundle, lists or rules are sent again. It doubles, as the gateway may keep rejecting them.
 const RESEND_DELAY: Duration = Duration::from_secs(30);
 const RESEND_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Maximum number of gateways that get a bundle, or their lists, at the same time.
+/// Maximum number of gateways that get a bundle, their lists or their rules at the same time.
 const WINDOW: usize = 32;

@@ -1,15 +1,26 @@
-//! Tracks the `[[series]]` tables and the labels of devices, as a fold over the topic `rollouts/descriptions`. [pure]
+//! Tracks the `[[series]]` tables, the labels of devices, the alert rules and the receivers, as a fold over the topic
+//! `rollouts/descriptions`. [pure]
 //!
 //! Every process checks each change in the topic's order, so all of them refuse the same ones.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use serde::Serialize;
+
+use super::membership::record::Profile;
 use tidegate_api::descriptions::DescriptionsChange;
+use tidegate_config::fleet_rules::default_rules;
 use tidegate_config::labels::{self, DeviceLabels, LabelError, Labels};
-use tidegate_config::receivers::Receiver;
-use tidegate_readings::rules::{Rule, Severity, When};
+use tidegate_config::receivers::{RECEIVERS_MAX, Receiver, ReceiverError};
+use tidegate_fleet::alerts::RulesVersion;
+use tidegate_readings::rules::{GatewayFacts, RULES_MAX, Rule, RuleError, RuleSet};
 use tidegate_readings::series::{SeriesTables, TABLES_MAX, TableError};
 
+/// Maximum size of all rules as JSON. Each change of a rule stores all of them.
+const RULES_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of all receivers as JSON, with their CA certificates.
+const RECEIVERS_BYTES_MAX: usize = 512 << 10;
 /// Maximum size of all tables as JSON. Each change of a table stores all of them.
 const TABLES_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of all labels, as [`label_bytes`] counts it. This is enough for 20,000 devices with three labels.
@@ -29,19 +40,41 @@ pub struct Descriptions {
     pub receivers: Arc<Vec<Receiver>>,
     /// Whether the topic has a change that only a newer Tidegate can read.
     pub has_newer_change: bool,
+    /// The version at which the tables were last changed.
+    pub tables_version: u64,
+    /// The version at which an operator last set the rules.
+    rules_version: u64,
+    /// The version at which each rule was last changed, by its name.
+    rule_versions: Arc<BTreeMap<String, u64>>,
+    /// The time of each change, which only tells it from a lost change with the same version. It may be wrong.
+    changes_ms: Arc<Vec<i64>>,
+    /// [`ChangeOrigin::replaced`] of the last change that set the rules.
+    replaced: Arc<BTreeSet<i64>>,
     /// The author of the last change.
     changed_by: String,
     label_bytes: usize,
+    table_bytes: usize,
+    rule_bytes: usize,
+}
+
+/// The facts that the process which took a change has added to it.
+#[derive(Clone, Debug, Default)]
+pub struct ChangeOrigin {
+    pub by: String,
+    /// Unix milliseconds.
+    pub at_ms: i64,
+    /// The times of the unknown versions that gateways had. A change that sets the rules replaces those.
+    pub replaced: BTreeSet<i64>,
 }
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum DescriptionsError {
     #[error(
-        "the tables and labels are at version {current}, last changed by {by:?}, but this change is based on version \
-         {given}; read them again, and repeat the change"
+        "the tables, labels, rules and receivers are at version {current}, last changed by {by:?}, but this change is \
+         based on version {given}; read them again, and repeat the change"
     )]
     Outdated { given: u64, current: u64, by: String },
-    #[error("a change of series has no version; send the one from GET /v1/descriptions")]
+    #[error("a change of series, rules or receivers has no version; send the one from GET /v1/descriptions")]
     NoVersion,
     #[error("{0} tables are more than the limit of {TABLES_MAX}; let one table match many series with *")]
     TooManyTables(usize),
@@ -53,49 +86,92 @@ pub enum DescriptionsError {
     Label { device: String, error: LabelError },
     #[error("the labels of all devices would have {0} bytes, and the limit is {LABEL_BYTES_MAX}; delete unused ones")]
     LabelsTooLarge(usize),
+    #[error("{0} rules are more than the limit of {RULES_MAX}; let one rule match many series with *")]
+    TooManyRules(usize),
+    #[error("the rules have {0} bytes, and the limit is {RULES_BYTES_MAX}; let one rule match many series with *")]
+    RulesTooLarge(usize),
+    #[error("rule {number}: {} {error}", error.key())]
+    Rule { number: usize, error: RuleError },
+    #[error("two {kind} have the name {name:?}; rename one of them")]
+    DuplicateName { kind: &'static str, name: String },
+    #[error("{0} receivers are more than the limit of {RECEIVERS_MAX}; let an Alertmanager route the alerts")]
+    TooManyReceivers(usize),
+    #[error("the receivers have {0} bytes, and the limit is {RECEIVERS_BYTES_MAX}; give them fewer CA certificates")]
+    ReceiversTooLarge(usize),
+    #[error("receiver {number}: {} {error}", error.key())]
+    Receiver { number: usize, error: ReceiverError },
 }
 
 /// The parts of a valid change that differ from the present state.
 pub struct Effect<'c> {
     tables: Option<&'c SeriesTables>,
     rules: Option<&'c Vec<Rule>>,
-    receivers: Option<&'c Vec<Receiver>>,
+    /// With their secrets.
+    receivers: Option<Vec<Receiver>>,
     /// The gateway, the name and all new labels of each device.
     devices: Vec<(&'c String, &'c String, Labels)>,
     label_bytes: usize,
 }
 
-/// The rules that apply unless an operator's rule has their name.
-const DEFAULT_RULES: [(&str, When, Severity); 5] = [
-    ("gateway-offline", When::Offline, Severity::Critical),
-    ("gateway-unhealthy", When::Unhealthy, Severity::Warning),
-    ("audit-gap", When::Gap, Severity::Critical),
-    ("disk-full", When::DiskFull, Severity::Warning),
-    ("not-storing", When::NotStoring, Severity::Critical),
-];
-
 impl Descriptions {
     /// Returns the operators' rules, and then the default ones that those do not replace. Some may be disabled.
     pub fn rules_with_defaults(&self) -> Vec<Rule> {
-        let mut rules = (*self.rules).clone();
-        for (name, when, severity) in DEFAULT_RULES {
-            if self.rules.iter().all(|rule| rule.name != name) {
-                rules.push(Rule { name: name.to_owned(), when, severity, ..Rule::default() });
-            }
-        }
-        rules
+        let defaults = default_rules().filter(|default| self.rules.iter().all(|rule| rule.name != default.name));
+        self.rules.iter().cloned().chain(defaults).collect()
     }
 
-    pub fn apply(&mut self, change: &DescriptionsChange, by: &str) -> Result<(), DescriptionsError> {
-        let Some(effect) = self.effect_of(change)? else { return Ok(()) };
+    /// Returns the part of `rules`, and of these tables and labels, that can affect `gateway`.
+    pub fn select(&self, rules: &[Rule], gateway: &str, Profile { groups, labels }: &Profile) -> RuleSet {
+        let no_devices = BTreeMap::new();
+        let device_labels = self.labels.get(gateway).unwrap_or(&no_devices);
+        RuleSet::for_gateway(rules, &self.tables, GatewayFacts { name: gateway, groups, labels, device_labels })
+    }
+
+    /// Returns a size as JSON that no result of [`Self::select`] exceeds.
+    pub fn selection_bytes_max(&self) -> usize {
+        /// Room for the gateway's own labels, and for the names of the fields.
+        const REST_BYTES: usize = 16 << 10;
+        // JSON escapes quotes and backslashes.
+        self.rule_bytes + self.table_bytes + 2 * self.label_bytes + REST_BYTES
+    }
+
+    /// Returns the name for a gateway's rules with `digest`, which were made from this version.
+    pub fn rules_version(&self, digest: u32) -> RulesVersion {
+        RulesVersion { version: self.version, changed_ms: self.changes_ms.last().copied().unwrap_or(0), digest }
+    }
+
+    /// Returns the version at which a rule was last changed, or 0 for a default rule.
+    pub fn version_of_rule(&self, name: &str) -> u64 {
+        self.rule_versions.get(name).copied().unwrap_or(0)
+    }
+
+    /// Returns whether the rules that a gateway reports were made from this version or an earlier one.
+    pub fn knows(&self, reported: RulesVersion) -> bool {
+        let Some(index) = reported.version.checked_sub(1) else { return true };
+        usize::try_from(index).is_ok_and(|index| self.changes_ms.get(index) == Some(&reported.changed_ms))
+    }
+
+    /// Returns `false` if the gateway may have rules that a restore has lost, and no operator has set the rules since.
+    pub fn may_replace(&self, reported: RulesVersion) -> bool {
+        // An unknown version is later than the backup, so a change with at least its number followed the restore.
+        let is_set_since = self.rules_version >= reported.version || self.replaced.contains(&reported.changed_ms);
+        reported.digest == 0 || self.knows(reported) || is_set_since
+    }
+
+    pub fn apply(&mut self, change: &DescriptionsChange, origin: ChangeOrigin) -> Result<(), DescriptionsError> {
+        let Some(effect) = self.effect_of(change, &origin)? else { return Ok(()) };
+        self.version += 1;
         if let Some(tables) = effect.tables {
             self.tables = Arc::new(tables.clone());
+            self.table_bytes = json_bytes(tables);
+            self.tables_version = self.version;
         }
         if let Some(rules) = effect.rules {
-            self.rules = Arc::new(rules.clone());
+            self.set_rules(rules);
+            self.replaced = Arc::new(origin.replaced);
         }
         if let Some(receivers) = effect.receivers {
-            self.receivers = Arc::new(receivers.clone());
+            self.receivers = Arc::new(receivers);
         }
         for (gateway, device, labels) in effect.devices {
             let all = Arc::make_mut(&mut self.labels);
@@ -110,20 +186,29 @@ impl Descriptions {
             }
         }
         self.label_bytes = effect.label_bytes;
-        self.version += 1;
-        by.clone_into(&mut self.changed_by);
+        Arc::make_mut(&mut self.changes_ms).push(origin.at_ms);
+        self.changed_by = origin.by;
         Ok(())
     }
 
     /// Returns `None` if `change` would change nothing. Its version then does not matter, so a request can be repeated.
-    pub fn effect_of<'c>(&self, change: &'c DescriptionsChange) -> Result<Option<Effect<'c>>, DescriptionsError> {
-        if let Some(tables) = &change.series {
-            change.version.ok_or(DescriptionsError::NoVersion)?;
-            check_tables(tables)?;
+    pub fn effect_of<'c>(
+        &self,
+        change: &'c DescriptionsChange,
+        origin: &ChangeOrigin,
+    ) -> Result<Option<Effect<'c>>, DescriptionsError> {
+        if change.version.is_none() && (change.series.is_some() || change.rules.is_some() || change.receivers.is_some())
+        {
+            return Err(DescriptionsError::NoVersion);
         }
+        change.series.iter().try_for_each(check_tables)?;
+        change.rules.iter().try_for_each(|rules| check_rules(rules))?;
+        let receivers = change.receivers.as_deref().map(|receivers| self.complete(receivers)).transpose()?;
+
         let tables = change.series.as_ref().filter(|tables| **tables != *self.tables);
-        let rules = change.rules.as_ref().filter(|rules| **rules != *self.rules);
-        let receivers = change.receivers.as_ref().filter(|receivers| **receivers != *self.receivers);
+        let replaces_more = !origin.replaced.is_subset(&self.replaced);
+        let rules = change.rules.as_ref().filter(|rules| **rules != *self.rules || replaces_more);
+        let receivers = receivers.filter(|receivers| *receivers != *self.receivers);
         let mut effect = Effect { tables, rules, receivers, devices: Vec::new(), label_bytes: self.label_bytes };
         for (gateway, device, changes) in labels::devices(&change.labels) {
             let old = labels::of_device(&self.labels, gateway, device);
@@ -136,7 +221,7 @@ impl Descriptions {
                 effect.devices.push((gateway, device, new));
             }
         }
-        if tables.is_none() && rules.is_none() && receivers.is_none() && effect.devices.is_empty() {
+        if tables.is_none() && rules.is_none() && effect.receivers.is_none() && effect.devices.is_empty() {
             return Ok(None);
         }
         if let Some(given) = change.version.filter(|given| *given != self.version) {
@@ -147,6 +232,64 @@ impl Descriptions {
         }
         Ok(Some(effect))
     }
+
+    fn set_rules(&mut self, rules: &[Rule]) {
+        let old: BTreeMap<&String, &Rule> = self.rules.iter().map(|rule| (&rule.name, rule)).collect();
+        let mut versions = BTreeMap::new();
+        for rule in rules {
+            let is_unchanged = old.get(&rule.name) == Some(&rule);
+            let version = if is_unchanged { self.version_of_rule(&rule.name) } else { self.version };
+            versions.insert(rule.name.clone(), version);
+        }
+        self.rule_versions = Arc::new(versions);
+        self.rules = Arc::new(rules.to_vec());
+        self.rule_bytes = json_bytes(&rules);
+        self.rules_version = self.version;
+    }
+
+    /// Checks `changes`, and adds the stored secrets that they leave out.
+    fn complete(&self, changes: &[Receiver]) -> Result<Vec<Receiver>, DescriptionsError> {
+        if changes.len() > RECEIVERS_MAX {
+            return Err(DescriptionsError::TooManyReceivers(changes.len()));
+        }
+        let mut receivers = Vec::new();
+        for (index, change) in changes.iter().enumerate() {
+            let completed = change.completed(self.receivers.iter().find(|stored| stored.name == change.name));
+            receivers.push(completed.map_err(|error| DescriptionsError::Receiver { number: index + 1, error })?);
+        }
+        check_unique("receivers", receivers.iter().map(|receiver| &receiver.name))?;
+        match json_bytes(&receivers) {
+            bytes if bytes > RECEIVERS_BYTES_MAX => Err(DescriptionsError::ReceiversTooLarge(bytes)),
+            _ => Ok(receivers),
+        }
+    }
+}
+
+pub fn check_rules(rules: &[Rule]) -> Result<(), DescriptionsError> {
+    if rules.len() > RULES_MAX {
+        return Err(DescriptionsError::TooManyRules(rules.len()));
+    }
+    for (index, rule) in rules.iter().enumerate() {
+        rule.check().map_err(|error| DescriptionsError::Rule { number: index + 1, error })?;
+    }
+    check_unique("rules", rules.iter().map(|rule| &rule.name))?;
+    match json_bytes(&rules) {
+        bytes if bytes > RULES_BYTES_MAX => Err(DescriptionsError::RulesTooLarge(bytes)),
+        _ => Ok(()),
+    }
+}
+
+fn check_unique<'n>(kind: &'static str, mut names: impl Iterator<Item = &'n String>) -> Result<(), DescriptionsError> {
+    let mut seen = BTreeSet::new();
+    match names.find(|name| !seen.insert(*name)) {
+        Some(name) => Err(DescriptionsError::DuplicateName { kind, name: name.clone() }),
+        None => Ok(()),
+    }
+}
+
+fn json_bytes(value: &impl Serialize) -> usize {
+    // Serializing strings and numbers cannot fail.
+    serde_json::to_vec(value).unwrap_or_default().len()
 }
 
 fn check_tables(tables: &SeriesTables) -> Result<(), DescriptionsError> {
@@ -156,7 +299,7 @@ fn check_tables(tables: &SeriesTables) -> Result<(), DescriptionsError> {
     for (index, table) in tables.0.iter().enumerate() {
         table.check().map_err(|error| DescriptionsError::Table { number: index + 1, error })?;
     }
-    let bytes = serde_json::to_vec(tables).map_or(usize::MAX, |json| json.len());
+    let bytes = json_bytes(tables);
     if bytes > TABLES_BYTES_MAX {
         return Err(DescriptionsError::TablesTooLarge(bytes));
     }
@@ -178,7 +321,8 @@ mod tests {
     use super::*;
 
     fn apply(state: &mut Descriptions, change: Value) -> Result<u64, DescriptionsError> {
-        state.apply(&serde_json::from_value(change).unwrap(), "anna").map(|()| state.version)
+        let origin = ChangeOrigin { by: "anna".into(), ..ChangeOrigin::default() };
+        state.apply(&serde_json::from_value(change).unwrap(), origin).map(|()| state.version)
     }
 
     #[test]
@@ -206,6 +350,30 @@ mod tests {
         assert_eq!(apply(&mut state, change("a", "")), Ok(2));
         assert!(state.labels.is_empty());
         assert_eq!(apply(&mut state, change("b", &place)), Ok(3));
+    }
+
+    #[test]
+    fn invalid_rules_and_receivers_are_refused_whole() {
+        let refuse = |key: &str, count: usize, item: &dyn Fn(usize) -> Value| {
+            let items: Vec<Value> = (0..count).map(item).collect();
+            apply(&mut Descriptions::default(), json!({ "version": 0, key: items })).unwrap_err().to_string()
+        };
+        let rule = |n: usize| json!({ "name": n.to_string(), "series": "x".repeat(256), "above": 1 });
+        let ca = "-----BEGIN CERTIFICATE-----".repeat(1000);
+        let receiver = |n: usize| json!({ "name": n.to_string(), "url": "https://a", "ca": ca });
+        for (refusal, start) in [
+            (refuse("rules", 1001, &rule), "1001 rules are more"),
+            (refuse("rules", 1000, &rule), "the rules have"),
+            (refuse("rules", 2, &|_| rule(7)), "two rules have the name \"7\""),
+            (refuse("rules", 1, &|_| json!({ "name": "a" })), "rule 1: series is missing"),
+            (refuse("receivers", 101, &receiver), "101 receivers are more"),
+            (refuse("receivers", 100, &receiver), "the receivers have"),
+            (refuse("receivers", 2, &|_| receiver(7)), "two receivers have the name"),
+            (refuse("receivers", 1, &|_| json!({ "name": "a" })), "receiver 1: url is not"),
+        ] {
+            assert!(refusal.starts_with(start), "{refusal}");
+        }
+        assert_eq!(apply(&mut Descriptions::default(), json!({ "rules": [] })), Err(DescriptionsError::NoVersion));
     }
 
     #[test]

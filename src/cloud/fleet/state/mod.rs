@@ -2,9 +2,10 @@
 //! gateway reports. [pure]
 //!
 //! A gateway is *fresh* while the leader has yet to look at it. A report makes it fresh, and so does a change that may
-//! call for another assignment or device list.
+//! call for another assignment, device list or alert rule.
 
 mod ahead;
+pub mod alert_rules;
 pub mod descriptions;
 pub mod device_lists;
 pub mod documents;
@@ -21,7 +22,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use self::ahead::AheadCheck;
-use self::descriptions::Descriptions;
+use self::alert_rules::{AlertRuleCheck, SelectionCache};
+use self::descriptions::{ChangeOrigin, Descriptions, DescriptionsError};
 use self::device_lists::DeviceListCheck;
 use self::documents::{DocumentUpdate, Documents, UploadInfo};
 use self::layers::Layers;
@@ -34,6 +36,7 @@ use self::reports::rejection::ReportRejection;
 use self::reports::{Fleet, LogContext};
 use self::rollout::{Audience, Author, Event, EventKind, EventRejection, GatewayName, Rollouts, TargetDigest, UnixMs};
 use self::trust_check::TrustCheck;
+use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::assignment::GATEWAY_BYTES_MAX;
 use tidegate_fleet::artifact::{Rejection, Sha256Digest, TrustStore};
@@ -58,6 +61,9 @@ pub struct ControlState {
     pub answers: Answers,
     /// Gateways whose device lists may differ from those of the cloud. Used only by the leader.
     pub lists_to_check: BTreeSet<GatewayName>,
+    /// The same for alert rules.
+    pub rules_to_check: BTreeSet<GatewayName>,
+    selections: SelectionCache,
     /// Set if the keys topic has a record that only a newer Tidegate version can read.
     pub newer_record: Option<String>,
     /// The progress that gateways have reported, with their names, waiting to be passed to the delivery audit.
@@ -91,6 +97,11 @@ impl ControlState {
 
     pub fn device_lists(&self) -> DeviceListCheck<'_> {
         DeviceListCheck { members: &self.members, documents: &self.documents, fleet: &self.fleet }
+    }
+
+    pub fn alert_rules(&self) -> AlertRuleCheck<'_> {
+        let Self { members, descriptions, fleet, selections, .. } = self;
+        AlertRuleCheck { members, descriptions, fleet, selections }
     }
 
     pub fn ahead(&self) -> AheadCheck<'_> {
@@ -175,6 +186,26 @@ impl ControlState {
         Ok(stored)
     }
 
+    /// Applies a change of the descriptions, and queues the gateways whose alert rules it may affect.
+    pub fn apply_descriptions(
+        &mut self,
+        change: &DescriptionsChange,
+        origin: ChangeOrigin,
+    ) -> Result<(), DescriptionsError> {
+        self.descriptions.apply(change, origin)?;
+        if change.rules.is_some() || change.series.is_some() {
+            self.selections = SelectionCache::default();
+            self.rules_to_check.extend(self.fleet.after(None).map(|(gateway, _)| gateway.clone()));
+        }
+        for gateway in change.labels.keys().map(|gateway| GatewayName::from(gateway.as_str())) {
+            self.selections.forget(&gateway);
+            if self.fleet.get(&gateway).is_some() {
+                self.rules_to_check.insert(gateway);
+            }
+        }
+        Ok(())
+    }
+
     /// Applies a record of the keys topic, and returns the gateways that it has changed. If the record takes a
     /// gateway's key away, as a revocation does, what that gateway has reported is discarded.
     pub fn apply_record(&mut self, record: Record) -> Result<Vec<GatewayName>, Refused> {
@@ -195,7 +226,8 @@ impl ControlState {
             self.excluded_at.insert(gateway.clone(), self.records);
         }
         for gateway in &effects.changed {
-            // New groups may bring a rollout.
+            // New groups may bring a rollout, or other alert rules.
+            self.selections.forget(gateway);
             self.fleet.mark_fresh(gateway);
         }
         Ok(effects.changed)

@@ -1,21 +1,31 @@
-//! Appends changes of the `[[series]]` tables and the devices' labels to their topic, and applies those that are read.
+//! Appends changes of tables, labels, alert rules and receivers to their topic, and applies those that are read.
+//!
+//! The topic has the receivers' secrets. Like the keys topic, it is in a namespace that no gateway may read.
 
 use std::sync::Arc;
 
 use super::error::{AppendError, RequestError};
 use super::progress::Topic;
 use super::replica::Replica;
-use crate::fleet::state::descriptions::{Descriptions, DescriptionsError};
+use crate::fleet::state::alert_rules::RuleTargets;
+use crate::fleet::state::descriptions::{ChangeOrigin, Descriptions, DescriptionsError};
+use crate::fleet::state::reports::ReportedState;
 use crate::topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
 use tidegate_api::descriptions::DescriptionsChange;
+use tidegate_api::rules::GatewayNames;
 
 /// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
 /// Message property with the version of the payload's format. A Tidegate that adds a key must raise it.
 const FORMAT: &str = "tg_format";
-const FORMAT_VERSION: &str = "1";
+const FORMAT_VERSION: &str = "2";
+/// The first format has neither rules nor receivers.
+const READABLE_FORMATS: [&str; 2] = ["1", FORMAT_VERSION];
+/// Message properties with the other fields of [`ChangeOrigin`], as JSON.
+const AT_MS: &str = "tg_at_ms";
+const REPLACED: &str = "tg_replaced";
 
-const NEWER_CHANGE: &str = "a newer Tidegate has changed the series tables or labels; upgrade this process";
+const NEWER_CHANGE: &str = "a newer Tidegate has changed the tables, labels, rules or receivers; upgrade this process";
 
 pub struct DescriptionsTopic {
     replica: Arc<Replica>,
@@ -37,10 +47,29 @@ impl DescriptionsTopic {
         Ok(shared.state.descriptions.clone())
     }
 
+    /// Fails like [`Self::current`], and until this process knows the gateways.
+    pub fn rule_targets(&self) -> Result<RuleTargets, RequestError> {
+        self.current()?;
+        self.replica.require_read(Topic::Keys)?;
+        let now_ms = self.replica.now_ms();
+        let is_current =
+            |reported: &ReportedState| reported.is_online(now_ms, self.replica.present_ms) && !reported.has_backlog();
+        Ok(self.replica.with(|state| state.alert_rules().targets(|name| state.fleet.get(name).is_some_and(is_current))))
+    }
+
+    /// Returns the gateways that keep rules which this cloud does not know, until the next change of the rules.
+    pub fn held_gateways(&self) -> GatewayNames {
+        self.replica.with(|state| state.alert_rules().held())
+    }
+
     /// Appends `change` unless it has no effect, and waits until this process has read it back. Returns the result.
     pub async fn change(&self, change: &DescriptionsChange, by: &str) -> Result<Descriptions, RequestError> {
         let current = self.current()?;
-        match current.effect_of(change) {
+        let mut origin = ChangeOrigin { by: by.to_owned(), at_ms: self.replica.clock.unix_ms(), ..Default::default() };
+        if change.rules.is_some() {
+            origin.replaced = self.replica.with(|state| state.alert_rules().unknown_versions());
+        }
+        match current.effect_of(change, &origin) {
             Ok(Some(_)) => {}
             // The caller has read a newer version from another process, so only the topic's order can decide.
             Ok(None) | Err(DescriptionsError::Outdated { .. }) if change.version > Some(current.version) => {}
@@ -49,7 +78,12 @@ impl DescriptionsTopic {
         }
         let message = OutgoingMessage {
             key: "change".to_owned(),
-            properties: vec![(BY, by.to_owned()), (FORMAT, FORMAT_VERSION.to_owned())],
+            properties: vec![
+                (BY, origin.by),
+                (FORMAT, FORMAT_VERSION.to_owned()),
+                (AT_MS, origin.at_ms.to_string()),
+                (REPLACED, serde_json::to_string(&origin.replaced).map_err(RequestError::invalid)?),
+            ],
             payload: serde_json::to_vec(change).map_err(RequestError::invalid)?.into(),
         };
         Ok(self.writer.write(message, AppendError::NotReadBack).await??)
@@ -59,19 +93,30 @@ impl DescriptionsTopic {
         let change = serde_json::from_slice::<DescriptionsChange>(entry.payload.as_deref().unwrap_or_default());
         let mut shared = self.replica.lock();
         shared.progress.descriptions.problem = None;
-        let descriptions = &mut shared.state.descriptions;
-        if entry.property(FORMAT).is_some_and(|format| format != FORMAT_VERSION) {
+        let state = &mut shared.state;
+        if entry.property(FORMAT).is_some_and(|format| !READABLE_FORMATS.contains(&format)) {
             tracing::error!("{NEWER_CHANGE}");
-            descriptions.has_newer_change = true;
+            state.descriptions.has_newer_change = true;
             return;
         }
         match change {
             Ok(change) => {
-                let applied = descriptions.apply(&change, entry.property(BY).unwrap_or_default());
-                self.writer.notify(entry, applied.map(|()| descriptions.clone()));
+                let applied = state.apply_descriptions(&change, origin_of(entry));
+                self.writer.notify(entry, applied.map(|()| state.descriptions.clone()));
             }
-            Err(error) => tracing::warn!(%error, "skipping an invalid message in the descriptions topic"),
+            // The error's text can quote a secret.
+            Err(error) => {
+                tracing::warn!(column = error.column(), "skipping an invalid message in the descriptions topic")
+            }
         }
+    }
+}
+
+fn origin_of(entry: &Entry) -> ChangeOrigin {
+    ChangeOrigin {
+        by: entry.property(BY).unwrap_or_default().to_owned(),
+        at_ms: entry.property(AT_MS).and_then(|text| text.parse().ok()).unwrap_or_default(),
+        replaced: entry.property(REPLACED).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default(),
     }
 }
 

@@ -8,6 +8,7 @@ pub(super) mod metrics;
 pub(super) mod models;
 pub mod problems;
 mod rollouts;
+pub mod rules;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -100,6 +100,13 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
             error.to_string(),
         ));
     }
+    if let Some(obstacle) = state.alert_rules().obstacle(gateway) {
+        problems.push(Problem::warning(
+            "rules-blocked",
+            "It does not get the fleet's alert rules",
+            obstacle.to_string(),
+        ));
+    }
     if let Some(former) = abandoned_name(state, gateway, now_ms, present_ms) {
         let detail = format!(
             "It has lost the key of {former}. If nobody has rewritten its card, its data directory does not \

@@ -112,6 +112,15 @@ impl Catalog<'_> {
         select_all(self.sql, query, params![gateway, NAMED_MAX], DeviceRow::from_row)
     }
 
+    /// Returns the devices that follow the one with `id`.
+    pub fn devices_after(&self, id: i64, limit: i64) -> Result<Vec<DeviceRow>> {
+        select_all(self.sql, "select * from devices where id > ? order by id limit ?", [id, limit], DeviceRow::from_row)
+    }
+
+    pub fn series_names(&self, device_id: i64) -> Result<Vec<String>> {
+        select_all(self.sql, "select name from series where device = ?", [device_id], |row| row.get(0))
+    }
+
     /// Returns the IDs and names of the series that follow the one with `id`.
     pub(super) fn series_after(&self, id: i64, limit: i64) -> Result<Vec<(i64, SeriesNames)>> {
         let query = "select series.id, gateway, devices.name as device, series.name as series

@@ -44,6 +44,9 @@ const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
 /// Maximum number of lanes stored per gateway.
 const LANES_MAX: usize = 32;
 
+/// Number of waiting events from which a lane has a backlog. Fewer may just be in flight.
+const BACKLOG_MIN: u64 = 64;
+
 /// Number of runs per lane whose progress is kept.
 const RUNS_KEPT: usize = 4;
 
@@ -302,6 +305,10 @@ impl ReportedState {
     /// Returns whether several running machines use this gateway's name.
     pub fn has_duplicate_identity(&self, now_ms: u64) -> bool {
         self.processes.concurrent(now_ms) > 1
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        self.lanes.iter().any(|lane| lane.events >= BACKLOG_MIN)
     }
 
     fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {

@@ -1,5 +1,9 @@
 //! `tidegate alerts`: lists, acknowledges, silences and tests the cloud's alerts.
 
+mod dry_run;
+mod receivers;
+mod rules;
+
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
@@ -16,6 +20,8 @@ pub const AFTER: &str = "\
 Gateways judge the readings, and the cloud watches gateways, the audit and its own storage. An alert is sent again until
 somebody acknowledges it, or it ends.
 
+  tidegate alerts set freezer-warm --series temp --above -15 --for 10min
+  tidegate alerts receivers set phone --url https://ntfy.example/plant-7 --format text
   tidegate alerts test
   tidegate alerts ack freezer-warm --device freezer-2
   tidegate alerts silence gateway-offline --gateway press-7 --for 2d --reason \"being moved\"
@@ -36,6 +42,8 @@ pub struct AlertsArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 enum AlertsCommand {
+    #[command(flatten)]
+    Rules(rules::RulesCommand),
     /// Stop the repeats of a rule's alerts that fire now
     Ack {
         /// Name of the rule; * matches any characters, here and in the options
@@ -111,6 +119,7 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
             at.client()?.delete::<Silence>(&format!("/v1/alerts/silences/{}", encode(id)))?;
             "the silence has ended\n".to_owned()
         }
+        Some(AlertsCommand::Rules(command)) => return rules::run(command),
         Some(AlertsCommand::Test(at)) => return test(at),
     };
     print(&out);
