@@ -114,6 +114,7 @@ fn restored_server_holds_its_older_rules_back_until_an_operator_applies_them() {
     center.server.wait_until("/v1/gateways/store", is_blocked);
     // This change has the number of the lost one. The answer to a later request shows that no rules went before it.
     center.run("devices set freezer --gateway store --label place=Bonn", 0);
+    // The request has the position in its topic that the lost rules had.
     center.run("gateways logs store", 0);
     assert!(center.run("alerts rules", 0).contains("store: this cloud does not know the rules there"));
     wait_firing(&mut store, &["door freezer", "warm freezer"]);

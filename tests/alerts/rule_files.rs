@@ -46,7 +46,7 @@ fn file_of_rules_is_applied_once_and_overwrites_nobody_unasked() {
 fn receivers_need_an_admin_and_their_secrets_never_come_back() {
     let mut center = Center::start();
     let admin = center.server.token();
-    let operators = center.server.path("cloud/operators.toml");
+    let operators = center.server.path("operators.toml");
     let otto = format!("otto = {{ role = \"operator\", token = \"{}\" }}\n", Sha256Digest::of(b"otto"));
     fs::write(&operators, otto + &fs::read_to_string(&operators).unwrap()).unwrap();
     let password = center.file("password", "s3cret-password\n");

@@ -87,7 +87,7 @@ impl LinkCore {
                 return self.return_permits(LinkChannel::Commands, &entry, now, out);
             }
         };
-        match self.unacked.arrived(&entry.id, entry.consumer, messages.len(), entry.permits.unwrap_or(1)) {
+        match self.unacked.arrived(&entry.id, entry.consumer, &messages, entry.permits.unwrap_or(1)) {
             EntryStatus::New => {
                 let key = unacked::key(&entry.id);
                 out.extend(messages.into_iter().map(|bytes| Effect::Command(bytes, key)));

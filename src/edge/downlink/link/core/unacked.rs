@@ -2,8 +2,10 @@
 //! redelivery and when to return flow permits. [pure]
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use pulsar::message::proto::MessageIdData;
 
 use crate::link::COMMANDS_MAX;
@@ -27,6 +29,8 @@ pub fn key(id: &MessageIdData) -> Key {
 #[derive(Debug)]
 struct UnackedEntry {
     id: MessageIdData,
+    /// A hash of its messages.
+    digest: u64,
     /// Number of messages in this Pulsar entry that are still being processed.
     left: usize,
     needs_redelivery: bool,
@@ -61,8 +65,8 @@ pub struct AckInstruction {
 #[derive(Debug, Default)]
 pub struct UnackedCommands {
     entries: BTreeMap<Key, UnackedEntry>,
-    /// Positions of the most recently acknowledged entries.
-    acked: VecDeque<Key>,
+    /// Positions and digests of the most recently acknowledged entries. A restored broker uses positions again.
+    acked: VecDeque<(Key, u64)>,
     /// Time at which to request redelivery of entries that were not stored.
     redeliver_at: Option<Instant>,
     /// Pulsar flow permits to return to the broker with the next redelivery request.
@@ -70,8 +74,8 @@ pub struct UnackedCommands {
 }
 
 impl UnackedCommands {
-    /// Starts tracking a Pulsar entry that contains `messages` commands, and returns whether it is new or a redelivery.
-    pub fn arrived(&mut self, id: &MessageIdData, consumer: u64, messages: usize, permits: i32) -> EntryStatus {
+    /// Starts tracking a Pulsar entry with the commands in `messages`, and returns whether it is new or a redelivery.
+    pub fn arrived(&mut self, id: &MessageIdData, consumer: u64, messages: &[Bytes], permits: i32) -> EntryStatus {
         let key = key(id);
         if let Some(entry) = self.entries.get_mut(&key) {
             if entry.consumer == consumer {
@@ -82,14 +86,16 @@ impl UnackedCommands {
             entry.permits = permits;
             return EntryStatus::InProgress { permits: 0 };
         }
-        if self.acked.contains(&key) {
+        let digest = BuildHasherDefault::<DefaultHasher>::default().hash_one(messages);
+        if self.acked.contains(&(key, digest)) {
             return EntryStatus::Acknowledged;
         }
         if self.entries.len() >= COMMANDS_MAX {
             return EntryStatus::TooMany;
         }
+        let left = messages.len();
         self.entries
-            .insert(key, UnackedEntry { id: id.clone(), left: messages, needs_redelivery: false, consumer, permits });
+            .insert(key, UnackedEntry { id: id.clone(), digest, left, needs_redelivery: false, consumer, permits });
         EntryStatus::New
     }
 
@@ -112,7 +118,7 @@ impl UnackedCommands {
         }
         let entry = self.entries.remove(&key)?;
         if !entry.needs_redelivery {
-            self.acked.push_back(key);
+            self.acked.push_back((key, entry.digest));
             if self.acked.len() > ACKED_MAX {
                 self.acked.pop_front();
             }
