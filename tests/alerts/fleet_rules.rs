@@ -7,6 +7,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::center::{Center, RULES, send, status_of, wait_firing};
+use crate::cloud::history::start_site;
 
 const LOCAL_RULE: &str = "[[alert]]\nname = \"warm\"\nseries = \"temp\"\nabove = 0\n";
 
@@ -70,6 +71,19 @@ fn rules_follow_groups_labels_and_tables_and_leave_local_rules_alone() {
     let action = json!({ "alert-rules": { "version": { "version": 9, "changed_ms": 9, "digest": 9 }, "rules": {} } });
     let path = "/v1/gateways/store/requests";
     assert_eq!(center.request(&center.server.token(), "POST", path, &json!({ "action": action })).0, 422);
+}
+
+#[test]
+fn rule_warns_of_series_that_no_joined_gateway_has() {
+    let site = start_site("rules-unjoined", "");
+    let stranger = site.new_gateway("stranger").start();
+    for gateway in [&site.gateways[0], &stranger] {
+        send(gateway, "freezer", &json!({ "temp": -5 }));
+    }
+    site.wait(0, "/v1/devices", |page| page["total"] == 2);
+    let (_, _, warnings) = site.cli(0, &["alerts", "set", "warm", "--series", "temp", "--above", "-15"]);
+    assert!(warnings.contains("1 came from other producers or from gateways that have not joined"));
+    assert_eq!(status_of(&site.get(0, RULES), "warm")["watched"]["count"], 1);
 }
 
 #[test]

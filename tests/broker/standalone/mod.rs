@@ -157,6 +157,15 @@ fn cli_commands_work_against_running_standalone_without_any_options() {
 }
 
 #[test]
+fn rule_set_by_command_reaches_the_gateway_of_a_standalone() {
+    let mut workspace = Workspace::new();
+    workspace.start("standalone");
+    workspace.succeed("alerts set hot --series temperature --above 30");
+    workspace.post(31);
+    workspace.wait("the alert", |workspace| workspace.run("alerts").1.contains("temperature is 31, above 30"));
+}
+
+#[test]
 fn standalone_accepts_pushes_models_and_commands_without_any_setup() {
     let mut workspace = Workspace::new();
     // A login for another cloud must not take over the commands in this directory.
