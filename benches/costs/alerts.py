@@ -99,7 +99,7 @@ def flood():
     cloud, [quiet, noisy] = start_site(False, ["quiet", "noisy"])
 
     def send():
-        for n in itertools.count():
+        for n in itertools.takewhile(lambda _: not is_done.is_set(), itertools.count()):
             # Each new device starts and ends 200 episodes.
             readings = [(f"noisy-{n}", {f"s{s}": value for s in range(20)}) for value in (2, 0)]
             post(noisy, readings + [("meter", {"power": n})] * 200)
@@ -108,10 +108,14 @@ def flood():
         return json.loads(request(cloud.http, f"/v1/audit?lane={lane}"))["totals"]["delivered"]
 
     begun = time.monotonic()
-    threading.Thread(target=send, daemon=True).start()
+    is_done = threading.Event()
+    sender = threading.Thread(target=send, daemon=True)
+    sender.start()
     time.sleep(5)
     seconds = measure(quiet)
     rates = [round(stored(lane) / (time.monotonic() - begun)) for lane in ("episodes", "telemetry")]
+    is_done.set()
+    sender.join()
     table(["Median", "Maximum", "Transitions/s", "Readings/s"], [seconds + rates])
 
 
