@@ -165,6 +165,22 @@ fn device_with_too_many_alerts_is_a_problem_and_hides_no_other() {
 }
 
 #[test]
+fn episode_takes_the_room_of_old_telemetry_in_a_full_outbox() {
+    let outbox = "[outbox]\nmax_bytes = \"16MiB\"\n[[lane]]\nname = \"telemetry\"\non_full = \"drop-oldest\"\n";
+    let mut gateway =
+        with_rules(&format!("{outbox}{WARM}[[alert]]\nname = \"any\"\nseries = \"s*\"\nabove = 0\n")).start();
+    for _ in 0..100 {
+        post(&gateway, "camera", &json!({"picture": "x".repeat(200_000)}));
+    }
+    let bad: Value = (0..200).map(|n| (format!("s{n:0200}"), json!(1))).collect();
+    for n in 0..10 {
+        post(&gateway, &format!("loud-{n}"), &bad);
+    }
+    let last_seq = |status: &Value| status["lanes"][1]["last_seq"].as_u64();
+    gateway.wait_status("to store all episodes", |status| last_seq(status) == Some(2000));
+}
+
+#[test]
 fn state_is_encrypted_with_the_outbox_and_rebuilt_if_it_is_damaged() {
     let builder = Gateway::builder();
     let key_file = builder.dir().join("outbox.key");

@@ -76,6 +76,14 @@ pub enum OnFull {
 }
 
 impl Lane {
+    /// Returns the settings of the lane for episodes, or of a removed lane that still has a backlog. Neither has a limit
+    /// of its own, and the events of neither are evicted.
+    pub fn unconfigured(name: &str) -> Self {
+        let default = Self::default();
+        let priority = if name == EPISODES_LANE { 1 } else { default.priority };
+        Self { name: name.to_owned(), priority, on_full: OnFull::Refuse, ..default }
+    }
+
     /// Returns the lane's line for `tidegate doctor config`.
     pub(super) fn describe(&self, linger: Duration) -> String {
         let mut matched: Vec<String> =

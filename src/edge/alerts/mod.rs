@@ -37,7 +37,7 @@ use tidegate_fleet::alerts::{AlertStatus, RulesVersion};
 use tidegate_fleet::health::Problem;
 use tidegate_identity::Authenticator;
 use tidegate_readings::rules::{Episode, RuleSet};
-use tidegate_storage::outbox::Outbox;
+use tidegate_storage::outbox::{LaneStatus, Outbox};
 
 /// Time for which a start waits until the events from before a crash are judged.
 const START_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -240,6 +240,12 @@ impl Alerts {
                     problems.push(problem);
                 }
             }
+        }
+        let has_rules = |watcher: &WatcherHandle| !lock(&watcher.shared).state.evaluator.rules().is_empty();
+        let is_refusing = |lane: &LaneStatus| lane.refusing.is_some() && lane.lane != EPISODES_LANE;
+        if self.watchers().into_iter().any(has_rules) && self.context.parts.outbox.status().iter().any(is_refusing) {
+            let detail = "they see only stored events; give the full lane on_full = \"drop-oldest\" or \"thin\"";
+            problems.push(Problem::error("alerts-limited", "Alert rules do not see rejected events", detail));
         }
         problems
     }

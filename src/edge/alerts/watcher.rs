@@ -32,8 +32,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 /// A save is due sooner once this many times the file's size has been read, so that saving costs 1% of the writes.
 const READ_PER_SAVED_BYTE: usize = 100;
 const READ_BYTES_MIN: usize = 4 << 20;
-/// Time after an append at which the file stops listing its transitions. The outbox drops repeats for longer.
-const SAVE_AFTER_APPEND: Duration = Duration::from_secs(30);
+/// Time after an append at which the file stops listing its transitions. A crash before then repeats them.
+const SAVE_AFTER_APPEND: Duration = Duration::from_secs(2);
 /// Pause between two saves for transitions, and the size of a file that adds a millisecond to it.
 const STORE_PAUSE_MIN: Duration = Duration::from_millis(200);
 const FILE_BYTES_PER_PAUSE_MS: usize = 100;
@@ -479,7 +479,7 @@ impl Watcher {
                 if shared.file_error.replace(error.to_string()).is_none() {
                     tracing::warn!(%error, "cannot save the state of alerts; they are still raised");
                 }
-                self.schedule.save_by(now + SAVE_AFTER_APPEND);
+                self.schedule.save_by(now + STORE_RETRY);
             }
             None => {}
         }

@@ -144,7 +144,7 @@ impl SharedSchedule {
             state.lane(&lane.name);
         }
         for number in 0..state.lanes.len() {
-            let unconfigured = unconfigured_lane(&state.lanes[number].name);
+            let unconfigured = edge::Lane::unconfigured(&state.lanes[number].name);
             let lane = config.lanes.iter().find(|lane| lane.name == unconfigured.name).unwrap_or(&unconfigured);
             state.schedule.set_share(number, lane_share(lane));
             let of = &mut state.lanes[number];
@@ -270,13 +270,6 @@ impl DataLimit for UserLimit {
     }
 }
 
-/// Returns the settings of the lane for episodes, or of a removed lane that still has a backlog. Neither has limits.
-fn unconfigured_lane(name: &str) -> edge::Lane {
-    let default = edge::Lane::default();
-    let priority = if name == tidegate_config::EPISODES_LANE { 1 } else { default.priority };
-    edge::Lane { name: name.to_owned(), priority, ..default }
-}
-
 fn lane_share(lane: &edge::Lane) -> LaneShare {
     LaneShare { priority: lane.priority, weight: lane.weight, rate: lane.max_rate }
 }
@@ -298,7 +291,7 @@ impl ScheduleState {
             return known;
         }
         let used = self.saved.remove(name).unwrap_or_default();
-        let lane = unconfigured_lane(name);
+        let lane = edge::Lane::unconfigured(name);
         let name = name.to_owned();
         let budget = DataBudget::new(used);
         let counted = Counted::default();

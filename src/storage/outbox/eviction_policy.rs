@@ -31,7 +31,7 @@ pub struct EvictionPolicy {
 }
 
 impl Default for EvictionPolicy {
-    /// Returns the policy for a lane that was removed from the configuration. Its events are never evicted.
+    /// Returns the policy of a lane that is being opened. Its events are never evicted.
     fn default() -> Self {
         Self { on_full: OnFull::Refuse, ..Self::from(&Lane::default()) }
     }

@@ -165,6 +165,7 @@ impl OutboxFollower {
     pub fn release(&self, mut positions: Positions) {
         positions.insert(self.except.to_owned(), Seq::MAX);
         *lock(&self.hold.0) = positions;
+        self.outbox.0.context.maintenance.schedule();
     }
 
     /// Returns whether events have left the disk before they were read, since the last call.

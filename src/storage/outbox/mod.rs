@@ -419,7 +419,8 @@ impl Outbox {
         let next_stores = lanes_open.len() as u64 * 2 * segment::OVERHEAD_BYTES;
         let mut rest = 0;
         for lane in lanes_open {
-            let policy = lanes.iter().find(|l| l.name == lane.name).map(EvictionPolicy::from).unwrap_or_default();
+            let unconfigured = edge::Lane::unconfigured(&lane.name);
+            let policy = EvictionPolicy::from(lanes.iter().find(|l| l.name == lane.name).unwrap_or(&unconfigured));
             let segment_bytes = lane.settings.segment_bytes_max;
             rest = rest.max(match policy.on_full {
                 OnFull::Refuse => 0,
@@ -549,6 +550,7 @@ impl Inner {
     /// Starts the lane's committer thread and adds the lane to the open lanes.
     fn spawn_committer(&self, opened: RecoveredLane, threads: &mut Vec<JoinHandle<()>>) -> std::io::Result<()> {
         let RecoveredLane { lane, window, .. } = opened;
+        lane.set_policy(EvictionPolicy::from(&edge::Lane::unconfigured(&lane.name)));
         let committer = lane.clone();
         threads.push(tasks::thread(&format!("commit-{}", lane.name), move || commit::run(&committer, window))?);
         let mut lanes = self.lanes.write().unwrap_or_else(PoisonError::into_inner);

@@ -8,6 +8,7 @@ mod disk;
 mod encoded_events;
 mod evicting;
 mod faults;
+mod following;
 mod kill;
 mod power_cuts;
 mod stale_checkpoint;
