@@ -121,24 +121,30 @@ impl Evaluator {
             return;
         }
         let arrival = Arrival { elapsed_ms: self.now_ms, ..arrival };
+        // All names share one buffer, because an allocation for each would cost more than the rules do.
+        let mut names = String::new();
         let mut samples = Vec::new();
         for_each_reading(event, &mut |reading| {
             let index = u16::try_from(samples.len()).unwrap_or(u16::MAX);
             let at = Moment::of_reading(&reading, index, event, arrival);
-            samples.push((reading.series.to_owned(), Sample::new(&reading, at)));
+            let name = names.len()..names.len() + reading.series.len();
+            names.push_str(reading.series);
+            samples.push((name, Sample::new(&reading, at)));
         });
         // Some devices send their stored readings newest first.
-        samples.sort_by_key(|(_, sample)| sample.at.stated_ms);
+        if !samples.is_sorted_by_key(|(_, sample)| sample.at.stated_ms) {
+            samples.sort_by_key(|(_, sample)| sample.at.stated_ms);
+        }
 
         let at = Moment::of_arrival(arrival);
-        if is_sign_of_life(event, &samples) {
+        if is_sign_of_life(event, samples.iter().map(|(name, sample)| (&names[name.clone()], sample))) {
             self.record(event.device, WHOLE_DEVICE, Sample::sign_of_life(at));
         } else {
             // A device that was dead from the start must become silent too.
             self.admit(event.device, WHOLE_DEVICE, at);
         }
-        for (series, sample) in samples.into_iter().filter(|(series, _)| series != WHOLE_DEVICE) {
-            self.record(event.device, &series, sample);
+        for (name, sample) in samples.into_iter().filter(|(name, _)| !name.is_empty()) {
+            self.record(event.device, &names[name], sample);
         }
     }
 
@@ -211,19 +217,25 @@ impl Evaluator {
     }
 
     fn record(&mut self, device_name: &str, series_name: &str, sample: Sample) {
-        if !self.admit(device_name, series_name, sample.at) {
-            return;
+        if let Some(sample) = self.record_if_known(device_name, series_name, sample)
+            && self.admit(device_name, series_name, sample.at)
+        {
+            self.record_if_known(device_name, series_name, sample);
         }
+    }
+
+    /// Gives `sample` back if its series is new.
+    fn record_if_known(&mut self, device_name: &str, series_name: &str, sample: Sample) -> Option<Sample> {
         let Self { rules, salt, now_ms, devices, totals, .. } = self;
-        let Some(Device { series, ledger, wake_ms }) = devices.get_mut(device_name) else { return };
-        let Some(series) = series.get_mut(series_name) else { return };
+        let Some(Device { series, ledger, wake_ms }) = devices.get_mut(device_name) else { return Some(sample) };
+        let Some(series) = series.get_mut(series_name) else { return Some(sample) };
         let mut scope =
             Scope { rules, salt: *salt, device: device_name, series: series_name, now_ms: *now_ms, ledger, totals };
-        series.observe(sample, &mut scope);
-        if let Some(deadline_ms) = series.next_deadline_ms(&scope) {
+        if let Some(deadline_ms) = series.observe(sample, &mut scope) {
             *wake_ms = deadline_ms.min(*wake_ms);
             self.wake_ms = deadline_ms.min(self.wake_ms);
         }
+        None
     }
 
     /// Adds a series that is watched from `at` on, unless it exists. Returns `false` if a limit prevents that.

@@ -11,15 +11,18 @@ const GONE_STATES: [&str; 5] = ["offline", "lost", "disconnected", "unavailable"
 const GONE_TYPES: [&str; 2] = ["death", "disconnect"];
 
 /// `samples` are the event's readings, each with the name of its series.
-pub(super) fn is_sign_of_life(event: &EventView<'_>, samples: &[(String, Sample)]) -> bool {
+pub(super) fn is_sign_of_life<'s>(
+    event: &EventView<'_>,
+    mut samples: impl ExactSizeIterator<Item = (&'s str, &'s Sample)>,
+) -> bool {
     if is_modbus_poll(event) {
-        return samples.iter().any(|(_, sample)| sample.value(&Definition::default()) != Value::Missing);
+        return samples.any(|(_, sample)| sample.value(&Definition::default()) != Value::Missing);
     }
     let ty = event.ty.to_ascii_lowercase();
     if GONE_TYPES.iter().any(|end| ty.ends_with(end)) {
         return false;
     }
-    samples.is_empty() || !samples.iter().all(|(series, sample)| says_gone(series, sample))
+    samples.len() == 0 || !samples.all(|(series, sample)| says_gone(series, sample))
 }
 
 /// The gateway writes these events itself, also if the device does not answer.

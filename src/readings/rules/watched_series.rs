@@ -7,6 +7,7 @@
 //! A condition is *ending* while its device has no allowance to end another episode. To others, it still fires.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
@@ -37,6 +38,9 @@ pub(super) struct WatchedSeries {
     rules: Vec<usize>,
     #[serde(skip)]
     tables: SeriesTables,
+    /// The numbers that begin no condition, if one range describes them. Nearly all readings are among them.
+    #[serde(skip)]
+    normal: Option<RangeInclusive<f64>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -94,13 +98,21 @@ pub(super) struct Totals {
 impl WatchedSeries {
     pub fn new(watched_from: Moment) -> Self {
         let conditions = BTreeMap::new();
-        Self { last: None, heard: watched_from, conditions, rules: Vec::new(), tables: SeriesTables::default() }
+        Self {
+            last: None,
+            heard: watched_from,
+            conditions,
+            rules: Vec::new(),
+            tables: SeriesTables::default(),
+            normal: None,
+        }
     }
 
     /// Looks up the rules and tables of the series.
     pub fn bind(&mut self, rules: &RuleSet, device: &str, series: &str) {
         self.rules = rules.rules_of(device, series);
         self.tables = rules.tables_of(device, series);
+        self.normal = normal_range(self.rules.iter().map(|index| &rules.rules[*index]));
     }
 
     pub fn is_watched(&self) -> bool {
@@ -120,14 +132,22 @@ impl WatchedSeries {
         self.conditions.values().filter(|condition| condition.is_open()).map(|condition| &condition.episode)
     }
 
-    pub fn observe(&mut self, mut sample: Sample, scope: &mut Scope<'_>) {
-        let previous = self.last.take();
+    /// Returns the next deadline, unless the reading cannot have brought one forward.
+    pub fn observe(&mut self, mut sample: Sample, scope: &mut Scope<'_>) -> Option<i64> {
+        let mut previous = self.last.take();
         // Modbus devices state a unit only now and then.
         if sample.unit.is_none() {
-            sample.unit = previous.as_ref().and_then(|previous| previous.unit.clone());
+            sample.unit = previous.as_mut().and_then(|previous| previous.unit.take());
         }
         let definition = definition(&self.tables, scope);
-        let has_value = sample.value(&definition) != Value::Missing;
+        let value = sample.value(&definition);
+        let is_normal = value.number().zip(self.normal.as_ref()).is_some_and(|(n, normal)| normal.contains(&n));
+        if is_normal && self.conditions.is_empty() {
+            self.heard = sample.at;
+            self.last = Some(sample);
+            return None;
+        }
+        let has_value = value != Value::Missing;
         for rule in self.rules.iter().map(|index| &scope.rules.rules[*index]) {
             let mut step = Step { rule, definition, conditions: &mut self.conditions, scope };
             match rule.when {
@@ -144,6 +164,7 @@ impl WatchedSeries {
             self.heard = sample.at;
         }
         self.last = Some(sample);
+        self.next_deadline_ms(scope)
     }
 
     /// Makes the changes that are due by now.
@@ -443,6 +464,20 @@ impl Step<'_, '_> {
     fn unit<'u>(&'u self, sample: &'u Sample) -> Option<&'u str> {
         self.definition.unit.or(sample.unit.as_deref()).filter(|unit| !unit.is_empty())
     }
+}
+
+/// Returns `None` if one of `rules` can fire for a number between its limits.
+fn normal_range<'r>(rules: impl Iterator<Item = &'r Rule>) -> Option<RangeInclusive<f64>> {
+    let mut lowest = f64::NEG_INFINITY;
+    let mut highest = f64::INFINITY;
+    for rule in rules {
+        if rule.when == When::Alarm || rule.equals.is_some() {
+            return None;
+        }
+        lowest = rule.below.map_or(lowest, |limit| limit.max(lowest));
+        highest = rule.above.map_or(highest, |limit| limit.min(highest));
+    }
+    Some(lowest..=highest)
 }
 
 fn definition<'t>(tables: &'t SeriesTables, scope: &Scope<'_>) -> Definition<'t> {
