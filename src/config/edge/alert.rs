@@ -77,15 +77,13 @@ impl Alert {
     }
 }
 
-impl EdgeConfig {
-    /// Returns the rules of this configuration, with its `[[series]]` tables.
-    pub fn local_rules(&self) -> RuleSet {
-        let name = &self.gateway.id;
-        let rules: Vec<Rule> = self.alerts.iter().map(|alert| Rule { gateway: name.clone(), ..alert.rule() }).collect();
-        let tables = SeriesTables(self.series.iter().cloned().map(SeriesTable::from).collect());
-        let gateway = GatewayFacts { name, groups: &[], labels: &Labels::new(), device_labels: &BTreeMap::new() };
-        RuleSet::for_gateway(&rules, &tables, gateway)
-    }
+/// Returns the rules of `config`, with its `[[series]]` tables.
+pub fn local_rules(config: &EdgeConfig) -> RuleSet {
+    let name = &config.gateway.id;
+    let rules: Vec<Rule> = config.alerts.iter().map(|alert| Rule { gateway: name.clone(), ..alert.rule() }).collect();
+    let tables = SeriesTables(config.series.iter().cloned().map(SeriesTable::from).collect());
+    let gateway = GatewayFacts { name, groups: &[], labels: &Labels::new(), device_labels: &BTreeMap::new() };
+    RuleSet::for_gateway(&rules, &tables, gateway)
 }
 
 pub(super) fn check(alerts: &[Alert], reader: &mut ConfigReader<'_>) {

@@ -20,7 +20,7 @@ mod state;
 mod trace;
 mod uplink;
 
-pub use self::alert::Alert;
+pub use self::alert::{Alert, local_rules};
 pub use self::bridge::{Bridge, BridgeVersion};
 pub use self::commands::Commands;
 pub use self::downlink::Downlink;

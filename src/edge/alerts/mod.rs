@@ -32,6 +32,7 @@ use self::watcher::{Inputs, Watcher};
 use tidegate_commands::Publisher;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::edge::local_rules;
 use tidegate_config::{EPISODES_LANE, EdgeConfig};
 use tidegate_fleet::alerts::{AlertStatus, RulesVersion};
 use tidegate_fleet::health::Problem;
@@ -281,7 +282,7 @@ impl WatcherHandle {
 impl Wanted {
     fn of(config: &EdgeConfig) -> Self {
         let switches = config.alerts.iter().filter_map(Switch::of).collect();
-        Self { rules: config.local_rules(), version: RulesVersion::default(), switches }
+        Self { rules: local_rules(config), version: RulesVersion::default(), switches }
     }
 }
 
