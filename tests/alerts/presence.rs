@@ -104,6 +104,7 @@ fn dead_gateway_keeps_its_last_report_after_a_month_and_a_restart() {
     };
 
     time.skip(31 * 24 * HOUR);
+    // The snapshot shows that the periodic work has run since.
     let snapshot = site.path("cloud-0/cloud-data/reports-0");
     site.clouds[0].wait_for("to save the reports", PATIENCE, |_| snapshot.exists());
     assert_both_are_offline(&site);
