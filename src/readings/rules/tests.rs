@@ -1,3 +1,5 @@
+//! Tests the evaluator with events and times, as a gateway gives them.
+
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
