@@ -43,7 +43,7 @@ pub struct LaneStatus {
     pub elsewhere: usize,
     /// The current problems, by the component that has them.
     pub problems: BTreeMap<String, Problem>,
-    /// The most recent problem, even if it has been resolved.
+    /// The most recent problem, until a minute after it was resolved.
     pub last_problem: Option<Problem>,
 }
 

@@ -240,8 +240,8 @@ mod tests {
     /// Removes the `[[inference]]` section, which a build without that feature rejects.
     fn without_inference(text: &str) -> String {
         let (before, rest) = text.split_once("#[[inference]]").unwrap();
-        let (_, after) = rest.split_once("\n[commands]").unwrap();
-        format!("{before}\n[commands]{after}")
+        let (_, after) = rest.split_once("\n#[[series]]").unwrap();
+        format!("{before}\n#[[series]]{after}")
     }
 
     #[test]
@@ -259,14 +259,20 @@ mod tests {
         let model = ("#[[model]]", "#name = \"press-anomaly", "[[model]]\nname = \"m\"");
         let inference =
             ("#[[inference]]", "#model = ", "[[inference]]\nmodel = \"m\"\ntypes = [\"x\"]\nfields = [\"/x\"]");
+        let alert = ("#[[alert]]", "#name = \"freezer", "[[alert]]\nname = \"a\"\nseries = \"t\"\nabove = 0");
         let text = if cfg!(feature = "inference") { text } else { without_inference(&text) };
-        let text =
-            [mapping, bridge_url, modbus, inference, model].iter().fold(text, |text, (header, required, set)| {
+        let text = [mapping, bridge_url, modbus, inference, alert, model].iter().fold(
+            text,
+            |text, (header, required, set)| {
                 text.replacen(header, set, 1).replacen(required, &format!("#- {required}"), 1)
-            });
+            },
+        );
         let text = text
             .replacen("#name = \"old", "#- name = \"old", 1)
             .replacen("#name = \"press-7", "#- name = \"press-7", 1)
+            .replacen("#[[series]]", "[[series]]", 1)
+            .replacen("#series = \"temp", "#- series = \"temp", 1)
+            .replacen("#above = ", "#- above = ", 1)
             .replacen("#values = ", "#- values = ", 1)
             .replacen("#user_name", "#- user_name", 1)
             .replacen("#types = [\"*.telemetry", "#- types = [\"*.telemetry", 1)

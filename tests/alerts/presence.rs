@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::BINARY;
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::process::run;
@@ -13,6 +12,7 @@ use crate::support::provision::{config_for, provision};
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
+use crate::support::{BINARY, wait_for_count};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const PRESS: &str = "/v1/gateways/press-7";
@@ -39,6 +39,12 @@ fn killed_gateway_is_disconnected_at_once_and_its_problems_are_old() {
     assert!(shown.contains("disconnected, when last seen: No connection to the broker for unknown"), "{shown}");
     assert!(shown.contains(" s ago: error: No connection") || shown.contains(" min ago: error: No"), "{shown}");
 
+    wait_for_count("saved disconnects", 0, || u64::from(server.path("data/disconnected").exists()));
+    server.stop();
+    server.restart();
+    let press = server.wait_until(PRESS, |press| press["health"].is_object());
+    assert!(press["present"] == false && press["disconnected_at"].is_string(), "{press}");
+
     gateway.start_again();
     let press = server.wait_until(PRESS, |press| press["present"] == true);
     assert!(press["disconnected_at"].is_null(), "{press}");
@@ -62,6 +68,30 @@ fn restart_of_the_server_disconnects_nobody_and_leaves_no_error() {
             && press["problems"] == json!([])
     });
     assert!(!press["health"].to_string().contains("error"), "{press}");
+}
+
+#[test]
+fn errors_of_links_go_once_they_have_worked_for_a_minute() {
+    let (mut server, mut gateway) = start_press("");
+    let mut time = RunningTime::build();
+    gateway.stop();
+    server.stop();
+    gateway.env.extend(time.env());
+    gateway.start_again();
+    let count_errors = |status: &serde_json::Value| {
+        let links = [&status["downlink"]["link"], &status["lanes"][0]["link"]];
+        links.into_iter().filter(|link| link["last_error"].is_string() && link["last_error_ms"].is_i64()).count()
+    };
+    gateway.wait_status("to fail on both links", |status| count_errors(status) == 2);
+    server.restart();
+    let is_cured = (0..600).any(|_| {
+        // Small steps let the pings be answered.
+        time.skip(Duration::from_secs(2));
+        std::thread::sleep(Duration::from_millis(100));
+        count_errors(&gateway.status()) == 0
+    });
+    assert!(is_cured, "{:#}", gateway.status());
+    assert_eq!(gateway.status()["lanes"][0]["link"]["state"], "up");
 }
 
 /// A pause for a data limit, a move to a standby and new settings all close the control link in this way.

@@ -266,7 +266,10 @@ fn remove(NameArgs { name, which }: &NameArgs) -> Result<(), CliError> {
     }
     if let DeviceStore::Central(list) = &file {
         list.forget_device(name)?;
-        print_note(&format!("the alerts of {name} end as \"no longer watched\", unless it sends again"));
+        print_note(&format!(
+            "the fleet's alerts of {name} end as \"no longer watched\", unless it sends again. Those of a gateway's own \
+             rules end only if the device was listed there"
+        ));
     }
     Ok(())
 }

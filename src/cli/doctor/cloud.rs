@@ -15,6 +15,7 @@ use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
 use tidegate_api::ProblemDocument;
+use tidegate_api::alerts::{AlertsView, ReceiverView};
 use tidegate_api::status::{Health, HealthStatus, Status};
 use tidegate_cloud::store::retention::Forecast;
 use tidegate_cloud::store::sinks::{clickhouse, postgres};
@@ -100,6 +101,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path) -> Vec<Fin
         findings.extend(sink_problems(status));
         if status.ready {
             findings.extend(history_problem(api));
+            findings.extend(receiver_problems(api));
         }
     }
     findings.extend(limits::check(status.map(|status| status.refused), dir));
@@ -147,8 +149,18 @@ fn sink_problems(status: &Status) -> Vec<Finding> {
 /// Reports why history does not answer. Returns `None` if it does, if it is turned off, or if no process runs.
 fn history_problem(api: &LocalCloud) -> Option<Finding> {
     let reason = unavailable_reason(&api.get("/v1/devices").ok()?)?;
-    let why = "charts, exports and alerts about readings do not work";
+    let why = "charts and exports do not work";
     Some(Finding::from_error("history", &reason, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade())
+}
+
+/// Reports each receiver of alerts that is failing.
+fn receiver_problems(api: &LocalCloud) -> Vec<Finding> {
+    let alerts = api.get("/v1/alerts").ok().and_then(|page| serde_json::from_str::<AlertsView>(&page).ok());
+    let finding = |receiver: ReceiverView| {
+        let what = format!("the receiver {} is failing: {}", receiver.name, receiver.error?);
+        Some(Finding::warning("alerts", what, "it gets no notifications", "tidegate alerts test"))
+    };
+    alerts.into_iter().flat_map(|alerts| alerts.receivers).filter_map(finding).collect()
 }
 
 /// Returns `None` if the sink has no directory yet, or this user cannot read it.

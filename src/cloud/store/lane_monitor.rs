@@ -17,6 +17,9 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::murmur;
 
+/// Time without a problem after which the status no longer has the last one.
+const CURED_AFTER_MS: i64 = 60_000;
+
 /// Maximum number of names under which forged events are counted. Further ones are counted without a name.
 const FORGED_NAMES_MAX: usize = 100;
 
@@ -38,6 +41,8 @@ struct Inner {
     /// Current problems by component: `topic`, `partition 0`, or the name of the sink.
     problems: BTreeMap<String, Problem>,
     last_problem: Option<Problem>,
+    /// The running time at which a problem last ended, or a warning was recorded.
+    cured_ms: i64,
     /// Whether the sink has limits, and this process has not tried to enforce them yet.
     is_retention_pending: bool,
     /// The limit that one lane writer leaves to the next.
@@ -231,12 +236,16 @@ impl LaneMonitor {
     /// Logs and records a problem that does not block the lane.
     pub fn record_warning(&self, text: String) {
         tracing::warn!(lane = &*self.name, sink = &*self.sink, "{text}");
-        self.lock().last_problem = Some(Problem { text, since_ms: self.clock.unix_ms() });
+        let mut inner = self.lock();
+        inner.last_problem = Some(Problem { text, since_ms: self.clock.unix_ms() });
+        inner.cured_ms = self.clock.running_ms();
     }
 
     /// Clears the problem of the component `part`, if it has one.
     pub fn clear_problem(&self, part: &str) {
-        if self.lock().problems.remove(part).is_some() {
+        let mut inner = self.lock();
+        if inner.problems.remove(part).is_some() {
+            inner.cured_ms = self.clock.running_ms();
             tracing::info!(
                 lane = &*self.name,
                 sink = &*self.sink,
@@ -433,6 +442,7 @@ impl LaneMonitor {
     pub fn status(&self) -> LaneStatus {
         let inner = self.lock();
         let connected = inner.connected.len();
+        let is_cured = inner.problems.is_empty() && self.clock.running_ms() - inner.cured_ms >= CURED_AFTER_MS;
         LaneStatus {
             lane: self.name.to_string(),
             sink: self.sink.to_string(),
@@ -443,7 +453,7 @@ impl LaneMonitor {
             connected,
             elsewhere: inner.elsewhere.len(),
             problems: inner.problems.clone(),
-            last_problem: inner.last_problem.clone(),
+            last_problem: inner.last_problem.clone().filter(|_| !is_cured),
         }
     }
 
@@ -458,7 +468,8 @@ mod tests {
 
     #[test]
     fn cloud_lane_is_ready_when_all_partitions_are_consumed_without_errors() {
-        let board = LaneMonitor::new("alarms", "files", Clock::set_to(7).0);
+        let (clock, _) = Clock::set_to(7);
+        let board = LaneMonitor::new("alarms", "files", clock.clone());
         assert!(!board.status().ready);
         assert!(board.unavailable_reason().is_some(), "no streams are not nothing missing before the account was read");
         board.set_partitions(2);
@@ -478,6 +489,8 @@ mod tests {
         let status = board.status();
         assert!(status.ready && status.standby, "it waits for nothing but its turn");
         assert_eq!(status.last_problem.unwrap(), Problem { text: "disk full".into(), since_ms: 7 });
+        clock.skip_ms(CURED_AFTER_MS);
+        assert_eq!(board.status().last_problem, None);
         board.set_problem(bucket::PART, "away".into());
         assert!(board.status().ready, "events are stored without it");
     }

@@ -31,7 +31,7 @@ pub struct LinkStatus {
     pub state: LinkState,
     /// When `state` last changed, in ms since the Unix epoch.
     pub since_ms: i64,
-    /// The most recent error message, including its remedy. It is kept after the link recovers.
+    /// The most recent error message, including its remedy. It goes a minute after the link has recovered.
     pub last_error: Option<String>,
     /// When `last_error` occurred, in ms since the Unix epoch.
     pub last_error_ms: Option<i64>,

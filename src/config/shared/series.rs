@@ -31,7 +31,7 @@ section! {
         no_value: Option<Vec<Marker>> = None, key(Optional(OneOrList(List(NumberOrText, MARKERS_MAX))))
             .example("[-127, 85]");
         /// Whether the series counts up, and is reset now and then.
-        counter: Option<bool> = None, key(Optional(Flag));
+        counter: Option<bool> = None, key(Optional(Flag)).example("true");
         /// The time without a reading of the device after which a value no longer holds.
         silent_after: Option<Duration> = None, key(Optional(Time(Duration::ZERO, Duration::MAX))).example("\"2h\"");
     }

@@ -27,6 +27,8 @@ pub struct State {
     pub ended: VecDeque<Episode>,
     /// The devices that were listed or polled, so that a removal is noticed after a restart too.
     pub known_devices: BTreeSet<String>,
+    /// The last devices that were removed, oldest first. Their stored events must not make a first rule watch them.
+    pub removed_devices: VecDeque<String>,
 }
 
 /// Turns the time since a boot into the evaluator's elapsed time, which continues across boots.

@@ -49,6 +49,8 @@ const LAG_MS_MAX: i64 = 60_000;
 const UNSENT_MAX: usize = 10_000;
 /// Number of ended episodes that stay retained.
 const ENDED_MAX: usize = 100;
+/// Number of removed devices that are remembered.
+const REMOVED_MAX: usize = 256;
 
 pub struct Inputs {
     pub wanted: watch::Receiver<Option<Wanted>>,
@@ -356,7 +358,11 @@ impl Watcher {
             yield_now().await;
         }
         follower.take_has_missed_events();
-        lock(&self.shared).state.evaluator = evaluator;
+        let state = &mut lock(&self.shared).state;
+        for device in &state.removed_devices {
+            evaluator.forget_device(device, 0);
+        }
+        state.evaluator = evaluator;
         self.follower = Some(follower);
     }
 
@@ -375,12 +381,14 @@ impl Watcher {
     }
 
     fn forget_devices<'d>(&mut self, devices: impl IntoIterator<Item = &'d String>) {
-        if self.follower.is_none() {
-            return;
-        }
         let unix_ms = self.context.parts.clock.unix_ms();
         for device in devices {
-            lock(&self.shared).state.evaluator.forget_device(device, unix_ms);
+            let state = &mut lock(&self.shared).state;
+            state.evaluator.forget_device(device, unix_ms);
+            state.removed_devices.push_back(device.clone());
+            if state.removed_devices.len() > REMOVED_MAX {
+                state.removed_devices.pop_front();
+            }
         }
         self.schedule.save_by(Instant::now());
         self.pass_on_transitions();

@@ -245,6 +245,7 @@ async fn run_session(
             up();
         }
         lane.log_throttle.reset();
+        lane.links.update(&lane.name, |l| (l.last_error, l.last_error_ms) = (None, None));
         sleep(DUPLICATE_IDENTITY_SHOWN - STABLE_AFTER).await;
         lane.set_duplicate_identity(false);
         std::future::pending::<SessionEnd>().await

@@ -117,6 +117,29 @@ fn own_times_count_while_they_rise_and_otherwise_the_arrivals() {
 }
 
 #[test]
+fn older_readings_end_nothing_but_a_clock_that_was_set_back_does() {
+    let mut gateway = Gateway::with(&warm(&json!({})));
+    gateway.post(100, &json!({"t": -5}));
+    for own_minute in 10..20 {
+        gateway.post_as(101, "freezer", "/", Some(own_minute), &json!({"t": -20}));
+    }
+    gateway.post_as(110, "freezer", "/", Some(50), &json!({"t": -20}));
+    assert_eq!(gateway.at(110), ["freezer Firing 100-: t is -5, above -15"]);
+    gateway.post_as(111, "freezer", "/", Some(51), &json!({"t": -21}));
+    assert_eq!(gateway.at(111), ["freezer Resolved 100-100: t is -21; the worst value was -5"]);
+}
+
+#[test]
+fn word_is_no_value_of_a_series_that_has_numbers() {
+    let mut gateway = Gateway::with(&json!([{"name": "probe", "when": "silent", "series": "*"}]));
+    gateway.post(0, &json!({"t": -20, "door": "shut"}));
+    for minute in 1..70 {
+        gateway.post(minute, &json!({"t": "ERROR", "door": "shut"}));
+    }
+    assert_eq!(gateway.at(70), ["freezer Firing 0-: t has had no value for 1h"]);
+}
+
+#[test]
 fn readings_of_one_event_count_in_the_order_of_their_times() {
     let mut gateway = Gateway::with(&warm(&json!({"for_ms": 10 * MINUTE_MS})));
     gateway.post(100, &json!([{"n": "t", "v": -20}, {"n": "t", "v": -5, "t": -600}, {"n": "t", "v": -20, "t": -900}]));

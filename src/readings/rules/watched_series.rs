@@ -17,7 +17,7 @@ use super::limits::{CONDITIONS, EndAllowance, Limit};
 use super::rule::{Rule, When};
 use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample, Verdict, excess};
-use crate::series::{ALARM_PREFIX, Definition, SeriesKey, SeriesTables, Value};
+use crate::series::{ALARM_PREFIX, Definition, SET_CLOCK_MS_MIN, SeriesKey, SeriesTables, Value};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::text::escape;
@@ -30,6 +30,12 @@ pub(super) struct WatchedSeries {
     pub last: Option<Sample>,
     /// The last reading that had a value, or the start of the watch. Its elapsed time skips the gateway's downtime.
     pub heard: Moment,
+    /// Whether the series has had a number. A word such as `ERROR` is then no sign that its probe works.
+    #[serde(default)]
+    is_numeric: bool,
+    /// The last reading that was left out because it was older than `last`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    belated: Option<Moment>,
     /// By the rule's name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     conditions: BTreeMap<String, Condition>,
@@ -97,11 +103,12 @@ pub(super) struct Totals {
 
 impl WatchedSeries {
     pub fn new(watched_from: Moment) -> Self {
-        let conditions = BTreeMap::new();
         Self {
             last: None,
             heard: watched_from,
-            conditions,
+            is_numeric: false,
+            belated: None,
+            conditions: BTreeMap::new(),
             rules: Vec::new(),
             tables: SeriesTables::default(),
             normal: None,
@@ -134,24 +141,27 @@ impl WatchedSeries {
 
     /// Returns the next deadline, unless the reading cannot have brought one forward.
     pub fn observe(&mut self, mut sample: Sample, scope: &mut Scope<'_>) -> Option<i64> {
-        let mut previous = self.last.take();
+        let is_belated = self.is_belated(&sample.at);
+        self.belated = is_belated.then_some(sample.at);
+        let previous = self.last.take();
         // Modbus devices state a unit only now and then.
         if sample.unit.is_none() {
-            sample.unit = previous.as_mut().and_then(|previous| previous.unit.take());
+            sample.unit = previous.as_ref().and_then(|previous| previous.unit.clone());
         }
         let definition = definition(&self.tables, scope);
         let value = sample.value(&definition);
+        self.is_numeric |= value.number().is_some();
         let is_normal = value.number().zip(self.normal.as_ref()).is_some_and(|(n, normal)| normal.contains(&n));
         if is_normal && self.conditions.is_empty() {
             self.heard = sample.at;
             self.last = Some(sample);
             return None;
         }
-        let has_value = value != Value::Missing;
+        let has_value = value.number().is_some() || (value == Value::State && !self.expects_number(scope.rules));
         for rule in self.rules.iter().map(|index| &scope.rules.rules[*index]) {
             let mut step = Step { rule, definition, conditions: &mut self.conditions, scope };
             match rule.when {
-                When::Value => {
+                When::Value if !is_belated => {
                     step.count_held_time(previous.as_ref(), &sample);
                     step.judge_value(&sample);
                 }
@@ -163,7 +173,7 @@ impl WatchedSeries {
         if has_value {
             self.heard = sample.at;
         }
-        self.last = Some(sample);
+        self.last = if is_belated { previous } else { Some(sample) };
         self.next_deadline_ms(scope)
     }
 
@@ -207,6 +217,27 @@ impl WatchedSeries {
         for condition in self.conditions.into_values() {
             condition.close(unix_ms, reason, scope);
         }
+    }
+
+    fn expects_number(&self, rules: &RuleSet) -> bool {
+        let has_limit = |rule: &Rule| rule.above.is_some() || rule.below.is_some();
+        self.is_numeric || self.rules.iter().any(|index| has_limit(&rules.rules[*index]))
+    }
+
+    /// Returns whether a reading is older than the bad value that holds, and so must not end its condition.
+    ///
+    /// A clock that was set back gives such readings too. Their times then rise no faster than they arrive, and from the
+    /// second one on they count. The stored readings of a logger arrive much faster.
+    fn is_belated(&self, at: &Moment) -> bool {
+        if !self.conditions.values().any(|condition| condition.when == When::Value) {
+            return false;
+        }
+        let is_older = |last: &Sample| (SET_CLOCK_MS_MIN..last.at.stated_ms).contains(&at.stated_ms);
+        let keeps_pace = |earlier: Moment| {
+            let taken_ms = at.stated_ms - earlier.stated_ms;
+            at.event != earlier.event && (0..=2 * (at.elapsed_ms - earlier.elapsed_ms)).contains(&taken_ms)
+        };
+        at.is_own_time && self.last.as_ref().is_some_and(is_older) && !self.belated.is_some_and(keeps_pace)
     }
 
     fn deadline_ms(&self, rule: &Rule, scope: &Scope<'_>) -> Option<i64> {

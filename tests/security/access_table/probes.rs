@@ -105,7 +105,7 @@ pub const ROWS: [(&str, &[Probe]); 25] = [
         ],
     ),
     (
-        "Read and change the receivers of alerts",
+        "Read and change the receivers of alerts, which needs the role `admin`",
         &[
             Http(Cloud, "GET /v1/alerts/receivers", ""),
             Http(Cloud, "POST /v1/descriptions", r#"{"version":0,"receivers":[]}"#),

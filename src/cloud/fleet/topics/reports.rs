@@ -1,6 +1,6 @@
 //! Applies the gateways' reports, passes their progress to the audits, and keeps the files with their snapshots.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,16 +11,24 @@ use prometheus_client::metrics::family::Family;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use super::progress::TopicProgress;
+use super::progress::{Topic, TopicProgress};
 use super::replica::Replica;
 use super::report_snapshot::{Snapshot, UnsavedReports};
 use crate::fleet::state::reports::rejection::ReportRejection;
+use crate::fleet::state::rollout::GatewayName;
 use crate::store::lane_monitor::LaneMonitor;
 use crate::topics::Entry;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::{Metrics, family};
 use tidegate_common::sys::files;
+use tidegate_common::sys::state_file::StateFormat;
 use tidegate_config::CloudConfig;
+
+const DISCONNECTS_FILE: &str = "disconnected";
+const DISCONNECTS_FORMAT: StateFormat = StateFormat::new("disconnected", 1, 16 << 20);
+
+/// When each gateway has lost its connection to the embedded broker, in Unix milliseconds.
+type Disconnects = BTreeMap<GatewayName, u64>;
 
 /// Minimum interval between log lines about reports that were rejected for the same reason.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -32,6 +40,8 @@ pub struct ReportsTopic {
     replica: Arc<Replica>,
     lanes: Arc<[LaneMonitor]>,
     snapshot_dir: PathBuf,
+    /// The content of the file at the start.
+    saved_disconnects: Disconnects,
     metrics: ReportMetrics,
     /// When each code of a rejection was last logged.
     rejection_logged_at: Mutex<HashMap<&'static str, Instant>>,
@@ -57,7 +67,11 @@ impl ReportsTopic {
         lanes: Arc<[LaneMonitor]>,
         metrics: &Metrics,
     ) -> Self {
+        let path = config.cloud.data_dir.join(DISCONNECTS_FILE);
+        let saved_disconnects: Disconnects = DISCONNECTS_FORMAT.load(&path).unwrap_or_default();
+        replica.lock().state.fleet.restore_disconnects(saved_disconnects.clone());
         Self {
+            saved_disconnects,
             replica,
             lanes,
             snapshot_dir: config.cloud.data_dir.clone(),
@@ -140,7 +154,9 @@ impl ReportsTopic {
     /// Saves a snapshot whenever one is due, until `stop` is canceled.
     pub async fn save_snapshots(self: Arc<Self>, stop: CancellationToken) {
         let log = LogThrottle::default();
+        let mut disconnects = self.saved_disconnects.clone();
         while stop.run_until_cancelled(tokio::time::sleep(SNAPSHOT_CHECK_INTERVAL)).await.is_some() {
+            self.save_disconnects(&mut disconnects).await;
             let Some((partition, snapshot)) = Snapshot::take_if_due(&mut self.replica.lock()) else { continue };
             let path = self.snapshot_path(partition);
             let file = path.display().to_string();
@@ -153,6 +169,29 @@ impl ReportsTopic {
                     "cannot save the reports, so the next start is slower; check cloud.data_dir"
                 );
             }
+        }
+    }
+
+    /// Saves which gateways are disconnected if that differs from `saved`, so that a restart revives none of them.
+    async fn save_disconnects(&self, saved: &mut Disconnects) {
+        let current = {
+            let shared = self.replica.lock();
+            if !shared.progress.of(Topic::Reports).is_read {
+                return;
+            }
+            shared.state.fleet.disconnects()
+        };
+        if current == *saved {
+            return;
+        }
+        saved.clone_from(&current);
+        let dir = self.snapshot_dir.clone();
+        let write = move || {
+            files::create_dir_durable(&dir)?;
+            DISCONNECTS_FORMAT.write(&dir.join(DISCONNECTS_FILE), &current)
+        };
+        if let Ok(Err(error)) = spawn_blocking(write).await {
+            tracing::debug!(%error, "cannot save which gateways are disconnected");
         }
     }
 

@@ -19,7 +19,7 @@ pub struct BridgeStatus {
     pub connected: bool,
     /// Time at which `connected` last changed, in Unix milliseconds by the local clock.
     pub since_ms: i64,
-    /// Most recent error message. It is kept after the bridge recovers.
+    /// Most recent error message. It goes a minute after the bridge has recovered.
     pub last_error: Option<String>,
     /// Time of the most recent error, in Unix milliseconds.
     pub last_error_ms: Option<i64>,

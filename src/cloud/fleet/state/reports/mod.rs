@@ -177,6 +177,8 @@ pub struct Fleet {
     gateways: BTreeMap<GatewayName, ReportedState>,
     /// Gateways that have reported since the last [`Fleet::take_fresh`].
     fresh: BTreeSet<GatewayName>,
+    /// The disconnects that an earlier process has seen, until their gateways return.
+    earlier_disconnects: BTreeMap<GatewayName, u64>,
     /// Estimated memory use of all gateways, in bytes.
     bytes: usize,
     /// Time of the oldest report that was read, in Unix milliseconds.
@@ -198,6 +200,7 @@ impl Fleet {
         self.bytes = self.bytes.saturating_sub(reported.counted_bytes);
         reported.record(report, received_ms, log.assigned, self.is_live);
         self.bytes += reported.fit_into(BYTES_MAX.saturating_sub(self.bytes));
+        self.apply_earlier_disconnect(&gateway);
         self.fresh.insert(gateway);
         Ok(())
     }
@@ -208,13 +211,36 @@ impl Fleet {
             self.forget(&gateway);
             self.bytes += reported.counted_bytes;
             self.fresh.insert(gateway.clone());
-            self.gateways.insert(gateway, reported);
+            self.gateways.insert(gateway.clone(), reported);
+            self.apply_earlier_disconnect(&gateway);
         }
         self.since_ms = self.since_ms.max(since_ms);
     }
 
+    /// Returns when each disconnected gateway has lost its connection, in Unix milliseconds.
+    pub fn disconnects(&self) -> BTreeMap<GatewayName, u64> {
+        self.gateways.iter().filter_map(|(name, reported)| Some((name.clone(), reported.disconnected_ms?))).collect()
+    }
+
+    /// Takes the result of an earlier process's [`Self::disconnects`]. Call it before the reports are read.
+    pub fn restore_disconnects(&mut self, disconnects: BTreeMap<GatewayName, u64>) {
+        self.earlier_disconnects = disconnects;
+    }
+
+    /// Lets a gateway stay disconnected, unless its last report is from after that.
+    fn apply_earlier_disconnect(&mut self, gateway: &GatewayName) {
+        let Some(&at_ms) = self.earlier_disconnects.get(gateway) else { return };
+        let Some(reported) = self.gateways.get_mut(gateway) else { return };
+        if reported.last_seen_ms.saturating_sub(at_ms) <= IN_FLIGHT_MS_MAX {
+            reported.disconnected_ms = Some(at_ms);
+        } else {
+            self.earlier_disconnects.remove(gateway);
+        }
+    }
+
     /// Sets [`ReportedState::disconnected_ms`] of a gateway that has reported.
     pub fn set_disconnected(&mut self, gateway: &GatewayName, disconnected_ms: Option<u64>) {
+        self.earlier_disconnects.remove(gateway);
         if let Some(reported) = self.gateways.get_mut(gateway) {
             reported.disconnected_ms = disconnected_ms;
         }
