@@ -17,7 +17,7 @@ use crate::shared::target::Target;
 use tidegate_api::ProblemDocument;
 use tidegate_api::alerts::{AlertsView, ReceiverView};
 use tidegate_api::status::{Health, HealthStatus, Status};
-use tidegate_cloud::store::retention::Forecast;
+use tidegate_cloud::store::forecast::Forecast;
 use tidegate_cloud::store::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;

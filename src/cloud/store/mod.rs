@@ -26,6 +26,7 @@ pub mod checkpoint;
 mod commit_limit;
 mod contiguity;
 pub(crate) mod dead_letters;
+pub mod forecast;
 pub(crate) mod gap_reader;
 pub(crate) mod lane;
 pub mod lane_monitor;
