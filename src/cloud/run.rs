@@ -21,7 +21,7 @@ use crate::store::partition_consumer::{LaneContext, Purpose};
 use crate::store::senders::Senders;
 use crate::store::sinks::LaneLock;
 use crate::store::sinks::bucket::Uploader;
-use crate::store::{lane, retention, standby};
+use crate::store::{compaction, lane, retention, standby};
 use crate::stream::LiveStream;
 use crate::topics::{Cluster, TopicError, lock_watch};
 use tidegate_common::net::ProxyRule;
@@ -208,7 +208,7 @@ struct SinkStarter<'s> {
 }
 
 impl SinkStarter<'_> {
-    /// Starts the tasks that store each lane in `sink`, delete its old events, and upload its files.
+    /// Starts the tasks that store each lane in `sink`, delete its old events, and compact and upload its files.
     fn start(&self, sink: &Sink) -> Result<(), TopicError> {
         let monitors = self.monitors.iter().filter(|monitor| monitor.sink() == sink.name());
         let mut uploaded_lanes = Vec::new();
@@ -220,6 +220,10 @@ impl SinkStarter<'_> {
         }
         retention::start(self.tasks, sink, self.monitors, self.retention_clock);
         if let Sink::Files(files) = sink {
+            if !files.shared {
+                let lanes = uploaded_lanes.iter().map(|(monitor, _, lock)| (monitor.clone(), lock.clone())).collect();
+                compaction::start(self.tasks, files, lanes, self.clock);
+            }
             let uploader = Uploader { config: files.clone(), lanes: uploaded_lanes };
             self.tasks.spawn_contained("completed files", uploader.run(self.tasks.stopping().clone()));
         }

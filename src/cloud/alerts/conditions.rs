@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use super::engine::{Findings, Gateways};
 use super::message::to_whole_second;
 use crate::fleet::Control;
+use crate::store::compaction;
 use crate::store::forecast::Forecast;
 use crate::store::lane_monitor::{LaneMonitor, blocking_problem};
 use crate::store::retention;
@@ -102,13 +103,16 @@ impl Conditions {
         Some(findings)
     }
 
-    /// Finds the sinks whose disk will soon be full, and those that cannot delete their old events.
+    /// Finds the sinks whose disk will soon be full, and those that cannot delete or compact their files.
     fn full_disks(&mut self, rule: &Rule, now_ms: i64) -> Findings {
         let mut findings = self.disks.check(rule, now_ms);
         for monitor in self.monitors.iter() {
             let status = monitor.status();
             if let Some(problem) = status.problems.get(retention::PART) {
                 add_for_sink(&mut findings, rule, &status.sink, &format!("the sink {} {}", status.sink, problem.text));
+            }
+            if let Some(problem) = status.problems.get(compaction::PART) {
+                add_for_sink(&mut findings, rule, &status.sink, &format!("the sink {}: {}", status.sink, problem.text));
             }
             if let Some(problem) = status.problems.get(retention::CLOCK_PART) {
                 add_for_sink(&mut findings, rule, CLOCK_AS_SINK, &problem.text);

@@ -1,18 +1,18 @@
 //! Reads the episodes that the files sink has stored. It has its own position, so no backlog of history delays it.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
 use super::Alerts;
-use super::engine::{LanePosition, Transition};
+use super::engine::Transition;
 use crate::fleet::views::Views;
 use crate::store::senders::UNTAGGED;
-use crate::store::stored::{self, StoredFile};
+use crate::store::stored::follow::{Bookmark, Consumer, LaneFollower};
+use crate::store::stored::{FileError, StoredEvent, StoredFile, listing};
 use tidegate_common::event::Timestamp;
-use tidegate_common::sys::files;
 use tidegate_config::EPISODES_LANE;
 use tidegate_readings::rules::{EVENT_TYPE, Episode};
 
@@ -20,13 +20,13 @@ use tidegate_readings::rules::{EVENT_TYPE, Episode};
 const LINE_BYTES_MAX: usize = 16 << 10;
 /// Number of transitions that are applied while the engine is locked once.
 const CHUNK_TRANSITIONS: usize = 200;
-/// Without a position, the files that were last written before this time are skipped. They were most likely notified.
+/// Without a position, the episodes that were stored before this time are skipped. They were most likely notified.
 const UNREAD_AGE_MS_MAX: i64 = 3_600_000;
 
 #[derive(Debug, thiserror::Error)]
 pub enum IntakeError {
     #[error("cannot read the stored episodes: {0}")]
-    Files(#[from] io::Error),
+    Files(#[from] FileError),
     #[error("the gateways' keys, or the rules, have not been read from the broker yet")]
     FleetUnknown,
 }
@@ -51,85 +51,62 @@ struct Extensions {
     tgoriginaltime: Option<String>,
 }
 
-pub struct Intake<'i> {
-    alerts: &'i Alerts,
-    views: &'i Views,
+pub struct Intake {
+    /// The lane's directory.
     dir: PathBuf,
+    follower: LaneFollower,
 }
 
-impl<'i> Intake<'i> {
-    pub fn new(alerts: &'i Alerts, views: &'i Views, sink_dir: &Path) -> Self {
-        Self { alerts, views, dir: sink_dir.join(EPISODES_LANE) }
+/// The work of one poll.
+struct Poll<'p> {
+    alerts: &'p Alerts,
+    views: &'p Views,
+    /// Episodes that were stored earlier are skipped.
+    from_ms: i64,
+    /// The transitions that have not been applied yet.
+    transitions: Vec<Transition>,
+}
+
+impl Intake {
+    pub fn new(sink_dir: &Path) -> Self {
+        let dir = sink_dir.join(EPISODES_LANE);
+        Self { follower: LaneFollower::new(dir.clone()), dir }
     }
 
-    /// Applies all episodes that were committed since the last call. Blocks on disk I/O.
-    pub fn poll(&self) -> Result<(), IntakeError> {
-        let position = self.alerts.engine().position().cloned();
-        for (file, start) in self.unread_files(position)? {
-            match self.read(&file, start) {
-                // Other errors may pass, so the next poll tries again.
-                Err(IntakeError::Files(error)) if is_loss(&error) => {
-                    tracing::warn!(file = file.key(), %error, "alerts skip the unreadable rest of a stored file");
-                }
-                result => result?,
-            }
-            self.alerts.engine().set_position(LanePosition { file: file.name, offset: file.bytes });
-        }
-        Ok(())
-    }
-
-    /// Returns the files that have unread bytes, oldest first, each with the offset of those.
-    fn unread_files(&self, position: Option<LanePosition>) -> io::Result<Vec<(StoredFile, u64)>> {
-        let is_at = |file: &StoredFile| position.as_ref().is_some_and(|position| position.file == file.name);
-        let mut files = match stored::open_file(&self.dir) {
-            Some(open) if is_at(&open) => vec![open],
-            _ if self.dir.try_exists()? => stored::lane_files(&self.dir)?,
-            _ => Vec::new(),
+    /// Applies all episodes that were committed since the last call, unless it breaks off. Blocks on disk I/O.
+    pub fn poll(&mut self, alerts: &Alerts, views: &Views) -> Result<ControlFlow<()>, IntakeError> {
+        let saved = alerts.engine().position().cloned();
+        let from_ms = if saved.is_some() { i64::MIN } else { alerts.now().unix_ms - UNREAD_AGE_MS_MAX };
+        let mut bookmark = match saved {
+            Some(bookmark) => bookmark,
+            None => self.bookmark_before(from_ms)?,
         };
-        let first = files.iter().position(is_at).unwrap_or_else(|| self.first_unread(&files, position.as_ref()));
-        let mut unread = Vec::new();
-        for file in files.drain(first..) {
-            let offset = position.as_ref().filter(|_| is_at(&file)).map_or(0, |position| position.offset);
-            if offset != file.bytes {
-                // A restored sink has other content. The engine knows the episodes that it has had.
-                let start = if offset < file.bytes && file.has_frame_at(offset) { offset } else { 0 };
-                unread.push((file, start));
-            }
+        let flow = self.follower.poll(&mut bookmark, &mut Poll { alerts, views, from_ms, transitions: Vec::new() })?;
+        let mut engine = alerts.engine();
+        if engine.position() != Some(&bookmark) {
+            engine.set_position(bookmark);
         }
-        Ok(unread)
+        Ok(flow)
     }
 
-    /// Returns the index at which to go on, if the file of `position` is not among `files`.
-    fn first_unread(&self, files: &[StoredFile], position: Option<&LanePosition>) -> usize {
-        let last_read = position.and_then(|position| stored::file_number(&position.file));
-        let is_later = |file: &StoredFile| last_read.is_some() && stored::file_number(&file.name) > last_read;
-        let is_recent = |file: &StoredFile| self.alerts.now().unix_ms - file.written_ms < UNREAD_AGE_MS_MAX;
-        files.iter().position(|file| is_later(file) || is_recent(file)).unwrap_or(files.len())
+    /// Returns a bookmark that passes over the files that were last written before `from_ms`.
+    fn bookmark_before(&self, from_ms: i64) -> Result<Bookmark, FileError> {
+        let mut files = listing::logs(&self.dir)?;
+        files.append(&mut listing::all_parquet_files(&self.dir)?);
+        let recent = files.iter().filter(|file| file.is_open() || file.written_ms >= from_ms);
+        let next_log = files.iter().map(|file| file.last_log() + 1).max().unwrap_or(0);
+        Ok(Bookmark::from_log(recent.map(StoredFile::first_log).min().unwrap_or(next_log)))
     }
+}
 
-    fn read(&self, file: &StoredFile, start: u64) -> Result<(), IntakeError> {
-        let mut frames = file.frames(start, file.bytes)?;
-        let mut chunk = Vec::new();
-        loop {
-            let has_read_frame = frames.next(|line| {
-                chunk.extend(parse(line));
-                if chunk.len() == CHUNK_TRANSITIONS { self.apply(&mut chunk) } else { Ok(()) }
-            });
-            self.apply(&mut chunk)?;
-            if !has_read_frame? {
-                return Ok(());
-            }
-            self.alerts.engine().set_position(LanePosition { file: file.name.clone(), offset: frames.position() });
-        }
-    }
-
-    /// Applies those `transitions` whose gateway has joined, and empties the list.
-    fn apply(&self, transitions: &mut Vec<Transition>) -> Result<(), IntakeError> {
-        let names: BTreeSet<&str> = transitions.iter().map(|transition| &*transition.gateway).collect();
+impl Poll<'_> {
+    /// Applies those transitions whose gateway has joined, and empties the list.
+    fn apply(&mut self) -> Result<(), IntakeError> {
+        let names: BTreeSet<&str> = self.transitions.iter().map(|transition| &*transition.gateway).collect();
         let gateways = self.views.conditions_of(names).ok_or(IntakeError::FleetUnknown)?;
         let mut engine = self.alerts.engine();
         let now = self.alerts.now();
-        for transition in transitions.drain(..) {
+        for transition in self.transitions.drain(..) {
             if let Some(gateway) = gateways.get(&transition.gateway) {
                 engine.apply(&transition, gateway, now);
             }
@@ -138,9 +115,21 @@ impl<'i> Intake<'i> {
     }
 }
 
-/// Returns whether the bytes that could not be read are gone for good.
-fn is_loss(error: &io::Error) -> bool {
-    error.raw_os_error().is_none() || files::is_bad_sector(error) || files::is_missing(error)
+impl Consumer for Poll<'_> {
+    type Error = IntakeError;
+
+    fn take(&mut self, event: &StoredEvent<'_>, _: Timestamp, stored_ms: i64) -> Result<(), IntakeError> {
+        if stored_ms >= self.from_ms {
+            self.transitions.extend(parse(&event.line()));
+        }
+        if self.transitions.len() == CHUNK_TRANSITIONS { self.apply() } else { Ok(()) }
+    }
+
+    fn reach(&mut self, bookmark: &Bookmark, _: u64) -> Result<ControlFlow<()>, IntakeError> {
+        self.apply()?;
+        self.alerts.engine().set_position(bookmark.clone());
+        Ok(ControlFlow::Continue(()))
+    }
 }
 
 /// Returns `None` unless the line is an episode, and its gateway's tag was checked.

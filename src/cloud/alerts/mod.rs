@@ -8,6 +8,7 @@
 //! The state lives in memory, and the file is only a copy. A full disk can therefore still be reported.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -73,7 +74,8 @@ pub struct Alerts {
     /// The elapsed time minus this machine's running time.
     elapsed_offset_ms: i64,
     /// The directory of the sink from which the episodes are read.
-    sink_dir: PathBuf,
+    /// Only the thread that reads the episodes locks this.
+    intake: Mutex<Intake>,
     engine: Mutex<Engine>,
     /// Locked after `engine`.
     new_silences: Mutex<NewSilences>,
@@ -114,7 +116,7 @@ impl Alerts {
         let saved: SavedState = FORMAT.load(&path).unwrap_or_default();
         Self {
             elapsed_offset_ms: saved.elapsed_ms - clock.running_ms(),
-            sink_dir: sink_dir.to_owned(),
+            intake: Mutex::new(Intake::new(sink_dir)),
             new_silences: Mutex::new(NewSilences { ids: BTreeSet::new(), clock_steps: ClockSteps::new(clock.clone()) }),
             clock,
             health: Mutex::default(),
@@ -260,8 +262,10 @@ impl Alerts {
         if !is_fleet_known {
             return;
         }
-        let intake = match Intake::new(self, &control.views, &self.sink_dir).poll() {
-            Ok(()) => IntakeState::CaughtUp(Instant::now()),
+        let polled = self.intake.lock().unwrap_or_else(PoisonError::into_inner).poll(self, &control.views);
+        let intake = match polled {
+            Ok(ControlFlow::Continue(())) => IntakeState::CaughtUp(Instant::now()),
+            Ok(ControlFlow::Break(())) => return,
             Err(IntakeError::FleetUnknown) => IntakeState::Starting,
             Err(error) => IntakeState::Failing(error.to_string()),
         };

@@ -1,5 +1,7 @@
 //! Runs one export on a thread of its own: reads the events, filters them, and sends the encoded bytes to the client.
 
+use std::borrow::Cow;
+use std::cell::Cell;
 use std::io::{self, BufWriter, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::table::{Csv, Parquet, Row, Table};
 use super::{Format, Plan, Source, lock};
-use crate::history::part::{DevicePrefilter, Part};
 use crate::keeper::Keeper;
 use crate::store::sinks::postgres::{self, RowSelection};
-use crate::store::stored::{self, StoredEvent};
+use crate::store::stored::scan::{Prefilter, Scan, Selection, StoredEvents};
+use crate::store::stored::{StoredEvent, StoredFile};
 use crate::stream::FilterInput;
 use tidegate_api::exports::Progress;
 use tidegate_common::event::Timestamp;
@@ -70,9 +72,9 @@ impl Job {
     }
 
     fn write_events(&self, out: &mut impl Write) -> io::Result<()> {
-        self.for_each_matching_event(|event, time, line| {
+        self.for_each_matching_event(|event, time| {
             if self.is_in_range(event.view(time).placed_time()) {
-                out.write_all(line)?;
+                out.write_all(&event.line())?;
                 lock(&self.progress).rows += 1;
             }
             Ok(())
@@ -81,7 +83,7 @@ impl Job {
     }
 
     fn write_readings(&self, mut table: impl Table) -> io::Result<()> {
-        self.for_each_matching_event(|event, time, _| {
+        self.for_each_matching_event(|event, time| {
             let mut result = Ok(());
             let mut rows = 0;
             let omission = series::for_each_reading(&event.view(time), &mut |reading| {
@@ -116,76 +118,83 @@ impl Job {
         (self.plan.from..self.plan.to).contains(&time)
     }
 
-    /// Passes each event that matches the filter to `visit`, with its time and its line.
+    /// Passes each event that matches the filter to `visit`, with its time.
     ///
     /// The event's time can be outside the range, because its readings may have times of their own.
     fn for_each_matching_event(
         &self,
-        mut visit: impl FnMut(&StoredEvent<'_>, Timestamp, &[u8]) -> io::Result<()>,
+        mut visit: impl FnMut(&StoredEvent<'_>, Timestamp) -> io::Result<()>,
     ) -> io::Result<()> {
-        let filter = &self.plan.filter;
-        let prefilter = DevicePrefilter::new(filter.device.as_deref().unwrap_or_default());
-        self.for_each_line(|line| {
-            if self.body.is_interrupted() {
-                return Err(io::Error::other("the export was interrupted"));
-            }
-            if prefilter.may_match(line)
-                && let Some((event, time)) = StoredEvent::parse(line)
-                && filter.matches(filter_input(&event, line))
-            {
-                visit(&event, time, line)?;
-            }
-            Ok(())
-        })
-    }
-
-    fn for_each_line(&self, visit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+        let Plan { from, to, filter, .. } = &self.plan;
+        let gateway = filter.gateway.as_deref();
+        let device = filter.device.as_deref();
+        let range_ms = from.unix_ms()..to.unix_ms() + 1;
+        let selection = Selection {
+            gateways: gateway.as_ref().map(std::slice::from_ref),
+            devices: device.as_ref().map(std::slice::from_ref),
+            ranges_ms: Some(std::slice::from_ref(&range_ms)),
+        };
+        let mut visit_if_matching = |event: &StoredEvent<'_>, time| {
+            self.body.ensure_not_interrupted()?;
+            if self.matches(event) { visit(event, time) } else { Ok(()) }
+        };
         match &self.source {
-            Source::Files(sink) => self.read_files(sink, visit),
+            Source::Files(sink) => self.read_files(sink, selection, visit_if_matching),
             Source::Postgres(sink) => {
-                let Plan { from, to, filter, .. } = &self.plan;
-                let selection = RowSelection { from: *from, to: *to, device: filter.device.as_deref() };
-                postgres::scan(sink, selection, &self.body.runtime, &self.body.stopping, visit)
+                let prefilter = Prefilter::new(&selection);
+                let visit_line = |line: &[u8]| match prefilter.may_match(line).then(|| StoredEvent::parse(line)) {
+                    Some(Some((event, time))) => visit_if_matching(&event, time),
+                    _ => self.body.ensure_not_interrupted(),
+                };
+                let rows = RowSelection { from: *from, to: *to, device };
+                postgres::scan(sink, rows, &self.body.runtime, &self.body.stopping, visit_line)
             }
         }
     }
 
-    fn read_files(&self, sink: &FilesSink, mut visit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
-        let parts = self.parts_to_read(sink)?;
-        lock(&self.progress).total_bytes = parts.iter().map(Part::bytes).sum();
-        for part in parts {
-            if let Err(error) = part.for_each_line(&mut visit) {
-                return Err(io::Error::other(format!("{}: {error}", part.file.key())));
-            }
-            lock(&self.progress).read_bytes += part.bytes();
-        }
-        Ok(())
+    fn read_files(
+        &self,
+        sink: &FilesSink,
+        selection: Selection<'_>,
+        mut visit: impl FnMut(&StoredEvent<'_>, Timestamp) -> io::Result<()>,
+    ) -> io::Result<()> {
+        // History follows the same sink, and remembers the times of its files.
+        let shared = self.keeper.history().map(|history| history.stored().clone());
+        let stored = shared.unwrap_or_else(|| Arc::new(StoredEvents::new(sink.dir.clone())));
+        let total_bytes = stored.bytes_for(&selection)?;
+        lock(&self.progress).total_bytes = total_bytes;
+        let begun_bytes = Cell::new(0);
+        let on_file = |file: &StoredFile| {
+            lock(&self.progress).read_bytes = begun_bytes.replace(begun_bytes.get() + file.bytes).min(total_bytes);
+        };
+        let wants = |_: &StoredFile| !self.body.is_interrupted();
+        let scan = Scan { on_file: &on_file, wants: &wants, ..Scan::new(selection) };
+        stored.scan(scan, |found| visit(found.event, found.time))?;
+        lock(&self.progress).read_bytes = total_bytes;
+        self.body.ensure_not_interrupted()
     }
 
-    /// History knows which parts of the files have events in the range. Without it, all files are read.
-    fn parts_to_read(&self, sink: &FilesSink) -> io::Result<Vec<Part>> {
-        if let Some(history) = self.keeper.history()
-            && let Ok(parts) = history.parts(self.plan.from.unix_ms(), self.plan.to.unix_ms() + 1)
-        {
-            return Ok(parts);
-        }
-        Ok(stored::all_files(&sink.dir)?.into_iter().map(|file| Part::unread(file, 0)).collect())
-    }
-}
-
-fn filter_input<'e>(event: &'e StoredEvent<'_>, line: &'e [u8]) -> FilterInput<'e> {
-    FilterInput {
-        lane: event.lane(),
-        gateway: Some(event.gateway()),
-        device: Some(event.device()),
-        ty: Some(event.ty()),
-        line,
+    fn matches(&self, event: &StoredEvent<'_>) -> bool {
+        let filter = &self.plan.filter;
+        // Only a condition on the data needs the line, which takes time to write.
+        let line = if filter.data.is_empty() { Cow::default() } else { event.line() };
+        filter.matches(FilterInput {
+            lane: event.lane(),
+            gateway: Some(event.gateway()),
+            device: Some(event.device()),
+            ty: Some(event.ty()),
+            line: &line,
+        })
     }
 }
 
 impl BodyWriter {
     fn is_interrupted(&self) -> bool {
         self.chunks.is_closed() || self.stopping.is_cancelled()
+    }
+
+    fn ensure_not_interrupted(&self) -> io::Result<()> {
+        if self.is_interrupted() { Err(io::Error::other("the export was interrupted")) } else { Ok(()) }
     }
 
     fn send(&self, chunk: io::Result<Bytes>) -> io::Result<()> {

@@ -26,8 +26,6 @@ const SAMPLES_PER_ENTRY: usize = 8;
 pub struct Batch<'t> {
     pub gateways: BTreeMap<String, GatewayBatch<'t>>,
     tables: &'t SeriesTables,
-    /// When the events were stored, in Unix milliseconds.
-    stored_ms: i64,
     /// An estimate of the memory in use, in samples.
     size: usize,
 }
@@ -72,16 +70,15 @@ pub struct LastValue {
 }
 
 impl<'t> Batch<'t> {
-    pub fn new(tables: &'t SeriesTables, stored_ms: i64) -> Self {
-        Self { gateways: BTreeMap::new(), tables, stored_ms, size: 0 }
+    pub fn new(tables: &'t SeriesTables) -> Self {
+        Self { gateways: BTreeMap::new(), tables, size: 0 }
     }
 
-    /// Adds an event. Returns the span of all times by which a query may look for the event or its readings.
-    pub fn add(&mut self, stored: &StoredEvent<'_>, time: Timestamp) -> TimeSpan {
+    /// Adds an event that was stored at `stored_ms`, in Unix milliseconds.
+    pub fn add(&mut self, stored: &StoredEvent<'_>, time: Timestamp, stored_ms: i64) {
         let event = stored.view(time);
-        let mut span = TimeSpan::at(event.placed_time().unix_ms());
         if !event.is_about_device() {
-            return span;
+            return;
         }
         let gateway_name = truncate(stored.gateway(), NAME_BYTES_MAX);
         let device_name = truncate(event.device, NAME_BYTES_MAX);
@@ -92,27 +89,33 @@ impl<'t> Batch<'t> {
         let omission = series::for_each_reading(&event, &mut |reading| {
             let at_ms = reading.time.unix_ms();
             if newest_ms != Some(at_ms) {
-                span.include(TimeSpan::at(at_ms));
                 device.activity.add(TimeSpan::at(at_ms));
                 newest_ms = newest_ms.max(Some(at_ms));
             }
             self.size += 1;
             if let Some(series) = device.series.get_mut(reading.series) {
-                series.add(&reading, self.stored_ms);
+                series.add(&reading, stored_ms);
                 return;
             }
             let new_series = || {
                 let key = SeriesKey { gateway: gateway_name, device: device_name, series: reading.series };
                 SeriesBatch { definition: self.tables.definition(key), ..SeriesBatch::default() }
             };
-            get_or_add(&mut device.series, reading.series, &mut self.size, new_series).add(&reading, self.stored_ms);
+            get_or_add(&mut device.series, reading.series, &mut self.size, new_series).add(&reading, stored_ms);
         });
-        device.seen_ms = self.stored_ms;
-        device.clock_offset_ms = clock_offset_ms(&event, newest_ms, self.stored_ms);
+        // A catch-up does not read events in the order in which they were stored.
+        if stored_ms >= device.seen_ms {
+            device.seen_ms = stored_ms;
+            device.clock_offset_ms = clock_offset_ms(&event, newest_ms, stored_ms);
+        }
         if omission.is_some() {
             device.omission = omission;
         }
-        span
+    }
+
+    /// Returns whether there is enough for the database, which has a fixed cost for each series in a batch.
+    pub fn is_half_full(&self) -> bool {
+        self.size >= SAMPLES_MAX / 2
     }
 
     pub fn is_full(&self) -> bool {

@@ -9,7 +9,6 @@ use super::axis::Axis;
 use super::database::catalog::{DeviceRow, PageRequest};
 use super::drawing::Drawing;
 use super::level::{DAY_MS, MINUTE_MS};
-use super::part::Part;
 use super::query::Selection;
 use super::reread::{self, Request};
 use super::{History, HistoryError};
@@ -17,8 +16,8 @@ use tidegate_api::history::{Chart, DeviceView, SeriesView};
 use tidegate_readings::steps::TimeSpan;
 
 const SERIES_PER_PAGE: i64 = 12;
-/// Maximum compressed size of the stored events that one query reads.
-pub const READ_BYTES_MAX: u64 = 16 << 20;
+/// Maximum compressed size of the stored events that one query reads. A device's day takes 1 to 10 MB in any fleet.
+pub const READ_BYTES_MAX: u64 = 64 << 20;
 /// Bounds for the length of the range that is shown if the query gives no start.
 const DEFAULT_SPAN_MS_MIN: i64 = MINUTE_MS;
 const DEFAULT_SPAN_MS_MAX: i64 = DAY_MS;
@@ -48,7 +47,7 @@ impl History {
             drawings
                 .push(self.with_database(|database| Drawing::load(database, &device, series, &tables, axis.clone()))?);
         }
-        self.add_stored_readings(&mut drawings)?;
+        self.add_stored_readings(&mut drawings);
         let mut drawn = Vec::new();
         for mut drawing in drawings {
             drawing.widen_steps();
@@ -64,26 +63,15 @@ impl History {
     }
 
     /// Gives the drawings the stored readings that they need, unless there are too many to read.
-    fn add_stored_readings(&self, drawings: &mut [Drawing<'_>]) -> Result<(), HistoryError> {
+    fn add_stored_readings(&self, drawings: &mut [Drawing<'_>]) {
         let requests: Vec<Request<'_>> = drawings.iter().map(Drawing::request).collect();
-        let ranges_ms = || requests.iter().flat_map(|request| &request.ranges_ms);
-        let Some(from_ms) = ranges_ms().map(|range| range.start).min() else { return Ok(()) };
-        let to_ms = ranges_ms().map(|range| range.end).max().unwrap_or(from_ms);
-
-        let parts = self.parts(from_ms, to_ms)?;
-        let parts: Vec<&Part> =
-            parts.iter().filter(|part| requests.iter().any(|request| request.needs(part))).collect();
-        if parts.iter().map(|part| part.bytes()).sum::<u64>() > READ_BYTES_MAX {
-            return Ok(());
-        }
         // A damaged file must not cost the whole chart, which marks the steps that are not exact.
-        let Ok(Some(found)) = reread::read_samples(&parts, &requests) else { return Ok(()) };
+        let Ok(Some(found)) = reread::read_samples(&self.stored, &requests, READ_BYTES_MAX, &|_| true) else { return };
         for ((drawing, request), samples) in drawings.iter_mut().zip(&requests).zip(found) {
             for range_ms in &request.ranges_ms {
                 drawing.replace(range_ms, &samples);
             }
         }
-        Ok(())
     }
 }
 

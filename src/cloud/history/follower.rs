@@ -1,27 +1,26 @@
 //! Reads the events that the sink commits, and adds their readings to the database.
 //!
-//! The position in each file is saved in the same transaction as the readings, so each event counts once.
-//!
-//! A stored file is a sequence of zstd *frames*, one for each commit of the sink. An *extent* is a run of frames that
-//! history has read, with the times of their events. The end of a file's last extent is the position in that file.
+//! Each lane's bookmark is saved in the same transaction as the readings, so each event counts once.
 
-use std::io;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::batch::Batch;
-use super::database::extents::Extent;
 use super::database::retention::{TrimCause, TrimRound};
 use super::database::{self, Database};
 use super::{History, HistoryError, repair};
-use crate::store::stored::{self, Frames, StoredEvent, StoredFile};
+use crate::store::stored::follow::{Bookmark, Consumer, LaneFollower};
+use crate::store::stored::{self, StoredEvent, StoredFile, listing};
+use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::{files, quarantine, random};
+use tidegate_common::sys::{quarantine, random};
 use tidegate_readings::series::SeriesTables;
-use tidegate_readings::steps::TimeSpan;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two listings of all stored files. A poll looks only at the open ones.
+/// Time between two searches for the oldest stored file, and for quarantined files.
 const LIST_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between two searches for devices that were last seen in the future.
 const ARRIVALS_INTERVAL: Duration = Duration::from_secs(60);
@@ -29,8 +28,6 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(3600);
 /// A commit is due after this time, or after this many changed rows.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(600);
 const COMMIT_ROWS: u64 = 200_000;
-/// Compressed size at which an extent is full. Queries read whole extents, so these must stay small.
-const EXTENT_BYTES: u64 = 256 << 10;
 /// The pause after a round of repairs is this many times as long as the round. Repairs then take a tenth of the time.
 const PAUSE_PER_REPAIR: u32 = 9;
 /// Below this share of its size limit, history keeps values for longer again.
@@ -77,8 +74,8 @@ fn quarantine_if_damaged(history: &History, error: HistoryError) -> HistoryError
 struct Follower<'f> {
     history: &'f History,
     stop: &'f dyn StopSignal,
-    /// The sink's open files at the last poll.
-    open_files: Vec<StoredFile>,
+    /// By the lane's directory.
+    lanes: BTreeMap<PathBuf, FollowedLane>,
     /// When all stored files were last listed.
     listed_at: Option<Instant>,
     /// When expired values were last deleted.
@@ -90,11 +87,20 @@ struct Follower<'f> {
     tables: Arc<SeriesTables>,
 }
 
-/// A file that history has not read to its end.
-struct UnreadFile {
-    file: StoredFile,
-    /// The extent at which reading continues.
-    last_extent: Extent,
+struct FollowedLane {
+    follower: LaneFollower,
+    bookmark: Bookmark,
+}
+
+/// Adds the events of one lane to the database.
+struct LaneReader<'r, 'f> {
+    follower: &'r mut Follower<'f>,
+    dir: &'r Path,
+    batch: Batch<'r>,
+    /// The latest time at which an event can have been stored.
+    stored_ms_max: i64,
+    /// Whether readings have been added to the database since the bookmark was saved.
+    has_added: bool,
 }
 
 impl<'f> Follower<'f> {
@@ -103,7 +109,7 @@ impl<'f> Follower<'f> {
         Self {
             history,
             stop,
-            open_files: Vec::new(),
+            lanes: BTreeMap::new(),
             listed_at: None,
             trimmed_at: None,
             arrivals_checked_at: None,
@@ -118,8 +124,9 @@ impl<'f> Follower<'f> {
         self.tables = self.history.with_database(|database| Ok(database.tables()))?;
         loop {
             self.apply_new_tables()?;
-            self.poll()?;
-            self.repair_if_due()?;
+            if self.poll()?.is_continue() {
+                self.repair_if_due()?;
+            }
             self.check_clock()?;
             self.history.lock_progress().problem = None;
             backoff.reset();
@@ -163,144 +170,64 @@ impl<'f> Follower<'f> {
     fn repair_if_due(&mut self) -> Result<(), HistoryError> {
         let started = Instant::now();
         if started >= self.next_repair_at && !self.stop.is_set() {
-            repair::run_round(self.history, &self.tables)?;
+            let has_read = |dir: &Path, frame| self.lanes.get(dir).is_some_and(|lane| lane.bookmark.has_read(frame));
+            repair::run_round(self.history, &self.tables, &has_read)?;
             self.next_repair_at = Instant::now() + started.elapsed() * PAUSE_PER_REPAIR;
         }
         Ok(())
     }
 
-    /// Reads all events that the sink has committed since the last poll.
-    fn poll(&mut self) -> Result<(), HistoryError> {
+    /// Reads all events that the sink has committed since the last poll, unless it has to break off.
+    fn poll(&mut self) -> Result<ControlFlow<()>, HistoryError> {
         let started_ms = self.history.clock.unix_ms();
-        let open_files = stored::open_files(&self.history.sink_dir)?;
-        let candidates = self.files_that_may_have_grown(&open_files)?;
-        let unread_files = self.select_unread(candidates)?;
-
-        let behind_bytes = unread_files.iter().map(UnreadFile::unread_bytes).sum();
-        self.history.lock_progress().behind_bytes = behind_bytes;
-        for unread in unread_files {
-            self.read_file(&unread)?;
-            if self.stop.is_set() {
-                return Ok(());
-            }
+        if is_due(self.listed_at, LIST_INTERVAL) || self.history.progress().stored_from_ms.is_none() {
+            self.list_files()?;
         }
-        self.open_files = open_files;
+        let mut is_complete = true;
+        for dir in listing::lanes(self.history.stored.dir())? {
+            is_complete &= !self.stop.is_set() && self.poll_lane(dir)?.is_continue();
+        }
+        if !is_complete {
+            return Ok(ControlFlow::Break(()));
+        }
         let mut progress = self.history.lock_progress();
         progress.behind_bytes = 0;
         progress.complete_ms = Some(started_ms);
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 
-    /// Returns the open files that have changed. After the sink has begun a new file, and now and then, returns all.
-    fn files_that_may_have_grown(&mut self, open_files: &[StoredFile]) -> Result<Vec<StoredFile>, HistoryError> {
-        let keys = |files: &[StoredFile]| files.iter().map(StoredFile::key).collect::<Vec<_>>();
-        let has_rotated = keys(open_files) != keys(&self.open_files);
-        if has_rotated || is_due(self.listed_at, LIST_INTERVAL) {
-            return self.list_all_files();
-        }
-        let changed = open_files.iter().filter(|file| !self.open_files.contains(file));
-        Ok(changed.cloned().collect())
-    }
-
-    /// Returns all stored files. Also forgets the deleted ones, and updates the list of quarantined files.
-    fn list_all_files(&mut self) -> Result<Vec<StoredFile>, HistoryError> {
-        let quarantined = quarantine::list(&self.history.dir);
-        self.history.lock_progress().quarantined = quarantined.iter().map(|path| path.display().to_string()).collect();
-
-        let files = stored::all_files(&self.history.sink_dir)?;
-        self.history.lock_progress().stored_from_ms = files.iter().filter_map(StoredFile::begun_ms).min();
-        let keys = files.iter().map(StoredFile::key).collect();
-        self.history.with_database(|database| database.extents().forget_all_except(&keys))?;
-        self.listed_at = Some(Instant::now());
-        Ok(files)
-    }
-
-    fn select_unread(&self, files: Vec<StoredFile>) -> Result<Vec<UnreadFile>, HistoryError> {
-        let mut unread = Vec::new();
-        for file in files {
-            let mut extents = self.history.with_database(|database| database.extents().of_file(&file.key()))?;
-            let last_extent = extents.pop().unwrap_or(Extent::empty_at(0));
-            if last_extent.end != file.bytes {
-                unread.push(UnreadFile { file, last_extent });
-            }
-        }
-        Ok(unread)
-    }
-
-    /// Reads the rest of a file, extent by extent. Returns early if the follower must stop.
-    fn read_file(&mut self, unread: &UnreadFile) -> Result<(), HistoryError> {
-        let file = &unread.file;
-        let mut extent = unread.last_extent;
-        if unread.was_replaced() {
-            tracing::warn!(
-                file = file.key(),
-                "a stored file was replaced; history reads it again, and may count values twice"
-            );
-            self.history.with_database(|database| database.extents().forget_file(&file.key()))?;
-            extent = Extent::empty_at(0);
-        }
-        let mut frames = match file.frames(extent.end, file.bytes) {
-            Ok(frames) => frames,
-            // The file was deleted after it was listed.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(error.into()),
+    fn poll_lane(&mut self, dir: PathBuf) -> Result<ControlFlow<()>, HistoryError> {
+        let mut lane = match self.lanes.remove(&dir) {
+            Some(lane) => lane,
+            None => FollowedLane {
+                follower: LaneFollower::new(dir.clone()),
+                bookmark: self.history.with_database(|database| database.bookmarks().load(&dir))?,
+            },
         };
-        while extent.end < file.bytes {
-            if extent.bytes() >= EXTENT_BYTES {
-                extent = Extent::empty_at(extent.end);
-            }
-            let previous_end = extent.end;
-            self.fill_extent(file, &mut frames, &mut extent)?;
-            self.history.with_database(|database| database.extents().save(&file.key(), extent))?;
-            self.count_as_read(extent.end - previous_end);
-            self.maintain()?;
-            if self.stop.is_set() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads frames until `extent` is full or the file ends, and adds their readings to the database.
-    fn fill_extent(&self, file: &StoredFile, frames: &mut Frames, extent: &mut Extent) -> Result<(), HistoryError> {
         // A file's time is in the future if the clock was ahead then, or if it is behind now.
         let clock = &self.history.clock;
-        let stored_ms = if clock.is_synchronized() { file.written_ms.min(clock.unix_ms()) } else { file.written_ms };
-        let mut batch = Batch::new(&self.tables, stored_ms);
-        while extent.end < file.bytes && extent.bytes() < EXTENT_BYTES {
-            let has_read_frame = frames.next(|line| {
-                if let Some((event, time)) = StoredEvent::parse(line) {
-                    extent.times.include(batch.add(&event, time));
-                }
-                if batch.is_full() {
-                    self.add(&batch)?;
-                    batch.clear();
-                }
-                Ok(())
-            });
-            match has_read_frame {
-                Ok(true) => extent.end = frames.position(),
-                Ok(false) => extent.end = file.bytes,
-                // After an error that may pass, history starts again from its last commit.
-                Err(HistoryError::Files(error)) if error.raw_os_error().is_none() || files::is_bad_sector(&error) => {
-                    tracing::warn!(file = file.key(), %error, "history skips the unreadable rest of a stored file");
-                    // The rest may have events of any time, so no export may skip it.
-                    extent.times = TimeSpan::ALL_TIME;
-                    extent.end = file.bytes;
-                }
-                Err(error) => return Err(error),
-            }
+        let stored_ms_max = if clock.is_synchronized() { clock.unix_ms() } else { i64::MAX };
+        let tables = self.tables.clone();
+        let before = lane.bookmark.clone();
+        let batch = Batch::new(&tables);
+        let mut reader = LaneReader { follower: self, dir: &dir, batch, stored_ms_max, has_added: false };
+        let flow = lane.follower.poll(&mut lane.bookmark, &mut reader)?;
+        if lane.bookmark != before {
+            reader.save(&lane.bookmark)?;
         }
-        self.add(&batch)
+        self.lanes.insert(dir, lane);
+        Ok(flow)
     }
 
-    fn add(&self, batch: &Batch<'_>) -> Result<(), HistoryError> {
-        self.history.with_database(|database| database.add(batch))
-    }
-
-    fn count_as_read(&self, bytes: u64) {
+    /// Finds the oldest stored file, and the quarantined files.
+    fn list_files(&mut self) -> Result<(), HistoryError> {
+        let quarantined = quarantine::list(&self.history.dir);
+        let files = stored::all_files(self.history.stored.dir())?;
         let mut progress = self.history.lock_progress();
-        progress.behind_bytes = progress.behind_bytes.saturating_sub(bytes);
+        progress.quarantined = quarantined.iter().map(|path| path.display().to_string()).collect();
+        progress.stored_from_ms = files.iter().filter_map(StoredFile::begun_ms).min();
+        self.listed_at = Some(Instant::now());
+        Ok(())
     }
 
     /// Enforces the size limit, and commits if that is due.
@@ -359,15 +286,38 @@ impl<'f> Follower<'f> {
     }
 }
 
-impl UnreadFile {
-    fn unread_bytes(&self) -> u64 {
-        self.file.bytes.saturating_sub(self.last_extent.end)
+impl LaneReader<'_, '_> {
+    fn add_batch(&mut self) -> Result<(), HistoryError> {
+        self.follower.history.with_database(|database| database.add(&self.batch))?;
+        self.batch.clear();
+        self.has_added = true;
+        Ok(())
     }
 
-    /// Returns whether the file has other content than when history last read it.
-    fn was_replaced(&self) -> bool {
-        let position = self.last_extent.end;
-        position > 0 && (position > self.file.bytes || !self.file.has_frame_at(position))
+    /// Adds the readings so far, together with their `bookmark`. Only then may the follower commit.
+    fn save(&mut self, bookmark: &Bookmark) -> Result<(), HistoryError> {
+        self.add_batch()?;
+        self.follower.history.with_database(|database| database.bookmarks().save(self.dir, bookmark))?;
+        self.has_added = false;
+        self.follower.maintain()
+    }
+}
+
+impl Consumer for LaneReader<'_, '_> {
+    type Error = HistoryError;
+
+    fn take(&mut self, event: &StoredEvent<'_>, time: Timestamp, stored_ms: i64) -> Result<(), HistoryError> {
+        self.batch.add(event, time, stored_ms.min(self.stored_ms_max));
+        if self.batch.is_full() { self.add_batch() } else { Ok(()) }
+    }
+
+    fn reach(&mut self, bookmark: &Bookmark, unread_bytes: u64) -> Result<ControlFlow<()>, HistoryError> {
+        // Zero would say that the readings are in the database.
+        self.follower.history.lock_progress().behind_bytes = unread_bytes.max(1);
+        if self.has_added || self.batch.is_half_full() {
+            self.save(bookmark)?;
+        }
+        Ok(if self.follower.stop.is_set() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     }
 }
 

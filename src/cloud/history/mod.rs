@@ -7,8 +7,7 @@
 //!        └─► reread ─► repair ───────────────┘           │
 //!               └────────────────────────────────────────┘
 //! ```
-//! The *follower* is the thread that reads the sink's files. An *extent* is a range of a file that it has read, with
-//! the times of the events in it.
+//! The *follower* is the thread that reads the sink's files. A *bookmark* says which events of a lane it has read.
 //!
 //! Architecture invariant: history only reads what a sink has committed. No sink knows of it, or waits for it.
 
@@ -17,9 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use self::axis::AxisError;
 use self::database::Database;
-use self::database::extents::Extent;
-use self::part::Part;
-use crate::store::stored;
+use crate::store::stored::FileError;
+use crate::store::stored::scan::StoredEvents;
 use tidegate_api::history::Progress;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::QuarantineError;
@@ -33,7 +31,6 @@ mod database;
 mod drawing;
 pub mod follower;
 mod level;
-pub mod part;
 pub mod query;
 mod repair;
 mod reread;
@@ -63,12 +60,18 @@ pub enum HistoryError {
     Stopped { problem: String },
 }
 
+impl From<FileError> for HistoryError {
+    fn from(error: FileError) -> Self {
+        Self::Files(error.into())
+    }
+}
+
 /// The state that the follower writes and the queries read. The methods block on disk I/O.
 pub struct History {
     /// The directory of the database.
     dir: PathBuf,
-    /// The directory of the files sink that history follows.
-    sink_dir: PathBuf,
+    /// The files of the sink that history follows.
+    stored: Arc<StoredEvents>,
     settings: Settings,
     clock: Clock,
     /// `None` until the follower has opened it, and after the follower has failed.
@@ -82,7 +85,7 @@ impl History {
     pub fn new(dir: PathBuf, sink_dir: PathBuf, settings: Settings, clock: Clock) -> Self {
         Self {
             dir,
-            sink_dir,
+            stored: Arc::new(StoredEvents::new(sink_dir)),
             settings,
             clock,
             database: Mutex::default(),
@@ -100,25 +103,8 @@ impl History {
         self.lock_progress().clone()
     }
 
-    /// Returns the parts of the stored files that can have events from `from_ms` until before `to_ms`, oldest first.
-    pub fn parts(&self, from_ms: i64, to_ms: i64) -> Result<Vec<Part>, HistoryError> {
-        let mut parts = Vec::new();
-        for file in stored::all_files(&self.sink_dir)? {
-            let mut extents = self.with_database(|database| database.extents().of_file(&file.key()))?;
-            // The follower may have read further since the file was listed.
-            extents.retain(|extent| extent.end <= file.bytes);
-            for extent in &extents {
-                if extent.times.overlaps(from_ms, to_ms) {
-                    let Extent { start, end, times } = *extent;
-                    parts.push(Part { file: file.clone(), start, end, times, is_read: true });
-                }
-            }
-            let read_bytes = extents.last().map_or(0, |last| last.end);
-            if read_bytes < file.bytes {
-                parts.push(Part::unread(file, read_bytes));
-            }
-        }
-        Ok(parts)
+    pub fn stored(&self) -> &Arc<StoredEvents> {
+        &self.stored
     }
 
     fn open_database(&self) -> Result<(), HistoryError> {

@@ -1,7 +1,8 @@
 //! Lists devices, and finds the last events of a device.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::BinaryHeap;
+use std::io;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -11,9 +12,10 @@ use super::chart::{self, READ_BYTES_MAX};
 use super::database::Database;
 use super::database::catalog::{DeviceRow, PageRequest};
 use super::drawing::Drawing;
-use super::level::MINUTE_MS;
-use super::part::Part;
+use super::level::{DAY_MS, MINUTE_MS};
 use super::{History, HistoryError};
+use crate::store::stored::FrameId;
+use crate::store::stored::scan::{self, Scan};
 use tidegate_api::history::{DevicePage, DeviceView, EventPage, SkewedDevice};
 use tidegate_common::event::Timestamp;
 use tidegate_readings::series::{SeriesTable, SeriesTables};
@@ -22,6 +24,9 @@ const DEVICES_PER_PAGE: i64 = 50;
 const EVENTS_PER_PAGE: usize = 20;
 /// Larger events are not listed.
 const EVENT_BYTES_MAX: usize = 16 << 10;
+/// The search for a device's last events looks this far back from its last value, and then this many times as far.
+const FIRST_WINDOW_MS: i64 = 60 * MINUTE_MS;
+const WINDOW_GROWTH: i64 = 8;
 
 /// The list of devices shows a few series of each, with a small line for the hour up to the last value.
 const TRENDS_PER_DEVICE: i64 = 3;
@@ -49,8 +54,11 @@ pub struct Selection {
     pub time_zone: Option<String>,
 }
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct FoundEvent {
     time: Timestamp,
+    stored_in: FrameId,
+    seq: Option<i64>,
     line: Vec<u8>,
 }
 
@@ -97,26 +105,63 @@ impl History {
         self.with_database(|database| Ok(database.tables())).is_ok_and(|applied| *applied == *tables)
     }
 
-    /// Returns the last events of a device in a range of time. The search starts with the files that were written last,
-    /// and gives up after [`READ_BYTES_MAX`].
+    /// Returns the last events of a device in a range of time. The search goes back in growing windows, and gives up at
+    /// one that has more than [`READ_BYTES_MAX`].
     pub fn events(&self, selection: &Selection) -> Result<EventPage, HistoryError> {
-        let range_ms = selection.from_ms.unwrap_or(i64::MIN)..selection.to_ms.unwrap_or(i64::MAX);
-        let mut parts = self.parts(range_ms.start, range_ms.end)?;
-        parts.sort_by_key(|part| part.file.written_ms);
+        let (last_ms, latest_ms) = self.with_database(|database| {
+            let device = database.catalog().device(selection.gateway.as_deref(), &selection.device)?;
+            let Some(device) = device else { return Ok((self.clock.unix_ms(), i64::MAX)) };
+            let last_ms = database.catalog().value_times(device.id)?.map_or(device.seen_ms, |values| values.max_ms);
+            Ok((last_ms, last_ms.max(device.seen_ms).saturating_add(DAY_MS)))
+        })?;
+        let from_ms = selection.from_ms.unwrap_or(i64::MIN);
+        let to_ms = selection.to_ms.unwrap_or(i64::MAX);
 
-        let mut found = Vec::new();
-        let mut read_bytes = 0;
-        for part in parts.iter().rev() {
-            read_bytes += part.bytes();
-            if found.len() >= EVENTS_PER_PAGE || read_bytes > READ_BYTES_MAX {
-                break;
+        let mut found = BinaryHeap::new();
+        let mut end_ms = to_ms;
+        let mut window_ms = FIRST_WINDOW_MS;
+        let mut start_ms = last_ms.min(to_ms);
+        while found.len() < EVENTS_PER_PAGE && end_ms > from_ms {
+            start_ms = start_ms.saturating_sub(window_ms).max(from_ms);
+            match self.add_last_events(&mut found, selection, start_ms..end_ms, latest_ms) {
+                Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => break,
+                result => result?,
             }
-            found.extend(last_events_in(part, selection, &range_ms)?);
+            end_ms = start_ms;
+            window_ms = window_ms.saturating_mul(WINDOW_GROWTH);
         }
-        found.sort_by_key(|event| Reverse(event.time));
-        found.truncate(EVENTS_PER_PAGE);
-        let items = found.iter().filter_map(|event| serde_json::from_slice(&event.line).ok()).collect();
-        Ok(EventPage { items })
+        let lines = found.into_sorted_vec().into_iter().map(|Reverse(event)| event.line);
+        Ok(EventPage { items: lines.filter_map(|line| serde_json::from_slice(&line).ok()).collect() })
+    }
+
+    /// Adds the selected device's events in `range_ms` to `found`, of which the last page stays. History knows of none
+    /// after `latest_ms`, so only the logs are searched for those.
+    fn add_last_events(
+        &self,
+        found: &mut BinaryHeap<Reverse<FoundEvent>>,
+        selection: &Selection,
+        range_ms: Range<i64>,
+        latest_ms: i64,
+    ) -> io::Result<()> {
+        let gateway = selection.gateway.as_deref();
+        let known_ms = range_ms.start..range_ms.end.min(latest_ms);
+        let scanned = scan::Selection {
+            gateways: gateway.as_ref().map(std::slice::from_ref),
+            devices: Some(&[&selection.device]),
+            ranges_ms: Some(std::slice::from_ref(&known_ms)),
+        };
+        self.stored.scan(Scan { bytes_max: READ_BYTES_MAX, ..Scan::new(scanned) }, |stored| {
+            let time = stored.event.view(stored.time).placed_time();
+            let line = stored.event.line();
+            if range_ms.contains(&time.unix_ms()) && line.len() <= EVENT_BYTES_MAX {
+                let seq = stored.event.seq();
+                found.push(Reverse(FoundEvent { time, stored_in: stored.stored_in, seq, line: line.into_owned() }));
+            }
+            if found.len() > EVENTS_PER_PAGE {
+                found.pop();
+            }
+            Ok(())
+        })
     }
 }
 
@@ -137,17 +182,4 @@ fn view_with_trends(database: &Database, device: DeviceRow, now_ms: i64) -> rusq
 
 fn skewed_device(device: DeviceRow) -> Option<SkewedDevice> {
     Some(SkewedDevice { clock_offset_ms: device.clock_offset_ms?, device: device.name, gateway: device.gateway })
-}
-
-/// Returns up to a page of the selected device's events from the end of `part`, the last one first.
-fn last_events_in(part: &Part, selection: &Selection, range_ms: &Range<i64>) -> std::io::Result<VecDeque<FoundEvent>> {
-    let mut last = VecDeque::new();
-    part.for_each_event_of(selection.gateway.as_deref(), &selection.device, |event, time, line| {
-        let time = event.view(time).placed_time();
-        if range_ms.contains(&time.unix_ms()) && line.len() <= EVENT_BYTES_MAX {
-            last.truncate(EVENTS_PER_PAGE - 1);
-            last.push_front(FoundEvent { time, line: line.to_vec() });
-        }
-    })?;
-    Ok(last)
 }

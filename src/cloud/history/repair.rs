@@ -5,26 +5,29 @@
 //! the series that have more to the end of the queue.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use super::database::repairs::QueuedSeries;
-use super::level::Level;
-use super::part::Part;
+use super::level::{DAY_MS, Level};
 use super::reread::{self, Request, SAMPLES_MAX};
 use super::{History, HistoryError};
+use crate::store::stored::FrameId;
+use crate::store::stored::scan::FoundEvent;
 use tidegate_readings::series::SeriesTables;
 
 const SERIES_PER_ROUND: i64 = 100;
 /// Number of hours of one series that a round looks at.
 const HOURS_PER_ROUND: i64 = 31 * 24;
-/// A round takes no further hour once it has to read this many compressed bytes. History follows no sink meanwhile.
-const BYTES_PER_ROUND: u64 = 32 << 20;
+/// A round takes no further hour once its devices times its days reach this. History follows no sink meanwhile.
+const DEVICE_DAYS_PER_ROUND: usize = 64;
 
-/// The hours that one round repairs, and the stored events that it reads for them.
-struct Round<'p> {
-    all_parts: &'p [Part],
-    /// Indexes into `all_parts`.
-    needed_parts: BTreeSet<usize>,
-    bytes: u64,
+/// The stored events that one round reads.
+#[derive(Default)]
+struct Round<'q> {
+    /// The gateway and the name of each.
+    devices: BTreeSet<(&'q str, &'q str)>,
+    /// Counted from the Unix epoch.
+    days: BTreeSet<i64>,
     samples: i64,
 }
 
@@ -42,15 +45,18 @@ struct ApproximateHour {
 }
 
 /// Runs one round. Only the follower may call this, because nothing may be added meanwhile.
-pub fn run_round(history: &History, tables: &SeriesTables) -> Result<(), HistoryError> {
+///
+/// `has_read` tells whether history has the events of a frame in a lane's directory. The follower will add the others.
+pub fn run_round(
+    history: &History,
+    tables: &SeriesTables,
+    has_read: &dyn Fn(&Path, FrameId) -> bool,
+) -> Result<(), HistoryError> {
     let queued = history.with_database(|database| database.repairs().first(SERIES_PER_ROUND))?;
     if queued.is_empty() {
         return Ok(());
     }
-    let mut all_parts = history.parts(i64::MIN, i64::MAX)?;
-    // The follower will add the events that it has not read yet.
-    all_parts.retain(|part| part.is_read);
-    let mut round = Round { all_parts: &all_parts, needed_parts: BTreeSet::new(), bytes: 0, samples: 0 };
+    let mut round = Round::default();
     let mut repairs = Vec::new();
     for series in &queued {
         if round.is_full() {
@@ -60,8 +66,8 @@ pub fn run_round(history: &History, tables: &SeriesTables) -> Result<(), History
     }
 
     let requests: Vec<Request<'_>> = repairs.iter().map(|repair| repair.request(tables)).collect();
-    let parts: Vec<&Part> = round.needed_parts.iter().map(|index| &all_parts[*index]).collect();
-    let found = reread::read_samples(&parts, &requests).unwrap_or_else(|error| {
+    let counts = |found: &FoundEvent<'_>| has_read(found.dir, found.stored_in);
+    let found = reread::read_samples(&history.stored, &requests, u64::MAX, &counts).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read stored events again; some steps of charts stay approximate");
         None
     });
@@ -86,7 +92,7 @@ pub fn run_round(history: &History, tables: &SeriesTables) -> Result<(), History
 fn plan_repair<'q>(
     history: &History,
     series: &'q QueuedSeries,
-    round: &mut Round<'_>,
+    round: &mut Round<'q>,
 ) -> Result<Repair<'q>, HistoryError> {
     let first_slot = series.slots.start.max(series.slots.end - HOURS_PER_ROUND);
     let (buckets, earlier) = history.with_database(|database| {
@@ -105,25 +111,22 @@ fn plan_repair<'q>(
             break;
         }
         let hour = ApproximateHour { slot: *slot, samples: bucket.samples };
-        round.add(&hour);
+        round.add(series, &hour);
         repair.hours.push(hour);
     }
     repair.hours.reverse();
     Ok(repair)
 }
 
-impl Round<'_> {
+impl<'q> Round<'q> {
     fn is_full(&self) -> bool {
-        self.bytes >= BYTES_PER_ROUND || self.samples >= SAMPLES_MAX / 2
+        self.devices.len() * self.days.len() >= DEVICE_DAYS_PER_ROUND || self.samples >= SAMPLES_MAX / 2
     }
 
-    fn add(&mut self, hour: &ApproximateHour) {
-        let range_ms = Level::HOURS.range_ms(hour.slot);
-        for (index, part) in self.all_parts.iter().enumerate() {
-            if part.times.overlaps(range_ms.start, range_ms.end) && self.needed_parts.insert(index) {
-                self.bytes += part.bytes();
-            }
-        }
+    fn add(&mut self, series: &'q QueuedSeries, hour: &ApproximateHour) {
+        let key = series.names.key();
+        self.devices.insert((key.gateway, key.device));
+        self.days.insert(Level::HOURS.range_ms(hour.slot).start.div_euclid(DAY_MS));
         self.samples += hour.samples;
     }
 }

@@ -1,12 +1,13 @@
 //! Reads the samples of some series again from the stored events, where their buckets are not exact or fine enough.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
+use rangemap::RangeSet;
+
 use super::batch::{NAME_BYTES_MAX, to_sample};
-use super::part::{DevicePrefilter, Part};
-use crate::store::stored::StoredEvent;
+use crate::store::stored::scan::{FoundEvent, Scan, Selection, StoredEvents};
 use tidegate_common::sys::text::truncate;
 use tidegate_readings::series::{self, Definition, SeriesKey};
 use tidegate_readings::steps::Sample;
@@ -23,54 +24,68 @@ pub struct Request<'r> {
 }
 
 impl Request<'_> {
-    /// Returns whether `part` can have some of the samples.
-    pub fn needs(&self, part: &Part) -> bool {
-        self.ranges_ms.iter().any(|range| part.times.overlaps(range.start, range.end))
-    }
-
     fn has_time(&self, time_ms: i64) -> bool {
         let index = self.ranges_ms.partition_point(|range| range.end <= time_ms);
         self.ranges_ms.get(index).is_some_and(|range| range.contains(&time_ms))
     }
 }
 
-/// Returns the samples in `parts` for each request, sorted by time. Returns `None` beyond [`SAMPLES_MAX`].
-pub fn read_samples(parts: &[&Part], requests: &[Request<'_>]) -> io::Result<Option<Vec<Vec<Sample>>>> {
+/// Returns the samples for each request, sorted by time, from the events that `counts` accepts. Returns `None` beyond
+/// [`SAMPLES_MAX`], or if that means reading more than `bytes_max` compressed bytes.
+pub fn read_samples(
+    stored: &StoredEvents,
+    requests: &[Request<'_>],
+    bytes_max: u64,
+    counts: &dyn Fn(&FoundEvent<'_>) -> bool,
+) -> io::Result<Option<Vec<Vec<Sample>>>> {
     // The index of each request, by its gateway and device, and then by its series.
     let mut indexes: BTreeMap<(&str, &str), BTreeMap<&str, usize>> = BTreeMap::new();
-    for (index, Request { key, .. }) in requests.iter().enumerate() {
+    for (index, Request { key, .. }) in requests.iter().enumerate().filter(|(_, request)| !request.ranges_ms.is_empty())
+    {
         indexes.entry((key.gateway, key.device)).or_default().insert(key.series, index);
     }
-    let prefilters: Vec<DevicePrefilter> = indexes.keys().map(|(_, device)| DevicePrefilter::new(device)).collect();
-
     let mut found = vec![Vec::new(); requests.len()];
+    if indexes.is_empty() {
+        return Ok(Some(found));
+    }
+    let gateways = whole_names(indexes.keys().map(|(gateway, _)| *gateway));
+    let devices = whole_names(indexes.keys().map(|(_, device)| *device));
+    let ranges_ms: RangeSet<i64> =
+        requests.iter().flat_map(|request| &request.ranges_ms).filter(|range| !range.is_empty()).cloned().collect();
+    let ranges_ms = Vec::from_iter(ranges_ms);
+    let selection =
+        Selection { gateways: gateways.as_deref(), devices: devices.as_deref(), ranges_ms: Some(&ranges_ms) };
+
     let mut count = 0;
-    for part in parts {
-        part.for_each_line(|line| {
-            if count > SAMPLES_MAX || !prefilters.iter().any(|prefilter| prefilter.may_match(line)) {
-                return Ok(());
+    let scanned = stored.scan(Scan { bytes_max, ..Scan::new(selection) }, |stored| {
+        let FoundEvent { event, time, .. } = stored;
+        let device = (truncate(event.gateway(), NAME_BYTES_MAX), truncate(event.device(), NAME_BYTES_MAX));
+        let Some(indexes) = indexes.get(&device).filter(|_| counts(&stored)) else { return Ok(()) };
+        series::for_each_reading(&event.view(time), &mut |reading| {
+            if let Some(&index) = indexes.get(reading.series)
+                && requests[index].has_time(reading.time.unix_ms())
+            {
+                found[index].push(to_sample(&reading, &requests[index].definition));
+                count += 1;
             }
-            let Some((event, time)) = StoredEvent::parse(line) else { return Ok(()) };
-            let device = (truncate(event.gateway(), NAME_BYTES_MAX), truncate(event.device(), NAME_BYTES_MAX));
-            let Some(indexes) = indexes.get(&device) else { return Ok(()) };
-            series::for_each_reading(&event.view(time), &mut |reading| {
-                if let Some(&index) = indexes.get(reading.series)
-                    && requests[index].has_time(reading.time.unix_ms())
-                {
-                    found[index].push(to_sample(&reading, &requests[index].definition));
-                    count += 1;
-                }
-            });
-            Ok(())
-        })?;
-        if count > SAMPLES_MAX {
-            return Ok(None);
-        }
+        });
+        if count > SAMPLES_MAX { Err(io::ErrorKind::QuotaExceeded.into()) } else { Ok(()) }
+    });
+    match scanned {
+        Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => return Ok(None),
+        scanned => scanned?,
     }
     for samples in &mut found {
         samples.sort_by_key(|sample| sample.at_ms);
     }
     Ok(Some(found))
+}
+
+/// Returns each of `names` once, or `None` if history may have truncated one.
+fn whole_names<'n>(names: impl Iterator<Item = &'n str>) -> Option<Vec<&'n str>> {
+    let names = BTreeSet::from_iter(names);
+    let is_whole = |name: &&str| name.len() + char::MAX.len_utf8() <= NAME_BYTES_MAX;
+    names.iter().all(is_whole).then(|| names.into_iter().collect())
 }
 
 /// Returns those of the sorted `samples` that lie in `range_ms`.

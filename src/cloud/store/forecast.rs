@@ -80,7 +80,14 @@ mod tests {
     fn disk_is_full_when_the_growth_says_unless_a_limit_comes_first() {
         let now_ms = Timestamp::parse("2026-12-03T00:00:00Z").unwrap().unix_ms();
         let name = "2026-12-01T00-00-00Z-000001.ndjson.zst".to_owned();
-        let all = [StoredFile { name, dir: "a".into(), bytes: 200_000_000, written_ms: now_ms, is_open: true }];
+        let all = [StoredFile {
+            name,
+            dir: "a".into(),
+            kind: stored::FileKind::OpenLog,
+            logs: 1..=1,
+            bytes: 200_000_000,
+            written_ms: now_ms,
+        }];
         let forecast = |config| Forecast::new(&config, &all, 1_010_000_000, now_ms);
         let unlimited = forecast(FilesSink::default());
         assert_eq!(unlimited.describe(), "is full in 10 days, at 100.0 MB a day with 1010 MB free");
@@ -99,7 +106,8 @@ mod tests {
             dir: "a".into(),
             bytes,
             written_ms,
-            is_open: false,
+            kind: stored::FileKind::ClosedLog,
+            logs: 1..=1,
         };
         let all = [
             file("2026-12-01T00-00-00Z-000001.ndjson.zst", 100_000_000, now_ms),

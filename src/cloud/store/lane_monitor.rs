@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::Position;
 use super::commit_limit::CommitLimit;
-use super::retention;
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
+use super::{compaction, retention};
 use crate::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary};
 pub use tidegate_api::status::{LaneStatus, Problem};
 use tidegate_common::sys::clock::Clock;
@@ -136,7 +136,7 @@ pub fn blocking_problem(lane: &LaneStatus) -> Option<&Problem> {
 
 /// Returns whether a problem of the component `part` keeps events from being stored.
 fn is_blocking(part: &str) -> bool {
-    part != bucket::PART && part != retention::PART && part != retention::CLOCK_PART
+    ![bucket::PART, compaction::PART, retention::PART, retention::CLOCK_PART].contains(&part)
 }
 
 impl LaneMonitor {

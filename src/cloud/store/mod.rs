@@ -1,7 +1,7 @@
 //! Consumes each lane's topic, removes duplicates, and writes the events to the sinks.
 //!
 //! ```text
-//!            ┌─► partition_consumer ─► lane_writer (one thread per lane) ─┬─► sinks::files
+//!            ┌─► partition_consumer ─► lane_writer (one thread per lane) ─┬─► sinks::files ─► compaction
 //! Pulsar,    │      ▲                        │ deduplicates               └─► observer: live stream
 //! per sink ──┤      └── acknowledges ◄───────┘ after committing events and checkpoint
 //!            └─► the same pipeline ─────────────────────────────────────────► sinks::postgres
@@ -24,6 +24,7 @@
 
 pub mod checkpoint;
 mod commit_limit;
+pub(crate) mod compaction;
 mod contiguity;
 pub(crate) mod dead_letters;
 pub mod forecast;

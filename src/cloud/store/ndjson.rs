@@ -283,7 +283,8 @@ fn object<'m>(out: &mut Vec<u8>, name: &str, members: impl Iterator<Item = (&'m 
     }
 }
 
-fn key(out: &mut Vec<u8>, name: &str) {
+/// Appends a comma and the name of the next field.
+pub fn key(out: &mut Vec<u8>, name: &str) {
     out.extend_from_slice(b",\"");
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(b"\":");

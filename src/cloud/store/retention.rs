@@ -26,7 +26,7 @@ pub const CLOCK_PART: &str = "system clock";
 /// Interval at which the clock is watched. A wrong time that lasts less long can go unnoticed.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// A limit is enforced in steps of this share, because only completed files are deleted.
-const STEPS: u32 = 8;
+pub(super) const STEPS: u32 = 8;
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Maximum pause after a start or a failure. It is short, so that a single failure raises no alert.
 const SHORT_INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -134,24 +134,24 @@ fn delete_files(config: &FilesSink, clock: &RetentionClock) -> io::Result<()> {
     restamp_future_files(&mut all, &ages);
     let all = stored::sort_by_time(all, |file| ages.written_ms(file.written_ms));
     let mut bytes: u64 = all.iter().map(|file| file.bytes).sum();
-    for file in all.iter().filter(|file| !file.is_open) {
+    for file in all.iter().filter(|file| !file.is_open()) {
         let is_old = config.keep_for.is_some_and(|time| ages.age(file.written_ms) > time);
         if !is_old && config.max_bytes.is_none_or(|max| bytes <= max) {
             continue;
         }
-        files::remove_if_exists(&file.dir.join(&file.name))?;
+        files::remove_if_exists(&file.path())?;
         bytes -= file.bytes;
-        tracing::debug!(sink = config.name, file = file.key(), "deleted a file beyond the sink's limits");
+        tracing::debug!(sink = config.name, file = %file.path().display(), "deleted a file beyond the sink's limits");
     }
     Ok(())
 }
 
 /// Lets the files from a clock that was ahead start to age.
 fn restamp_future_files(all: &mut [StoredFile], ages: &DataAges) {
-    for file in all.iter_mut().filter(|file| !file.is_open && ages.is_in_future(file.written_ms)) {
+    for file in all.iter_mut().filter(|file| !file.is_open() && ages.is_in_future(file.written_ms)) {
         file.written_ms = ages.latest_ms;
-        if let Err(error) = ages.restamp(&file.dir.join(&file.name)) {
-            tracing::warn!(file = file.key(), %error, "cannot correct the time of a file, so it is kept for longer");
+        if let Err(error) = ages.restamp(&file.path()) {
+            tracing::warn!(file = %file.path().display(), %error, "cannot correct the time of a file, so it is kept for longer");
         }
     }
 }

@@ -85,9 +85,9 @@ section! {
         keep_for: Option<Duration> = None, key(Optional(Time(SECOND, 7300 * DAY))).example("\"365d\"");
         /// Maximum size of the files of all lanes. Beyond it, the oldest are deleted.
         max_bytes: Option<u64> = None, key(Optional(Size(MIB, 1024 * TIB))).example("\"20GiB\"");
-        /// Compressed size at which a file is closed and a new one is started.
+        /// Size up to which the Parquet files of one day are merged.
         rotate_bytes: u64 = 128 * MIB, key(Size(64 << 10, TIB));
-        /// Age at which a file is closed and a new one is started, even if it is smaller than `rotate_bytes`.
+        /// Maximum time until a stored event is in a Parquet file, and until that is uploaded to the `bucket`.
         rotate_after: Duration = Duration::from_secs(3600), key(Time(SECOND, 30 * DAY));
         /// Maximum time from receiving an event until it is synced to disk and acknowledged to the broker.
         commit_after: Duration = Duration::from_millis(500), key(Time(Duration::from_millis(1), 60 * SECOND));

@@ -24,6 +24,7 @@ use self::record::{Cause, Record};
 use self::table::GatewayTable;
 use crate::fleet::state::descriptions::Descriptions;
 use crate::fleet::views::problems::GatewayCondition;
+use crate::store::stored::follow::Bookmark;
 use tidegate_api::alerts::{AckRequest, Alert, Key, OpenAlert, Silence, State};
 use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_config::receivers::Receiver;
@@ -68,7 +69,7 @@ pub struct Engine {
 pub struct SavedState {
     pub elapsed_ms: i64,
     /// The episodes before this position are in `tables`.
-    pub position: Option<LanePosition>,
+    pub position: Option<Bookmark>,
     /// The last known rules and receivers, which apply while the broker is down.
     rules: Vec<Rule>,
     receivers: Vec<Receiver>,
@@ -81,13 +82,6 @@ pub struct SavedState {
     recent: VecDeque<Alert>,
     /// The number of notifications that each receiver will never get.
     dropped: BTreeMap<String, u64>,
-}
-
-/// A place in the stored files of the lane `episodes`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LanePosition {
-    pub file: String,
-    pub offset: u64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -122,11 +116,11 @@ impl Engine {
         &self.saved
     }
 
-    pub fn position(&self) -> Option<&LanePosition> {
+    pub fn position(&self) -> Option<&Bookmark> {
         self.saved.position.as_ref()
     }
 
-    pub fn set_position(&mut self, position: LanePosition) {
+    pub fn set_position(&mut self, position: Bookmark) {
         self.saved.position = Some(position);
         self.needs_saving = true;
     }

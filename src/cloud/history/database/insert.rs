@@ -29,7 +29,7 @@ const DEVICE: Upsert = Upsert {
     find: "select id from devices where name = ?1 and gateway = ?2",
     update: "update devices set
                seen_ms = iif(seen_ms > ?5, ?3, max(seen_ms, ?3)),
-               clock_offset_ms = ?4,
+               clock_offset_ms = iif(?3 >= seen_ms or seen_ms > ?5, ?4, clock_offset_ms),
                omission = coalesce(?6, omission),
                omission_ms = iif(?6 is null, omission_ms, ?3)
              where name = ?1 and gateway = ?2",

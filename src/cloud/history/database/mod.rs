@@ -11,8 +11,8 @@ use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, Result, Ro
 
 use self::activity::DeviceActivity;
 use self::blocks::Blocks;
+use self::bookmarks::Bookmarks;
 use self::catalog::Catalog;
-use self::extents::Extents;
 use self::quota::Quota;
 use self::repairs::Repairs;
 use super::HistoryError;
@@ -26,8 +26,8 @@ use tidegate_readings::series::SeriesTables;
 mod activity;
 mod block_format;
 pub mod blocks;
+mod bookmarks;
 pub mod catalog;
-pub mod extents;
 mod insert;
 mod quota;
 pub mod repairs;
@@ -38,14 +38,14 @@ const FILE: &str = "history.db";
 /// The suffix of SQLite's write-ahead log, which lies beside the database.
 const LOG_SUFFIX: &str = "-wal";
 /// The version of the schema. A database of another version is left untouched, and history stops.
-pub const VERSION: i64 = 4;
+pub const VERSION: i64 = 5;
 /// Number of series that [`Database::change_tables`] looks at in one call. Queries can run between two calls.
 const SERIES_PER_CHANGE: i64 = 100;
 /// Enough for every statement in this module.
 const CACHED_STATEMENTS: usize = 64;
 
 /// The columns are explained at [`quota::GatewayShare`], [`catalog::DeviceRow`], [`catalog::SeriesRow`], in
-/// [`block_format`], and at [`repairs::QueuedSeries`] and [`extents::Extent`].
+/// [`block_format`], and at [`repairs::QueuedSeries`].
 const SCHEMA: &str = "
 create table gateways (
   name text primary key,
@@ -107,13 +107,9 @@ create table tables (
   json text not null
 );
 
-create table extents (
-  file text,
-  start integer,
-  end integer not null,
-  min_ms integer not null,
-  max_ms integer not null,
-  primary key (file, start)
+create table bookmarks (
+  lane text primary key,
+  json text not null
 ) without rowid;";
 
 /// The cache has 32 MiB, and the log shrinks to 4 MiB after a checkpoint.
@@ -179,7 +175,7 @@ impl Database {
 
     /// Commits, and begins the next transaction.
     ///
-    /// The caller must first save how far it has read each file (the extents). Otherwise a restart would count some
+    /// The caller must first save how far it has read each lane (the bookmarks). Otherwise a restart would count some
     /// readings twice.
     pub fn commit(&mut self) -> Result<()> {
         self.committed_changes = self.sql.total_changes();
@@ -229,8 +225,8 @@ impl Database {
         Ok(None)
     }
 
-    pub fn extents(&self) -> Extents<'_> {
-        Extents { sql: &self.sql }
+    pub fn bookmarks(&self) -> Bookmarks<'_> {
+        Bookmarks { sql: &self.sql }
     }
 }
 

@@ -1,23 +1,27 @@
 //! Finds the episodes that alert rules would have had in the last week, from the stored events. It changes nothing.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use self::lanes::MergedLanes;
+use self::arrivals::Window;
 use self::simulation::Simulation;
 use crate::fleet::state::alert_rules::RuleTargets;
-use crate::history::part::Part;
 use crate::history::{History, HistoryError};
+use crate::store::stored::scan::StoredEvents;
+use crate::store::stored::{self, StoredFile};
 use tidegate_api::rules::DryRun;
 use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_config::EPISODES_LANE;
 use tidegate_readings::rules::Rule;
 
-mod lanes;
+mod arrivals;
 mod simulation;
 
 /// Time after which a run ends early. Commands wait longer for an answer.
 pub const TIME_MAX: Duration = Duration::from_secs(45);
-const WEEK_MS: i64 = 7 * 86_400_000;
+const DAY_MS: i64 = 86_400_000;
+const WEEK_MS: i64 = 7 * DAY_MS;
 /// Maximum number of series and rules in all evaluators. They take about 100 MB.
 const ENTRIES_MAX: usize = 200_000;
 
@@ -32,47 +36,65 @@ enum Cutoff {
 
 /// Blocks for up to [`TIME_MAX`].
 pub fn run(history: &History, targets: &RuleTargets, rules: &[Rule], now_ms: i64) -> Result<DryRun, HistoryError> {
-    let started = Instant::now();
     let week_ago_ms = now_ms - WEEK_MS;
-    let mut parts = history.parts(i64::MIN, i64::MAX)?;
-    parts.retain(|part| !part.file.dir.ends_with(EPISODES_LANE));
-    let stored_from_ms = parts.iter().filter_map(|part| part.file.begun_ms()).min().unwrap_or(now_ms);
-    // A device's slow clock gives a recent event an old time.
-    let is_recent = |part: &Part| part.times.max_ms >= week_ago_ms || part.file.begun_ms() >= Some(week_ago_ms);
-    parts.retain(is_recent);
+    let mut files = stored::all_files(history.stored().dir())?;
+    files.retain(|file| !file.dir.ends_with(EPISODES_LANE));
+    let stored_from_ms = files.iter().filter_map(StoredFile::begun_ms).min().unwrap_or(now_ms);
 
     let mut simulation = Simulation::new(targets, rules, week_ago_ms..=now_ms);
-    if !simulation.has_gateways() {
-        parts.clear();
-    }
-    let mut lanes = MergedLanes::new(parts)?;
-    let mut cutoff = None;
-    while lanes.visit_next_frame(|line| simulation.observe(line))? {
-        if started.elapsed() >= TIME_MAX {
-            cutoff = Some(Cutoff::Time);
-            break;
-        }
-        if simulation.entries() > ENTRIES_MAX {
-            cutoff = Some(Cutoff::Memory);
-            break;
-        }
-    }
+    let cutoff = simulate(&mut simulation, history.stored(), week_ago_ms..now_ms + SKEW_MS_MAX + 1)?;
     if cutoff.is_none() {
         simulation.advance_to_present();
     }
 
     let arrivals = simulation.arrivals();
     let from_ms = stored_from_ms.min(arrivals.min_ms).clamp(week_ago_ms, now_ms);
-    let to_ms = if cutoff.is_some() { arrivals.max_ms.max(from_ms) } else { now_ms };
+    let to_ms = cutoff.map_or(now_ms, |(_, complete_ms)| complete_ms.clamp(from_ms, now_ms));
     let mut result = DryRun { from_ms, to_ms, is_cut_short: cutoff.is_some(), ..simulation.finish() };
     if from_ms > week_ago_ms {
         result.warnings.push(format!("the stored events cover less than a week: they begin at {}", time(from_ms)));
     }
-    if let Some(cutoff) = cutoff {
+    if let Some((cutoff, _)) = cutoff {
         let end = time(to_ms);
         result.warnings.push(format!("{cutoff}, so it ends at {end}; try the rule with one gateway"));
     }
     Ok(result)
+}
+
+/// Passes the events that arrived in `range_ms` to `simulation`. If a limit ends that early, returns it with the time
+/// until which the events of all gateways were passed.
+fn simulate(
+    simulation: &mut Simulation<'_>,
+    stored: &StoredEvents,
+    range_ms: Range<i64>,
+) -> Result<Option<(Cutoff, i64)>, HistoryError> {
+    let started = Instant::now();
+    let gateways = simulation.gateways();
+    if gateways.is_empty() {
+        return Ok(None);
+    }
+    // The windows are the UTC days, like the folders.
+    let days = range_ms.start.div_euclid(DAY_MS)..=range_ms.end.div_euclid(DAY_MS);
+    let window = |day: i64| Window { gateways: &gateways, arrivals_ms: day * DAY_MS..(day + 1) * DAY_MS };
+    let mut waiting: Vec<Window<'_>> = days.rev().map(window).collect();
+    while let Some(window) = waiting.pop() {
+        let complete_ms = waiting.iter().fold(window.arrivals_ms.start, |ms, other| ms.min(other.arrivals_ms.start));
+        if started.elapsed() >= TIME_MAX {
+            return Ok(Some((Cutoff::Time, complete_ms)));
+        }
+        let Some(lines) = window.read(stored)? else {
+            let Some([first, second]) = window.split() else { return Ok(Some((Cutoff::Memory, complete_ms))) };
+            waiting.extend([second, first]);
+            continue;
+        };
+        for line in lines {
+            simulation.observe(&line);
+            if simulation.entries() > ENTRIES_MAX {
+                return Ok(Some((Cutoff::Memory, complete_ms)));
+            }
+        }
+    }
+    Ok(None)
 }
 
 fn time(unix_ms: i64) -> Timestamp {

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use crate::fleet::state::alert_rules::RuleTargets;
-use crate::history::part::DevicePrefilter;
 use crate::store::stored::StoredEvent;
 use tidegate_api::rules::{DryRun, GatewayNames, PastEpisode, RuleOutcome};
 use tidegate_common::event::pattern::matches;
@@ -25,8 +24,6 @@ pub struct Simulation<'s> {
     window_ms: RangeInclusive<i64>,
     /// The joined gateways that a rule selects. Each is `None` until its first event.
     gateways: BTreeMap<&'s str, Option<SimulatedGateway>>,
-    /// Finds the lines of the gateway, if there is only one.
-    prefilter: Option<DevicePrefilter>,
     totals: Totals,
 }
 
@@ -62,13 +59,13 @@ impl<'s> Simulation<'s> {
                 gateways.insert(name.as_str(), None);
             }
         }
-        let prefilter = gateways.keys().next().filter(|_| gateways.len() == 1).map(|name| DevicePrefilter::new(name));
         let totals = Totals { tallies: BTreeMap::new(), events: 0, entries: 0, arrivals: TimeSpan::EMPTY, limit: None };
-        Self { targets, rules, window_ms, gateways, prefilter, totals }
+        Self { targets, rules, window_ms, gateways, totals }
     }
 
-    pub fn has_gateways(&self) -> bool {
-        !self.gateways.is_empty()
+    /// Returns the gateways whose events it needs, sorted.
+    pub fn gateways(&self) -> Vec<&'s str> {
+        self.gateways.keys().copied().collect()
     }
 
     /// Returns the number of series and rules in all evaluators, which decides their memory.
@@ -82,9 +79,6 @@ impl<'s> Simulation<'s> {
     }
 
     pub fn observe(&mut self, line: &[u8]) {
-        if self.prefilter.as_ref().is_some_and(|prefilter| !prefilter.may_match(line)) {
-            return;
-        }
         let Some((event, time)) = StoredEvent::parse(line) else { return };
         let name = event.gateway();
         let Some(slot) = self.gateways.get_mut(name) else { return };

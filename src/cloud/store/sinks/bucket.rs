@@ -1,8 +1,8 @@
 //! Uploads completed files to an S3-compatible bucket and then deletes them locally.
 //!
-//! The files in a lane's directory are the upload queue, so no other state is kept. After an interruption, a file is
-//! uploaded again with the same name and content. Object names include part of the content hash. This keeps a restored
-//! directory, which has the same file numbers, from overwriting objects.
+//! The files that compaction has marked as ready are the upload queue, so no other state is kept. After an
+//! interruption, a file is uploaded again with the same name and content. Object names include part of the content hash.
+//! This keeps a restored directory, which has the same file numbers, from overwriting objects.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -14,10 +14,11 @@ use ring::digest::{Context, SHA256};
 use tokio_util::sync::CancellationToken;
 
 use super::LaneLock;
-use super::files::{self, EXTENSION};
 use super::s3::S3Client;
 use crate::store::lane_monitor::LaneMonitor;
 use crate::store::metrics::LaneMetrics;
+use crate::store::stored::listing::{self, PARQUET, READY};
+use crate::store::stored::{FileKind, StoredFile};
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::hex::to_hex;
@@ -114,19 +115,22 @@ impl Uploader {
         stopping: &CancellationToken,
     ) -> Result<(), BucketError> {
         let dir = self.config.dir.join(lane);
-        let completed = files::completed(&dir).map_err(io("list", &dir))?;
+        let mut completed = listing::all_parquet_files(&dir).map_err(|error| io("list", &error.path)(error.source))?;
+        completed.retain(StoredFile::is_ready);
         if completed.is_empty() {
             return Ok(());
         }
         let client = S3Client::new(url, &self.config)?;
-        for name in completed {
+        for file in completed {
+            let FileKind::Parquet(day) = file.kind else { continue };
             if stopping.is_cancelled() {
                 break;
             }
-            let path = dir.join(&name);
+            let path = file.path();
             let (hash, bytes) = digest(&path).map_err(io("read", &path))?;
             let body = || File::open(&path).map_err(io("open", &path));
-            client.put(&object_key(lane, &name, &hash), &hash, bytes, false, body)?;
+            let name = file.name.strip_suffix(READY).unwrap_or(&file.name);
+            client.put(&object_key(lane, &day.folder(), name, PARQUET, &hash), &hash, bytes, false, body)?;
             fs::remove_file(&path).map_err(io("remove", &path))?;
             metrics.uploaded.inc();
         }
@@ -135,10 +139,9 @@ impl Uploader {
 }
 
 /// Returns the key of the file `name` with this SHA-256 `hash`, relative to the bucket's prefix.
-pub fn object_key(lane: &str, name: &str, hash: &[u8]) -> String {
-    let name = name.strip_suffix(EXTENSION).unwrap_or(name);
-    let day = name.split('T').next().unwrap_or_default();
-    format!("{lane}/{day}/{name}-{}{EXTENSION}", to_hex(&hash[..6]))
+pub fn object_key(lane: &str, folder: &str, name: &str, extension: &str, hash: &[u8]) -> String {
+    let stem = name.strip_suffix(extension).unwrap_or(name);
+    format!("{lane}/{folder}/{stem}-{}{extension}", to_hex(&hash[..6]))
 }
 
 /// Returns the SHA-256 hash of a file and its length in bytes.
@@ -172,9 +175,9 @@ mod tests {
     #[test]
     fn local_file_is_deleted_only_after_bucket_confirms_upload() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("lane/2026-11-23T06-00-00Z-000001.ndjson.zst");
+        let path = dir.path().join("lane/date=2026-11-23/2026-11-23T06-00-00Z-000001-000001-00.parquet.ready");
         let secret = dir.path().join("secret");
-        fs::create_dir(dir.path().join("lane")).unwrap();
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&secret, "s3cret").unwrap();
         let config = FilesSink {
             dir: dir.path().to_owned(),

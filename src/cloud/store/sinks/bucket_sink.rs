@@ -18,7 +18,7 @@ use std::time::Duration;
 use ring::digest::{SHA256, digest};
 
 use super::bucket::{BucketError, object_key};
-use super::files::file_name;
+use super::files::{EXTENSION, file_name};
 use super::s3::S3Client;
 use super::shared::{Row, RowChange, SharedCheckpoint};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError};
@@ -187,7 +187,8 @@ impl BucketSink {
         commit.rows = rows.into_values().collect();
         if !commit.file.is_empty() {
             let name = file_name(self.clock.unix_ms(), number);
-            commit.key = object_key(&self.lane, &name, digest(&SHA256, &commit.file).as_ref());
+            let day = name.split('T').next().unwrap_or_default();
+            commit.key = object_key(&self.lane, day, &name, EXTENSION, digest(&SHA256, &commit.file).as_ref());
         }
         if !self.client.put_bytes(&self.key("commit", number), &commit.encode(), true)? {
             return Ok(false);

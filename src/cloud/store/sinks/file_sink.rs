@@ -1,4 +1,4 @@
-//! Implements [`LaneSink`] for NDJSON files, with the checkpoint in the lane's state file.
+//! Implements [`LaneSink`] for files, with the checkpoint in the lane's state file.
 //!
 //! Only one process at a time writes to a lane's directory. Other processes wait until it exits.
 
@@ -24,7 +24,11 @@ struct FileSink {
 
 /// Exclusive lock on a lane's directory. Clones share the lock.
 #[derive(Clone, Debug, Default)]
-pub struct LaneLock(Arc<Mutex<Option<DirLock>>>);
+pub struct LaneLock {
+    lock: Arc<Mutex<Option<DirLock>>>,
+    /// Whether the checkpoint has been matched with the files. It is locked while that happens.
+    is_recovered: Arc<Mutex<bool>>,
+}
 
 impl LaneLock {
     /// Tries to lock `dir`, and returns whether this process now holds the lock.
@@ -43,11 +47,22 @@ impl LaneLock {
 
     /// Releases the lock for other processes. The caller must have stopped writing.
     pub fn release(&self) {
+        *self.is_recovered() = false;
         *self.lock() = None;
     }
 
+    /// Runs `work`, which may replace files, if this process has recovered the lane. No recovery starts meanwhile.
+    pub fn while_recovered<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let is_recovered = self.is_recovered();
+        is_recovered.then(work)
+    }
+
+    fn is_recovered(&self) -> MutexGuard<'_, bool> {
+        self.is_recovered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Option<DirLock>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -61,7 +76,10 @@ pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock)
         let theirs = read().or_else(|_| read())?.unwrap_or_default();
         return Ok(OpenOutcome::OwnedByOther(theirs.1));
     }
+    let mut is_recovered = lane_lock.is_recovered();
+    *is_recovered = false;
     let (files, checkpoint) = LaneFiles::open(config, lane, clock)?;
+    *is_recovered = true;
     Ok(OpenOutcome::Owned(Box::new(FileSink { files, buffer: Vec::with_capacity(2 * BUFFER_BYTES) }), checkpoint))
 }
 

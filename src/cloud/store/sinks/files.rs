@@ -1,7 +1,7 @@
-//! Writes events to compressed NDJSON files, with one directory per lane.
+//! Writes events to logs of compressed NDJSON, with one directory per lane. `compaction` converts the closed ones.
 //!
-//! A file is a sequence of zstd frames, which `zstdcat` reads as one stream. Its name ends in `.partial` until it is
-//! complete. A commit writes the new state to a temporary file, ends the frame, syncs the file, and then renames the
+//! A log is a sequence of zstd frames, which `zstdcat` reads as one stream. Its name ends in `.partial` until it is
+//! closed. A commit writes the new state to a temporary file, ends the frame, syncs the file, and then renames the
 //! state. So a crash leaves no complete frame without its state, and an incomplete frame was never acknowledged to
 //! Pulsar. [`recovery`] handles everything else that a start can find.
 
@@ -18,16 +18,18 @@ use super::recovery;
 use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::store::checkpoint::Checkpoint;
 use crate::store::retention;
-use tidegate_common::event::Timestamp;
+use crate::store::stored::{FileError, listing};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_config::cloud::FilesSink;
 
 /// Suffix of a file that is still being written.
 pub const PARTIAL: &str = ".partial";
-/// Extension of a completed file.
+/// Extension of a closed log.
 pub const EXTENSION: &str = ".ndjson.zst";
 
+/// Compressed size at which a log is closed. Every query reads the whole open log, which takes milliseconds.
+const LOG_BYTES: u64 = 1 << 20;
 /// Size of the compressor's output buffer in bytes, as recommended by zstd.
 const OUT_BYTES: usize = 128 << 10;
 
@@ -49,6 +51,12 @@ pub enum FilesError {
     Format { path: PathBuf },
     #[error("files in {} were restored, removed or damaged while in use; checking them again", dir.display())]
     Changed { dir: PathBuf },
+}
+
+impl From<FileError> for FilesError {
+    fn from(FileError { path, source }: FileError) -> Self {
+        Self::Io { action: "cannot use", path, source }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -173,7 +181,8 @@ impl LaneFiles {
         files::install(&path).map_err(failed("cannot replace", &path))?;
         self.state_stamp = state_stamp(&self.dir);
         self.log.remove_others(&self.dir).map_err(failed("cannot remove old logs in", &self.dir))?;
-        if self.open.as_ref().is_some_and(|o| o.length >= self.config.rotate_bytes || Instant::now() >= o.rotate_at) {
+        let bytes_max = self.config.rotate_bytes.min(LOG_BYTES);
+        if self.open.as_ref().is_some_and(|open| open.length >= bytes_max || Instant::now() >= open.rotate_at) {
             self.complete_file(checkpoint)?;
             done.rotated = true;
         }
@@ -201,11 +210,11 @@ impl LaneFiles {
 
     fn complete_file(&mut self, checkpoint: &Checkpoint) -> Result<(), FilesError> {
         let (Some(open), Some(current)) = (self.open.take(), self.state.current.take()) else { return Ok(()) };
-        // Completed files are not checked again.
+        // A closed log is not read again from the broker.
         if !recovery::is_intact(&open.path, &current)? {
             return Err(FilesError::Changed { dir: self.dir.clone() });
         }
-        // The base state comes first, because a completed file may be moved away at once.
+        // The base state comes first, because a closed log may be converted at once.
         recovery::write_state(&self.dir, state::BASE_FILE, &self.state, checkpoint)?;
         fs::rename(&open.path, self.dir.join(&current.name)).map_err(failed("cannot rename", &open.path))?;
         files::sync_dir(&self.dir).map_err(failed("cannot sync directory", &self.dir))
@@ -240,25 +249,7 @@ impl LaneFiles {
 
 /// Returns the name of the file with this `number`, begun at `now_ms`.
 pub fn file_name(now_ms: i64, number: u64) -> String {
-    let started = Timestamp::from_unix_ms(now_ms - now_ms.rem_euclid(1000)).to_string().replace(':', "-");
-    format!("{started}-{number:06}{EXTENSION}")
-}
-
-/// Returns the names of a lane's completed files, sorted.
-pub fn completed(dir: &Path) -> io::Result<Vec<String>> {
-    let mut names = Vec::new();
-    let entries = match fs::read_dir(dir) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(names), // the lane has no events yet
-        entries => entries?,
-    };
-    for entry in entries {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.ends_with(EXTENSION) {
-            names.push(name);
-        }
-    }
-    names.sort_unstable();
-    Ok(names)
+    format!("{}-{number:06}{EXTENSION}", listing::time_in_name(now_ms))
 }
 
 fn state_stamp(dir: &Path) -> Option<(u64, i64, i64)> {

@@ -7,6 +7,7 @@ mod audit_log;
 pub mod bucket;
 mod bucket_sink;
 pub mod clickhouse;
+mod converted;
 mod file_sink;
 pub mod files;
 pub(crate) mod http;

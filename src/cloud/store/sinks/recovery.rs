@@ -1,11 +1,11 @@
 //! Makes a lane's checkpoint match its files after a crash, damage, or the restore of some or all of the directory.
 //!
-//! Recovery starts from the latest state whose open file is intact, and adds the events in all frames that this state
-//! does not cover. Events that are in no file are then not in the checkpoint either, and are read again from the
-//! broker.
+//! Recovery starts from the latest state whose open file is intact, and adds the events in all frames and Parquet
+//! files that this state does not cover. Events that are in no file are then not in the checkpoint either, and are read
+//! again from the broker.
 //!
 //! Only two things are deleted: the incomplete frame that a crash leaves, and a partial file whose bytes are all in the
-//! completed file of the same name. Other unreadable bytes are kept in a file that ends in `.damaged`.
+//! completed file of the same name, or converted. Other unreadable bytes are kept in a file that ends in `.damaged`.
 
 use std::cmp::Reverse;
 use std::fs::{self, File};
@@ -13,13 +13,17 @@ use std::io::{self, BufRead, BufReader, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use rangemap::RangeInclusiveSet;
 use serde::Deserialize;
 
 use super::audit_log;
+use super::converted::ConvertedEvents;
 use super::files::{EXTENSION, FilesError, PARTIAL, failed};
 use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::audit::EventArrival;
 use crate::store::checkpoint::{Checkpoint, Position};
+use crate::store::compaction::{CompactionError, convert};
+use crate::store::stored::{FileKind, StoredFile, listing};
 use tidegate_common::sys::{files, quarantine, random};
 
 type State = (FileSinkState, Checkpoint);
@@ -56,18 +60,33 @@ struct Recovery {
 
 /// Repairs `dir`, and returns the state that covers all files in it. The state's open file ends with its last commit.
 pub fn recover(dir: &Path) -> Result<State, FilesError> {
+    convert_restored_logs(dir)?;
     let mut found = list(dir)?;
-    let (mut recovery, next) = load(dir)?;
-    // The number of the first file that the checkpoint does not cover completely.
+    let parquet_files = listing::all_parquet_files(dir)?;
+    let converted = logs_in(&parquet_files);
+    let (mut recovery, next) = load(dir, &converted)?;
+    // The number of the first log that the checkpoint does not cover completely.
     let mut expected = recovery.state.next.max(1) - u64::from(recovery.state.current.is_some());
-    let next = found.iter().map(|file| file.number.saturating_add(1)).fold(next.max(1), u64::max);
+    let numbers = found.iter().map(|file| file.number).chain(converted.last().map(|last| *last.end()));
+    let next = numbers.map(|number| number.saturating_add(1)).fold(next.max(1), u64::max);
     // Two files with one number are from before and after a restore. The numbers then say nothing about gaps.
     let is_mixed = found.windows(2).any(|pair| pair[0].number == pair[1].number);
     found.retain(|file| file.is_partial || file.number >= expected);
-    for file in &found {
+    let mut first_unread = expected;
+    for file in found.iter().map(Some).chain([None]) {
+        // The converted logs before this file come first.
+        let end = file.map_or(u64::MAX, |file| file.number);
+        if first_unread < end && converted.overlaps(&(first_unread..=end - 1)) {
+            let contiguous = converted.get(&expected).filter(|_| expected == first_unread && !is_mixed);
+            let last_contiguous = contiguous.map(|logs| (end - 1).min(*logs.end()));
+            recovery.add(ConvertedEvents::read(&parquet_files, &(first_unread..=end - 1), last_contiguous)?, dir);
+            expected = last_contiguous.map_or(expected, |last| last + 1);
+        }
+        let Some(file) = file else { break };
         let is_contiguous = file.number == expected && !is_mixed;
         let is_whole = recovery.scan(file, is_contiguous)?;
         expected += u64::from(is_whole && is_contiguous);
+        first_unread = first_unread.max(file.number.saturating_add(1));
     }
     let Recovery { mut state, checkpoint, is_crash } = recovery;
     if !is_crash || state.current.is_none() {
@@ -85,7 +104,43 @@ pub fn recover(dir: &Path) -> Result<State, FilesError> {
     Ok((state, checkpoint))
 }
 
-/// Returns the event files in the order in which they were written.
+/// Converts each partial file that a backup has brought back after its conversion. It may lack its last frames, so no
+/// reader may take it for the whole log.
+fn convert_restored_logs(dir: &Path) -> Result<(), FilesError> {
+    let mut partial_files = list(dir)?;
+    partial_files.retain(|file| file.is_partial);
+    if partial_files.is_empty() {
+        return Ok(());
+    }
+    let converted = logs_in(&listing::all_parquet_files(dir)?);
+    for file in partial_files.iter().filter(|file| converted.contains(&file.number)) {
+        let Some(log) = StoredFile::find(dir, file.name.clone(), FileKind::OpenLog) else { continue };
+        let mut reader = BufReader::new(File::open(&file.path).map_err(failed("cannot read", &file.path))?);
+        let mut intact = 0;
+        let is_torn = loop {
+            match read_frame(&mut reader) {
+                Ok(_) if intact == log.bytes => break true,
+                Ok(_) => intact = reader.stream_position().map_err(failed("cannot read", &file.path))?,
+                Err(error) => break error.kind() == io::ErrorKind::UnexpectedEof,
+            }
+        };
+        if !is_torn {
+            set_aside(file, intact)?;
+        }
+        if file.path.exists()
+            && let Err(CompactionError::File(error)) = convert::convert_now(StoredFile { bytes: intact, ..log })
+        {
+            return Err(error.into());
+        }
+    }
+    Ok(())
+}
+
+fn logs_in(parquet_files: &[StoredFile]) -> RangeInclusiveSet<u64> {
+    parquet_files.iter().map(|file| file.logs.clone()).collect()
+}
+
+/// Returns the logs in the order in which they were written.
 ///
 /// A backup that is laid over the directory brings back a partial file that has been completed since. That one is
 /// removed, or set aside if it differs.
@@ -117,7 +172,7 @@ fn list(dir: &Path) -> Result<Vec<EventFile>, FilesError> {
 }
 
 /// Loads the latest state that matches the files. Also returns the lowest file number that no state has used.
-fn load(dir: &Path) -> Result<(Recovery, u64), FilesError> {
+fn load(dir: &Path, converted: &RangeInclusiveSet<u64>) -> Result<(Recovery, u64), FilesError> {
     let path = dir.join(state::FILE);
     let mut states = Vec::new();
     let mut is_crash = true;
@@ -146,7 +201,9 @@ fn load(dir: &Path) -> Result<(Recovery, u64), FilesError> {
         if is_intact(&partial, current)? || is_intact(&dir.join(&current.name), current)? {
             return Ok((Recovery { is_crash: is_crash && partial.exists(), state, checkpoint }, next));
         }
-        if !is_staged {
+        if converted.contains(&state.next.saturating_sub(1)) {
+            is_crash = false;
+        } else if !is_staged {
             tracing::error!(file = %partial.display(),
                 "a sink output file is damaged or missing; the events that it has lost are read again from the broker");
             is_crash = false;
@@ -156,6 +213,13 @@ fn load(dir: &Path) -> Result<(Recovery, u64), FilesError> {
 }
 
 impl Recovery {
+    fn add(&mut self, converted: ConvertedEvents, dir: &Path) {
+        tracing::warn!(dir = %dir.display(), events = converted.count,
+            "the sink's state did not cover these stored events; added them to the checkpoint");
+        converted.add_to(&mut self.checkpoint);
+        self.is_crash = false;
+    }
+
     /// Adds the events of `file` that the state does not cover, and cuts off its unreadable end. Returns whether the
     /// file was completed and has lost nothing.
     ///

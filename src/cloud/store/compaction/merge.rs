@@ -1,0 +1,49 @@
+//! Merges Parquet files of one folder into one.
+
+use tokio_util::sync::CancellationToken;
+
+use super::CompactionError;
+use super::staging::{Output, Replacement};
+use crate::store::stored::merge::MergedRows;
+use crate::store::stored::parquet_reader::ParquetFile;
+use crate::store::stored::row::Row;
+use crate::store::stored::scan::Selection;
+use crate::store::stored::{FileKind, StoredFile};
+
+/// The zstd level of the files that stay.
+const LEVEL: i32 = 6;
+/// The row groups of the inputs may take this much. Only files with very large events come near it.
+const MEMORY_BYTES_MAX: u64 = 256 << 20;
+
+/// Writes the rows of `inputs` that `keeps` accepts to one file. It may leave out the last inputs, to save memory.
+pub fn merge(
+    inputs: &[StoredFile],
+    keeps: &dyn Fn(&Row<'_>) -> bool,
+    stopping: &CancellationToken,
+) -> Result<Replacement, CompactionError> {
+    let Some(StoredFile { dir, kind: FileKind::Parquet(day), .. }) = inputs.first() else {
+        return Ok(Replacement { outputs: Vec::new(), inputs: Vec::new() });
+    };
+    let mut cursors = Vec::new();
+    let mut memory_bytes = 0;
+    for input in inputs {
+        let file = ParquetFile::open(input)?;
+        memory_bytes += file.group_bytes_max();
+        if memory_bytes > MEMORY_BYTES_MAX && cursors.len() >= 2 {
+            break;
+        }
+        cursors.push(file.select(Selection::default())?);
+    }
+    let inputs = &inputs[..cursors.len()];
+    let mut rows = MergedRows::new(cursors);
+    let mut output = Output::create(dir, LEVEL)?;
+    while let Some(row) = rows.next()? {
+        if stopping.is_cancelled() {
+            return Err(CompactionError::Interrupted);
+        }
+        if keeps(&row) {
+            output.push(&row)?;
+        }
+    }
+    Ok(Replacement { outputs: Vec::from_iter(output.finish(*day, inputs)?), inputs: inputs.to_vec() })
+}

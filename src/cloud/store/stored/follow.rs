@@ -1,0 +1,382 @@
+//! Passes each event of a lane to a consumer once, across restarts, conversions and merges.
+//!
+//! A follower usually reads the logs as they grow. If some were converted before it got to them, it *catches up*: it
+//! reads their events from the Parquet files, day by day and device by device.
+
+use std::ops::{ControlFlow, RangeInclusive};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rangemap::RangeInclusiveSet;
+use serde::{Deserialize, Serialize};
+
+use super::day::Day;
+use super::log::{LogPosition, LogReader};
+use super::merge::MergedRows;
+use super::parquet_reader::ParquetFile;
+use super::row::{Column, Row};
+use super::scan::Selection;
+use super::{FileError, FrameId, StoredEvent, StoredFile, listing};
+use crate::store::sinks::state::FileSinkState;
+use tidegate_common::event::Timestamp;
+use tidegate_readings::steps::TimeSpan;
+
+/// Time between two listings of all files, which find those that somebody has put back.
+const LIST_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The events of a lane that a consumer has had. The consumer saves it together with their effect.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bookmark {
+    /// The numbers of the logs that were read to their end.
+    finished: RangeInclusiveSet<u64>,
+    unfinished: Vec<UnfinishedLog>,
+    catch_up: Option<CatchUp>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct UnfinishedLog {
+    number: u64,
+    name: String,
+    position: LogPosition,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct CatchUp {
+    /// The numbers of the logs whose events are being read.
+    logs: RangeInclusiveSet<u64>,
+    /// The earlier folders are done, and in this one the logs before `first_log`.
+    day: Day,
+    first_log: u64,
+    next_device: Option<NextDevice>,
+}
+
+/// The place to go on among the events of the logs up to `last_log`. A merge does not change their order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct NextDevice {
+    last_log: u64,
+    gateway: Option<String>,
+    device: Option<String>,
+}
+
+pub trait Consumer {
+    type Error;
+
+    /// `stored_ms` is when the event was stored, as far as its file tells.
+    fn take(&mut self, event: &StoredEvent<'_>, time: Timestamp, stored_ms: i64) -> Result<(), Self::Error>;
+
+    /// Learns that `bookmark` covers exactly the events so far, and how many compressed bytes are left.
+    fn reach(&mut self, bookmark: &Bookmark, unread_bytes: u64) -> Result<ControlFlow<()>, Self::Error>;
+}
+
+#[derive(Debug)]
+pub struct LaneFollower {
+    dir: PathBuf,
+    /// The lane's state at the last complete poll, and whether it had an open log.
+    seen: (Option<FileSinkState>, bool),
+    listed_at: Option<Instant>,
+}
+
+/// One attempt to read all that is new.
+struct Pass<'p, C> {
+    dir: &'p Path,
+    bookmark: &'p mut Bookmark,
+    consumer: &'p mut C,
+    unread_bytes: u64,
+}
+
+/// The reason why a pass ends early.
+enum Interruption<E> {
+    File(FileError),
+    Consumer(E),
+    Stop,
+    /// A log was converted meanwhile.
+    Overtaken,
+}
+
+impl Bookmark {
+    /// Returns a bookmark that has had the logs before `first_log`.
+    pub fn from_log(first_log: u64) -> Self {
+        Self { finished: first_log.checked_sub(1).map(|last| 0..=last).into_iter().collect(), ..Self::default() }
+    }
+
+    /// Returns whether it covers the events of a frame. A catch-up counts only once it is complete.
+    pub fn has_read(&self, id: FrameId) -> bool {
+        self.finished.contains(&id.log)
+            || self.unfinished.iter().any(|log| log.number == id.log && id.frame < log.position.frames)
+    }
+
+    /// Returns where reading `log` goes on, or `None` if it has nothing new.
+    fn start_in(&self, log: &StoredFile) -> Option<LogPosition> {
+        if self.finished.contains(&log.first_log()) {
+            return None;
+        }
+        let unfinished = self.unfinished.iter().find(|unfinished| unfinished.name == log.name);
+        Some(unfinished.map_or_else(LogPosition::default, |unfinished| unfinished.position))
+    }
+
+    fn move_within(&mut self, log: &StoredFile, position: LogPosition) {
+        self.unfinished.retain(|unfinished| unfinished.number != log.first_log());
+        self.unfinished.push(UnfinishedLog { number: log.first_log(), name: log.name.clone(), position });
+    }
+
+    fn finish(&mut self, logs: RangeInclusive<u64>) {
+        self.unfinished.retain(|unfinished| !logs.contains(&unfinished.number));
+        self.finished.insert(logs);
+    }
+
+    /// Returns whether `logs` have all that is new up to the log `newest`.
+    fn can_go_on_with(&self, logs: &[StoredFile], newest: u64) -> bool {
+        let is_listed = |number| logs.iter().any(|log| log.first_log() == number);
+        let last_finished = self.finished.last().map_or(0, |last| *last.end());
+        let is_reopened = logs.iter().any(|log| log.is_open() && log.first_log() <= last_finished);
+        self.catch_up.is_none()
+            && last_finished <= newest
+            && !is_reopened
+            && self.unfinished.iter().all(|log| is_listed(log.number))
+            && (last_finished + 1..=newest).all(is_listed)
+    }
+}
+
+impl LaneFollower {
+    /// `dir` is the lane's directory.
+    pub fn new(dir: PathBuf) -> Self {
+        Self { dir, seen: (None, false), listed_at: None }
+    }
+
+    /// Passes on all events that `bookmark` does not cover, unless the consumer breaks off. Blocks on disk I/O.
+    ///
+    /// The unreadable rest of a damaged file is skipped. After another error, the consumer must go back to a bookmark
+    /// that it has reached.
+    pub fn poll<C>(&mut self, bookmark: &mut Bookmark, consumer: &mut C) -> Result<ControlFlow<()>, C::Error>
+    where
+        C: Consumer<Error: From<FileError>>,
+    {
+        for _ in 0..listing::ATTEMPTS_MAX {
+            match self.try_poll(&mut Pass { dir: &self.dir.clone(), bookmark, consumer, unread_bytes: 0 }) {
+                Ok(()) => return Ok(ControlFlow::Continue(())),
+                Err(Interruption::Stop) => return Ok(ControlFlow::Break(())),
+                Err(Interruption::Overtaken) => {}
+                Err(Interruption::File(error)) => return Err(error.into()),
+                Err(Interruption::Consumer(error)) => return Err(error),
+            }
+        }
+        // The sink is faster than the consumer, whose other work must not wait for ever.
+        Ok(ControlFlow::Break(()))
+    }
+
+    fn try_poll<C: Consumer>(&mut self, pass: &mut Pass<'_, C>) -> Result<(), Interruption<C::Error>> {
+        let state = listing::lane_state(&self.dir);
+        let has_open_log = state.as_ref().is_some_and(|state| listing::open_log(&self.dir, state).is_some());
+        let seen = (state, has_open_log);
+        let is_listing_due = self.listed_at.is_none_or(|at| at.elapsed() > LIST_INTERVAL);
+        if seen == self.seen && !is_listing_due {
+            return Ok(());
+        }
+        let mut logs = listing::logs(&self.dir)?;
+        let newest_begun = seen.0.as_ref().map(|state| state.next.saturating_sub(1));
+        let newest = logs.last().map(StoredFile::first_log).max(newest_begun).unwrap_or(0);
+        if is_listing_due || !pass.bookmark.can_go_on_with(&logs, newest) {
+            self.listed_at = None;
+            logs = pass.catch_up_with_all_files(&logs, newest_begun)?;
+            self.listed_at = Some(Instant::now());
+        }
+        let outcome = pass.read_logs(&logs);
+        if outcome.is_ok() {
+            self.seen = seen;
+        } else {
+            self.listed_at = None;
+        }
+        outcome
+    }
+}
+
+impl<C: Consumer> Pass<'_, C> {
+    /// Reads what only Parquet files have, and returns the logs that are left. `earlier_logs` were listed just now.
+    fn catch_up_with_all_files(
+        &mut self,
+        earlier_logs: &[StoredFile],
+        newest_begun: Option<u64>,
+    ) -> Result<Vec<StoredFile>, Interruption<C::Error>> {
+        let files = listing::all_parquet_files(self.dir)?;
+        let logs = listing::logs(self.dir)?;
+        let mut converted: RangeInclusiveSet<u64> = files.iter().map(|file| file.logs.clone()).collect();
+        let is_log = |number| logs.iter().any(|log| log.first_log() == number);
+        // A log that is in neither listing was converted between them.
+        let is_complete = earlier_logs.iter().all(|log| is_log(log.first_log()));
+        if is_complete {
+            self.forget_lost_logs(&logs, &converted, newest_begun);
+        }
+        let was_catching_up = self.bookmark.catch_up.is_some();
+        if !was_catching_up {
+            logs.iter().for_each(|log| converted.remove(log.logs.clone()));
+            self.bookmark.finished.iter().for_each(|finished| converted.remove(finished.clone()));
+        }
+        let catch_up = self.bookmark.catch_up.clone().unwrap_or(CatchUp { logs: converted, ..CatchUp::default() });
+        if !catch_up.logs.is_empty() {
+            let unread = files.iter().filter(|file| catch_up.logs.overlaps(&file.logs));
+            self.unread_bytes = unread.chain(&logs).map(|file| file.bytes).sum();
+            self.catch_up(catch_up)?;
+        }
+        self.bookmark.catch_up = None;
+        if is_complete && !was_catching_up { Ok(logs) } else { Err(Interruption::Overtaken) }
+    }
+
+    /// Forgets the logs that were deleted, and those whose numbers the sink uses again because it was restored.
+    fn forget_lost_logs(&mut self, logs: &[StoredFile], converted: &RangeInclusiveSet<u64>, newest_begun: Option<u64>) {
+        let Bookmark { finished, unfinished, catch_up } = &mut *self.bookmark;
+        unfinished.retain(|log| converted.contains(&log.number) || logs.iter().any(|file| file.name == log.name));
+        let Some(newest_begun) = newest_begun else { return };
+        let last_closed = logs.iter().filter(|log| !log.is_open()).map(StoredFile::last_log).max();
+        let last_stored = last_closed.max(converted.last().map(|last| *last.end()));
+        let next_number = logs.iter().find(|log| log.is_open()).map_or(newest_begun + 1, StoredFile::first_log);
+        let reused = last_stored.map_or(next_number, |last| next_number.max(last + 1))..=u64::MAX;
+        if finished.overlaps(&reused) {
+            tracing::warn!(dir = %self.dir.display(),
+                "stored files were replaced by older ones; events that are stored again may count twice in history");
+            finished.remove(reused.clone());
+            catch_up.iter_mut().for_each(|catch_up| catch_up.logs.remove(reused.clone()));
+        }
+    }
+
+    fn catch_up(&mut self, mut catch_up: CatchUp) -> Result<(), Interruption<C::Error>> {
+        for day in listing::days(self.dir)? {
+            if day > catch_up.day {
+                catch_up = CatchUp { logs: catch_up.logs, day, ..CatchUp::default() };
+            }
+            while day == catch_up.day && self.read_next_files(&mut catch_up)? {}
+        }
+        self.bookmark.catch_up = None;
+        catch_up.logs.into_iter().for_each(|logs| self.bookmark.finish(logs));
+        self.reach()
+    }
+
+    /// Reads the next files of the folder that `catch_up` is in. Returns `false` if it has no more.
+    fn read_next_files(&mut self, catch_up: &mut CatchUp) -> Result<bool, Interruption<C::Error>> {
+        let resumed = catch_up.next_device.take();
+        let logs = catch_up.first_log..=resumed.as_ref().map_or(u64::MAX, |next| next.last_log);
+        let mut stored = TimeSpan::EMPTY;
+        let opened = MergedRows::next_in_folder(self.dir, catch_up.day, &logs, |file| {
+            if !catch_up.logs.overlaps(&file.logs) {
+                return Ok(None);
+            }
+            stored.include(file.stored_during());
+            skip_damage(ParquetFile::open(file).and_then(|file| file.select(Selection::default())))
+        })?;
+        let last_log = match (opened, &resumed) {
+            (None, None) => return Ok(false),
+            (None, Some(resumed)) => resumed.last_log,
+            (Some((mut rows, last_log)), _) => {
+                let bytes = rows.bytes();
+                loop {
+                    let Some(next) = skip_damage(rows.next())? else { continue };
+                    let Some(row) = next else { break };
+                    let id = row.stored_in();
+                    let is_unread = (*logs.start()..=last_log).contains(&id.log)
+                        && catch_up.logs.contains(&id.log)
+                        && !self.bookmark.has_read(id)
+                        && resumed.as_ref().is_none_or(|next| device_of(&row) >= next.key());
+                    if is_unread {
+                        self.take_row(&row, stored, last_log, catch_up)?;
+                    }
+                }
+                self.unread_bytes = self.unread_bytes.saturating_sub(bytes);
+                last_log
+            }
+        };
+        catch_up.first_log = last_log + 1;
+        catch_up.next_device = None;
+        Ok(true)
+    }
+
+    fn take_row(
+        &mut self,
+        row: &Row<'_>,
+        stored: TimeSpan,
+        last_log: u64,
+        catch_up: &mut CatchUp,
+    ) -> Result<(), Interruption<C::Error>> {
+        let (gateway, device) = device_of(row);
+        if catch_up.next_device.as_ref().is_none_or(|next| next.key() != (gateway, device)) {
+            let gateway = gateway.map(str::to_owned);
+            catch_up.next_device = Some(NextDevice { last_log, gateway, device: device.map(str::to_owned) });
+            self.bookmark.catch_up = Some(catch_up.clone());
+            self.reach()?;
+        }
+        let Some((event, time)) = StoredEvent::from_row(row) else { return Ok(()) };
+        let stored_ms = event.arrival(time).unix_ms().clamp(stored.min_ms, stored.max_ms);
+        self.consumer.take(&event, time, stored_ms).map_err(Interruption::Consumer)
+    }
+
+    fn read_logs(&mut self, logs: &[StoredFile]) -> Result<(), Interruption<C::Error>> {
+        let unread: Vec<_> = logs.iter().filter_map(|log| Some((log, self.bookmark.start_in(log)?))).collect();
+        self.unread_bytes = unread.iter().map(|(log, start)| log.bytes.saturating_sub(start.bytes)).sum();
+        for (log, start) in unread {
+            let mut reader = match LogReader::open(log, start) {
+                Err(error) if error.is_gone() => return Err(Interruption::Overtaken),
+                reader => reader?,
+            };
+            if reader.position() != start {
+                tracing::warn!(file = %log.path().display(),
+                    "a stored file was replaced, and is read again; its events may count twice in history");
+            }
+            self.read_log(log, &mut reader)?;
+            if !log.is_open() {
+                self.bookmark.finish(log.logs.clone());
+                self.reach()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_log(&mut self, log: &StoredFile, reader: &mut LogReader) -> Result<(), Interruption<C::Error>> {
+        let mut position = reader.position();
+        while position.bytes < log.bytes {
+            let read = reader.read_frame(|line, _| match StoredEvent::parse(line) {
+                Some((event, time)) => self.consumer.take(&event, time, log.written_ms).map_err(Interruption::Consumer),
+                None => Ok(()),
+            });
+            let has_read_frame = match read {
+                Err(Interruption::File(error)) => skip_damage::<()>(Err(error))?.is_some(),
+                read => read?,
+            };
+            let next = if has_read_frame { reader.position() } else { LogPosition { bytes: log.bytes, ..position } };
+            self.unread_bytes = self.unread_bytes.saturating_sub(next.bytes - position.bytes);
+            position = next;
+            self.bookmark.move_within(log, position);
+            self.reach()?;
+        }
+        Ok(())
+    }
+
+    fn reach(&mut self) -> Result<(), Interruption<C::Error>> {
+        let flow = self.consumer.reach(self.bookmark, self.unread_bytes).map_err(Interruption::Consumer)?;
+        if flow.is_break() { Err(Interruption::Stop) } else { Ok(()) }
+    }
+}
+
+impl NextDevice {
+    fn key(&self) -> (Option<&str>, Option<&str>) {
+        (self.gateway.as_deref(), self.device.as_deref())
+    }
+}
+
+impl<E> From<FileError> for Interruption<E> {
+    fn from(error: FileError) -> Self {
+        Self::File(error)
+    }
+}
+
+fn device_of<'r>(row: &Row<'r>) -> (Option<&'r str>, Option<&'r str>) {
+    (row.text(Column::Gateway), row.text(Column::Device))
+}
+
+/// Logs the damage of a file, and turns it into `None`.
+fn skip_damage<T>(result: Result<T, FileError>) -> Result<Option<T>, FileError> {
+    match result {
+        Err(error) if error.is_damage() => {
+            tracing::warn!(%error, "history and alerts skip the unreadable rest of a stored file");
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,204 @@
+//! Writes sorted rows to a Parquet file, with one row group in memory.
+//!
+//! The statistics of the times, and Bloom filters of gateways and devices, are the index. The `parquet` crate writes no
+//! checksums, so the footer gets one for each row group.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parquet::basic::{Compression, Encoding, ZstdLevel};
+use parquet::column::writer::ColumnWriter;
+use parquet::data_type::ByteArray;
+use parquet::errors::ParquetError;
+use parquet::file::metadata::{KeyValue, SortingColumn};
+use parquet::file::properties::{EnabledStatistics, WriterProperties};
+use parquet::file::writer::SerializedFileWriter;
+use parquet::schema::parser::parse_message_type;
+use parquet::schema::types::{ColumnPath, Type};
+use serde::{Deserialize, Serialize};
+
+use super::row::{Cell, Column, Row, SCHEMA};
+
+/// The key in the footer whose value is a JSON array with a [`GroupChecksum`] for each row group.
+pub const CHECKSUMS_KEY: &str = "tidegate.checksums";
+
+/// A query for one device reads whole row groups. Smaller ones would make the footer of a fleet's day slow to read.
+const GROUP_ROWS_MAX: usize = 32_768;
+const GROUP_TEXT_BYTES_MAX: usize = 12 << 20;
+/// A query decompresses whole pages.
+const PAGE_BYTES: usize = 512 << 10;
+/// The share of the row groups that a query for one device reads in vain.
+const BLOOM_FALSE_POSITIVES: f64 = 0.0001;
+
+/// The CRC-32 of the bytes from the end of the previous row group, or the start of the file, to the offset `end`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct GroupChecksum {
+    pub end: u64,
+    pub crc: u32,
+}
+
+pub struct ParquetWriter {
+    writer: SerializedFileWriter<ChecksumWriter>,
+    /// The rows that have not been written yet, in the order of [`Column::ALL`].
+    columns: Vec<ColumnBuffer>,
+    rows: usize,
+    text_bytes: usize,
+    checksums: Vec<GroupChecksum>,
+}
+
+#[derive(Default)]
+struct ColumnBuffer {
+    /// Parquet's definition levels: 1 for a row with a value, and 0 for null.
+    levels: Vec<i16>,
+    numbers: Vec<i64>,
+    /// The texts one after the other, and the offset at which each ends.
+    text: Vec<u8>,
+    ends: Vec<usize>,
+}
+
+struct ChecksumWriter {
+    file: File,
+    crc: crc32fast::Hasher,
+}
+
+impl ParquetWriter {
+    /// `level` is that of zstd.
+    pub fn new(file: File, level: i32) -> io::Result<Self> {
+        let schema = parse_message_type(SCHEMA).map_err(to_io)?;
+        let properties = properties(&schema, ZstdLevel::try_new(level).map_err(to_io)?);
+        let out = ChecksumWriter { file, crc: crc32fast::Hasher::new() };
+        let writer = SerializedFileWriter::new(out, Arc::new(schema), Arc::new(properties)).map_err(to_io)?;
+        let columns = Column::ALL.iter().map(|_| ColumnBuffer::default()).collect();
+        Ok(Self { writer, columns, rows: 0, text_bytes: 0, checksums: Vec::new() })
+    }
+
+    /// Rows must come in the order of [`super::row::compare`].
+    pub fn push(&mut self, row: &Row<'_>) -> io::Result<()> {
+        for (column, cell) in self.columns.iter_mut().zip(row.0) {
+            column.levels.push((cell != Cell::Null).into());
+            match cell {
+                Cell::Null => {}
+                Cell::Number(number) => column.numbers.push(number),
+                Cell::Text(text) => {
+                    column.text.extend_from_slice(text.as_bytes());
+                    column.ends.push(column.text.len());
+                    self.text_bytes += text.len();
+                }
+            }
+        }
+        self.rows += 1;
+        if self.rows >= GROUP_ROWS_MAX || self.text_bytes >= GROUP_TEXT_BYTES_MAX {
+            self.write_group().map_err(to_io)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the footer, and returns the file without syncing it.
+    pub fn finish(mut self) -> io::Result<File> {
+        if self.rows > 0 {
+            self.write_group().map_err(to_io)?;
+        }
+        let checksums = serde_json::to_string(&self.checksums)?;
+        self.writer.append_key_value_metadata(KeyValue::new(CHECKSUMS_KEY.to_owned(), checksums));
+        // Unlike `into_inner`, this keeps the error of the operating system.
+        self.writer.finish().map_err(to_io)?;
+        self.writer.inner().file.try_clone()
+    }
+
+    fn write_group(&mut self) -> Result<(), ParquetError> {
+        let mut group = self.writer.next_row_group()?;
+        for buffer in &mut self.columns {
+            let mut column = group.next_column()?.ok_or_else(|| ParquetError::General("no such column".to_owned()))?;
+            std::mem::take(buffer).write(column.untyped())?;
+            column.close()?;
+        }
+        group.close()?;
+        self.writer.flush()?;
+        let crc = std::mem::take(&mut self.writer.inner_mut().crc).finalize();
+        self.checksums.push(GroupChecksum { end: self.writer.bytes_written() as u64, crc });
+        self.rows = 0;
+        self.text_bytes = 0;
+        Ok(())
+    }
+}
+
+impl ColumnBuffer {
+    fn write(self, writer: &mut ColumnWriter<'_>) -> Result<usize, ParquetError> {
+        let levels = Some(&self.levels[..]);
+        match writer {
+            ColumnWriter::Int64ColumnWriter(writer) => writer.write_batch(&self.numbers, levels, None),
+            ColumnWriter::BoolColumnWriter(writer) => {
+                let flags: Vec<bool> = self.numbers.iter().map(|number| *number != 0).collect();
+                writer.write_batch(&flags, levels, None)
+            }
+            ColumnWriter::ByteArrayColumnWriter(writer) => {
+                let text = Bytes::from(self.text);
+                let starts = std::iter::once(&0).chain(&self.ends);
+                let values: Vec<ByteArray> =
+                    starts.zip(&self.ends).map(|(start, end)| text.slice(*start..*end).into()).collect();
+                writer.write_batch(&values, levels, None)
+            }
+            _ => Err(ParquetError::General("no column has this type".to_owned())),
+        }
+    }
+}
+
+impl Write for ChecksumWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.crc.update(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn properties(schema: &Type, level: ZstdLevel) -> WriterProperties {
+    let ascending = |column: Column| SortingColumn { column_idx: column as i32, descending: false, nulls_first: true };
+    let mut properties = WriterProperties::builder()
+        .set_compression(Compression::ZSTD(level))
+        .set_data_page_size_limit(PAGE_BYTES)
+        .set_statistics_enabled(EnabledStatistics::None)
+        .set_offset_index_disabled(true)
+        .set_sorting_columns(Some([Column::Gateway, Column::Device, Column::Time].map(ascending).to_vec()));
+    for (column, field) in Column::ALL.into_iter().zip(schema.get_fields()) {
+        let path = || ColumnPath::from(field.name());
+        if let Some(encoding) = encoding(column) {
+            properties = properties.set_column_dictionary_enabled(path(), false).set_column_encoding(path(), encoding);
+        }
+        let is_name = matches!(column, Column::Gateway | Column::Device);
+        if is_name {
+            properties = properties
+                .set_column_bloom_filter_fpp(path(), BLOOM_FALSE_POSITIVES)
+                .set_column_bloom_filter_max_ndv(path(), GROUP_ROWS_MAX as u64);
+        }
+        if is_name || matches!(column, Column::Time | Column::FirstReading | Column::LastReading) {
+            properties = properties.set_column_statistics_enabled(path(), EnabledStatistics::Chunk);
+        }
+    }
+    properties.build()
+}
+
+/// Returns `None` for a column with few different values, which gets a dictionary.
+fn encoding(column: Column) -> Option<Encoding> {
+    use Column::{Data, DataBase64, Extensions, FirstReading, Frame, Id, LastReading, Log, Original, Position};
+    use Column::{Properties, Seq, Time, TimeNanos};
+    match column {
+        Time | TimeNanos | Seq | FirstReading | LastReading | Log | Frame => Some(Encoding::DELTA_BINARY_PACKED),
+        Id | Position | Extensions | Properties => Some(Encoding::DELTA_BYTE_ARRAY),
+        Data | DataBase64 | Original => Some(Encoding::DELTA_LENGTH_BYTE_ARRAY),
+        _ => None,
+    }
+}
+
+/// Keeps an error of the operating system as it is, so that a full disk is not taken for damage.
+pub(super) fn to_io(error: ParquetError) -> io::Error {
+    match error {
+        ParquetError::External(cause) => cause.downcast().map_or_else(io::Error::other, |cause| *cause),
+        other => io::Error::other(other),
+    }
+}
