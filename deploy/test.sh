@@ -34,7 +34,7 @@ declare -rA TESTS_PER_CPU=([quick]=5 [all]=3 [pulsar]=3)
 
 install_all() {
   need java=openjdk-17-jre-headless mvn=maven curl=curl python3=python3 openssl=openssl
-  need mosquitto_pub=mosquitto-clients zstdcat=zstd mke2fs=e2fsprogs ip=iproute2
+  need mosquitto_pub=mosquitto-clients mke2fs=e2fsprogs ip=iproute2
   need qemu-storage-daemon=qemu-system-common qemu-system-x86_64=qemu-system-x86 busybox=busybox-static # power cuts
   need chromium=chromium chromedriver=chromium-driver
   need_mosquitto

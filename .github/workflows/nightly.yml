@@ -44,6 +44,8 @@ jobs:
             run: >-
               TIDEGATE_TEST_KILL_ROUNDS=100 TIDEGATE_TEST_JOINS=200
               deploy/test.sh --all --profile campaign kill_nine:: ::kill::
+          - name: Kills and power cuts of compaction
+            run: TIDEGATE_TEST_FULL_SIZES=1 deploy/test.sh --all --profile campaign files::crashes::
           - name: Restarts
             run: TIDEGATE_TEST_RESTARTS=5000 deploy/test.sh --all --profile campaign backups::restarts::
           - name: Power cuts and damage

@@ -63,18 +63,18 @@ def chart(cloud, gateway):
     begin = end - 720 * HOUR
     wait_stored(cloud.http, post(gateway, ((d, at) for at in range(begin, end, 60) for d in range(100))))
     wait_history(cloud.http)
+    wait(cloud.http, "/v1/status", lambda _: not glob.glob("**/telemetry/*.ndjson.zst*", recursive=True))
     path = f"/v1/series?device=device-7&from={iso(begin)}&to={iso(end)}"
     ours, answer = timed(lambda: request(cloud.http, path), 21)
     cloud.process.terminate()
     cloud.process.wait()
 
-    files = glob.glob("**/telemetry/*.ndjson.zst*", recursive=True)
-    types = f"subject: 'varchar', time: 'timestamp', data: 'struct({', '.join(f'{name} double' for name in SERIES)})'"
+    files = glob.glob("**/telemetry/date=*/*.parquet", recursive=True)
     # The readings are evenly spaced, so their average is their mean over time.
-    figures = ", ".join(f"[{', '.join(f'{of}(data.{name})' for of in ('min', 'avg', 'max', 'count'))}]" for name in SERIES)
-    query = f"""select epoch_ms(date_trunc('hour', time)), {figures}
-        from read_ndjson({files}, compression = 'zstd', columns = {{{types}}})
-        where subject = 'device-7' group by 1 order by 1"""
+    values = (f"(data ->> '{name}')::double" for name in SERIES)
+    figures = ", ".join(f"[{', '.join(f'{of}({value})' for of in ('min', 'avg', 'max', 'count'))}]" for value in values)
+    query = f"""select epoch_ms(time) // {HOUR * 1000} * {HOUR * 1000}, {figures} from read_parquet({files})
+        where device = 'device-7' group by 1 order by 1"""
     theirs, rows = timed(lambda: duckdb.sql(query).fetchall(), 3)
     points = {series["name"]: series["points"] for series in json.loads(answer)["series"]}
     for column, name in enumerate(SERIES, 1):
@@ -162,5 +162,6 @@ def memory(cloud, gateway):
 
 programs = list(map(os.path.abspath, sys.argv[2:]))
 with sandbox():
-    server = Cloud()
+    # DuckDB reads only Parquet files, so the last log must not stay open for an hour.
+    server = Cloud(sink={"rotate_after": "10s"} if sys.argv[1] == "chart" else {})
     {"chart": chart, "rate": rate, "cpu": cpu, "memory": memory}[sys.argv[1]](server, Gateway("gw", Host(), "gw", server), *programs)

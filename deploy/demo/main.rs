@@ -339,7 +339,7 @@ fn print_table(v: &Verdict, t: &Timings, system: &System) {
     for example in &v.examples {
         println!("  wrong: {example}");
     }
-    println!("  events are in {} (read them with zstdcat)", system.events_dir.display());
+    println!("  events are in {} (docs/reference/sinks.md says how to read them)", system.events_dir.display());
 }
 
 fn keep(mut system: System) {

@@ -4,7 +4,7 @@
 jars=${TIDEGATE_PULSAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidegate/pulsar-4.0.7}/lib
 # shellcheck source=tests/clients/lib.sh
 . "$(dirname "$0")/lib.sh"
-need javac=default-jdk-headless zstdcat=zstd
+need javac=default-jdk-headless
 
 read -r port web_port bookie_port < <(free_ports 3)
 pulsar() { TIDEGATE_PULSAR_CACHE=${jars%/lib} "$root/deploy/pulsar/pulsar.sh" "$@" --dir "$work/pulsar"; }
@@ -35,9 +35,9 @@ java -XX:TieredStopAtLevel=1 -cp ".:$jars/*" PulsarProducer "pulsar://127.0.0.1:
 
 is_stored() { curl -fsS --noproxy '*' "http://127.0.0.1:$http_port/v1/audit" | jq -e '.totals.without_stream >= 8'; }
 wait_for 90 is_stored
+"$tidegate" export --format ndjson --config cloud.toml >events.json
 kill "$cloud"
 wait "$cloud"
-zstdcat events/telemetry/*.ndjson.zst* >events.json
 
 of() { echo "map(select(.properties.case == \"$1\") | $2)"; }
 expect "each message is one event" length 8

@@ -4,7 +4,6 @@
 version=${1:?usage: pulsar.sh VERSION}
 # shellcheck disable=SC1091
 . "$(dirname "$0")/lib.sh"
-need zstdcat=zstd
 readonly EVENTS=2000 TOPIC=tidegate/telemetry/telemetry
 
 # The ports stay unused during downloads and kills, so they lie below the range that outgoing connections use.
@@ -39,7 +38,7 @@ send() {
 }
 
 # has_stored COUNT: succeeds if the sink has the events 1 to COUNT, each once.
-has_stored() { zstdcat events/telemetry/*.ndjson.zst* | jq -se "map(.data.n) | sort == [range(1; $1 + 1)]"; }
+has_stored() { cloud export --format ndjson | jq -se "map(.data.n) | sort == [range(1; $1 + 1)]"; }
 
 cat >cloud.toml <<END
 [pulsar]

@@ -1,11 +1,13 @@
 //! Tests that a server with a wrong clock deletes nothing early, says so, and deletes again later.
 
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 
 use crate::support::broker::Broker;
+use crate::support::files::{event_files, is_parquet, read_lines};
 use crate::support::postgres::Postgres;
 use crate::support::running_time::RunningTime;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
@@ -45,20 +47,23 @@ impl TimedSite {
         self.site.wait(0, "/v1/status", |status| status["ready"] == true);
     }
 
-    /// Stores an event, and waits until its file is completed.
+    /// Stores an event, and waits until it is in a Parquet file.
     fn store_event(&mut self) {
-        let files_before = self.files();
+        let events_before = self.stored_events();
         self.events += 1;
         let url = format!("{}/v1/devices/oven/events", self.site.gateways[0].url());
         ureq::post(url).send_json(json!({ "heat": self.events })).unwrap();
         self.site.wait(0, "/v1/audit", |audit| audit["totals"]["delivered"] == self.events);
-        self.site.wait(0, "/v1/status", |_| self.files() > files_before);
+        let is_converted = || event_files(&self.lane()).is_ok_and(|files| files.iter().all(|file| is_parquet(file)));
+        self.site.wait(0, "/v1/status", |_| self.stored_events() > events_before && is_converted());
     }
 
-    /// Returns the number of completed files. Each has one event.
-    fn files(&self) -> usize {
-        let entries = fs::read_dir(self.site.path("cloud-0/events/telemetry")).unwrap().flatten();
-        entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(".ndjson.zst")).count()
+    fn lane(&self) -> PathBuf {
+        self.site.path("cloud-0/events/telemetry")
+    }
+
+    fn stored_events(&self) -> usize {
+        read_lines(&self.lane()).unwrap().len()
     }
 
     /// Lets eleven minutes pass, and again each second until `is_done`.
@@ -102,7 +107,7 @@ fn server_clock_that_is_ahead_deletes_nothing_for_a_week() {
 
     timed.set_error(400);
     timed.run_retention();
-    assert_eq!(timed.files(), 1);
+    assert_eq!(timed.stored_events(), 1);
     timed.wait_warning(true);
     assert!(timed.site.clouds[0].log().contains(WARNING));
     timed.set_error(0);
@@ -111,7 +116,7 @@ fn server_clock_that_is_ahead_deletes_nothing_for_a_week() {
     timed.restart_with_error(6 * 365);
     assert!(timed.site.cli(0, &["doctor"]).1.contains(WARNING));
     timed.run_retention();
-    assert_eq!(timed.files(), 1);
+    assert_eq!(timed.stored_events(), 1);
     timed.set_error(0);
     timed.wait_warning(false);
     let from = tidegate_common::event::Timestamp::from_unix_ms(first_ms - DAY_MS);
@@ -120,7 +125,7 @@ fn server_clock_that_is_ahead_deletes_nothing_for_a_week() {
 
     timed.restart_with_error(6 * 365);
     timed.time.skip(7 * DAY);
-    timed.run_until("the deletion after a week", |timed| timed.files() == 0);
+    timed.run_until("the deletion after a week", |timed| timed.stored_events() == 0);
     timed.wait_warning(false);
 }
 
@@ -137,9 +142,9 @@ fn files_from_a_wrong_clock_expire_by_their_true_age() {
 
     timed.time.skip(360 * DAY);
     timed.run_retention();
-    assert_eq!(timed.files(), 2);
+    assert_eq!(timed.stored_events(), 2);
     timed.time.skip(6 * DAY);
-    timed.run_until("the deletion after a year", |timed| timed.files() == 0);
+    timed.run_until("the deletion after a year", |timed| timed.stored_events() == 0);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use tidegate_common::sys::clock::Clock;
 use super::contiguity::send_unreadable;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
-use crate::support::files::read_events;
+use crate::support::files::{event_files, read_events, read_parquet_lines};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::s3::S3;
 use crate::support::{eventually, size};
@@ -53,16 +53,19 @@ async fn bucket_stores_each_event_once_across_cloud_and_server_kills() {
         }
     }
     cloud.wait_delivered((ROUNDS * events) as usize);
-    // A file may be renamed while the directory is read.
-    let left = || (read_events(&cloud.events).map_or(usize::MAX, |left| left.len()), cloud.get("/v1/status"));
+    let left = || (read_events(&cloud.events).unwrap().len(), cloud.get("/v1/status"));
     eventually("everything to be in the bucket", Duration::from_secs(60), left, |(left, _)| *left == 0).await;
     cloud.stop();
 
     let stored = read_events(&server.objects()).unwrap();
     let ids: HashSet<_> = stored.iter().map(|event| &event.id).collect();
     assert_eq!((stored.len() as u64, ids.len() as u64), (ROUNDS * events, ROUNDS * events));
-    let day = std::fs::read_dir(server.objects().join("plant-7/telemetry")).unwrap().next().unwrap().unwrap();
-    assert!(day.file_name().to_string_lossy().starts_with("20"), "{day:?}");
+    // Other programs read every object, so no event may be in two of them.
+    assert_eq!(read_parquet_lines(&server.objects()).unwrap().len(), stored.len());
+    let day = server.objects().join("plant-7/telemetry/date=2026-01-31");
+    for object in event_files(&server.objects()).unwrap() {
+        assert!(object.parent() == Some(&day) && object.extension().unwrap() == "parquet", "{object:?}");
+    }
 }
 
 /// Starts processes that share the bucket of `server`, and nothing else.

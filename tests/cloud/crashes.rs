@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::cloud::Cloud;
+use crate::support::files::read_parquet_lines;
 use crate::support::joining::start_gateway;
 use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
@@ -212,9 +213,8 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     a_sink_that_comes_later_and_alone(&broker, &database, &sent);
     cloud.stop();
     assert_eq!(backlog(), 0);
-    assert!(
-        cloud.stored("telemetry").len() > 10_000 && fs::read_dir(cloud.events.join("telemetry")).unwrap().count() > 3
-    );
+    assert!(cloud.stored("telemetry").len() > 10_000);
+    assert!(!read_parquet_lines(&cloud.events).unwrap().is_empty(), "no log was closed and converted");
 }
 
 fn the_command_names_what_is_missing(cloud: &Cloud) {

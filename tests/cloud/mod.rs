@@ -8,6 +8,7 @@ mod console;
 mod contiguity;
 mod crashes;
 mod failover;
+mod files;
 pub mod history;
 mod live_stream;
 mod partitioned_tables;

@@ -89,10 +89,17 @@ impl<'b> StoredLane<'b> {
         paths.find(|path| path.extension().is_some_and(|e| e == "partial")).unwrap()
     }
 
-    /// Stops the cloud, and returns the events in its files.
+    /// Stops the cloud, checks the order of the events in its files, and returns them sorted.
     fn stop(&mut self) -> Vec<u64> {
         self.cloud.stop();
-        self.cloud.stored("telemetry").iter().map(|(_, line)| line["data"].as_u64().unwrap()).collect()
+        let lines = self.cloud.stored("telemetry");
+        let mut events: Vec<u64> = lines.iter().map(|(_, line)| line["data"].as_u64().unwrap()).collect();
+        // Within one commit, a Parquet file keeps no order between a stream and other producers.
+        for kind in [0, 1] {
+            assert!(events.iter().filter(|event| *event % 2 == kind).is_sorted(), "{events:?}");
+        }
+        events.sort_unstable();
+        events
     }
 
     /// Restarts the cloud. The files must get all 250 events once, before another one arrives.

@@ -1,6 +1,5 @@
 //! Runs the built binary as a cloud process, with helpers for its API and its stored files.
 
-use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -8,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::broker::Broker;
+use super::files::read_values;
 use super::joining::{Admission, start_cloud};
 use super::lane_producer::PARTITIONS;
 use super::process::{Tidegate, pause_since};
@@ -117,6 +117,10 @@ impl Cloud {
         self.process.bearer()
     }
 
+    pub fn pid(&self) -> u32 {
+        self.process.pid().unwrap()
+    }
+
     pub fn resident_bytes(&self) -> u64 {
         self.process.resident_bytes()
     }
@@ -158,7 +162,7 @@ impl Cloud {
         self.wait_for(&path, |audit| audit["totals"]["delivered"] == delivered)
     }
 
-    /// Every line on disk, files in order, as `(stream, seq)` with the line.
+    /// Every event on disk, in the order of its commits, as `(stream, seq)` with the line.
     pub fn stored(&self, lane: &str) -> Vec<((String, u64), Value)> {
         stored_in(&self.events.join(lane))
     }
@@ -166,17 +170,9 @@ impl Cloud {
 
 /// See [`Cloud::stored`]. `dir` is the directory of a lane.
 pub fn stored_in(dir: &Path) -> Vec<((String, u64), Value)> {
-    let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
-    paths.retain(|p| p.to_string_lossy().contains(".ndjson.zst"));
-    paths.sort();
-    let mut lines = Vec::new();
-    for path in paths {
-        let text = String::from_utf8(zstd::decode_all(File::open(path).unwrap()).unwrap()).unwrap();
-        for line in text.lines() {
-            let value: Value = serde_json::from_str(line).unwrap();
-            let stream = ["gateway", "run", "lane"].map(|part| value[part].as_str().unwrap_or("-").to_owned());
-            lines.push(((stream.join("."), value["seq"].as_u64().unwrap_or(0)), value));
-        }
-    }
-    lines
+    let with_key = |line: Value| {
+        let stream = ["gateway", "run", "lane"].map(|part| line[part].as_str().unwrap_or("-").to_owned());
+        ((stream.join("."), line["seq"].as_u64().unwrap_or(0)), line)
+    };
+    read_values(dir).unwrap().into_iter().map(with_key).collect()
 }

@@ -3,7 +3,7 @@
 A reading is faulty if a report covers its machine and its time. Reports are separate events that arrive later.
 """
 
-import io
+import contextlib
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -12,9 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import zstandard
+import pyarrow.parquet
 
 TELEMETRY, REPORT = "machine.telemetry", "machine.report"
+IDENTITY = ["gateway", "run", "seq", "position"]
+COLUMNS = [*IDENTITY, "id", "source", "type", "subject", "time", "extensions", "data"]
+ATTEMPTS_MAX = 20
 
 
 @dataclass
@@ -44,12 +47,23 @@ class Readings:
 
 
 def stored(directory: Path) -> Iterator[dict[str, Any]]:
-    """Yields every stored event, except those in files that the cloud is still writing."""
-    for path in sorted(directory.rglob("*.ndjson.zst")):
-        with path.open("rb") as file:
-            text = io.TextIOWrapper(zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True))
-            for line in text:
-                yield json.loads(line)
+    """Yields the events in a lane's Parquet files. Those of the open log are not there yet."""
+    # The result of a merge lies beside its inputs for a moment.
+    rows = {tuple(row[name] for name in IDENTITY): row for table in tables(directory) for row in table.to_pylist()}
+    for row in rows.values():
+        texts = {name: json.loads(row[name]) for name in ("data", "extensions") if row[name] is not None}
+        yield row | texts | {"time": row["time"].isoformat(timespec="milliseconds").replace("+00:00", "Z")}
+
+
+def tables(directory: Path) -> list[pyarrow.Table]:
+    """Reads the Parquet files of a lane, and starts again if the cloud has merged some meanwhile."""
+    for _ in range(ATTEMPTS_MAX):
+        paths = sorted(directory.glob("date=*/*.parquet"))
+        with contextlib.suppress(FileNotFoundError):
+            found = [pyarrow.parquet.ParquetFile(path).read(COLUMNS) for path in paths]
+            if paths == sorted(directory.glob("date=*/*.parquet")):
+                return found
+    raise TimeoutError(f"the files in {directory} keep changing")
 
 
 def once(events: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:

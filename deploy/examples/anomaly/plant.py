@@ -195,13 +195,13 @@ class Plant:
         return sum(float(line.rsplit(" ", 1)[1]) for line in lines if all(label in line for label in wanted))
 
     def wait_stored(self, lane: str, events: int) -> None:
-        """Waits until the cloud has stored this many events of the lane in closed files."""
+        """Waits until the cloud has stored this many events of the lane in Parquet files."""
 
         def stored() -> bool:
             audit = get(f"{self.cloud.url}/v1/audit") or {}
             streams = [stream for stream in audit.get("streams", []) if stream.get("lane") == lane]
             whole = sum(stream["delivered"] for stream in streams) >= events
-            return whole and not any(self.lake.rglob("*.partial*"))
+            return whole and not any(self.lake.glob("*/*.ndjson.zst*"))
 
         wait(f"{events} events of {lane} in the cloud's files", 120, stored, self.cloud)
 
@@ -224,7 +224,7 @@ class Plant:
 
 
 def cloud_config(service: str, admin: int, directory: Path) -> str:
-    """Returns cloud.toml. Files rotate every second, because training reads only closed files."""
+    """Returns cloud.toml. A log is closed every second, because training reads only Parquet files."""
     names = ("lake", "cloud-data", "controller.key", "bundle.json", "join.secret")
     quoted = {name: json.dumps(str(directory / name)) for name in names}
     return f"""[pulsar]

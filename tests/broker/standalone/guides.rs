@@ -64,7 +64,7 @@ fn readme_quick_start_delivers_its_first_event() {
 }
 
 #[test]
-#[ignore = "needs curl and zstd"]
+#[ignore = "needs curl"]
 fn get_started_guide_works_as_written() {
     let (page, workspace) = (fs::read_to_string("docs/tutorials/get-started.md").unwrap(), Workspace::new());
     let [http, mqtt, broker, console] = workspace.ports;

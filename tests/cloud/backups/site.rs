@@ -1,8 +1,7 @@
 //! A broker, a cloud process with a file sink, and gateways, with the tools to copy and restore their directories.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
+use std::fs;
 use std::ops::{Deref, DerefMut, Range};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,6 +13,7 @@ use super::oracle::{self, Identity, Snapshot};
 use super::{BINARY, require, wait_until};
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::files_in;
+use crate::support::files::read_values;
 use crate::support::gateway::Gateway;
 use crate::support::joining::{join, start_cloud};
 use crate::support::ports::free_port;
@@ -252,19 +252,9 @@ pub fn payload(line: &Value) -> usize {
     usize::try_from(line["data"]["event"].as_u64().unwrap()).unwrap()
 }
 
-/// Reads the lines that a file sink has stored of the lane. Fails if the sink renames a file meanwhile.
+/// Reads the lines that a file sink has stored of the lane.
 pub fn lines(sink: &Path) -> Result<Vec<Value>, String> {
-    let files = fs::read_dir(sink.join("telemetry")).map_err(|e| e.to_string())?;
-    let mut paths: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
-    paths.retain(|path| path.to_string_lossy().contains(".ndjson.zst"));
-    paths.sort();
-    let mut lines = Vec::new();
-    for path in paths {
-        let file = zstd::Decoder::new(File::open(path).map_err(|e| e.to_string())?).unwrap();
-        // The open file can end within a frame.
-        lines.extend(BufReader::new(file).lines().map_while(|line| serde_json::from_str::<Value>(&line.ok()?).ok()));
-    }
-    Ok(lines)
+    read_values(&sink.join("telemetry"))
 }
 
 pub fn copy_over(from: &Path, to: &Path) {

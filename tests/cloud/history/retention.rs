@@ -1,9 +1,13 @@
 //! Tests the limits of sinks, and history beside a database.
 
+use std::io;
+use std::path::PathBuf;
+
 use serde_json::json;
 
 use super::{HOUR_MS, eventually, now_ms, start_site};
 use crate::support::cloud::stored_in;
+use crate::support::files::event_files;
 use crate::support::postgres::Postgres;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
 use tidegate_common::sys::random::hex16;
@@ -25,8 +29,8 @@ fn size_limit_deletes_the_oldest_files_but_neither_history_nor_audit() {
         site.wait_history(round * 200);
     }
     let lane = site.path("cloud-0/events/telemetry");
-    let bytes = || std::fs::read_dir(&lane).unwrap().flatten().flat_map(|file| file.metadata()).map(|file| file.len());
-    eventually("the limit", || bytes().sum::<u64>() < (1 << 20) + (64 << 10));
+    let bytes = |files: Vec<PathBuf>| files.iter().map(|file| Ok(file.metadata()?.len())).sum::<io::Result<u64>>();
+    eventually("the limit", || event_files(&lane).and_then(bytes).is_ok_and(|bytes| bytes < (1 << 20) + (64 << 10)));
     assert_audit_is_whole(&mut site, 2400);
     let kept: Vec<u64> = stored_in(&lane).into_iter().map(|((_, seq), _)| seq).collect();
     assert!(kept.len() > 500 && !kept.contains(&1) && kept.contains(&2400), "{}", kept.len());

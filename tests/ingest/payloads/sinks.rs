@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use crate::support::broker::Broker;
 use crate::support::clickhouse::ClickHouse;
 use crate::support::cloud::Cloud;
+use crate::support::files::read_lines;
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::postgres::Postgres;
 
@@ -74,9 +75,9 @@ async fn flawed_value_costs_only_itself_in_every_sink() {
     }
     cloud.stop();
 
-    let script =
-        r#"find . -name '*.ndjson.zst*' -exec zstdcat {} + | jq -c 'select(.extensions.decodeerror) | .data.a'"#;
-    let jq = std::process::Command::new("sh").args(["-c", script]).current_dir(dir.path()).output().unwrap();
+    std::fs::write(dir.path().join("lines"), read_lines(&cloud.events).unwrap().join("\n")).unwrap();
+    let arguments = ["-c", "select(.extensions.decodeerror) | .data.a", "lines"];
+    let jq = std::process::Command::new("jq").args(arguments).current_dir(dir.path()).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&jq.stdout), "17.1\n".repeat(7), "{jq:?}");
     let expected = json!([null, "AB", "AB", "\u{fffd}", "1e999999"]);
     assert_eq!(
@@ -95,7 +96,7 @@ async fn flawed_value_costs_only_itself_in_every_sink() {
 /// temperature.
 fn the_documented_average_is_right(clickhouse: &ClickHouse) {
     let page = include_str!("../../../docs/reference/sinks.md");
-    let query = page.split("```").find_map(|block| block.strip_prefix("sql\n").filter(|q| q.contains("JSONExtract")));
+    let query = page.split("```").find_map(|block| block.strip_prefix("sql\n").filter(|q| q.contains("events final")));
     clickhouse.sql(
         r#"insert into events (type, subject, time, place, data) select 'reading', 'oven', now(), data, data from
            (select arrayJoin(['{"temperature":10}', '{"temperature":30,"sim":89014103211118510720}', '{"door":1}']) as data)"#,
