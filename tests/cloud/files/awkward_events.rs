@@ -42,7 +42,7 @@ impl Draft {
 impl AwkwardEvents {
     pub fn connect(store: &Store) -> Self {
         let runtime = Runtime::new().unwrap();
-        let producer = runtime.block_on(LaneProducer::connect(&store.broker, store.tenant, "telemetry"));
+        let producer = runtime.block_on(LaneProducer::connect(&store.broker, &store.tenant, "telemetry"));
         Self { producer, runtime, start_ms: noon_ms(DAYS + 1), rounds: 0, sent: 0, seq: 0 }
     }
 

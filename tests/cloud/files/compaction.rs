@@ -17,7 +17,7 @@ async fn quiet_site_keeps_one_file_for_a_day() {
         store.write_log(number, [lines.next("door", PRODUCER_TIME_MS, r#"{"open":1}"#)]);
     }
     let mut cloud = store.start("rotate_after = \"1s\"");
-    let mut gateway = LaneProducer::connect(&store.broker, store.tenant, "telemetry").await;
+    let mut gateway = LaneProducer::connect(&store.broker, &store.tenant, "telemetry").await;
     for seq in 1..=2 {
         gateway.send("oven.00ff00ff00ff00ff.telemetry", seq).await;
         gateway.flush().await;

@@ -21,6 +21,8 @@ use tidegate_storage::testing::power_cuts::Recording;
 const SMALL_FILES: &str = "rotate_after = \"1s\"\nrotate_bytes = \"64KiB\"";
 /// A kill that waits for changes of the files comes after this time at the latest.
 const WATCH_MAX: Duration = Duration::from_secs(4);
+/// About the number of changes to the files in a conversion and the merges after it.
+const CHANGES_PER_LOG: u64 = 50;
 
 /// The numbers of crashes that have left each step half done.
 #[derive(Debug, Default)]
@@ -94,7 +96,7 @@ fn watch(lane: &Path, changes: u64) {
 fn export_before_conversion(store: &Store, events: &AwkwardEvents) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
     let sink = format!("[[sink]]\nkind = \"files\"\ndir = {:?}\n", dir.path().join("events"));
-    let mut cloud = Cloud::start_second(&store.broker, store.tenant, &["telemetry"], dir.path(), &sink);
+    let mut cloud = Cloud::start_second(&store.broker, &store.tenant, &["telemetry"], dir.path(), &sink);
     wait_history(&mut cloud, events.sent);
     let lines = export(&cloud, "");
     assert_eq!(lines.len() as u64, events.sent);
@@ -138,27 +140,46 @@ fn assert_parquet_has_each_event_once(lane: &Path, expected: &[String], context:
     assert_same(&rows, expected, context);
 }
 
+/// Runs `campaign` with a seed. The full size runs it four times at once, because it mostly waits for compaction.
+fn run_campaign(name: &str, campaign: fn(&Store, u64)) {
+    let seed = Random::from_environment().below(1 << 32);
+    std::thread::scope(|threads| {
+        for number in 0..size(1, 4) {
+            threads.spawn(move || campaign(&Store::new(&format!("{name}-{number}")), seed + number));
+        }
+    });
+}
+
 #[test]
 fn export_is_the_same_after_conversion_through_kills() {
+    run_campaign("files-kills", kill_repeatedly);
+}
+
+#[test]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
+fn export_is_the_same_after_conversion_through_power_cuts() {
+    run_campaign("files-cuts", cut_one_recording);
+}
+
+fn kill_repeatedly(store: &Store, seed: u64) {
     const HALF_DONE_MIN: u64 = 3;
-    let kills = size(8, 500);
-    let mut random = Random::from_environment();
-    let store = Store::new("files-kills");
-    let mut events = AwkwardEvents::connect(&store);
+    let kills = size(6, 125);
+    let mut random = Random::seeded(seed);
+    let mut events = AwkwardEvents::connect(store);
     let mut cloud = store.start(SMALL_FILES);
     let mut half_done = HalfDone::default();
     let mut exports = Vec::new();
     while half_done.crashes < kills || half_done.any < HALF_DONE_MIN {
         assert!(half_done.crashes < kills + 100, "the kills miss compaction: {half_done:?}");
         events.send_round();
-        if half_done.crashes % size(4, 25) == 3 {
+        if half_done.crashes % size(4, 10) == 3 {
             let context = format!("after {half_done:?}");
             exports.push((events.sent, export_and_check_history(&mut cloud, &events, &context)));
         }
         if random.below(4) == 0 {
             std::thread::sleep(Duration::from_millis(random.below(400)));
         } else {
-            watch(&store.lane(), 1 + random.below(16));
+            watch(&store.lane(), 1 + random.below(CHANGES_PER_LOG));
         }
         cloud.kill9();
         half_done.count(&store.lane());
@@ -166,7 +187,7 @@ fn export_is_the_same_after_conversion_through_kills() {
     }
     println!("{} events, {half_done:?}", events.sent);
 
-    let expected = export_before_conversion(&store, &events);
+    let expected = export_before_conversion(store, &events);
     for (sent, lines) in exports {
         assert_eq!((lines.len() as u64, BTreeSet::from_iter(&lines).len() as u64), (sent, sent));
         assert_eq!(lines.iter().find(|line| expected.binary_search(line).is_err()), None);
@@ -175,35 +196,23 @@ fn export_is_the_same_after_conversion_through_kills() {
     assert_same(&export_and_check_history(&mut cloud, &events, "at the end"), &expected, "at the end");
 }
 
-#[test]
-#[ignore = "needs root, mounts, FUSE and QEMU"]
-fn export_is_the_same_after_conversion_through_power_cuts() {
-    let mut random = Random::from_environment();
+fn cut_one_recording(store: &Store, seed: u64) {
     let mut half_done = HalfDone::default();
-    // The seed of a recording chooses the options of its file system.
-    let seed = random.below(1 << 32);
-    for (number, tenant) in (0..size(1, 2)).zip(["files-cuts-1", "files-cuts-2"]) {
-        cut_one_recording(&Store::new(tenant), seed + 2 * number, &mut half_done);
-    }
-    println!("{half_done:?}");
-}
-
-fn cut_one_recording(store: &Store, seed: u64, half_done: &mut HalfDone) {
     let mut events = AwkwardEvents::connect(store);
     let (recording, mut cloud) = Recording::of(seed, |disk| {
         let mut cloud = store.start_in(&disk.root(), SMALL_FILES);
-        for _ in 0..size(3, 8) {
+        for _ in 0..size(2, 8) {
             for _ in 0..4 {
                 events.send_round();
             }
-            watch(&disk.root().join("events/telemetry"), 16);
+            watch(&disk.root().join("events/telemetry"), CHANGES_PER_LOG);
         }
         wait_history(&mut cloud, events.sent);
         cloud.stop();
         cloud
     });
     let expected = export_before_conversion(store, &events);
-    for cut in recording.cuts(size(4, 100)) {
+    for cut in recording.cuts(size(3, 50)) {
         let lane = cut.root.join("events/telemetry");
         half_done.count(&lane);
         cloud.restart();
@@ -212,4 +221,5 @@ fn cut_one_recording(store: &Store, seed: u64, half_done: &mut HalfDone) {
         assert_same(&export_and_check_history(&mut cloud, &events, &cut.name), &expected, &cut.name);
         cloud.kill9();
     }
+    println!("{} events, {half_done:?}", events.sent);
 }

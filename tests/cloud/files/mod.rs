@@ -26,16 +26,16 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// The lane `telemetry` in a broker, and a directory for a cloud that stores it.
 struct Store {
     broker: Arc<Broker>,
-    tenant: &'static str,
+    tenant: String,
     dir: TempDir,
 }
 
 impl Store {
-    fn new(tenant: &'static str) -> Self {
+    fn new(tenant: &str) -> Self {
         let broker = Broker::shared();
         broker.create_namespace(&format!("{tenant}/telemetry"));
         broker.create_partitioned_topic(&format!("{tenant}/telemetry/telemetry"), PARTITIONS);
-        let store = Self { broker, tenant, dir: tempfile::tempdir().unwrap() };
+        let store = Self { broker, tenant: tenant.to_owned(), dir: tempfile::tempdir().unwrap() };
         fs::create_dir_all(store.lane()).unwrap();
         store
     }
@@ -57,7 +57,7 @@ impl Store {
             data.join("cloud-data"),
             data.join("events"),
         );
-        Cloud::start_at(&pulsar, self.tenant, &["telemetry"], self.dir.path(), &sections)
+        Cloud::start_at(&pulsar, &self.tenant, &["telemetry"], self.dir.path(), &sections)
     }
 
     /// Writes a completed file as earlier versions did. Each of `commits` has whole lines, and becomes one frame.

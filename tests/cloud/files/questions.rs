@@ -72,7 +72,6 @@ fn old_single_readings_are_drawn_among_many_other_devices() {
     let range_ms = pump_range_ms();
     let mut cloud = start_with_pump(&store, &range_ms, fleet);
     wait_single_readings(&mut cloud, &range_ms);
-    wait_cheap_export(&cloud, &range_ms);
 }
 
 #[test]

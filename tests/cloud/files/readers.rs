@@ -42,12 +42,12 @@ async fn other_programs_read_the_folder_with_the_documented_queries() {
     let mut cloud = store.start("");
     eventually("a file for each day", || store.converted_files().is_some_and(|files| files.len() == 4));
     // The folder also gets an open log, and the temporary file that a kill can leave.
-    let mut gateway = LaneProducer::connect(&store.broker, store.tenant, "telemetry").await;
+    let mut gateway = LaneProducer::connect(&store.broker, &store.tenant, "telemetry").await;
     gateway.send("oven.00ff00ff00ff00ff.telemetry", 1).await;
     gateway.flush().await;
     cloud.wait_delivered(events.len() + 1);
     cloud.stop();
-    fs::write(store.lane().join("date=2026-10-25/.unfinished.parquet.tmp"), "PAR1").unwrap();
+    fs::write(store.lane().join(".0123456789abcdef.tmp"), "PAR1").unwrap();
 
     let mut rows = events.map(|(device, at_ms, data)| (at_ms, device, data));
     rows.sort_unstable();
