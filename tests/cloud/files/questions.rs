@@ -22,7 +22,8 @@ const FLEET_BYTES: u64 = 20 << 20;
 const FLEET_DEVICES: u64 = 100;
 
 fn pump_range_ms() -> Range<i64> {
-    noon_ms(3)..noon_ms(3) + READINGS as i64 * 10_000
+    let start_ms = noon_ms(3);
+    start_ms..start_ms + READINGS as i64 * 10_000
 }
 
 /// Returns one event of each other device, with data that cannot be compressed. Their names lie around the pump's.
