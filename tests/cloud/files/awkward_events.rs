@@ -1,7 +1,7 @@
 //! Sends events that are valid, but that a conversion to columns could easily change.
 
 use pulsar::producer::Message;
-use tokio::runtime::Runtime;
+use tokio::runtime::Handle;
 
 use super::{DAY_MS, Store, noon_ms};
 use crate::support::lane_producer::LaneProducer;
@@ -14,7 +14,7 @@ pub const COUNTED_DEVICES: [&str; 5] = ["007", "nanos", "senml", "senml-old", "o
 
 pub struct AwkwardEvents {
     producer: LaneProducer,
-    runtime: Runtime,
+    runtime: Handle,
     pub start_ms: i64,
     pub rounds: u64,
     pub sent: u64,
@@ -40,8 +40,9 @@ impl Draft {
 }
 
 impl AwkwardEvents {
+    /// The thread must have entered a runtime, and stay in it until the result is dropped.
     pub fn connect(store: &Store) -> Self {
-        let runtime = Runtime::new().unwrap();
+        let runtime = Handle::current();
         let producer = runtime.block_on(LaneProducer::connect(&store.broker, &store.tenant, "telemetry"));
         Self { producer, runtime, start_ms: noon_ms(DAYS + 1), rounds: 0, sent: 0, seq: 0 }
     }

@@ -143,9 +143,13 @@ fn assert_parquet_has_each_event_once(lane: &Path, expected: &[String], context:
 /// Runs `campaign` with a seed. The full size runs it four times at once, because it mostly waits for compaction.
 fn run_campaign(name: &str, campaign: fn(&Store, u64)) {
     let seed = Random::from_environment().below(1 << 32);
+    let runtime = &tokio::runtime::Runtime::new().unwrap();
     std::thread::scope(|threads| {
         for number in 0..size(1, 4) {
-            threads.spawn(move || campaign(&Store::new(&format!("{name}-{number}")), seed + number));
+            threads.spawn(move || {
+                let _guard = runtime.enter();
+                campaign(&Store::new(&format!("{name}-{number}")), seed + number);
+            });
         }
     });
 }
