@@ -26,7 +26,7 @@ def documented():
     names = {}
     exec(queries["Polars"] + queries["pyarrow"], names)
     return {
-        "DuckDB": duckdb.sql(queries["DuckDB"]).fetchone()[0],
+        "DuckDB": duckdb.sql(queries["DuckDB"]).fetchall()[0][0],
         "Polars": names["mean"],
         "pyarrow": names["table"].num_rows,
         "ClickHouse": float(chdb.query(queries["ClickHouse"]).bytes()),
