@@ -30,6 +30,8 @@ pub const EXTENSION: &str = ".ndjson.zst";
 
 /// Compressed size at which a log is closed. Every query reads the whole open log, which takes milliseconds.
 const LOG_BYTES: u64 = 1 << 20;
+/// The same limit for its lines, because a sender can choose data that compresses to almost nothing.
+const LOG_LINE_BYTES: u64 = 16 << 20;
 /// Size of the compressor's output buffer in bytes, as recommended by zstd.
 const OUT_BYTES: usize = 128 << 10;
 
@@ -89,6 +91,8 @@ struct OpenFile {
     length: u64,
     /// CRC-32 of those bytes.
     crc: crc32fast::Hasher,
+    /// The size of the lines that this process has written to it.
+    line_bytes: u64,
     rotate_at: Instant,
 }
 
@@ -123,7 +127,7 @@ impl LaneFiles {
         let age = self.clock.unix_ms().abs_diff(current.opened_ms);
         let rotate_at = Instant::now() + self.config.rotate_after.saturating_sub(Duration::from_millis(age));
         let crc = crc32fast::Hasher::new_with_initial(current.crc);
-        Ok(OpenFile { file, path, length: current.committed, crc, rotate_at })
+        Ok(OpenFile { file, path, length: current.committed, crc, line_bytes: 0, rotate_at })
     }
 
     /// Fails if somebody has replaced the state or the open file, as restoring a backup does.
@@ -143,6 +147,9 @@ impl LaneFiles {
         }
         if self.open.is_none() {
             self.start_file()?;
+        }
+        if let Some(open) = &mut self.open {
+            open.line_bytes += lines.len() as u64;
         }
         if !self.in_frame {
             self.encoder.reinit().map_err(failed("cannot compress events for", &self.dir))?;
@@ -182,7 +189,8 @@ impl LaneFiles {
         self.state_stamp = state_stamp(&self.dir);
         self.log.remove_others(&self.dir).map_err(failed("cannot remove old logs in", &self.dir))?;
         let bytes_max = self.config.rotate_bytes.min(LOG_BYTES);
-        if self.open.as_ref().is_some_and(|open| open.length >= bytes_max || Instant::now() >= open.rotate_at) {
+        let is_full = |open: &OpenFile| open.length >= bytes_max || open.line_bytes >= LOG_LINE_BYTES;
+        if self.open.as_ref().is_some_and(|open| is_full(open) || Instant::now() >= open.rotate_at) {
             self.complete_file(checkpoint)?;
             done.rotated = true;
         }
@@ -204,7 +212,7 @@ impl LaneFiles {
         self.state.next += 1;
         self.state.current = Some(CurrentFile { name, committed: 0, crc: 0, opened_ms: now });
         let rotate_at = Instant::now() + self.config.rotate_after;
-        self.open = Some(OpenFile { file, path, length: 0, crc: crc32fast::Hasher::new(), rotate_at });
+        self.open = Some(OpenFile { file, path, length: 0, crc: crc32fast::Hasher::new(), line_bytes: 0, rotate_at });
         Ok(())
     }
 

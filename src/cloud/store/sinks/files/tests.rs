@@ -127,6 +127,14 @@ fn file_sink_reads_back_committed_events_with_their_checkpoint() {
 }
 
 #[test]
+fn log_is_closed_by_the_size_of_its_lines_too() {
+    let lane = LaneFixture::new();
+    let (mut files, checkpoint) = lane.open();
+    files.write(&vec![b'\n'; LOG_LINE_BYTES as usize]).unwrap();
+    assert!(files.commit(&checkpoint).unwrap().rotated);
+}
+
+#[test]
 fn file_sink_commit_is_atomic_across_crashes() {
     let lane = LaneFixture::new();
     lane.store(1);
