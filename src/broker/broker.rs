@@ -18,7 +18,7 @@ use crate::name::TopicName;
 use crate::refusal::Refusal;
 use crate::roles::{RECEIVE_BYTES, Roles};
 use crate::store::{Pool, Space, Store, lock};
-use crate::topic::{Action, Policies, Topic, TopicRow};
+use crate::topic::{Action, CommitTimer, Policies, Topic, TopicRow};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
@@ -83,7 +83,7 @@ impl Broker {
         let saved_ledger = catalog.get::<u64>(&Kind::NextLedger.of(""));
         let after_segments = segments.values().flatten().map(|segment| segment.ledger + 1).max();
         let next_ledger = saved_ledger.unwrap_or(1).max(after_segments.unwrap_or(0));
-        let used = segments.values().flatten().map(|segment| segment.bytes).sum();
+        let used = segments.values().flatten().map(|segment| segment.file_bytes).sum();
         let store = Store {
             catalog,
             next_ledger: AtomicU64::new(next_ledger),
@@ -91,6 +91,7 @@ impl Broker {
             roles: Roles::default(),
             writers: Pool::new("broker write", WRITER_THREADS).map_err(unavailable)?,
             readers: Pool::new("broker read", READER_THREADS).map_err(unavailable)?,
+            commit_timer: CommitTimer::default(),
             dir,
             clock,
             retention_clock,

@@ -48,6 +48,11 @@ impl Dedup {
         self.last(producer).is_some_and(|last| lowest <= last)
     }
 
+    /// Returns whether [`Self::last`] counts an entry that is not on disk yet.
+    pub fn awaits_disk(&self, producer: &str) -> bool {
+        self.accepted.contains_key(producer)
+    }
+
     pub fn accept(&mut self, producer: &Arc<str>, highest: u64) {
         self.accepted.insert(producer.clone(), highest);
     }

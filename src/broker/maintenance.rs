@@ -1,4 +1,4 @@
-//! The broker's periodic work: saving cursors, retention, and freeing disk space.
+//! The broker's periodic work: delayed commits, saving cursors, retention, and freeing disk space.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,6 +24,11 @@ pub fn start(broker: &Arc<Broker>, tasks: &Tasks) {
     spawn(tasks, "broker catalog", maintain_catalog(broker.clone()));
     spawn(tasks, "broker retention", retain(broker.clone()));
     spawn(tasks, "broker cursors", save_cursors(broker.clone()));
+    spawn(tasks, "broker commits", start_delayed_commits(broker.clone()));
+}
+
+async fn start_delayed_commits(broker: Arc<Broker>) {
+    broker.store.commit_timer.run().await;
 }
 
 async fn maintain_catalog(broker: Arc<Broker>) {

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::catalog::Catalog;
 use crate::refusal::Refusal;
 use crate::roles::Roles;
+use crate::topic::CommitTimer;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::retention_clock::RetentionClock;
@@ -37,6 +38,7 @@ pub struct Store {
     pub writers: Pool,
     /// Threads that read, so that consumers with a backlog never delay a receipt.
     pub readers: Pool,
+    pub commit_timer: CommitTimer,
     pub clock: Clock,
     pub retention_clock: RetentionClock,
     pub disk_errors: LogThrottle,
@@ -148,6 +150,13 @@ impl Space {
         self.check(bytes + spare)?;
         self.reserved.fetch_add(signed(bytes), Relaxed);
         Ok(())
+    }
+
+    /// Reserves `bytes` for zeros that are written ahead. Returns how many it has reserved: none if space is short.
+    pub fn reserve_zeros(&self, bytes: u64) -> u64 {
+        let granted = if self.is_short() { 0 } else { bytes };
+        self.reserved.fetch_add(signed(granted), Relaxed);
+        granted
     }
 
     pub fn release(&self, reserved: u64) {

@@ -7,7 +7,7 @@ mod gather;
 pub mod journal;
 pub mod outbox;
 pub mod persisted;
-mod preallocation;
+pub mod preallocation;
 pub mod service_user;
 pub mod state;
 #[cfg(any(test, feature = "testing"))]

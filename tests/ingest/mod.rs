@@ -4,6 +4,7 @@ mod bad_input;
 mod dapr;
 mod decoders;
 mod device_commands;
+mod event_ids;
 mod http;
 mod modbus;
 mod names;

@@ -216,6 +216,7 @@ impl<'c> Session<'c> {
         if let Some(holder) = holder.filter(|holder| !Arc::ptr_eq(holder, &self.peer)) {
             holder.close_if_dead(&self.peer).await;
         }
+        topic.finish_commits_of(&name).await;
         let id = command.producer_id;
         let mode = command.producer_access_mode();
         let link = Link { peer: self.peer.clone(), id, partition: topic.name.index(), permit };

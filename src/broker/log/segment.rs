@@ -15,13 +15,16 @@ use crate::store::lock;
 use crate::subscription::Window;
 use tidegate_common::sys::fields::FieldWriter;
 use tidegate_common::sys::files;
-use tidegate_storage::bad_sectors;
+use tidegate_storage::{bad_sectors, preallocation};
 
 /// Distance in bytes between the records whose position is kept in memory.
 const INDEX_EVERY: u64 = 64 << 10;
 
 /// Minimum size of a read from the file, in bytes.
 const BLOCK_BYTES: u64 = 128 << 10;
+
+/// A segment has at most its size divided by this value in zeros, so that many small topics stay small.
+const ZEROS_DIVISOR: u64 = 8;
 
 /// A file named `TOPIC-LEDGER-BASE.log`. It ends where the next segment's base begins, whatever else is in the file.
 #[derive(Clone, Debug)]
@@ -32,7 +35,10 @@ pub struct Segment {
     pub ledger: u64,
     /// The offset of the entry with ID 0.
     pub base: Offset,
+    /// The end of the records. After a restart it is the file's length, because the segment is not written again.
     pub bytes: u64,
+    /// The disk space that the file takes, with the zeros that are written ahead.
+    pub file_bytes: u64,
     /// The time of the last write, in Unix milliseconds.
     pub modified_ms: u64,
     /// Entry IDs and positions of some records, in order. It grows as the file is written or read.
@@ -41,7 +47,7 @@ pub struct Segment {
 
 impl Segment {
     pub fn new(dir: Arc<Path>, topic: u64, ledger: u64, base: Offset) -> Self {
-        Self { dir, topic, ledger, base, bytes: 0, modified_ms: 0, index: Arc::default() }
+        Self { dir, topic, ledger, base, bytes: 0, file_bytes: 0, modified_ms: 0, index: Arc::default() }
     }
 
     /// Lists the segments in `dir` by topic ID, each topic's in order. Reads none of them.
@@ -57,7 +63,8 @@ impl Segment {
             let Some(segment) = file.file_name().to_str().and_then(parse) else { continue };
             let metadata = file.metadata()?;
             let modified_ms = u64::try_from(metadata.mtime()).unwrap_or(0).saturating_mul(1000);
-            topics.entry(segment.topic).or_default().push(Self { bytes: metadata.len(), modified_ms, ..segment });
+            let bytes = metadata.len();
+            topics.entry(segment.topic).or_default().push(Self { bytes, file_bytes: bytes, modified_ms, ..segment });
         }
         for segments in topics.values_mut() {
             segments.sort_by_key(|segment| segment.ledger);
@@ -78,16 +85,26 @@ impl Segment {
         self.topic ^ self.ledger
     }
 
-    /// Appends `entries`, which start at offset `first`, and syncs them. With a `snapshot`, it creates the file.
+    /// Returns how many zeros should follow a commit of `appended` bytes, if the segment is full at `bytes_max`.
+    pub fn zeros_after(&self, appended: u64, bytes_max: u64) -> u64 {
+        let end = self.bytes + appended;
+        if self.bytes == 0 || end + HEAD_BYTES as u64 <= self.file_bytes {
+            return 0;
+        }
+        preallocation::bytes_ahead(end, appended, bytes_max.saturating_sub(end).min(end / ZEROS_DIVISOR))
+    }
+
+    /// Appends `entries`, which start at offset `first`, and up to `zeros` zeros, and syncs them. With a `snapshot`, it
+    /// creates the file.
     ///
-    /// Returns the new size. After an error the segment must not be written again, because the kernel may have dropped
-    /// the dirty pages.
+    /// After an error the segment must not be written again, because the kernel may have dropped the dirty pages.
     pub fn append(
-        &self,
+        &mut self,
         snapshot: Option<&[u8]>,
         first: Offset,
         entries: &[(Option<Sequence<'_>>, &[u8])],
-    ) -> io::Result<u64> {
+        zeros: u64,
+    ) -> io::Result<()> {
         let mut heads = FieldWriter::default();
         let mut parts = Vec::new();
         let mut position = self.bytes;
@@ -113,7 +130,10 @@ impl Segment {
         let mut file = OpenOptions::new().write(true).create_new(is_new).open(self.path())?;
         file.seek(SeekFrom::Start(self.bytes))?;
         let written = write_all(&mut file, &mut slices.collect::<Vec<_>>())
-            .and_then(|()| file.sync_data())
+            .and_then(|()| {
+                self.file_bytes = self.file_bytes.max(preallocation::extend(&file, position, zeros));
+                file.sync_data()
+            })
             .and_then(|()| if is_new { files::sync_dir(&self.dir) } else { Ok(()) });
         if written.is_err() {
             // Otherwise a restart could find the records in the page cache, and take them for stored.
@@ -122,8 +142,9 @@ impl Segment {
             // The entries are safe without the marker, so it needs no sync and may fail.
             let marker = Head::marker((first - self.base) as u32 + entries.len() as u32, position);
             let _ = file.write_all_at(&marker.encode(self.salt(), position), position);
+            self.bytes = position;
         }
-        written.map(|()| position)
+        written
     }
 
     fn remember(&self, entry: u32, position: u64) {

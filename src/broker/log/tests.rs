@@ -11,11 +11,15 @@ use crate::tests::entry_bytes;
 
 /// Appends one commit. Each entry's sequence ID and publish time are its offset.
 fn append(segment: &mut Segment, dedup: &Dedup, offsets: Range<u64>, bytes: usize) {
+    append_with_zeros(segment, dedup, offsets, bytes, 0);
+}
+
+fn append_with_zeros(segment: &mut Segment, dedup: &Dedup, offsets: Range<u64>, bytes: usize, zeros: u64) {
     let entry = |n| entry_bytes(&MessageMetadata { publish_time: n, ..Default::default() }, &vec![7; bytes]);
     let entries: Vec<_> = offsets.clone().map(|n| (n, entry(n))).collect();
     let entries: Vec<_> = entries.iter().map(|(n, bytes)| (Some(("p", *n)), &bytes[..])).collect();
     let snapshot = (segment.bytes == 0).then(|| dedup.snapshot());
-    segment.bytes = segment.append(snapshot.as_deref(), offsets.start, &entries).unwrap();
+    segment.append(snapshot.as_deref(), offsets.start, &entries, zeros).unwrap();
 }
 
 fn readable(segment: &Segment, end: Offset) -> Vec<Offset> {
@@ -52,6 +56,54 @@ proptest! {
         prop_assert_eq!(recovered.dedup.last("p"), expected.last().copied());
         prop_assert_eq!(readable(&segment, recovered.last.unwrap().offset + 1), expected);
     }
+
+    /// The second commit overwrites the marker and zeros. A power cut keeps any of its sectors, and tears nothing else.
+    #[test]
+    fn torn_commit_over_zeros_keeps_only_entries_without_a_gap(
+        is_kept in proptest::collection::vec(any::<bool>(), 16),
+        has_marker: bool,
+        bytes in 1_usize..700,
+    ) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut segment = Segment::new(dir.path().into(), 1, 1, 0);
+        append_with_zeros(&mut segment, &Dedup::default(), 0..2, bytes, 6000);
+        let start = segment.bytes as usize;
+        let mut disk = fs::read(segment.path()).unwrap();
+        if !has_marker {
+            disk[start..].fill(0);
+        }
+        append(&mut segment, &Dedup::default(), 2..7, bytes);
+        let end = segment.bytes as usize;
+        let mut written = fs::read(segment.path()).unwrap();
+        written[end..].fill(0);
+        for ((old, new), is_kept) in disk.chunks_mut(512).zip(written.chunks(512)).zip(is_kept) {
+            if is_kept {
+                old.copy_from_slice(new);
+            }
+        }
+        fs::write(segment.path(), &disk).unwrap();
+        let size = (end - start) / 5;
+        let records = disk[start..end].chunks(size).zip(written[start..end].chunks(size));
+        let expected = 2 + records.take_while(|(found, whole)| found == whole).count() as u64;
+
+        let segments = Segment::list(&dir.path().into()).unwrap().remove(&1).unwrap();
+        let recovered = recover(&segments).unwrap();
+        prop_assert_eq!((recovered.end, recovered.dedup.last("p")), (expected, Some(expected - 1)));
+        prop_assert_eq!(readable(&segments[0], recovered.end), Vec::from_iter(0..expected));
+    }
+}
+
+#[test]
+fn zeroed_record_before_the_zeros_ahead_is_damage_and_no_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut segment = Segment::new(dir.path().into(), 1, 1, 0);
+    append_with_zeros(&mut segment, &Dedup::default(), 0..1, 100, 6000);
+    let start = segment.bytes as usize;
+    append(&mut segment, &Dedup::default(), 1..3, 100);
+    zero(&segment, start..start.midpoint(segment.bytes as usize));
+    let segments = Segment::list(&dir.path().into()).unwrap().remove(&1).unwrap();
+    let recovered = recover(&segments).unwrap();
+    assert_eq!((recovered.end, readable(&segments[0], recovered.end)), (3, vec![0, 2]));
 }
 
 #[test]

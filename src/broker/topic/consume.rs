@@ -271,9 +271,10 @@ impl Topic {
     }
 
     fn dispatch(self: &Arc<Self>, state: &mut State, name: &str) {
+        let has_ended = state.is_terminated && state.is_written();
         let Some(subscriber) = state.subscriptions.get_mut(name) else { return };
         self.feed(name, subscriber, &state.log, &mut state.sent);
-        if state.is_terminated && !state.is_committing && subscriber.subscription.cursor().floor() >= state.log.end {
+        if has_ended && subscriber.subscription.cursor().floor() >= state.log.end {
             let told = subscriber.told_end;
             for Consumer { key, link, .. } in subscriber.subscription.consumers().iter().filter(|c| c.key > told) {
                 link.peer.send(Type::ReachedEndOfTopic, &CommandReachedEndOfTopic { consumer_id: link.id });

@@ -1,6 +1,7 @@
 //! A topic or partition: its log, producers and subscriptions behind one lock, which is never held during I/O.
 
 mod consume;
+mod grouping;
 mod publish;
 mod retention;
 
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell};
 
 pub use consume::{Start, Subscriber, no_consumer};
+pub use grouping::CommitTimer;
 pub use retention::Trim;
 
 use crate::catalog::{Change, Kind};
@@ -26,6 +28,7 @@ use crate::refusal::Refusal;
 use crate::roles::{PROTECTED_MS, Stage, Usage};
 use crate::store::{Store, lock};
 use crate::subscription::Volume;
+use grouping::Grouping;
 use publish::Pending;
 use tidegate_common::sys::files;
 use tidegate_pulsar::provision::desired::Retention;
@@ -95,6 +98,7 @@ pub struct State {
     usage: BTreeMap<u64, Usage>,
     /// Entries and responses for the next commit, in order.
     queue: Vec<Pending>,
+    grouping: Grouping,
     is_committing: bool,
     /// Whether the next commit must start a segment even without entries, so that the previous ones can be deleted.
     needs_snapshot: bool,
@@ -116,6 +120,7 @@ impl Topic {
             dedup: Dedup::default(),
             usage: retention::restore_usage(&store, row.id),
             queue: Vec::new(),
+            grouping: Grouping::default(),
             is_committing: false,
             needs_snapshot: false,
             is_deleted: false,
@@ -276,7 +281,7 @@ impl Topic {
         let oldest = state.log.segments.remove(0);
         drop(state);
         files::remove_if_exists(&oldest.path())?;
-        self.store.space.count(-oldest.bytes.cast_signed());
+        self.store.space.count(-oldest.file_bytes.cast_signed());
         Ok(true)
     }
 
@@ -287,7 +292,7 @@ impl Topic {
         while let Some(segment) = next() {
             files::remove_if_exists(&segment.path())?;
             self.lock().log.segments.pop();
-            self.store.space.count(-segment.bytes.cast_signed());
+            self.store.space.count(-segment.file_bytes.cast_signed());
         }
         files::sync_dir(&self.store.dir)
     }
@@ -329,6 +334,6 @@ impl Topic {
         if !changes.is_empty() && !state.is_deleted {
             store.catalog.change(changes);
         }
-        log.segments[..deletable].iter().map(|segment| segment.bytes).sum()
+        log.segments[..deletable].iter().map(|segment| segment.file_bytes).sum()
     }
 }

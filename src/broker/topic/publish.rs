@@ -13,8 +13,8 @@ use pulsar::message::proto::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{State, Topic};
-use crate::entry::{Entry, Metadata};
+use super::{State, Topic, grouping};
+use crate::entry::{Entry, Metadata, Offset};
 use crate::frame;
 use crate::log::record::{self, Sequence};
 use crate::log::{LastEntry, NONE, Segment};
@@ -24,9 +24,10 @@ use crate::refusal::Refusal;
 use crate::store::lock;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
+use tidegate_storage::preallocation::PAGE_BYTES;
 
 pub(super) struct Pending {
-    peer: Arc<Peer>,
+    pub peer: Arc<Peer>,
     work: Work,
     /// The share of the broker's memory for unconfirmed entries.
     _memory: Option<OwnedSemaphorePermit>,
@@ -182,8 +183,11 @@ impl Topic {
     }
 
     fn enqueue(self: &Arc<Self>, state: &mut State, pending: Pending) {
+        grouping::update_wait(self, state, &pending);
         state.queue.push(pending);
-        self.schedule_commit(state);
+        if state.grouping.due.is_none() {
+            self.schedule_commit(state);
+        }
     }
 
     pub(super) fn schedule_commit(self: &Arc<Self>, state: &mut State) {
@@ -195,7 +199,7 @@ impl Topic {
 
     /// Waits until the queue is written.
     pub async fn finish_commits(self: &Arc<Self>) {
-        if self.lock().is_committing {
+        if !self.lock().is_written() {
             let topic = self.clone();
             let commit = move || {
                 topic.commit();
@@ -205,23 +209,29 @@ impl Topic {
         }
     }
 
+    /// Waits until the entries of `producer` are written. A client takes its last sequence ID for a receipt.
+    pub async fn finish_commits_of(self: &Arc<Self>, producer: &str) {
+        if self.lock().dedup.awaits_disk(producer) {
+            self.finish_commits().await;
+        }
+    }
+
     /// Writes the queued entries and sends the responses. Blocks.
     pub(super) fn commit(self: &Arc<Self>) {
         let _files = lock(&self.files);
         let mut state = self.lock();
         let mut batch = std::mem::take(&mut state.queue);
+        state.grouping.due = None;
         let entries: Vec<_> = batch.iter().filter_map(Pending::entry).map(|e| (e.sequence(), &e.bytes[..])).collect();
         let mut result = Ok(());
         if !entries.is_empty() || state.needs_snapshot {
             let target = self.choose_segment(&mut state);
             let first = state.log.end;
             drop(state);
-            let written = target.and_then(|(segment, snapshot)| {
-                let written = segment.append(snapshot.as_deref(), first, &entries);
-                Ok((written.map_err(|e| self.store.disk_error("write", &e))?, segment))
-            });
+            let written =
+                target.and_then(|(segment, snapshot)| self.write(segment, snapshot.as_deref(), first, &entries));
             state = self.lock();
-            result = written.map(|(bytes, segment)| self.record_write(&mut state, segment, bytes));
+            result = written.map(|segment| self.record_write(&mut state, segment));
         }
         if result.is_err() {
             // The entries that arrived meanwhile must not be stored without their predecessors.
@@ -233,7 +243,7 @@ impl Topic {
         let stored = self.respond(&mut state, batch, &result);
         self.offer(&mut state, &stored);
         state.is_committing = false;
-        if !state.queue.is_empty() || state.needs_snapshot {
+        if (!state.queue.is_empty() && state.grouping.due.is_none()) || state.needs_snapshot {
             self.schedule_commit(&mut state);
         }
     }
@@ -252,17 +262,35 @@ impl Topic {
         }
     }
 
-    fn record_write(&self, state: &mut State, mut segment: Segment, bytes: u64) {
+    /// Appends to `segment`, counts the disk space that this takes, and returns the longer segment.
+    fn write(
+        &self,
+        mut segment: Segment,
+        snapshot: Option<&[u8]>,
+        first: Offset,
+        entries: &[(Option<Sequence<'_>>, &[u8])],
+    ) -> Result<Segment, Refusal> {
+        let space = &self.store.space;
+        let appended = entries.iter().map(|(sequence, bytes)| record::size(*sequence, bytes)).sum();
+        let zeros = space.reserve_zeros(segment.zeros_after(appended, space.segment_bytes()));
+        let before = segment.file_bytes;
+        let written = segment.append(snapshot, first, entries, zeros);
+        if written.is_ok() {
+            space.count((segment.file_bytes - before).cast_signed());
+        }
+        space.release(zeros);
+        written.map(|()| segment).map_err(|e| self.store.disk_error("write", &e))
+    }
+
+    fn record_write(&self, state: &mut State, mut segment: Segment) {
         let log = &mut state.log;
         let now_ms = self.store.clock.unix_ms_or_zero();
         // The retention clock must see each wrong time that becomes a stamp.
         self.store.retention_clock.ages();
-        self.store.space.count((bytes - segment.bytes).cast_signed());
         if log.segments.pop_if(|last| last.ledger == segment.ledger).is_none() {
             log.open_since_ms = Some(now_ms);
             log.snapshot_ledger = segment.ledger;
         }
-        segment.bytes = bytes;
         segment.modified_ms = now_ms;
         log.segments.push(segment);
     }
@@ -312,7 +340,20 @@ impl Topic {
     }
 }
 
+impl State {
+    /// Returns whether nothing waits for a commit, or is in one.
+    pub(super) fn is_written(&self) -> bool {
+        !self.is_committing && self.queue.is_empty()
+    }
+}
+
 impl Pending {
+    /// Returns whether this is a single small event from a gateway.
+    pub(super) fn is_lone_event(&self) -> bool {
+        let is_small = |entry: &NewEntry| entry.metadata.messages() == 1 && entry.disk_bytes() < PAGE_BYTES;
+        self.peer.is_gateway() && self.entry().is_some_and(is_small)
+    }
+
     fn entry(&self) -> Option<&NewEntry> {
         if let Work::Store(_, entry) = &self.work { Some(entry) } else { None }
     }

@@ -8,6 +8,7 @@ pub mod command;
 pub mod crc32c;
 pub mod digest;
 pub mod duration;
+pub mod event_ids;
 pub mod fair_share;
 pub mod fields;
 pub mod file_watch;

@@ -157,6 +157,19 @@ fn cli_commands_work_against_running_standalone_without_any_options() {
 }
 
 #[test]
+fn embedded_broker_writes_zeros_ahead_of_lone_events() {
+    let mut workspace = Workspace::new();
+    workspace.start("standalone");
+    let has_zeros_ahead = |file: fs::DirEntry| fs::read(file.path()).is_ok_and(|bytes| bytes.ends_with(&[0; 4096]));
+    workspace.wait("a page of zeros in a segment", |workspace| {
+        for temperature in 0..10 {
+            workspace.post(temperature);
+        }
+        fs::read_dir(workspace.path("tidegate-data/broker/segments")).unwrap().flatten().any(has_zeros_ahead)
+    });
+}
+
+#[test]
 fn rule_set_by_command_reaches_the_gateway_of_a_standalone() {
     let mut workspace = Workspace::new();
     workspace.start("standalone");

@@ -70,7 +70,8 @@ fn flipped_byte_in_broker_segment_loses_at_most_one_message() {
     for segment in 0..2 {
         let flip = |at: &mut dyn FnMut(usize) -> usize| {
             let flip = |bytes: &mut Vec<u8>| {
-                let at = at(bytes.len());
+                // Zeros that were written ahead may follow the marker.
+                let at = at(bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1);
                 bytes[at] ^= 0x10;
             };
             lost_after(&files, |segments| edit(&segments[segment], flip))

@@ -6,6 +6,7 @@ use pulsar::message::proto::ServerError;
 
 use super::client::content;
 use super::*;
+use crate::log::record::HEAD_BYTES;
 use crate::refusal::Refusal;
 use tidegate_common::sys::files;
 use tidegate_storage::testing::Mount;
@@ -91,6 +92,28 @@ fn broker_stays_below_disk_max_by_rejecting_producers() {
     let dir = tempfile::tempdir().unwrap();
     // Each segment's snapshot and marker are not reserved in advance.
     fill_and_drain(dir.path(), MIB, "broker.disk_max", || assert!(segment_bytes(dir.path()) < MIB + 1024));
+}
+
+#[test]
+fn zeros_ahead_are_at_most_an_eighth_and_count_as_used_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(dir.path(), 8 * MIB, &Clock::system(), (60, -1));
+    let used = |server: &Server| server.running.broker.store.space.used();
+    let (mut client, producer) = resume(&server, 0);
+    let mut most_zeros = 0;
+    for number in 0..150 {
+        client.publish(producer, number..number + 1);
+        let records = server.topic(TOPIC).unwrap().lock().log.bytes();
+        assert!(used(&server) <= records + records / 8, "message {number}");
+        // The marker is not counted.
+        assert!(segment_bytes(dir.path()).abs_diff(used(&server)) <= HEAD_BYTES as u64, "message {number}");
+        most_zeros = most_zeros.max(used(&server) - records);
+    }
+    assert!(most_zeros > 16 << 10, "{most_zeros}");
+    drain(&server, 0..150, 150, true);
+    server.trim(TOPIC, Trim::ForSpace);
+    assert!(used(&server) < 100, "only a snapshot is left");
+    server.stop();
 }
 
 #[test]

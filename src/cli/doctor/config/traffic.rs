@@ -25,7 +25,7 @@ const HEARTBEAT_SHARE: f64 = 0.875;
 /// Returns the bytes for a batch of one event with its receipt, and the bytes that each further event adds.
 const fn batch_bytes(compression: Compression) -> (f64, f64) {
     match compression {
-        Compression::Zstd => (720.0, 56.0),
+        Compression::Zstd => (720.0, 41.0),
         Compression::Lz4 => (770.0, 100.0),
         Compression::None => (800.0, 460.0),
     }

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::device_access::{AccessCounts, LockoutError};
 use super::gateway::{FeatureCheck, FeatureError, PROBE_TYPE, ProbeRequest, Reconfigurable};
 use tidegate_common::event::{Event, Timestamp};
-use tidegate_common::sys::random;
+use tidegate_common::sys::event_ids;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Downlink;
@@ -163,7 +163,7 @@ async fn watch_features(check: FeatureCheck, within: Duration, expects_events: b
 /// Returns the event that is sent if no real one is waiting.
 pub(super) fn event(gateway: &str, generation: u64, now_ms: i64) -> Event {
     Event {
-        id: random::uuid_v7(),
+        id: event_ids::next(),
         id_is_ours: true,
         source: format!("/gateways/{gateway}"),
         ty: PROBE_TYPE.to_owned(),

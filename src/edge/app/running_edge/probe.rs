@@ -8,7 +8,7 @@ use super::RunningEdge;
 use crate::agents::config::gateway::ProbeRequest;
 use tidegate_common::event::Event;
 use tidegate_common::observe::status::{LinkState, Links};
-use tidegate_common::sys::random;
+use tidegate_common::sys::event_ids;
 use tidegate_storage::outbox::{AppendError, Outbox, OutboxWriter};
 use tidegate_uplink::{AckCounters, Lingers, Uplink};
 
@@ -56,7 +56,7 @@ impl ProbeRun {
         for mark in marks {
             let Some(writer) = edge.outbox.writer(&mark.lane) else { continue };
             // Each lane's probe event gets its own ID.
-            let event = Some(Event { id: random::uuid_v7(), ..event.clone() });
+            let event = Some(Event { id: event_ids::next(), ..event.clone() });
             lanes.push(ProbedLane { writer, acknowledged: mark.acknowledged.clone(), from: mark.from, event });
         }
         Self {

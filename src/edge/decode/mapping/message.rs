@@ -37,8 +37,8 @@ pub struct MessageView<'a> {
 /// The event ID to use if the message does not carry its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FallbackId {
-    /// A random ID. A retransmitted message becomes a separate event.
-    Random(String),
+    /// A new ID. A retransmitted message becomes a separate event.
+    New(String),
     /// An ID that stays the same on retransmission, so that the outbox deduplicates the event within
     /// `outbox.dedup_window`.
     Stable(String),
@@ -130,7 +130,7 @@ pub fn event(
 impl FallbackId {
     fn parts(self) -> (String, bool) {
         match self {
-            Self::Random(id) => (id, true),
+            Self::New(id) => (id, true),
             Self::Stable(id) => (id, false),
         }
     }

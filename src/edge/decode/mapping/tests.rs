@@ -134,7 +134,7 @@ impl TestMessage {
         let view =
             MessageView { topic: &self.topic, payload: &payload, content_type: self.content_type, user: &self.user };
         let source = source("edge", "c 1").unwrap();
-        event(route, view, &source, Timestamp::from_unix_ms(5), FallbackId::Random("id-1".into()))
+        event(route, view, &source, Timestamp::from_unix_ms(5), FallbackId::New("id-1".into()))
     }
 
     fn event(&self) -> Event {

@@ -12,7 +12,7 @@
 //! `text/plain` is read like NDJSON if the body or each line is JSON. In Influx line protocol, each line is an event.
 //! Any other text is one event.
 //!
-//! Defaults for missing attributes: id → UUIDv7 (marked as generated); source → `/devices/<subject>`, without a subject
+//! Defaults for missing attributes: id → the next one (marked as generated); source → `/devices/<subject>`, without a subject
 //! `/gateways/<gateway>`; time → now; type → `?type=`, else `reading` for plain data (a CloudEvent must have one);
 //! subject → the device of the path, else `?subject=`. A subject that contradicts the path is rejected.
 
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use tidegate_common::event::data::{Data, Readable};
 use tidegate_common::event::time::{CLOCK_ATTRIBUTES, SENT_TIME};
 use tidegate_common::event::{EXTENSIONS_MAX, Event, Timestamp};
-use tidegate_common::sys::random;
+use tidegate_common::sys::event_ids;
 
 use crate::attributes::{TOPIC_EXTENSION, rename_gateway_attributes};
 use crate::rejection::{ItemPosition, Rejection, RejectionKind};
@@ -172,7 +172,7 @@ impl Context {
         });
         let event = Event {
             id_is_ours: draft.id.is_none(),
-            id: draft.id.unwrap_or_else(random::uuid_v7),
+            id: draft.id.unwrap_or_else(event_ids::next),
             source,
             ty,
             subject,

@@ -14,7 +14,7 @@ use super::registers::has_changed;
 use super::{Device, PollContext};
 use crate::ingest::busy_retry;
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, Event, Timestamp};
-use tidegate_common::sys::random;
+use tidegate_common::sys::event_ids;
 use tidegate_decode::payload::error_extension;
 use tidegate_decode::request::SEGMENT;
 use tidegate_storage::outbox::AppendError;
@@ -111,7 +111,7 @@ impl EventWriter {
             extensions.push((UNITS.to_owned(), self.units_json(indexes_with_unit)));
         }
         Event {
-            id: random::uuid_v7(),
+            id: event_ids::next(),
             id_is_ours: true,
             source: format!("/gateways/{}/modbus/{}", self.context.gateway, utf8_percent_encode(&config.name, SEGMENT)),
             ty: config.r#type.clone(),

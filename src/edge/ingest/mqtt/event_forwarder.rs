@@ -17,7 +17,7 @@ use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, Event, Timestamp, topic};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::random;
+use tidegate_common::sys::event_ids;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Payload;
 use tidegate_decode::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender, properties};
@@ -542,8 +542,8 @@ impl ForwardingRules {
             content_type: describing.and_then(|p| p.content_type.as_deref()),
             user: describing.map_or(&[], |p| &p.user),
         };
-        let id = name
-            .map_or_else(|| FallbackId::Random(random::uuid_v7()), |name| FallbackId::Stable(format_event_id(name)));
+        let id =
+            name.map_or_else(|| FallbackId::New(event_ids::next()), |name| FallbackId::Stable(format_event_id(name)));
         let lane = route.lane;
         let topic_subject = route.subject.clone();
         let format = route.payload;
