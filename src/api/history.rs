@@ -14,7 +14,7 @@ pub struct DevicePage {
     /// Maximum number of devices in a page.
     pub page: i64,
     pub items: Vec<DeviceView>,
-    /// Gateways whose new devices or series were left out within the last day, because of `history.max_bytes`.
+    /// Gateways whose new devices or series were left out within the last day, because of history's size limit.
     pub crowded: Vec<String>,
     /// Up to ten devices whose last event had a time far from its arrival, the most recent first.
     pub wrong_clocks: Vec<SkewedDevice>,
@@ -123,4 +123,6 @@ pub struct Progress {
     pub clock_jump: Option<String>,
     /// The files of history and alerts that could not be read. History has started without them.
     pub quarantined: Vec<String>,
+    /// Says what the size limit has cut from the history of the gateways that were asked for, with the remedy.
+    pub cuts: Vec<String>,
 }

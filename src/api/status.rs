@@ -1,4 +1,4 @@
-//! The state of one cloud process: `/v1/status`, `/healthz` and `/readyz`. [pure]
+//! The state of one cloud process: `/v1/status`, `/v1/forecast`, `/healthz` and `/readyz`. [pure]
 
 use std::collections::BTreeMap;
 
@@ -99,6 +99,26 @@ pub struct ControlStatus {
     pub problems: Vec<Problem>,
     /// Whether the process is still reading its control topics for the first time.
     pub reading: bool,
+}
+
+/// An item of `/v1/forecast`: how long a disk, a sink's limit, the broker's retention or history lasts at the current rate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Prediction {
+    pub subject: PredictionSubject,
+    pub text: String,
+    /// Null unless somebody should act.
+    pub remedy: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum PredictionSubject {
+    Disk,
+    Sink,
+    Broker,
+    History,
 }
 
 /// Response of `/healthz` and `/readyz`.

@@ -178,21 +178,20 @@ const whole = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle:
  * Formats a time (milliseconds or RFC 3339) as "14:03:22" or "3 Dec, 14:03", with the full date in a tooltip.
  * @param {number | string} at
  */
-export function moment(at, now = Date.now()) {
+export function moment(at) {
   const date = new Date(at);
   if (at === null || at === undefined || Number.isNaN(date.getTime())) return "unknown";
-  const near = Math.abs(now - date.getTime()) < 12 * 3600e3;
+  const near = Math.abs(serverNow - date.getTime()) < 12 * 3600e3;
   return h("time", { datetime: date.toISOString(), title: whole.format(date) }, (near ? clock : day).format(date));
 }
 
 /**
  * Formats the time elapsed since `at` by the server's clock. A future time is shown as an absolute time.
  * @param {number | string} at
- * @param {number} now
  */
-export const ago = (at, now) => {
-  const seconds = (now - new Date(at).getTime()) / 1000;
-  return seconds < -5 ? ["at ", moment(at, now)] : seconds < 2 ? "just now" : `${duration(seconds)} ago`;
+export const ago = (at) => {
+  const seconds = (serverNow - new Date(at).getTime()) / 1000;
+  return seconds < -5 ? ["at ", moment(at)] : seconds < 2 ? "just now" : `${duration(seconds)} ago`;
 };
 
 // --- page components ---

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::{Map, Value, json};
 
 use crate::topic::Topic;
+use tidegate_common::event::Timestamp;
 use tidegate_pulsar::admin::encode;
 
 /// Returns the statistics of a topic, or the sums over its partitions. Backlogs count entries.
@@ -57,7 +58,13 @@ pub(super) fn internal(topic: &Topic) -> Value {
         format!("{}:{}", ledger.cast_signed(), entry.cast_signed())
     };
     let ledgers = log.segments.iter().enumerate().map(|(index, segment)| {
-        json!({ "ledgerId": segment.ledger, "entries": log.end_of(index) - segment.base, "size": segment.bytes })
+        let is_open = index + 1 == log.segments.len() && log.open_since_ms.is_some();
+        json!({
+            "ledgerId": segment.ledger,
+            "entries": log.end_of(index) - segment.base,
+            "size": segment.bytes,
+            "timestamp": if is_open { 0 } else { segment.modified_ms },
+        })
     });
     let cursors = state.subscriptions.iter().map(|(name, subscriber)| {
         (encode(name), json!({ "markDeletePosition": position(subscriber.subscription.cursor().floor()) }))
@@ -66,6 +73,7 @@ pub(super) fn internal(topic: &Topic) -> Value {
         "state": if state.is_terminated { "Terminated" } else { "LedgerOpened" },
         "numberOfEntries": log.end - log.range().start,
         "totalSize": log.bytes(),
+        "lastLedgerCreatedTimestamp": log.open_since_ms.map(|ms| Timestamp::from_unix_ms(ms.cast_signed())),
         "lastConfirmedEntry": position(log.end),
         "ledgers": ledgers.collect::<Value>(),
         "cursors": cursors.collect::<Map<_, _>>(),

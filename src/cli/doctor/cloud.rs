@@ -14,14 +14,15 @@ use super::{certificates, clock, gateway, limits, server_keys};
 use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
-use tidegate_api::ProblemDocument;
 use tidegate_api::alerts::{AlertsView, ReceiverView};
-use tidegate_api::status::{Health, HealthStatus, Status};
+use tidegate_api::history::DevicePage;
+use tidegate_api::status::{Health, HealthStatus, Prediction, PredictionSubject, Status};
+use tidegate_api::{List, ProblemDocument};
 use tidegate_cloud::store::forecast::Forecast;
 use tidegate_cloud::store::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{FilesSink, PostgresSink, Sink};
+use tidegate_config::cloud::{PostgresSink, Sink};
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
@@ -48,7 +49,8 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let listen = config.http.listen;
     let api = LocalCloud::of(&config);
     let dir = config.cloud.data_dir.clone();
-    checks.push(Check::blocking("process", move || process_findings(listen, &api, &dir)));
+    let process_api = api.clone();
+    checks.push(Check::blocking("process", move || process_findings(listen, &process_api, &dir)));
     let settings = config.clone();
     let file = target.file.clone();
     checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
@@ -65,9 +67,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     checks.extend(config.sinks.iter().map(|sink| match sink {
         Sink::Files(files) => {
             let store = DiskTarget { dir: files.dir.clone(), key: "sink.dir", budget: None };
-            let files = files.clone();
-            let now_ms = clock.unix_ms();
-            Check::blocking("disk", move || [disk::check(&store), Vec::from_iter(forecast(&files, now_ms))].concat())
+            Check::blocking("disk", move || disk::check(&store))
         }
         Sink::Postgres(table) => database(table.clone()),
         Sink::ClickHouse(table) => {
@@ -75,6 +75,9 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
             Check::blocking("database", move || database_findings(&table.url.to_string(), clickhouse::check(&table)))
         }
     }));
+    let settings = config.clone();
+    let now_ms = clock.unix_ms();
+    checks.push(Check::blocking("forecast", move || forecast(&settings, &api, now_ms)));
     let is_in_sink = |dir: &PathBuf| {
         config.sinks.iter().any(|sink| matches!(sink, Sink::Files(files) if dir.starts_with(&files.dir)))
     };
@@ -100,7 +103,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path) -> Vec<Fin
     if let Some(status) = &status {
         findings.extend(sink_problems(status));
         if status.ready {
-            findings.extend(history_problem(api));
+            findings.extend(history_problems(api));
             findings.extend(receiver_problems(api));
         }
     }
@@ -146,11 +149,17 @@ fn sink_problems(status: &Status) -> Vec<Finding> {
     since_by_text.into_iter().map(finding).collect()
 }
 
-/// Reports why history does not answer. Returns `None` if it does, if it is turned off, or if no process runs.
-fn history_problem(api: &LocalCloud) -> Option<Finding> {
-    let reason = unavailable_reason(&api.get("/v1/devices").ok()?)?;
-    let why = "charts and exports do not work";
-    Some(Finding::from_error("history", &reason, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade())
+/// Reports why history does not answer, or what its size limit has cut.
+fn history_problems(api: &LocalCloud) -> Vec<Finding> {
+    let page = api.get("/v1/devices").unwrap_or_default();
+    if let Some(reason) = unavailable_reason(&page) {
+        let why = "charts and exports do not work";
+        return vec![
+            Finding::from_error("history", &reason, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade(),
+        ];
+    }
+    let cuts = serde_json::from_str::<DevicePage>(&page).map(|page| page.progress.cuts).unwrap_or_default();
+    cuts.iter().map(|cut| Finding::from_error("history", cut, "charts lack these values", "").downgrade()).collect()
 }
 
 /// Reports each receiver of alerts that is failing.
@@ -163,16 +172,28 @@ fn receiver_problems(api: &LocalCloud) -> Vec<Finding> {
     alerts.into_iter().flat_map(|alerts| alerts.receivers).filter_map(finding).collect()
 }
 
-/// Returns `None` if the sink has no directory yet, or this user cannot read it.
-fn forecast(sink: &FilesSink, now_ms: i64) -> Option<Finding> {
-    let forecast = Forecast::of(sink, now_ms).ok()?;
-    let what = format!("the disk of the sink {} {}", sink.name, forecast.describe());
-    let remedy = "add space, or set keep_for or max_bytes in its [[sink]] to delete old events";
-    Some(if forecast.is_urgent() {
-        Finding::warning("disk", what, "events are no longer stored once it is full", remedy)
-    } else {
-        Finding::ok("disk", what)
-    })
+/// Says how long the disks, the broker's retention and history last. Only a running process knows the last two.
+fn forecast(config: &CloudConfig, api: &LocalCloud, now_ms: i64) -> Vec<Finding> {
+    let page = api.token.as_ref().and_then(|_| api.get("/v1/forecast").ok());
+    let predictions = match page.and_then(|page| serde_json::from_str::<List<Prediction>>(&page).ok()) {
+        Some(list) => list.items,
+        None => Forecast::of(config, Ok(Vec::new()), None, now_ms).for_sinks(),
+    };
+    let finding = |Prediction { subject, text, remedy }| {
+        let (check, why) = match subject {
+            PredictionSubject::Disk => ("disk", "events are no longer stored once it is full"),
+            PredictionSubject::Sink => ("retention", "exports reach less far back"),
+            PredictionSubject::Broker => {
+                ("retention", "a replay or a restored sink may find fewer events than you expect")
+            }
+            PredictionSubject::History => ("retention", "charts may reach less far back than you expect"),
+        };
+        match remedy {
+            Some(remedy) => Finding::warning(check, text, why, remedy),
+            None => Finding::ok(check, text),
+        }
+    };
+    predictions.into_iter().map(finding).collect()
 }
 
 fn database(table: PostgresSink) -> Check {

@@ -4,9 +4,10 @@
 mod steps;
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Write};
+use std::io::{self, BufReader, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use crate::shared::args::{Bound, condition};
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
@@ -17,7 +18,8 @@ use tidegate_api::exports::Progress;
 use tidegate_config::units::parse_duration;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The most that one system call writes to the file.
+const BUFFER_BYTES: usize = 128 << 10;
 
 pub const AFTER: &str = "\
 Events are selected by their own time. CSV and Parquet have one row per value, with the columns time (in UTC), gateway,
@@ -103,16 +105,16 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
         named.chain(args.conditions.iter().map(|(before, after)| (&**before, &**after))).chain([("format", format)]);
     let query: Vec<String> = all.map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
     let cloud = args.at.client()?;
-    let (location, mut bytes) = cloud.download("GET", &format!("/v1/export?{}", query.join("&")), "")?;
+    let (location, bytes) = cloud.download("GET", &format!("/v1/export?{}", query.join("&")), "")?;
+    let mut bytes = BufReader::with_capacity(BUFFER_BYTES, bytes);
     let copied = std::thread::scope(|scope| {
-        let copy = scope.spawn(move || save(args.out.as_deref(), |out| io::copy(&mut bytes, out).map(drop)));
-        let mut shown = Instant::now();
-        while !copy.is_finished() {
-            std::thread::sleep(POLL_INTERVAL);
-            if shown.elapsed() > PROGRESS_INTERVAL {
-                progress(&cloud, &location).iter().for_each(print_progress);
-                shown = Instant::now();
-            }
+        let (running, ended) = mpsc::channel::<()>();
+        let copy = scope.spawn(move || {
+            let _running = running;
+            save(args.out.as_deref(), |out| io::copy(&mut bytes, out).map(drop))
+        });
+        while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            progress(&cloud, &location).iter().for_each(print_progress);
         }
         copy.join().unwrap_or_else(|_| Err(io::Error::other("the download has failed")))
     });

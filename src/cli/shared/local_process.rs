@@ -42,6 +42,7 @@ pub fn is_cloud_running(config: &CloudConfig) -> bool {
 }
 
 /// The API of the cloud process on this machine.
+#[derive(Clone)]
 pub struct LocalCloud {
     url: String,
     agent: Agent,

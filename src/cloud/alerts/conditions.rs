@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 use super::engine::{Findings, Gateways};
 use super::message::to_whole_second;
 use crate::fleet::Control;
+use crate::history::History;
 use crate::store::compaction;
-use crate::store::forecast::Forecast;
+use crate::store::forecast::{Forecast, broker};
 use crate::store::lane_monitor::{LaneMonitor, blocking_problem};
 use crate::store::retention;
 use tidegate_api::alerts::Key;
-use tidegate_api::history::Progress;
+use tidegate_api::status::Prediction;
 use tidegate_common::sys::text::{escape, shorten};
-use tidegate_config::cloud::{FilesSink, Sink};
+use tidegate_config::cloud::Sink;
 use tidegate_config::{CloudConfig, EPISODES_LANE};
 use tidegate_fleet::health::{PROBLEMS_MAX, Problem};
 use tidegate_readings::rules::{Rule, When};
@@ -43,7 +44,7 @@ pub struct Conditions {
 pub struct Situation<'s> {
     /// `None` while this process does not receive all reports.
     pub gateways: Option<&'s Gateways>,
-    pub history: Progress,
+    pub history: &'s History,
     pub intake: &'s IntakeState,
     pub now_ms: i64,
 }
@@ -77,7 +78,7 @@ impl Conditions {
             When::Offline => Some(offline_gateways(rule, situation.gateways?)),
             When::Unhealthy => Some(unhealthy_gateways(rule, situation.gateways?)),
             When::Gap => self.audit_gaps(rule, situation.gateways?),
-            When::DiskFull => Some(self.full_disks(rule, situation.now_ms)),
+            When::DiskFull => Some(self.full_disks(rule, situation)),
             When::NotStoring => Some(self.stopped_storage(rule, situation)),
         }
     }
@@ -104,8 +105,8 @@ impl Conditions {
     }
 
     /// Finds the sinks whose disk will soon be full, and those that cannot delete or compact their files.
-    fn full_disks(&mut self, rule: &Rule, now_ms: i64) -> Findings {
-        let mut findings = self.disks.check(rule, now_ms);
+    fn full_disks(&mut self, rule: &Rule, situation: &Situation<'_>) -> Findings {
+        let mut findings = self.disks.check(rule, Some(situation.history), situation.now_ms);
         for monitor in self.monitors.iter() {
             let status = monitor.status();
             if let Some(problem) = status.problems.get(retention::PART) {
@@ -134,9 +135,10 @@ impl Conditions {
                 add_for_sink(&mut findings, rule, &status.sink, &summary);
             }
         }
-        if let Some(problem) = &situation.history.problem {
+        let history = situation.history.progress();
+        if let Some(problem) = &history.problem {
             add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
-        } else if situation.history.complete_ms.is_none() {
+        } else if history.complete_ms.is_none() {
             findings.unknown.insert(HISTORY_AS_SINK.to_owned());
         }
         match situation.intake {
@@ -204,61 +206,64 @@ fn one_line(summary: &str) -> String {
 /// A cache of the forecasts for the disks of the files sinks. A forecast is slow, because it lists all stored files.
 #[derive(Clone)]
 struct DiskForecasts {
-    sinks: Vec<FilesSink>,
-    /// The last forecast that has succeeded for each sink, in words if it is urgent.
+    config: Arc<CloudConfig>,
+    /// The last forecast that has succeeded for each sink, with its remedy if it is urgent.
     forecasts: BTreeMap<String, Option<String>>,
     updated_at: Option<Instant>,
 }
 
 impl DiskForecasts {
     fn new(config: &CloudConfig) -> Self {
-        let mut sinks = Vec::new();
-        for sink in &config.sinks {
-            if let Sink::Files(files) = sink {
-                sinks.push(files.clone());
-            }
-        }
-        Self { sinks, forecasts: BTreeMap::new(), updated_at: None }
+        Self { config: Arc::new(config.clone()), forecasts: BTreeMap::new(), updated_at: None }
     }
 
-    fn check(&mut self, rule: &Rule, now_ms: i64) -> Findings {
+    fn check(&mut self, rule: &Rule, history: Option<&History>, now_ms: i64) -> Findings {
+        let config = self.config.clone();
+        let names = config.sinks.iter().filter(|sink| matches!(sink, Sink::Files(_))).map(Sink::name);
         let is_due = self.updated_at.is_none_or(|at| at.elapsed() > FORECAST_INTERVAL);
-        if is_due {
+        if is_due || names.clone().any(|name| !self.forecasts.contains_key(name)) {
             self.updated_at = Some(Instant::now());
+            let forecast = measure(&config, history, now_ms);
+            for name in names.clone() {
+                if let Some(Prediction { text, remedy, .. }) = forecast.for_disk_of(name) {
+                    self.forecasts.insert(name.to_owned(), remedy.map(|remedy| format!("{text}; {remedy}")));
+                }
+            }
         }
         let mut findings = Findings::default();
-        for sink in &self.sinks {
-            let name = &sink.name;
-            if (is_due || !self.forecasts.contains_key(name))
-                && let Ok(forecast) = Forecast::of(sink, now_ms)
-            {
-                self.forecasts.insert(name.clone(), forecast.is_urgent().then(|| forecast.describe()));
-            }
+        for name in names {
             match self.forecasts.get(name) {
-                None => findings.unknown.extend([name.clone()]),
+                None => findings.unknown.extend([name.to_owned()]),
                 Some(None) => {}
-                Some(Some(forecast)) => {
-                    let summary = format!(
-                        "the disk of the sink {name} {forecast}; add space, or set the sink's keep_for or max_bytes"
-                    );
-                    add_for_sink(&mut findings, rule, name, &summary);
-                }
+                Some(Some(summary)) => add_for_sink(&mut findings, rule, name, summary),
             }
         }
         findings
     }
 }
 
+/// Asks the embedded broker only if a disk seems to fill up soon. The broker can only delay that, by giving up its room.
+fn measure<'c>(config: &'c CloudConfig, history: Option<&History>, now_ms: i64) -> Forecast<'c> {
+    let growth = history.and_then(|history| history.growth().ok());
+    let forecast = Forecast::of(config, Ok(Vec::new()), growth.clone(), now_ms);
+    if config.is_embedded && forecast.has_urgent_disk() {
+        return Forecast::of(config, broker::measure(config, now_ms), growth, now_ms);
+    }
+    forecast
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidegate_config::cloud::FilesSink;
 
     /// Checks a sink whose forecast fails. `last` is the result of an earlier one.
     fn check_missing_disk(last: Option<&str>) -> Findings {
         let dir = tempfile::tempdir().unwrap();
         let sink = FilesSink { dir: dir.path().join("missing"), ..FilesSink::default() };
         let forecasts = last.map(|text| (sink.name.clone(), Some(text.to_owned()))).into_iter().collect();
-        DiskForecasts { sinks: vec![sink], forecasts, updated_at: None }.check(&Rule::default(), 0)
+        let config = Arc::new(CloudConfig { sinks: vec![Sink::Files(sink)], ..CloudConfig::default() });
+        DiskForecasts { config, forecasts, updated_at: None }.check(&Rule::default(), None, 0)
     }
 
     #[test]

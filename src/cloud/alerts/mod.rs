@@ -285,12 +285,7 @@ impl Alerts {
         let has_rules = self.configure(&conditions.control.descriptions);
         let rules = self.engine().rules().to_vec();
         let intake = self.health().intake.clone();
-        let situation = Situation {
-            gateways: gateways.as_ref(),
-            history: history.progress(),
-            intake: &intake,
-            now_ms: now.unix_ms,
-        };
+        let situation = Situation { gateways: gateways.as_ref(), history, intake: &intake, now_ms: now.unix_ms };
         let results: Vec<_> =
             rules.iter().filter_map(|rule| Some((rule, conditions.check(rule, &situation)?))).collect();
         let is_storing = conditions.is_storing_episodes();

@@ -61,6 +61,7 @@ mod audit;
 mod body;
 mod descriptions;
 mod fleet;
+mod forecast;
 mod history;
 mod join;
 mod models;
@@ -401,6 +402,7 @@ async fn dispatch<B: Buf>(
         ["devices" | "series" | "events" | "export" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, &body.bytes)).await
         }
+        ["forecast"] => Box::pin(forecast::handle(&shared.keeper)).await,
         ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, &body.bytes)).await,
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {

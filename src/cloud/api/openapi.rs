@@ -39,6 +39,8 @@ fn event_operations() -> Vec<Operation> {
         Operation::new("GET /metrics", "Returns the Prometheus metrics")
             .returns_media(200, "application/openmetrics-text"),
         Operation::new("GET /v1/status", "Returns the status of this process").returns::<status::Status>(200),
+        Operation::new("GET /v1/forecast", "Says how long the disks, the broker's retention and history last")
+            .returns::<List<status::Prediction>>(200),
         Operation::new(
             "GET /v1/audit",
             "Returns one sink's delivery audit per stream. With a limit, \

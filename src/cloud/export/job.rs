@@ -20,9 +20,8 @@ use crate::store::stored::{StoredEvent, StoredFile};
 use crate::stream::FilterInput;
 use tidegate_api::exports::Progress;
 use tidegate_common::event::Timestamp;
-use tidegate_common::event::pattern::matches;
 use tidegate_config::cloud::FilesSink;
-use tidegate_readings::series::{self, Reading, SeriesKey};
+use tidegate_readings::series::{self, SeriesKey, Wanted};
 
 /// The export fails if the client reads nothing for this long.
 const STALL_MAX: Duration = Duration::from_secs(300);
@@ -83,11 +82,12 @@ impl Job {
     }
 
     fn write_readings(&self, mut table: impl Table) -> io::Result<()> {
+        let wanted = Wanted::of(self.plan.series.as_deref());
         self.for_each_matching_event(|event, time| {
             let mut result = Ok(());
             let mut rows = 0;
-            let omission = series::for_each_reading(&event.view(time), &mut |reading| {
-                if result.is_ok() && self.wants_reading(&reading) {
+            let omission = series::for_each_reading_of(&event.view(time), wanted, &mut |reading| {
+                if result.is_ok() && self.is_in_range(reading.time) {
                     let key = SeriesKey { gateway: event.gateway(), device: event.device(), series: reading.series };
                     result = table.add(Row::new(key, &self.plan.tables.definition(key).apply(reading)));
                     rows += 1;
@@ -107,11 +107,6 @@ impl Job {
             Ok(())
         })?;
         table.finish()
-    }
-
-    fn wants_reading(&self, reading: &Reading<'_>) -> bool {
-        self.is_in_range(reading.time)
-            && self.plan.series.as_ref().is_none_or(|pattern| matches(pattern, reading.series))
     }
 
     fn is_in_range(&self, time: Timestamp) -> bool {

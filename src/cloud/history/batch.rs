@@ -2,8 +2,7 @@
 //!
 //! The tables' markers for "no value" apply here. Numbers are not scaled, so that a new scale applies to all the past.
 
-use std::collections::BTreeMap;
-
+use super::name_map::NameMap;
 use crate::store::stored::StoredEvent;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
@@ -24,7 +23,7 @@ const SAMPLES_PER_ENTRY: usize = 8;
 
 #[derive(Debug)]
 pub struct Batch<'t> {
-    pub gateways: BTreeMap<String, GatewayBatch<'t>>,
+    pub gateways: NameMap<GatewayBatch<'t>>,
     tables: &'t SeriesTables,
     /// An estimate of the memory in use, in samples.
     size: usize,
@@ -32,7 +31,7 @@ pub struct Batch<'t> {
 
 #[derive(Debug, Default)]
 pub struct GatewayBatch<'t> {
-    pub devices: BTreeMap<String, DeviceBatch<'t>>,
+    pub devices: NameMap<DeviceBatch<'t>>,
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +43,7 @@ pub struct DeviceBatch<'t> {
     /// The part of a recent event that gave no readings.
     pub omission: Option<Omission>,
     pub activity: Activity,
-    pub series: BTreeMap<String, SeriesBatch<'t>>,
+    pub series: NameMap<SeriesBatch<'t>>,
 }
 
 #[derive(Debug, Default)]
@@ -71,7 +70,7 @@ pub struct LastValue {
 
 impl<'t> Batch<'t> {
     pub fn new(tables: &'t SeriesTables) -> Self {
-        Self { gateways: BTreeMap::new(), tables, size: 0 }
+        Self { gateways: NameMap::default(), tables, size: 0 }
     }
 
     /// Adds an event that was stored at `stored_ms`, in Unix milliseconds.
@@ -93,10 +92,6 @@ impl<'t> Batch<'t> {
                 newest_ms = newest_ms.max(Some(at_ms));
             }
             self.size += 1;
-            if let Some(series) = device.series.get_mut(reading.series) {
-                series.add(&reading, stored_ms);
-                return;
-            }
             let new_series = || {
                 let key = SeriesKey { gateway: gateway_name, device: device_name, series: reading.series };
                 SeriesBatch { definition: self.tables.definition(key), ..SeriesBatch::default() }
@@ -123,7 +118,7 @@ impl<'t> Batch<'t> {
     }
 
     pub fn clear(&mut self) {
-        self.gateways.clear();
+        self.gateways = NameMap::default();
         self.size = 0;
     }
 }
@@ -195,17 +190,15 @@ fn clock_offset_ms(event: &EventView<'_>, newest_ms: Option<i64>, stored_ms: i64
     (offset_ms.abs() > SKEW_MS_MAX).then_some(offset_ms)
 }
 
-/// Returns the entry for `name`, and counts a new one in `batch_size`. Unlike `BTreeMap::entry`, this copies the name
-/// only if it is new.
+/// Returns the entry for `name`, and counts a new one in `batch_size`.
 fn get_or_add<'m, T>(
-    map: &'m mut BTreeMap<String, T>,
+    map: &'m mut NameMap<T>,
     name: &str,
     batch_size: &mut usize,
     new: impl FnOnce() -> T,
 ) -> &'m mut T {
-    if !map.contains_key(name) {
+    map.get_or_add(name, || {
         *batch_size += SAMPLES_PER_ENTRY;
-        map.insert(name.to_owned(), new());
-    }
-    map.get_mut(name).expect("the entry exists or was just added")
+        new()
+    })
 }

@@ -250,7 +250,7 @@ impl<'f> Follower<'f> {
                 break;
             }
             tracing::info!(
-                "history has reached its size limit; the gateways with the most series lose their oldest values"
+                "history has reached its size limit; the gateways that use most of it lose their oldest values"
             );
             self.trim(TrimCause::Size)?;
         }

@@ -20,12 +20,15 @@ pub struct Level {
     pub step_ms: i64,
     /// The longest time for which its buckets are kept. `history.keep_for` and the size limit can shorten it.
     pub kept_ms: i64,
+    /// The number of slots in one row of the database. A row of more than 1,002 bytes takes a further page of 4 KiB, and
+    /// a bucket with many numbers has up to 40 bytes.
+    pub slots_per_block: i64,
 }
 
 impl Level {
-    pub const MINUTES: Self = Self { id: 0, step_ms: MINUTE_MS, kept_ms: 2 * DAY_MS };
-    pub const QUARTER_HOURS: Self = Self { id: 1, step_ms: 15 * MINUTE_MS, kept_ms: 31 * DAY_MS };
-    pub const HOURS: Self = Self { id: 2, step_ms: 60 * MINUTE_MS, kept_ms: i64::MAX };
+    pub const MINUTES: Self = Self { id: 0, step_ms: MINUTE_MS, kept_ms: 2 * DAY_MS, slots_per_block: 32 };
+    pub const QUARTER_HOURS: Self = Self { id: 1, step_ms: 15 * MINUTE_MS, kept_ms: 31 * DAY_MS, slots_per_block: 24 };
+    pub const HOURS: Self = Self { id: 2, step_ms: 60 * MINUTE_MS, kept_ms: i64::MAX, slots_per_block: 24 };
     pub const ALL: [Self; 3] = [Self::MINUTES, Self::QUARTER_HOURS, Self::HOURS];
 
     pub fn slot_at(self, time_ms: i64) -> i64 {
@@ -41,14 +44,18 @@ impl Level {
         slot * self.step_ms..(slot + 1) * self.step_ms
     }
 
+    /// Returns the number of the block that holds `slot`.
+    pub fn block_of(self, slot: i64) -> i64 {
+        slot.div_euclid(self.slots_per_block)
+    }
+
     /// Returns the buckets of this level for those of a finer one.
     fn coarsen(self, finer: &Buckets) -> Buckets {
         let mut buckets = Buckets::new();
         for (_, summary) in finer {
-            let slot = self.slot_at(summary.first_ms);
             match buckets.last_mut() {
-                Some((last_slot, bucket)) if *last_slot == slot => bucket.merge(summary),
-                _ => buckets.push((slot, summary.clone())),
+                Some((slot, bucket)) if self.range_ms(*slot).contains(&summary.first_ms) => bucket.merge(summary),
+                _ => buckets.push((self.slot_at(summary.first_ms), summary.clone())),
             }
         }
         buckets

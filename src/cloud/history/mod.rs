@@ -31,9 +31,11 @@ mod database;
 mod drawing;
 pub mod follower;
 mod level;
+mod name_map;
 pub mod query;
 mod repair;
 mod reread;
+mod room;
 #[cfg(test)]
 mod tests;
 

@@ -18,6 +18,8 @@ use super::*;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::series::{Marker, SeriesTable};
 
+mod room;
+
 const MINUTE: i64 = 60_000;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
@@ -226,7 +228,7 @@ fn reading_from_a_wrong_clock_is_drawn_at_its_arrival() {
 
 #[test]
 fn gateway_that_invents_devices_leaves_room_for_the_others() {
-    let rig = Rig::new(Settings { max_bytes: 4 << 20, ..Settings::default() });
+    let rig = Rig::new(Settings { max_bytes: Some(4 << 20), ..Settings::default() });
     rig.store((0..5000).map(|number| event("noisy", &format!("d{number}"), rig.start, json!({"a": 1}))));
     rig.store((0..200).map(|number| event("quiet", &format!("d{number}"), rig.start, json!({"a": 1}))));
     assert_eq!(rig.devices("noisy")["total"], 512);
@@ -236,7 +238,7 @@ fn gateway_that_invents_devices_leaves_room_for_the_others() {
 
 #[test]
 fn size_limit_costs_the_largest_gateway_its_oldest_values() {
-    let rig = Rig::new(Settings { max_bytes: 1 << 20, ..Settings::default() });
+    let rig = Rig::new(Settings { max_bytes: Some(1 << 20), ..Settings::default() });
     let store_700_hours = |gateway: &str, device: &str| {
         let reading = |hours_ago: i64| event(gateway, device, rig.start - hours_ago * HOUR, json!({"a": 1.0 / 3.0}));
         rig.store((1..=700).map(reading));
@@ -367,7 +369,7 @@ fn expired_range_is_drawn_from_the_stored_events() {
 
 #[test]
 fn readings_in_the_future_do_not_escape_the_size_limit() {
-    let rig = Rig::new(Settings { max_bytes: 1 << 20, ..Settings::default() });
+    let rig = Rig::new(Settings { max_bytes: Some(1 << 20), ..Settings::default() });
     for number in 0..30 {
         let reading = |day: i64| event("g", &format!("d{number}"), rig.start + day * 2 * DAY, json!(1.0 / 3.0));
         rig.store((1..=500).map(reading));

@@ -54,7 +54,9 @@ impl DescribedHistory {
         };
         let found = labels::devices(&all).filter(|(.., labels)| !search.is_empty() && labels.iter().any(is_match));
         let also_found = found.map(|(gateway, device, _)| [gateway.clone(), device.clone()]).collect();
-        let mut page = self.history.devices(&Selection { also_found, ..selection })?;
+        let selection = Selection { also_found, ..selection };
+        let mut page = self.history.devices(&selection)?;
+        page.progress.cuts = self.history.cuts(selection.gateway.as_deref())?;
         for device in &mut page.items {
             add_labels(device, &all);
         }
@@ -64,6 +66,7 @@ impl DescribedHistory {
     pub fn chart(&self, selection: &Selection) -> Result<Option<Chart>, HistoryError> {
         let Some(mut chart) = self.history.chart(selection)? else { return Ok(None) };
         add_labels(&mut chart.device, &self.labels());
+        chart.progress.cuts = self.history.cuts(Some(&chart.device.gateway))?;
         Ok(Some(chart))
     }
 

@@ -25,6 +25,8 @@ pub enum Question {
     Devices(Selection),
     Series(Selection),
     Events(Selection),
+    /// Asks how fast history grows.
+    Growth,
     /// Waits until history applies a change of the `[[series]]` tables. The answer is a [`TablesOutcome`].
     Tables(TablesQuestion),
     /// Counts the series that each of these rules watches.

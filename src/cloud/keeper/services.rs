@@ -90,6 +90,7 @@ impl Services {
                 Some(chart) => Answer::of(&chart),
                 None => Err(AnswerError::UnknownDevice(selection.device)),
             },
+            Question::Growth => Answer::of(&self.history.growth()?),
             Question::Tables(question) => Answer::of(&self.described.follow_change(question)?),
             Question::Watched(rules) => Answer::of(&self.described.count_watched(&rules)?),
             Question::DryRun(rules) => Answer::of(&self.described.dry_run(&rules)?),

@@ -16,6 +16,8 @@ use crate::syntax::value_types::{FilePath, Flag, Optional, Size, Time};
 pub const COPY: &str = "history";
 /// Time for which the copy keeps events.
 const COPY_KEPT_FOR: Duration = Duration::from_secs(7 * 86_400);
+/// Maximum size of the copy, unless `history.max_bytes` is set.
+const COPY_BYTES_DEFAULT: u64 = 2 * GIB;
 
 section! {
     /// `[history]`: the last values and the charts of devices, derived from the stored events. See
@@ -29,9 +31,11 @@ section! {
             .example("\"/srv/history\"");
         /// How long the hourly values are kept. Quarter hours are kept for 31 days, and minutes for two.
         keep_for: Duration = 1830 * DAY, key(Time(DAY, 7300 * DAY));
-        /// Maximum size of the history. At this size, or at a quarter of the free disk space, the gateways with the
-        /// most series lose their oldest values.
-        max_bytes: u64 = 2 * GIB, key(Size(MIB, TIB));
+        /// Maximum size of the history. It never takes more than a quarter of the disk space that nothing else uses. At
+        /// its limit, the gateways that use most of it lose their oldest values.
+        max_bytes: Option<u64> = None, key(Optional(Size(MIB, TIB)))
+            .default_note("a quarter of the free disk space")
+            .example("\"20GiB\"");
     }
 }
 
@@ -74,7 +78,7 @@ pub(crate) fn add_copy(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) 
         name: COPY.into(),
         dir: config.configured_history_dir().join("events"),
         keep_for: Some(COPY_KEPT_FOR),
-        max_bytes: Some(config.history.max_bytes),
+        max_bytes: Some(config.history.max_bytes.unwrap_or(COPY_BYTES_DEFAULT)),
         ..FilesSink::default()
     }));
 }

@@ -1,6 +1,6 @@
 // Alerts with their silences and receivers.
 
-import { ago, ask, h, moment, number, serverNow, show, state, table } from "./common.js";
+import { ago, ask, h, moment, number, show, state, table } from "./common.js";
 import { again, button, confirm, explain, field, link, onAction } from "./actions.js";
 
 /** @param {Api["Alert"] & Partial<Api["OpenAlert"]>} alert */
@@ -86,11 +86,11 @@ export function alerts(view) {
         [
           mark(alert),
           alert.acknowledged_by && `, acknowledged by ${alert.acknowledged_by}`,
-          alert.stale_since_ms !== null && [", last known ", ago(alert.stale_since_ms, serverNow)],
+          alert.stale_since_ms !== null && [", last known ", ago(alert.stale_since_ms)],
         ],
         about(alert),
         alert.summary,
-        ago(alert.since_ms, serverNow),
+        ago(alert.since_ms),
         actions(alert),
       ],
     }));
@@ -98,7 +98,7 @@ export function alerts(view) {
       entry.rule,
       entry.gateway,
       entry.device,
-      moment(entry.until_ms, serverNow),
+      moment(entry.until_ms),
       `${entry.by}${entry.reason && `: ${entry.reason}`}`,
       button("unsilence", "End", { "data-id": entry.id }),
     ]);
@@ -110,7 +110,7 @@ export function alerts(view) {
     ]);
     const recent = all.recent
       .slice(0, 30)
-      .map((alert) => [moment(alert.until_ms ?? alert.since_ms, serverNow), alert.rule, mark(alert), alert.summary]);
+      .map((alert) => [moment(alert.until_ms ?? alert.since_ms), alert.rule, mark(alert), alert.summary]);
     const setup = receivers.length
       ? button("test", "Send a sample…")
       : h("p", {}, "Nobody is notified. See tidegate alerts --help.");

@@ -3,7 +3,7 @@
 // A page is a function (view, parts, query) that builds the static layout and returns {look, stop, everyMs}. `look` is
 // called periodically with the cloud's status to fetch and render data; `stop` is called when the user leaves the page.
 
-import { $, Freshness, ask, groups, h, moment, repeat, serverNow, show, state, token } from "./common.js";
+import { $, Freshness, ask, groups, h, moment, repeat, show, state, token } from "./common.js";
 import { alerts } from "./alerts.js";
 import { device, devices } from "./devices.js";
 import { fleet } from "./fleet.js";
@@ -57,7 +57,7 @@ function troubles(status, error) {
     const since = Math.min(...all.map((problem) => problem.since_ms));
     const parts = [...new Set(all.map((problem) => problem.part).filter(Boolean))].join(", ");
     const where = `${[...new Set(all.map((problem) => problem.where))].join(", ")}${parts && ` (${parts})`}`;
-    return h("li", {}, state("bad", `Problem with ${where}`), `: ${text} – since `, moment(since, serverNow));
+    return h("li", {}, state("bad", `Problem with ${where}`), `: ${text} – since `, moment(since));
   });
   const connecting = status.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
   /** @type {(word: string, text: string) => number} */

@@ -40,9 +40,10 @@ const params = (values) =>
  * Returns the notes about history as a whole.
  * @param {DevicePage | Chart} answer
  */
-const historyNotes = ({ problem, clock_jump: jump, behind_bytes: behind, quarantined: files }) => [
+const historyNotes = ({ problem, clock_jump: jump, behind_bytes: behind, quarantined: files, cuts }) => [
   problem,
   jump,
+  ...cuts,
   behind > 1e6 && `History is catching up, with ${bytes(behind)} of stored events to go.`,
   files.length > 0 &&
     `Old values or silences may be missing, because ${files.join(", ")} could not be read. ` +
@@ -104,7 +105,7 @@ export function deviceTable({ items }, none, withGateway = true) {
         !device.total && "–",
         device.clock_offset_ms !== null && state("warn", `time ${clockError(device.clock_offset_ms)}`),
       ),
-      ago(device.seen_ms, serverNow),
+      ago(device.seen_ms),
     ],
   });
   return table(
@@ -161,9 +162,6 @@ export function devices(view, _, query) {
     if (!section.isConnected || name !== $("search").value.trim() || first !== offset) return;
     page = answer.page;
     show($("shown"), answer.total ? number(answer.total) : "");
-    const crowded =
-      answer.crowded.length > 0 &&
-      `New devices or series of ${answer.crowded.join(", ")} are left out. Raise history.max_bytes.`;
     const wrong = answer.wrong_clocks.map((one) => `${one.device} (${clockError(one.clock_offset_ms)})`);
     const clocks =
       wrong.length > 0 &&
@@ -173,7 +171,7 @@ export function devices(view, _, query) {
         h("p", {}, "No device has sent anything yet. Try this on the gateway's machine, and it appears here:"),
         h("pre", {}, h("code", {}, EXAMPLE)),
       ];
-    show($("notes"), notes(...historyNotes(answer), crowded, clocks), start);
+    show($("notes"), notes(...historyNotes(answer), clocks), start);
     show($("devices"), !start && deviceTable(answer, "No device matches the search."), pager(offset, answer));
   };
   return { look, everyMs: 2000 };
@@ -292,7 +290,7 @@ export function device(view, [name], query) {
       const [title, target] = /** @type {HTMLCollectionOf<HTMLElement>} */ ($("charts").children[at].children);
       const remarks = [
         series.is_counter && `increase per ${duration(series.step_ms / 1000)}, `,
-        (series.is_counter || serverNow - series.at_ms > 2 * MINUTE) && ["last reading ", ago(series.at_ms, serverNow)],
+        (series.is_counter || serverNow - series.at_ms > 2 * MINUTE) && ["last reading ", ago(series.at_ms)],
       ];
       show(
         title,
@@ -307,7 +305,7 @@ export function device(view, [name], query) {
     const { items } = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
     /** @param {StoredEvent} event */
     const row = (event) => [
-      moment(event.time, serverNow),
+      moment(event.time),
       event.type,
       h("code", {}, JSON.stringify(event.data ?? event.data_base64 ?? null).slice(0, 300)),
     ];
@@ -383,7 +381,7 @@ function drawHead(chart, range) {
       details(chart) && `${details(chart)}, `,
       chart.gateway && ["on ", link("gateways", chart.gateway), ", "],
       "last event ",
-      ago(chart.seen_ms, serverNow),
+      ago(chart.seen_ms),
     ),
   );
   show(
@@ -488,12 +486,7 @@ async function pendingCommands(gateway, device) {
     .filter(Boolean)
     .map((line) => JSON.parse(line));
   /** @param {PendingCommand} command */
-  const row = (command) => [
-    command.name,
-    moment(command.created, serverNow),
-    moment(command.expires, serverNow),
-    h("code", {}, command.id),
-  ];
+  const row = (command) => [command.name, moment(command.created), moment(command.expires), h("code", {}, command.id)];
   return table(
     count(all.length, "pending command"),
     [["Command"], ["Sent"], ["Expires"], ["ID", "wide"]],

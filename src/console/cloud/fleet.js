@@ -1,7 +1,7 @@
 // The paginated list of gateways.
 
 import { $, ago, ask, duration, figure, h, number, serverNow, show, state, table } from "./common.js";
-import { button, confirm, field, link, onAction } from "./actions.js";
+import { again, button, confirm, field, link, onAction } from "./actions.js";
 
 /** Gateways per page. */
 const PAGE = 100;
@@ -54,8 +54,8 @@ export function configuration(gateway) {
     committed ? named(committed) : "unknown",
     trial && line("busy", `trial of ${named(trial)}`),
     !trial && assignment?.outstanding && line("busy", `waiting for ${named(assignment)}`),
-    failed && line("bad", decided.outcome, [" ", ago(decided.at, serverNow), `: ${decided.reason}`]),
-    refused && line("bad", "rejected", [" ", ago(refused.at, serverNow), `: ${refused.reason}`]),
+    failed && line("bad", decided.outcome, [" ", ago(decided.at), `: ${decided.reason}`]),
+    refused && line("bad", "rejected", [" ", ago(refused.at), `: ${refused.reason}`]),
     gateway.lacks_trust_bundle && line("warn", "lacks the newest trust bundle"),
     gateway.ahead && line("bad", "has changes that this cloud does not know"),
     isCloned && line("bad", "cloned", `: ${machines.length} machines use this name`),
@@ -82,6 +82,9 @@ const models = (gateway) =>
         model.fetching ? `, downloading ${model.fetching.version}` : "",
       ),
     );
+
+/** @param {Api["Prediction"]} _ */
+const prediction = ({ text, remedy }) => h("li", {}, remedy ? state("warn", `${text}; ${remedy}`) : text);
 
 function add() {
   /** @param {Values} values */
@@ -112,6 +115,7 @@ export function fleet(view, _, query) {
   let after = null;
   /** @type {string} */
   let next = null;
+  let forecastAt = 0;
   /** @param {string[]} choice */
   const option = ([value, text]) => h("option", { value, selected: query.get("state") === value }, text);
   /** @type {(name: string, size?: number) => Child} */
@@ -148,6 +152,7 @@ export function fleet(view, _, query) {
         h("span", { id: "place", role: "status" }),
       ),
     ),
+    h("section", {}, h("h2", {}, "Forecast"), h("ul", { id: "forecast" })),
   );
   const wanted = () => {
     const fields = new FormData($("search"));
@@ -155,7 +160,6 @@ export function fleet(view, _, query) {
       [...fields].map(([name, value]) => [name, String(value).trim()]).filter(([, value]) => value),
     );
   };
-  const turn = () => dispatchEvent(new Event("again"));
   onAction($("search"), { add });
   $("search").addEventListener("submit", (event) => event.preventDefault());
   $("search").addEventListener("input", () => {
@@ -163,16 +167,16 @@ export function fleet(view, _, query) {
     after = null;
     const text = wanted().toString();
     globalThis.history.replaceState(null, "", text ? `#/fleet?${text}` : "#/fleet");
-    turn();
+    again();
   });
   $("on").addEventListener("click", () => {
     before.push(after);
     after = next;
-    turn();
+    again();
   });
   $("back").addEventListener("click", () => {
     after = before.pop() ?? null;
-    turn();
+    again();
   });
 
   /** @param {Status} status */
@@ -221,7 +225,7 @@ export function fleet(view, _, query) {
         link("gateways", gateway.gateway),
         [
           presence(gateway),
-          gateway.last_seen_at && h("div", { class: "soft" }, ago(gateway.last_seen_at, serverNow)),
+          gateway.last_seen_at && h("div", { class: "soft" }, ago(gateway.last_seen_at)),
           problems(gateway),
         ],
         gateway.last_seen_at ? number(waiting(gateway)) : "–",
@@ -247,6 +251,14 @@ export function fleet(view, _, query) {
     const first = before.length * PAGE + 1;
     const of = filter.size ? "" : ` of ${number(Math.max(all, first + page.items.length - 1))}`;
     show($("place"), page.items.length ? `${number(first)}–${number(first + page.items.length - 1)}${of}` : "");
+    if (Math.abs(serverNow - forecastAt) < 60e3) return;
+    forecastAt = serverNow;
+    const list = $("forecast");
+    // A broker that does not answer must not hold up the page.
+    ask("/v1/forecast").then(
+      ({ items }) => show(list, items.map(prediction)),
+      (error) => show(list, error.message),
+    );
   };
   return { look };
 }

@@ -14,7 +14,6 @@ import {
   moment,
   number,
   section,
-  serverNow,
   show,
   state,
   table,
@@ -142,7 +141,7 @@ export function gateway(view, [name]) {
       number(stream.delivered),
       stream.missing ? state("bad", number(stream.missing)) : state("ok", "none"),
       number(stream.duplicates_removed),
-      moment(stream.last_at, serverNow),
+      moment(stream.last_at),
       number(stream.waiting),
     ]);
     const more =
@@ -236,7 +235,7 @@ function assignment(change) {
     : state("busy", "pending");
   return [
     String(change.number),
-    moment(change.at, serverNow),
+    moment(change.at),
     named(change.document),
     change.rollout ? link("rollouts", change.rollout) : "–",
     outcome,
@@ -256,7 +255,7 @@ function about(gateway) {
         "State",
         [
           presence(gateway),
-          gateway.last_seen_at ? [", last seen ", ago(gateway.last_seen_at, serverNow)] : "",
+          gateway.last_seen_at ? [", last seen ", ago(gateway.last_seen_at)] : "",
           gateway.heartbeat_interval_s ? `; reports at least every ${duration(gateway.heartbeat_interval_s)}` : "",
         ],
       ],

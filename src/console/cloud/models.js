@@ -1,6 +1,6 @@
 // The published models, and the versions of one model.
 
-import { $, ask, bytes, h, hint, moment, number, section, serverNow, show, state, table } from "./common.js";
+import { $, ask, bytes, h, hint, moment, number, section, show, state, table } from "./common.js";
 import { link } from "./actions.js";
 
 /**
@@ -20,7 +20,7 @@ export function models(view, [name]) {
   const facts = (model) => [
     model.format,
     bytes(model.size),
-    moment(model.at, serverNow),
+    moment(model.at),
     model.revoked ? [model.by, " ", state("bad", "its key is revoked")] : model.by,
   ];
   const columns = [["Format"], ["Size", "num"], ["Published"], ["By", "wide"]];

@@ -1,6 +1,7 @@
 // The audit page and the rollout log.
 
-import { $, ask, count, figure, h, hint, moment, number, serverNow, show, state, table } from "./common.js";
+import { $, ask, count, figure, h, hint, moment, number, show, state, table } from "./common.js";
+import { again, link } from "./actions.js";
 
 /**
  * Renders the audit: stored, missing and lost events.
@@ -66,14 +67,14 @@ export function audit(view) {
     const row = (stream) => ({
       key: `${stream.gateway}.${stream.lane}`,
       cells: [
-        h("a", { href: `#/gateways/${encodeURIComponent(stream.gateway)}` }, stream.gateway),
+        link("gateways", stream.gateway),
         stream.lane,
         number(stream.delivered),
         stream.missing ? state("bad", number(stream.missing)) : state("ok", "none"),
         stream.missing ? ranges(stream) : "–",
         lost(stream),
         number(stream.duplicates_removed),
-        moment(stream.last_at, serverNow),
+        moment(stream.last_at),
       ],
     });
     const columns = [
@@ -92,7 +93,7 @@ export function audit(view) {
       more ? hint(`${count(more, "more stream")} not shown.`) : null,
     );
   };
-  $("of-gateway").addEventListener("input", () => dispatchEvent(new Event("again")));
+  $("of-gateway").addEventListener("input", again);
   return { look };
 }
 
@@ -126,14 +127,14 @@ export function changes(lines) {
   const row = (line) => ({
     key: String(line.number),
     cells: [
-      moment(line.at, serverNow),
+      moment(line.at),
       line.by,
       [
         line.what,
         line.wave === null ? "" : ` ${line.wave + 1}`,
         line.rejected && h("div", { class: "soft" }, `rejected: ${line.rejected}`),
       ],
-      line.rollout ? h("a", { href: `#/rollouts/${encodeURIComponent(line.rollout)}` }, line.rollout) : "–",
+      line.rollout ? link("rollouts", line.rollout) : "–",
       line.gateways ? count(line.gateways, "gateway") : "–",
       line.reason || "–",
     ],

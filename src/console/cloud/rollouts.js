@@ -12,7 +12,6 @@ import {
   moment,
   number,
   section,
-  serverNow,
   show,
   state,
   table,
@@ -206,7 +205,7 @@ function progress(rollout) {
       figure("Offline", number(rollout.absent), "not counted while offline"),
     ),
     rollout.soaks_until_ms && rollout.stage === "running"
-      ? h("p", {}, "This wave ends at ", moment(rollout.soaks_until_ms, serverNow), " unless something changes.")
+      ? h("p", {}, "This wave ends at ", moment(rollout.soaks_until_ms), " unless something changes.")
       : null,
   ];
 }

@@ -68,7 +68,7 @@ function troubles(status) {
   if (!status.ready) bad("The gateway is starting");
   const { open, firing } = status.alerts;
   for (const { rule, device, severity, summary, since } of open)
-    (severity === "critical" ? bad : warn)(`${rule}: ${device}`, " since ", moment(since, serverNow), `: ${summary}`);
+    (severity === "critical" ? bad : warn)(`${rule}: ${device}`, " since ", moment(since), `: ${summary}`);
   if (firing > open.length) warn(count(firing - open.length, "more alert"));
   for (const { severity, summary, detail, lasted_s } of status.problems)
     (severity === "error" ? bad : warn)(summary, ` for ${duration(lasted_s)}`, detail ? `: ${detail}` : "");
@@ -79,7 +79,7 @@ function troubles(status) {
     const isKnown = status.lanes.some((lane) => lane.link.last_error === error);
     warn(
       "The control link is down",
-      [" since ", moment(downlink.link.since_ms, serverNow)],
+      [" since ", moment(downlink.link.since_ms)],
       ": the gateway cannot receive configuration, models or commands",
       !isKnown && error && `: ${error}`,
     );
@@ -154,7 +154,7 @@ function numbers({ lanes }) {
     $("numbers"),
     figure("Uplink", state(...LINK[worst]), [
       worst === "off" ? "events stay on disk" : `${linked} of ${count(lanes.length, "lane")}`,
-      since ? [", since ", moment(since, serverNow)] : "",
+      since ? [", since ", moment(since)] : "",
     ]),
     figure(
       "Waiting",
@@ -238,13 +238,7 @@ function charts() {
 
 /** @param {Api["Alerts"]} alerts */
 function ended({ rules, ended }) {
-  const rows = ended.map((it) => [
-    it.rule,
-    it.device,
-    moment(it.since, serverNow),
-    moment(it.until, serverNow),
-    it.summary,
-  ]);
+  const rows = ended.map((it) => [it.rule, it.device, moment(it.since), moment(it.until), it.summary]);
   const columns = [["Rule"], ["Device"], ["From"], ["Until"], ["End", "wide"]];
   show($("ended"), table("Past alerts", columns, rows, `None. This gateway has ${count(rules, "rule")}.`));
 }
@@ -261,7 +255,7 @@ function lanes(status) {
         lane.name,
         [
           link(lane.link),
-          lane.link.state === "up" && h("div", { class: "soft" }, "since ", moment(lane.link.since_ms, serverNow)),
+          lane.link.state === "up" && h("div", { class: "soft" }, "since ", moment(lane.link.since_ms)),
         ],
         number(lane.backlog_events),
         ageS === undefined ? "–" : `up to ${duration(ageS)}`,

@@ -3,12 +3,15 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use super::scanner::Scanner;
 use tidegate_common::event::Timestamp;
 
 const NS_PER_MS: i64 = 1_000_000;
+/// Most objects have no more fields, so their list never grows.
+const USUAL_FIELDS: usize = 20;
 
 /// A JSON string, which is borrowed unless it has escapes.
 #[derive(Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,10 +22,17 @@ pub fn text<'t>(text: &'t Option<Text<'_>>) -> &'t str {
     text.as_ref().map_or("", |text| &text.0)
 }
 
-/// A JSON object whose values are still JSON text.
-#[derive(Deserialize)]
-#[serde(transparent, bound(deserialize = "'de: 'j"))]
-pub struct Object<'j>(BTreeMap<Text<'j>, &'j RawValue>);
+/// A JSON object whose values are still JSON text. Its fields are sorted by key, and the last one with a key counts.
+#[derive(Debug, PartialEq)]
+pub struct Object<'j>(Vec<Field<'j>>);
+
+#[derive(Debug, PartialEq)]
+struct Field<'j> {
+    /// The [`head_of`] the key, which decides most comparisons.
+    head: u64,
+    key: Cow<'j, str>,
+    value: &'j str,
+}
 
 impl<'j> Object<'j> {
     /// Returns `None` if `json` is not an object.
@@ -30,16 +40,25 @@ impl<'j> Object<'j> {
         if !json.starts_with('{') {
             return None;
         }
-        serde_json::from_str(json).ok()
+        Self::scan(json).or_else(|| serde_json::from_str(json).ok())
+    }
+
+    /// Returns `None` if `json` is not an object, or has a key that is escaped or repeated.
+    fn scan(json: &'j str) -> Option<Self> {
+        let mut fields = Vec::with_capacity(USUAL_FIELDS);
+        Scanner::new(json).read_object(|key, value| fields.push(Field::new(key.into(), value)))?;
+        fields.sort_unstable_by(|one, other| one.head.cmp(&other.head).then_with(|| one.key.cmp(&other.key)));
+        let has_repeats = fields.windows(2).any(|pair| pair[0].head == pair[1].head && pair[0].key == pair[1].key);
+        if has_repeats { None } else { Some(Self(fields)) }
     }
 
     /// Returns each key with the JSON text of its value, sorted by key.
     pub fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(key, value)| (&*key.0, value.get()))
+        self.0.iter().map(|field| (&*field.key, field.value))
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(|key| &*key.0)
+        self.0.iter().map(|field| &*field.key)
     }
 
     pub fn has(&self, key: &'static str) -> bool {
@@ -53,8 +72,14 @@ impl<'j> Object<'j> {
 
     /// Returns the JSON text of a value.
     pub fn get(&self, key: &'static str) -> Option<&'j str> {
-        let value: &'j RawValue = self.0.get(&Text(key.into()))?;
-        Some(value.get())
+        let head = head_of(key);
+        let first = self.0.partition_point(|field| field.head < head);
+        let candidates = &self.0[first..];
+        if candidates.first()?.head != head {
+            return None;
+        }
+        let index = candidates.binary_search_by(|field| (*field.key).cmp(key)).ok()?;
+        Some(candidates[index].value)
     }
 
     pub fn get_string(&self, key: &'static str) -> Option<Cow<'j, str>> {
@@ -67,8 +92,8 @@ impl<'j> Object<'j> {
 
     /// Returns the value of the only field, if it is an object.
     pub fn only_object(&self) -> Option<Self> {
-        let value: &'j RawValue = self.0.values().next().filter(|_| self.0.len() == 1)?;
-        Self::parse(value.get())
+        let [field] = self.0.as_slice() else { return None };
+        Self::parse(field.value)
     }
 
     /// Returns a time that is given in Unix milliseconds.
@@ -76,6 +101,27 @@ impl<'j> Object<'j> {
         let unix_ms = self.get(key)?.parse().ok()?;
         Timestamp::event_time(unix_ms, NS_PER_MS)
     }
+}
+
+impl<'de: 'j, 'j> Deserialize<'de> for Object<'j> {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
+        let fields = BTreeMap::<Text<'j>, &'j RawValue>::deserialize(json)?;
+        Ok(Self(fields.into_iter().map(|(Text(key), value)| Field::new(key, value.get())).collect()))
+    }
+}
+
+impl<'j> Field<'j> {
+    fn new(key: Cow<'j, str>, value: &'j str) -> Self {
+        Self { head: head_of(&key), key, value }
+    }
+}
+
+/// Returns the first eight bytes of `key` as a number. A key with a smaller number sorts first.
+fn head_of(key: &str) -> u64 {
+    if let Some(head) = key.as_bytes().first_chunk() {
+        return u64::from_be_bytes(*head);
+    }
+    key.bytes().rev().fold(0, |head, byte| (head >> 8) | (u64::from(byte) << 56))
 }
 
 /// Returns `None` if `json` is not a string.
@@ -95,4 +141,42 @@ pub fn is_array_of_objects(json: &str) -> bool {
 /// Returns no elements if `json` is not an array.
 pub fn parse_array(json: &str) -> Vec<&RawValue> {
     serde_json::from_str(json).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEY: &str = r#""(a|b|ab|temperature|temperature_[12]|é|\\u0061|)""#;
+    const VALUE: &str = r#"-?(0|12)(\.50)?([eE][-+]?7)?|true|false|null|"(on|é|\\"|)"|\[1, \{\}\]|\{"a":"\}"\}"#;
+
+    fn valid_object() -> impl Strategy<Value = String> {
+        let field = (KEY, " ?:\n?", VALUE).prop_map(|(key, colon, value)| format!("{key}{colon}{value}"));
+        (prop::collection::vec(field, 0..5), " ?, ?").prop_map(|(fields, comma)| format!("{{{}}}", fields.join(&comma)))
+    }
+
+    proptest! {
+        #[test]
+        fn object_is_read_as_serde_json_reads_it(json in valid_object()) {
+            let expected: BTreeMap<String, &RawValue> = serde_json::from_str(&json).unwrap();
+            let object = Object::parse(&json).unwrap();
+            prop_assert!(object.fields().eq(expected.iter().map(|(key, value)| (key.as_str(), value.get()))));
+            for key in ["", "a", "ab", "c", "temperature", "temperature_2", "temperature_3"] {
+                prop_assert_eq!(object.get(key), expected.get(key).map(|value| value.get()));
+            }
+        }
+
+        #[test]
+        fn damaged_object_is_refused_if_serde_json_refuses_it(
+            json in valid_object(),
+            replacement in r#"[-+.0e,:"{}\\ \x0c]?"#,
+        ) {
+            for (at, replaced) in json.char_indices().skip(1) {
+                let damaged = format!("{}{replacement}{}", &json[..at], &json[at + replaced.len_utf8()..]);
+                prop_assert_eq!(Object::parse(&damaged), serde_json::from_str(&damaged).ok(), "{}", damaged);
+            }
+        }
+    }
 }

@@ -3,6 +3,8 @@
 //! A *preset rule* says how the series of one type of event are named, and their units. The operator's
 //! [`SeriesTables`] apply afterward.
 
+use std::ops::RangeInclusive;
+
 use self::event::Placement;
 use self::json::Object;
 use self::preset::PresetRule;
@@ -16,12 +18,13 @@ pub use self::table::{
     Definition, MARKERS_MAX, Marker, SILENT_AFTER_MS_DEFAULT, SILENT_AFTER_MS_MIN, SeriesKey, SeriesTable,
     SeriesTables, TABLES_MAX, TableError,
 };
-pub use self::walk::Omission;
+pub use self::walk::{Omission, Wanted};
 
 mod event;
 mod formats;
 mod json;
 mod preset;
+mod scanner;
 mod senml;
 mod table;
 mod used_fields;
@@ -38,6 +41,10 @@ const GENERIC_LEVELS: [&str; 8] = ["devices", "telemetry", "reading", "readings"
 const DIGITS_MAX: usize = 20;
 /// The depth of the whole data, which has no object or array around it.
 const ROOT_DEPTH: usize = 0;
+/// Most names of series are no longer, so their buffer never grows.
+const USUAL_NAME_BYTES: usize = 64;
+/// The keys with which ThingsBoard, SenML and Sparkplug give a reading a time of its own.
+const TIME_KEYS: [&str; 4] = [r#""ts""#, r#""t""#, r#""bt""#, r#""timestamp""#];
 
 #[derive(Clone, Copy, Debug)]
 pub struct Reading<'r> {
@@ -63,12 +70,40 @@ pub enum Value {
 
 /// Passes each reading of `event` to `visit`. Returns the first part of the data that a limit left out, if any.
 pub fn for_each_reading(event: &EventView<'_>, visit: &mut dyn FnMut(Reading<'_>)) -> Option<Omission> {
+    for_each_reading_of(event, Wanted::All, visit)
+}
+
+/// Returns the earliest and the latest time of `event` and its readings, after [`EventView::placed_time`].
+pub fn time_span(event: &EventView<'_>) -> RangeInclusive<Timestamp> {
+    let mut first = event.placed_time();
+    let mut last = first;
+    // An escape can spell any key.
+    let may_have_times = |data: &str| data.contains('\\') || TIME_KEYS.iter().any(|key| data.contains(key));
+    if event.data.is_some_and(may_have_times) {
+        for_each_reading(event, &mut |reading| {
+            first = first.min(reading.time);
+            last = last.max(reading.time);
+        });
+    }
+    first..=last
+}
+
+/// Does the same as [`for_each_reading`] for the `wanted` series, and spends less time on the others.
+pub fn for_each_reading_of(
+    event: &EventView<'_>,
+    wanted: Wanted<'_>,
+    visit: &mut dyn FnMut(Reading<'_>),
+) -> Option<Omission> {
     let rule = PresetRule::of(event.ty);
     if rule.is_some_and(|rule| rule.ignore) {
         return None;
     }
     let placement = Placement::of(event);
-    visit_scores(event, &placement, visit);
+    visit_scores(event, &placement, &mut |score| {
+        if wanted.includes(score.series) {
+            visit(score);
+        }
+    });
     let data = event.data?.trim_ascii();
     if is_alarm(event) {
         // An alarm's data only repeats its score.
@@ -77,6 +112,7 @@ pub fn for_each_reading(event: &EventView<'_>, visit: &mut dyn FnMut(Reading<'_>
     let data = used_fields::remove(data, event);
     let root = Object::parse(&data);
     let mut walk = Walk::new(event, placement, rule, root.as_ref(), visit);
+    walk.wanted = wanted;
     walk.prefix = prefix_from_attributes(event);
     visit_data(&mut walk, event, &data, root.as_ref());
     walk.omission
@@ -96,7 +132,8 @@ fn visit_data(walk: &mut Walk<'_, '_>, event: &EventView<'_>, data: &str, root: 
     } else if let Some(registers) = formats::teltonika_registers(event, root) {
         formats::visit_teltonika(walk, registers);
     } else if root.is_some() || json::is_array_of_objects(data) {
-        walk.name = prefix_of_fields(event, walk.rule);
+        walk.name = String::with_capacity(USUAL_NAME_BYTES);
+        walk.name.push_str(&prefix_of_fields(event, walk.rule));
         match (senml::Pack::parse(data, root, event.content_type), root) {
             (Some(pack), _) => formats::visit_senml(walk, &pack),
             (None, Some(root)) => walk.visit_object(root, ROOT_DEPTH),

@@ -45,10 +45,27 @@ struct Rules {
 
 static RULES: LazyLock<Rules> = LazyLock::new(|| toml::from_str(include_str!("presets.toml")).unwrap_or_default());
 
+/// The patterns for types with their rules, by the first byte of the types that they can match.
+static RULES_BY_INITIAL: LazyLock<[Vec<(&str, &PresetRule)>; 256]> = LazyLock::new(|| {
+    let mut by_initial = [const { Vec::new() }; 256];
+    for rule in &RULES.rule {
+        for pattern in &rule.types {
+            // No pattern starts with `*`, which a test checks.
+            by_initial[initial(pattern)].push((pattern.as_str(), rule));
+        }
+    }
+    by_initial
+});
+
+fn initial(text: &str) -> usize {
+    text.bytes().next().unwrap_or_default().into()
+}
+
 impl PresetRule {
     /// Returns the first rule for events of `event_type`.
     pub fn of(event_type: &str) -> Option<&'static Self> {
-        RULES.rule.iter().find(|rule| rule.types.iter().any(|pattern| matches(pattern, event_type)))
+        let candidates = &RULES_BY_INITIAL[initial(event_type)];
+        candidates.iter().find(|(pattern, _)| matches(pattern, event_type)).map(|(_, rule)| *rule)
     }
 
     /// Returns the name of the series for `field`, or `None` if the field is not a series.
@@ -74,5 +91,15 @@ impl PresetRule {
             };
             is_marked && matches(pattern, field)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_pattern_for_types_starts_with_a_wildcard() {
+        assert!(RULES_BY_INITIAL[initial("*")].is_empty());
     }
 }

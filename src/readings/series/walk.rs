@@ -8,6 +8,7 @@ use super::json::{self, Object, Text};
 use super::preset::PresetRule;
 use super::{EventView, Reading, Value};
 use tidegate_common::event::Timestamp;
+use tidegate_common::event::pattern::matches;
 
 /// Maximum number of readings of one event.
 pub const READINGS_MAX: usize = 2000;
@@ -59,6 +60,34 @@ impl std::fmt::Display for Omission {
     }
 }
 
+/// A choice of series.
+#[derive(Clone, Copy, Debug)]
+pub enum Wanted<'p> {
+    All,
+    Named(&'p str),
+    /// A pattern in which `*` matches any characters.
+    Matching(&'p str),
+}
+
+impl<'p> Wanted<'p> {
+    /// Returns the series that match `pattern`, or all if there is none.
+    pub fn of(pattern: Option<&'p str>) -> Self {
+        match pattern {
+            None => Self::All,
+            Some(pattern) if pattern.contains('*') => Self::Matching(pattern),
+            Some(name) => Self::Named(name),
+        }
+    }
+
+    pub(super) fn includes(self, series: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Named(name) => name == series,
+            Self::Matching(pattern) => matches(pattern, series),
+        }
+    }
+}
+
 /// A position in the data. `name`, `time` and `unit` apply to the next value that is visited.
 pub struct Walk<'w, 'j> {
     /// What the names of all series start with. The preset's rule does not see it.
@@ -68,6 +97,8 @@ pub struct Walk<'w, 'j> {
     pub unit: Option<String>,
     /// The preset's rule for this type of event.
     pub rule: Option<&'static PresetRule>,
+    /// Only the readings of these series are passed on. The others still count toward the limits.
+    pub wanted: Wanted<'w>,
     /// The first part of the data that was left out.
     pub omission: Option<Omission>,
     placement: Placement,
@@ -92,6 +123,7 @@ impl<'w, 'j> Walk<'w, 'j> {
             time: event.time,
             unit: None,
             rule,
+            wanted: Wanted::All,
             omission: None,
             placement,
             root,
@@ -138,10 +170,10 @@ impl<'w, 'j> Walk<'w, 'j> {
                         self.visit_object(&object, depth);
                     }
                 } else {
-                    self.emit(text, Value::of_string(text));
+                    self.emit(text, Value::of_string);
                 }
             }
-            _ => self.emit(json, Value::of_literal(json)),
+            _ => self.emit(json, Value::of_literal),
         }
     }
 
@@ -219,16 +251,21 @@ impl<'w, 'j> Walk<'w, 'j> {
         }
     }
 
-    /// Passes on a reading, unless the preset's rule leaves this field out.
-    fn emit(&mut self, text: &str, value: Value) {
+    /// Passes on a reading, unless the preset's rule leaves this field out. `interpret` gives the value of `text`.
+    fn emit(&mut self, text: &str, interpret: impl FnOnce(&str) -> Value) {
         let series = match self.rule {
             Some(rule) => rule.name(&self.name),
             None => Some(self.name.as_str()),
         };
         let Some(series) = series else { return };
+        self.readings_left -= 1;
+        let full_name = with_prefix(&self.prefix, series);
+        if !self.wanted.includes(&full_name) {
+            return;
+        }
 
         let is_marker = self.rule.is_some_and(|rule| rule.is_no_value(&self.name, text, self.root));
-        let value = if is_marker { Value::Missing } else { value };
+        let value = if is_marker { Value::Missing } else { interpret(text) };
         // Some devices use a quantity's usual name for a setting such as "on".
         let preset_unit = self.rule.filter(|_| value != Value::State).and_then(|rule| rule.unit(&self.name));
         // In a preset, the unit `$NAME` stands for the value of the field NAME.
@@ -238,10 +275,8 @@ impl<'w, 'j> Walk<'w, 'j> {
             let declared_unit = self.declared_units.as_ref().and_then(|units| units.get(series));
             self.unit.as_deref().or(declared_unit).or(preset_unit).map(Cow::Borrowed)
         };
-        self.readings_left -= 1;
         let (time, time_quality) = self.placement.place(self.time);
-        let series = with_prefix(&self.prefix, series);
-        (self.visit)(Reading { series: &series, unit: unit.as_deref(), time, time_quality, text, value });
+        (self.visit)(Reading { series: &full_name, unit: unit.as_deref(), time, time_quality, text, value });
     }
 }
 

@@ -59,7 +59,10 @@ pub struct StateChange {
 ///
 /// The samples must be sorted by time. Of two with the same time, the one that arrived later comes last.
 pub fn summarize(samples: &[Sample], group_of: impl Fn(i64) -> i64) -> Vec<(i64, Summary)> {
-    let mut summaries: Vec<(i64, Summary)> = Vec::new();
+    // The list then rarely grows, which would copy it.
+    let span = samples.first().zip(samples.last()).map(|(first, last)| group_of(last.at_ms) - group_of(first.at_ms));
+    let groups = usize::try_from(span.unwrap_or(0)).unwrap_or(0).saturating_add(1);
+    let mut summaries: Vec<(i64, Summary)> = Vec::with_capacity(groups.min(samples.len()));
     for sample in samples {
         let group = group_of(sample.at_ms);
         match summaries.last_mut() {

@@ -61,6 +61,7 @@ fn check_gateway_page(site: &Site, browser: &Browser) {
 fn check_fleet_pages(site: &Site, browser: &Browser) {
     browser.open(&site.clouds[0].url());
     browser.wait("#gateways tbody", |text| ["press-7", "online", "plant-7"].iter().all(|word| text.contains(word)));
+    browser.wait("#forecast", |text| text.contains("the disk of the sink") && text.contains("hours for"));
     // A search without matches shows a notice and is kept in the URL.
     browser.type_in("#search [name=name]", "x");
     browser.wait("#gateways", |text| text.contains("No gateways match the filter."));

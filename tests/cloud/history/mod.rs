@@ -6,6 +6,7 @@ mod exports;
 mod names;
 mod random_series;
 mod retention;
+mod room;
 mod senml;
 mod step_exports;
 mod unreadable_state;

@@ -89,6 +89,7 @@ pub const ROWS: [(&str, &[Probe]); 25] = [
         &[
             Http(Cloud, "GET /v1/gateways", ""),
             Http(Cloud, "GET /v1/status", ""),
+            Http(Cloud, "GET /v1/forecast", ""),
             Http(Cloud, "GET /v1/audit", ""),
             Http(Cloud, "GET /v1/alerts/rules", ""),
             Http(Cloud, "GET /v1/operator-log", ""),

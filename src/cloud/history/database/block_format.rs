@@ -26,7 +26,7 @@ use crate::history::level::{Buckets, Level};
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_readings::steps::{Numbers, StateChange, Summary};
 
-const SLOTS_PER_BLOCK: i64 = 32;
+const USUAL_BUCKET_BYTES: usize = 40;
 
 const HAS_NUMBERS: u64 = 1;
 const IS_HOLDING: u64 = 2;
@@ -41,17 +41,12 @@ const PLACES_MASK: u64 = (1 << PLACES_BITS) - 1;
 /// Stands in for the decimal places of a number that is not a short decimal.
 const RAW_DOUBLE: u64 = 7;
 /// A double holds every integer below this exactly.
-const DIGITS_MAX: f64 = 1e15;
+const DIGITS_MAX: u64 = 1_000_000_000_000_000;
 
 /// The relative errors with which a number may be written.
 const EXACT: f64 = 0.0;
 /// Adding doubles rounds. A sum such as 0.1 + 0.2 is therefore written as the short decimal next to it.
 const SUM_TOLERANCE: f64 = 1e-14;
-
-/// Returns the number of the block that holds `slot`.
-pub fn block_of(slot: i64) -> i64 {
-    slot.div_euclid(SLOTS_PER_BLOCK)
-}
 
 /// An encoded block. If it is damaged, only the buckets before the damage count.
 pub struct Block<'b> {
@@ -67,28 +62,31 @@ impl Block<'_> {
         wanted.filter_map(|(slot, bytes)| Some((slot, read_bucket(bytes, slot * self.level.step_ms)?))).collect()
     }
 
-    /// Returns the block with new `buckets`, which are in order. `combine` gets a slot, its old bucket and its new one.
+    /// Returns the block with new `buckets`, which are in order. If a slot has an old bucket, `combine` gets the slot, that
+    /// bucket and the new one.
     pub fn update(
         &self,
         buckets: &[(i64, Summary)],
-        combine: &mut impl FnMut(i64, Option<Summary>, &Summary) -> Summary,
+        combine: &mut impl FnMut(i64, Summary, &Summary) -> Summary,
     ) -> Vec<u8> {
-        let mut out = Vec::with_capacity(2 * self.bytes.len());
-        let mut encoded = Vec::new();
+        let mut out = Vec::with_capacity(self.bytes.len() + buckets.len() * USUAL_BUCKET_BYTES);
+        let mut encoded = Vec::with_capacity(USUAL_BUCKET_BYTES);
         let mut old_buckets = self.encoded_buckets().peekable();
         for (slot, bucket) in buckets {
             while let Some((old_slot, bytes)) = old_buckets.next_if(|(old_slot, _)| old_slot < slot) {
-                append(old_slot, bytes, &mut out);
+                self.append(old_slot, bytes, &mut out);
             }
             let start_ms = slot * self.level.step_ms;
             let old = old_buckets.next_if(|(old_slot, _)| old_slot == slot);
-            let old = old.and_then(|(_, bytes)| read_bucket(bytes, start_ms));
             encoded.clear();
-            write_bucket(&combine(*slot, old, bucket), start_ms, &mut encoded);
-            append(*slot, &encoded, &mut out);
+            match old.and_then(|(_, bytes)| read_bucket(bytes, start_ms)) {
+                Some(old) => write_bucket(&combine(*slot, old, bucket), start_ms, &mut encoded),
+                None => write_bucket(bucket, start_ms, &mut encoded),
+            }
+            self.append(*slot, &encoded, &mut out);
         }
         for (slot, bytes) in old_buckets {
-            append(slot, bytes, &mut out);
+            self.append(slot, bytes, &mut out);
         }
         out
     }
@@ -97,18 +95,22 @@ impl Block<'_> {
     fn encoded_buckets(&self) -> impl Iterator<Item = (i64, &[u8])> {
         let mut reader = FieldReader(self.bytes);
         let next = move || {
-            let position = read_integer(&mut reader)?.rem_euclid(SLOTS_PER_BLOCK);
+            let position = read_integer(&mut reader)?.rem_euclid(self.level.slots_per_block);
             let length = usize::try_from(read_integer(&mut reader)?).ok()?;
-            Some((self.number * SLOTS_PER_BLOCK + position, reader.take(length)?))
+            Some((self.first_slot() + position, reader.take(length)?))
         };
         std::iter::from_fn(next).fuse()
     }
-}
 
-fn append(slot: i64, fields: &[u8], out: &mut Vec<u8>) {
-    write_integer(slot.rem_euclid(SLOTS_PER_BLOCK), out);
-    encode_varint(fields.len() as u64, out);
-    out.extend_from_slice(fields);
+    fn first_slot(&self) -> i64 {
+        self.number * self.level.slots_per_block
+    }
+
+    fn append(&self, slot: i64, fields: &[u8], out: &mut Vec<u8>) {
+        write_integer(slot - self.first_slot(), out);
+        encode_varint(fields.len() as u64, out);
+        out.extend_from_slice(fields);
+    }
 }
 
 /// `start_ms` is the start of the bucket's slot.
@@ -205,10 +207,11 @@ fn read_integer(reader: &mut FieldReader<'_>) -> Option<i64> {
 /// Writes `number` with the fewest decimal places that keep its relative error within `tolerance`.
 fn write_number(number: f64, tolerance: f64, out: &mut Vec<u8>) {
     for (places, scale) in SCALES.into_iter().enumerate() {
-        let digits = (number * scale).round();
-        let error = (digits / scale - number).abs();
-        if digits.abs() < DIGITS_MAX && error <= tolerance * number.abs() {
-            encode_varint((zigzag(digits as i64) << PLACES_BITS) | places as u64, out);
+        // `f64::round` would be a slow call on x86-64.
+        let digits = (number * scale + 0.5_f64.copysign(number)) as i64;
+        let error = (digits as f64 / scale - number).abs();
+        if digits.unsigned_abs() < DIGITS_MAX && error <= tolerance * number.abs() {
+            encode_varint((zigzag(digits) << PLACES_BITS) | places as u64, out);
             return;
         }
     }

@@ -1,19 +1,38 @@
 //! Reads and writes the table `blocks`, which holds the buckets of every series at every level.
 //!
 //! A *bucket* summarizes one step of time, and its *slot* is the number of that step. The *level* sets the step's
-//! length. One row is a *block*: the buckets of up to 32 consecutive slots.
+//! length. One row is a *block*: the buckets of some consecutive slots.
 
 use std::ops::Range;
 
 use rusqlite::{Connection, Result, params};
 
-use super::block_format::{Block, block_of};
-use super::select_one;
+use super::block_format::Block;
+use super::{select_all, select_one};
 use crate::history::level::{Buckets, Level};
 use tidegate_readings::steps::Summary;
 
 /// Maximum number of blocks in which [`Blocks::last_before`] searches.
 const SEARCHED_BLOCKS_MAX: i64 = 64;
+/// The size of a row without its buckets.
+const KEY_BYTES: usize = 14;
+/// SQLite's sizes of a page, of the longest row that a table holds whole, and of the least that it holds of a longer one.
+const PAGE_BYTES: usize = 4096;
+const ROW_BYTES_MAX: usize = 1002;
+const LONG_ROW_START_BYTES: usize = 489;
+
+/// The effects of [`Blocks::merge`].
+pub(super) struct Merged {
+    /// The bytes by which the database has grown.
+    pub added_bytes: i64,
+    /// The range of the slots that have become approximate.
+    pub approximate_slots: Option<Range<i64>>,
+}
+
+struct StoredBlock {
+    number: i64,
+    bytes: Vec<u8>,
+}
 
 /// The buckets of one series at one level.
 pub struct Blocks<'d> {
@@ -27,8 +46,12 @@ impl Blocks<'_> {
         let query = "select number, buckets from blocks
                      where series = ? and level = ? and number between ? and ? order by number";
         let mut statement = self.sql.prepare_cached(query)?;
-        let mut rows =
-            statement.query(params![self.series_id, self.level.id, block_of(slots.start), block_of(slots.end - 1)])?;
+        let mut rows = statement.query(params![
+            self.series_id,
+            self.level.id,
+            self.level.block_of(slots.start),
+            self.level.block_of(slots.end - 1)
+        ])?;
         let mut buckets = Buckets::new();
         while let Some(row) = rows.next()? {
             let block = Block { level: self.level, number: row.get(0)?, bytes: row.get_ref(1)?.as_blob()? };
@@ -42,7 +65,8 @@ impl Blocks<'_> {
         let query = "select number, buckets from blocks
                      where series = ? and level = ? and number <= ? order by number desc limit ?";
         let mut statement = self.sql.prepare_cached(query)?;
-        let mut rows = statement.query(params![self.series_id, self.level.id, block_of(slot), SEARCHED_BLOCKS_MAX])?;
+        let mut rows =
+            statement.query(params![self.series_id, self.level.id, self.level.block_of(slot), SEARCHED_BLOCKS_MAX])?;
         while let Some(row) = rows.next()? {
             let block = Block { level: self.level, number: row.get(0)?, bytes: row.get_ref(1)?.as_blob()? };
             if let Some(found) = block.decode(&(i64::MIN..slot)).into_iter().rfind(|(_, bucket)| is_wanted(bucket)) {
@@ -52,54 +76,99 @@ impl Blocks<'_> {
         Ok(None)
     }
 
-    /// Merges `added` into the stored buckets. Returns the range of the slots that this has made approximate.
-    pub(super) fn merge(&self, added: &[(i64, Summary)]) -> Result<Option<Range<i64>>> {
-        let mut approximate: Option<Range<i64>> = None;
-        self.update(added, |slot, stored, added| {
-            let Some(mut bucket) = stored else { return added.clone() };
+    /// Merges `added` into the stored buckets.
+    pub(super) fn merge(&self, added: &[(i64, Summary)]) -> Result<Merged> {
+        let mut approximate_slots: Option<Range<i64>> = None;
+        let added_bytes = self.update(added, |slot, mut bucket, added| {
             bucket.merge(added);
             if bucket.is_approximate {
-                approximate.get_or_insert(slot..slot).end = slot + 1;
+                approximate_slots.get_or_insert(slot..slot).end = slot + 1;
             }
             bucket
         })?;
-        Ok(approximate)
+        Ok(Merged { added_bytes, approximate_slots })
     }
 
-    pub(super) fn replace(&self, buckets: &[(i64, Summary)]) -> Result<()> {
+    /// Returns the bytes by which the database has grown.
+    pub(super) fn replace(&self, buckets: &[(i64, Summary)]) -> Result<i64> {
         self.update(buckets, |_, _, bucket| bucket.clone())
     }
 
-    /// Deletes the blocks that have no time in `kept_ms`.
-    pub(super) fn keep_only(&self, kept_ms: &Range<i64>) -> Result<()> {
+    /// Deletes the blocks that have no time in `kept_ms`. Returns the bytes that this has freed.
+    pub(super) fn keep_only(&self, kept_ms: &Range<i64>) -> Result<i64> {
         let slots = self.level.slots_in(kept_ms);
-        let mut earlier =
-            self.sql.prepare_cached("delete from blocks where series = ? and level = ? and number < ?")?;
-        earlier.execute(params![self.series_id, self.level.id, block_of(slots.start)])?;
-        let mut later = self.sql.prepare_cached("delete from blocks where series = ? and level = ? and number > ?")?;
-        later.execute(params![self.series_id, self.level.id, block_of(slots.end - 1)])?;
-        Ok(())
+        let earlier_bytes = self.delete(i64::MIN..self.level.block_of(slots.start))?;
+        let later_bytes = self.delete(self.level.block_of(slots.end - 1) + 1..i64::MAX)?;
+        Ok(earlier_bytes + later_bytes)
     }
 
-    /// Rewrites each block that has slots of `buckets` once. `combine` gets a slot, its stored bucket and its new one.
+    /// Deletes the blocks with these `numbers`. Returns the bytes that this has freed.
+    pub(super) fn delete(&self, numbers: Range<i64>) -> Result<i64> {
+        let values = params![self.series_id, self.level.id, numbers.start, numbers.end];
+        let query = "select length(buckets) from blocks where series = ? and level = ? and number >= ? and number < ?";
+        let lengths: Vec<u32> = select_all(self.sql, query, values, |row| row.get(0))?;
+        if !lengths.is_empty() {
+            let delete = "delete from blocks where series = ? and level = ? and number >= ? and number < ?";
+            self.sql.prepare_cached(delete)?.execute(values)?;
+        }
+        Ok(lengths.into_iter().map(|length| stored_bytes(length as usize)).sum())
+    }
+
+    /// Rewrites each block that has slots of `buckets` once. If a slot has a stored bucket, `combine` gets the slot, that
+    /// bucket and the new one. Returns the bytes by which the database has grown.
     fn update(
         &self,
-        buckets: &[(i64, Summary)],
-        mut combine: impl FnMut(i64, Option<Summary>, &Summary) -> Summary,
-    ) -> Result<()> {
-        for buckets in buckets.chunk_by(|(one, _), (next, _)| block_of(*one) == block_of(*next)) {
-            let number = block_of(buckets[0].0);
-            let query = "select buckets from blocks where series = ? and level = ? and number = ?";
-            let key = params![self.series_id, self.level.id, number];
-            let stored: Option<Vec<u8>> = select_one(self.sql, query, key, |row| row.get(0))?;
-            let block = Block { level: self.level, number, bytes: stored.as_deref().unwrap_or_default() };
-            let bytes = block.update(buckets, &mut combine);
-            let write = match stored {
-                Some(_) => "update blocks set buckets = ?4 where series = ?1 and level = ?2 and number = ?3",
-                None => "insert into blocks values (?1, ?2, ?3, ?4)",
-            };
-            self.sql.prepare_cached(write)?.execute(params![self.series_id, self.level.id, number, bytes])?;
+        mut buckets: &[(i64, Summary)],
+        mut combine: impl FnMut(i64, Summary, &Summary) -> Summary,
+    ) -> Result<i64> {
+        let Some((first_slot, _)) = buckets.first() else { return Ok(0) };
+        let mut next_stored = self.first_from(self.level.block_of(*first_slot))?;
+        let mut insert = self.sql.prepare_cached("insert into blocks values (?, ?, ?, ?)")?;
+        let mut added_bytes = 0;
+        while let Some((first_slot, _)) = buckets.first() {
+            let number = self.level.block_of(*first_slot);
+            let end_slot = (number + 1) * self.level.slots_per_block;
+            let (in_block, later) = buckets.split_at(buckets.iter().take_while(|(slot, _)| *slot < end_slot).count());
+            buckets = later;
+
+            // A backlog has many new blocks in a row, and needs no search for each of them.
+            if next_stored.as_ref().is_some_and(|stored| stored.number < number) {
+                next_stored = self.first_from(number)?;
+            }
+            let stored = next_stored.as_ref().filter(|stored| stored.number == number).map(|stored| &*stored.bytes);
+            let block = Block { level: self.level, number, bytes: stored.unwrap_or_default() };
+            let bytes = block.update(in_block, &mut combine);
+            let values = params![self.series_id, self.level.id, number, bytes];
+            added_bytes += stored_bytes(bytes.len());
+            if let Some(stored) = stored {
+                added_bytes -= stored_bytes(stored.len());
+                let update = "update blocks set buckets = ?4 where series = ?1 and level = ?2 and number = ?3";
+                self.sql.prepare_cached(update)?.execute(values)?;
+            } else {
+                insert.execute(values)?;
+            }
         }
-        Ok(())
+        Ok(added_bytes)
     }
+
+    /// Returns the first block with `number` or a higher one.
+    fn first_from(&self, number: i64) -> Result<Option<StoredBlock>> {
+        let query = "select number, buckets from blocks
+                     where series = ? and level = ? and number >= ? order by number limit 1";
+        let key = params![self.series_id, self.level.id, number];
+        select_one(self.sql, query, key, |row| Ok(StoredBlock { number: row.get(0)?, bytes: row.get(1)? }))
+    }
+}
+
+/// Returns the bytes that a block of `length` bytes takes in the database.
+///
+/// SQLite keeps the start of a long row in its table, and the rest in pages of their own. See "Cell Payload Overflow" in
+/// its file format.
+pub fn stored_bytes(length: usize) -> i64 {
+    let row_bytes = length + KEY_BYTES;
+    if row_bytes <= ROW_BYTES_MAX {
+        return row_bytes as i64;
+    }
+    let pages = (row_bytes - ROW_BYTES_MAX).div_ceil(PAGE_BYTES);
+    row_bytes.max(LONG_ROW_START_BYTES + pages * PAGE_BYTES) as i64
 }

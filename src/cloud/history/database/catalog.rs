@@ -117,6 +117,11 @@ impl Catalog<'_> {
         select_all(self.sql, "select * from devices where id > ? order by id limit ?", [id, limit], DeviceRow::from_row)
     }
 
+    pub(super) fn devices_without_series(&self) -> Result<Vec<DeviceRow>> {
+        let query = "select * from devices where not exists (select 1 from series where device = devices.id)";
+        select_all(self.sql, query, [], DeviceRow::from_row)
+    }
+
     pub fn series_names(&self, device_id: i64) -> Result<Vec<String>> {
         select_all(self.sql, "select name from series where device = ?", [device_id], |row| row.get(0))
     }

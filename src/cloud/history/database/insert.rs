@@ -1,19 +1,24 @@
 //! Adds a batch of readings to the database. A new device or series is left out if the quota has no room for it.
 //!
-//! The quota counts devices and series as *entries*. A gateway's *share* is its row in the table `gateways`. It has the
-//! number of its entries, and the *halvings*: how often the size limit has halved the time for which values are kept.
+//! The quota counts devices and series as *entries*. A gateway's *share* is its row in the table `gateways`. It has its
+//! entries and bytes, and the *halvings*: how often the size limit has halved the time for which values are kept.
 
 use std::borrow::Cow;
 
-use rusqlite::{Result, Row, ToSql, params};
+use rusqlite::{Result, ToSql, params};
 
-use super::quota::GatewayShare;
+use super::quota::entries_for;
 use super::repairs::QueuedSeries;
+use super::shares::GatewayShare;
 use super::{Database, select_one};
 use crate::history::batch::{Batch, DeviceBatch, GatewayBatch, LastValue, SeriesBatch};
 use crate::history::level::{self, Level};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
+use tidegate_common::sys::text::shorten;
 use tidegate_readings::steps::{Sample, Summary};
+
+/// The text of an omission is cut here. Only a name with many escapes makes it longer.
+const OMISSION_BYTES_MAX: usize = 320;
 
 /// The statements that change one row. `find` takes the first two values, and the others take all.
 ///
@@ -72,7 +77,8 @@ struct Now {
 impl Database {
     pub fn add(&mut self, batch: &Batch<'_>) -> Result<()> {
         let now = Now { wall_ms: self.clock.unix_ms(), retention_ms: self.retention_clock.now_ms() };
-        for (name, readings) in &batch.gateways {
+        self.quota.set_room(self.bytes_for_quota());
+        for (name, readings) in batch.gateways.iter() {
             self.add_gateway(name, readings, now)?;
         }
         Ok(())
@@ -80,46 +86,54 @@ impl Database {
 
     /// Replaces the buckets of one hour of `series` with those of `samples`, which are sorted and all that it has.
     pub fn replace_hour(&self, series: &QueuedSeries, samples: &[Sample]) -> Result<()> {
-        let halvings = self.load_share(series.names.key().gateway)?.unwrap_or_default().halvings;
+        let gateway = series.names.key().gateway;
+        let halvings = self.shares().get(gateway)?.unwrap_or_default().halvings;
         let now_ms = self.retention_clock.now_ms();
         for (level, buckets) in level::summarize(samples, self.kept_from_ms(Level::MINUTES, halvings, now_ms)) {
             // An expired bucket that stays is still marked as approximate, or lacks samples, so no chart relies on it.
             let kept = if level == Level::HOURS { &buckets } else { self.unexpired(&buckets, level, halvings, now_ms) };
-            self.blocks(series.id, level).replace(kept)?;
+            let added_bytes = self.blocks(series.id, level).replace(kept)?;
+            self.shares().count(gateway, level, added_bytes)?;
         }
         Ok(())
     }
 
     fn add_gateway(&mut self, name: &str, readings: &GatewayBatch<'_>, now: Now) -> Result<()> {
-        let saved_share = self.load_share(name)?;
+        let saved_share = self.shares().get(name)?;
         let is_new = saved_share.is_none();
         if is_new {
             // The quota divides its room between the gateways, so this one counts before its devices are added.
             self.quota.gateways += 1;
         }
         let mut gateway = Gateway { name, share: saved_share.unwrap_or_default() };
-        for (device_name, device) in &readings.devices {
+        for (device_name, device) in readings.devices.iter() {
             self.add_device(&mut gateway, device_name, device, now)?;
         }
         if is_new && gateway.share.entries == 0 {
             // The quota has refused all of its devices, so the gateway gets no row either.
             self.quota.gateways -= 1;
         } else if saved_share != Some(gateway.share) {
-            self.save_share(&gateway)?;
+            self.shares().save(name, &gateway.share)?;
         }
         Ok(())
     }
 
     fn add_device(&mut self, gateway: &mut Gateway<'_>, name: &str, device: &DeviceBatch<'_>, now: Now) -> Result<()> {
         let omission = device.omission.as_ref().map(ToString::to_string);
+        let omission = omission.as_deref().map(|text| shorten(text, OMISSION_BYTES_MAX));
         let future_ms = now.wall_ms + SKEW_MS_MAX;
         let values = params![name, gateway.name, device.seen_ms, device.clock_offset_ms, future_ms, omission];
-        let Some(device_id) = self.upsert(&DEVICE, values, &mut gateway.share, now.wall_ms)? else { return Ok(()) };
+        let entries = entries_for(name.len() + gateway.name.len());
+        let Some(device_id) = self.upsert(&DEVICE, values, entries, &mut gateway.share, now.wall_ms)? else {
+            return Ok(());
+        };
         let kept_from_ms = self.kept_from_ms(Level::HOURS, gateway.share.halvings, now.retention_ms);
         for span in device.activity.spans().iter().filter(|span| span.max_ms >= kept_from_ms) {
-            self.activity(device_id).add(*span)?;
+            gateway.share.count(Level::HOURS, self.activity(device_id).add(*span)?);
+            let first_ms = span.min_ms.max(kept_from_ms);
+            gateway.share.first_ms = Some(gateway.share.first_ms.map_or(first_ms, |known_ms| known_ms.min(first_ms)));
         }
-        for (series_name, series) in &device.series {
+        for (series_name, series) in device.series.iter() {
             self.add_series(&mut gateway.share, device_id, series_name, series, now)?;
         }
         Ok(())
@@ -142,14 +156,17 @@ impl Database {
         let future_ms = now.wall_ms + SKEW_MS_MAX;
         let values =
             params![device_id, name, series.unit, first_ms, at_ms, text, number, series.unit_ms, future_ms, is_state];
-        let Some(series_id) = self.upsert(&SERIES, values, share, now.wall_ms)? else { return Ok(()) };
+        let Some(series_id) = self.upsert(&SERIES, values, entries_for(name.len()), share, now.wall_ms)? else {
+            return Ok(());
+        };
 
         let minutes_from_ms = self.kept_from_ms(Level::MINUTES, share.halvings, now.retention_ms);
         for (level, buckets) in level::summarize(&samples, minutes_from_ms) {
             let kept = self.unexpired(&buckets, level, share.halvings, now.retention_ms);
-            let approximate_slots = self.blocks(series_id, level).merge(kept)?;
+            let merged = self.blocks(series_id, level).merge(kept)?;
+            share.count(level, merged.added_bytes);
             if level == Level::HOURS
-                && let Some(slots) = approximate_slots
+                && let Some(slots) = merged.approximate_slots
             {
                 self.repairs().add(series_id, slots)?;
             }
@@ -173,6 +190,7 @@ impl Database {
         &mut self,
         statements: &Upsert,
         values: &[&dyn ToSql],
+        entries: i64,
         share: &mut GatewayShare,
         now_ms: i64,
     ) -> Result<Option<i64>> {
@@ -180,25 +198,12 @@ impl Database {
             self.sql.prepare_cached(statements.update)?.execute(values)?;
             return Ok(Some(id));
         }
-        if !self.quota.try_admit(share, now_ms) {
+        if !self.quota.has_room_for(share.entries, entries) {
+            share.refused_ms = Some(now_ms);
             return Ok(None);
         }
+        self.quota.entries += entries;
+        share.entries += entries;
         self.sql.prepare_cached(statements.insert)?.insert(values).map(Some)
     }
-
-    pub(super) fn load_share(&self, gateway: &str) -> Result<Option<GatewayShare>> {
-        let query = "select entries, halvings, refused_ms from gateways where name = ?";
-        select_one(&self.sql, query, [gateway], read_share)
-    }
-
-    fn save_share(&self, gateway: &Gateway<'_>) -> Result<()> {
-        let GatewayShare { entries, halvings, refused_ms } = gateway.share;
-        let mut insert = self.sql.prepare_cached("insert or replace into gateways values (?, ?, ?, ?)")?;
-        insert.execute(params![gateway.name, entries, halvings, refused_ms])?;
-        Ok(())
-    }
-}
-
-fn read_share(row: &Row<'_>) -> Result<GatewayShare> {
-    Ok(GatewayShare { entries: row.get(0)?, halvings: row.get(1)?, refused_ms: row.get(2)? })
 }

@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, Result, Row};
 
 use self::activity::DeviceActivity;
@@ -15,6 +16,7 @@ use self::bookmarks::Bookmarks;
 use self::catalog::Catalog;
 use self::quota::Quota;
 use self::repairs::Repairs;
+use self::shares::Shares;
 use super::HistoryError;
 use super::level::Level;
 use tidegate_common::sys::clock::Clock;
@@ -23,7 +25,7 @@ use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_config::history::History as Settings;
 use tidegate_readings::series::SeriesTables;
 
-mod activity;
+pub mod activity;
 mod block_format;
 pub mod blocks;
 mod bookmarks;
@@ -32,6 +34,7 @@ mod insert;
 mod quota;
 pub mod repairs;
 pub mod retention;
+pub mod shares;
 mod tables;
 
 const FILE: &str = "history.db";
@@ -44,14 +47,18 @@ const SERIES_PER_CHANGE: i64 = 100;
 /// Enough for every statement in this module.
 const CACHED_STATEMENTS: usize = 64;
 
-/// The columns are explained at [`quota::GatewayShare`], [`catalog::DeviceRow`], [`catalog::SeriesRow`], in
+/// The columns are explained at [`shares::GatewayShare`], [`catalog::DeviceRow`], [`catalog::SeriesRow`], in
 /// [`block_format`], and at [`repairs::QueuedSeries`].
 const SCHEMA: &str = "
 create table gateways (
   name text primary key,
   entries integer not null,
   halvings integer not null,
-  refused_ms integer
+  refused_ms integer,
+  first_ms integer,
+  minute_bytes integer not null,
+  quarter_hour_bytes integer not null,
+  hour_bytes integer not null
 ) without rowid;
 
 create table devices (
@@ -144,6 +151,8 @@ impl Database {
         }
         let sql = Connection::open(&path)?;
         sql.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        // SQLite 3.55 otherwise compiles a statement such as `number >= ?` again for each value.
+        sql.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         // An exclusive lock needs no shared memory, which a network file system lacks.
         sql.execute_batch("pragma locking_mode = exclusive")?;
 
@@ -158,7 +167,7 @@ impl Database {
             sql.execute_batch(SCHEMA)?;
             sql.execute_batch(&format!("pragma user_version = {VERSION}"))?;
         }
-        let quota = load_quota(&sql, settings.max_bytes)?;
+        let quota = load_quota(&sql)?;
         let tables = Arc::new(tables::load(&sql)?);
         Ok(Self {
             sql,
@@ -200,6 +209,10 @@ impl Database {
 
     pub fn repairs(&self) -> Repairs<'_> {
         Repairs { sql: &self.sql }
+    }
+
+    pub fn shares(&self) -> Shares<'_> {
+        Shares { sql: &self.sql }
     }
 
     pub fn tables(&self) -> Arc<SeriesTables> {
@@ -245,8 +258,8 @@ fn has_tables(sql: &Connection) -> Result<bool> {
     sql.query_row("select count(*) > 0 from sqlite_schema", [], |row| row.get(0))
 }
 
-fn load_quota(sql: &Connection, max_bytes: u64) -> Result<Quota> {
-    let mut quota = Quota::new(max_bytes);
+fn load_quota(sql: &Connection) -> Result<Quota> {
+    let mut quota = Quota::default();
     quota.entries = sql.query_row("select coalesce(sum(entries), 0) from gateways", [], |row| row.get(0))?;
     quota.gateways = sql.query_row("select count(*) from gateways", [], |row| row.get(0))?;
     Ok(quota)

@@ -1,51 +1,39 @@
-//! Limits the number of *entries*, which are devices and series, so that no gateway can crowd out the others. [pure]
+//! Limits the number of *entries*, so that no gateway can crowd out the others. [pure]
 //!
-//! Any gateway may use the first half of the room. The second half is shared equally between the gateways.
+//! A device or series is one entry, or several if its name is long. Any gateway may use the first half of the room. The
+//! second half is shared equally between the gateways.
 
-/// The limit is `history.max_bytes` divided by this.
-const BYTES_PER_ENTRY: u64 = 2048;
+/// The limit is the size that history may have, divided by this. Entries then fill less than a third of it.
+const ROOM_BYTES_PER_ENTRY: u64 = 2048;
+/// Each time that a name has this length, it counts as a further entry. A long name takes pages of its own in each index.
+const NAME_BYTES_PER_ENTRY: usize = 64;
 
 /// The counts of the whole database.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Quota {
     pub entries: i64,
     pub gateways: i64,
     entries_max: i64,
 }
 
-/// A gateway's row in the table `gateways`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GatewayShare {
-    pub entries: i64,
-    /// How often the size limit has halved the time for which this gateway's values are kept.
-    pub halvings: i64,
-    /// When a new entry of this gateway was last refused, in Unix milliseconds.
-    pub refused_ms: Option<i64>,
+/// Returns the entries for a device or series whose names have `name_bytes`.
+pub fn entries_for(name_bytes: usize) -> i64 {
+    1 + (name_bytes / NAME_BYTES_PER_ENTRY) as i64
 }
 
 impl Quota {
-    /// Returns the quota of an empty database that may grow to `max_bytes`.
-    pub fn new(max_bytes: u64) -> Self {
-        Self { entries: 0, gateways: 0, entries_max: (max_bytes / BYTES_PER_ENTRY).cast_signed() }
+    /// Sets the limit for a database that may grow to `bytes`. The entries beyond it stay.
+    pub fn set_room(&mut self, bytes: u64) {
+        self.entries_max = (bytes / ROOM_BYTES_PER_ENTRY).cast_signed();
     }
 
-    /// Counts a new entry of a gateway, and returns `true`. If there is no room, records the refusal instead.
-    pub fn try_admit(&mut self, share: &mut GatewayShare, now_ms: i64) -> bool {
-        if !self.has_room_for(share) {
-            share.refused_ms = Some(now_ms);
-            return false;
-        }
-        self.entries += 1;
-        share.entries += 1;
-        true
-    }
-
-    fn has_room_for(&self, share: &GatewayShare) -> bool {
+    /// Returns whether a gateway that has `held` entries may get `added` more.
+    pub fn has_room_for(&self, held: i64, added: i64) -> bool {
         let half = self.entries_max / 2;
-        if self.entries < half {
+        if self.entries + added <= half {
             return true;
         }
         let equal_share = half / self.gateways.max(1);
-        self.entries < self.entries_max && share.entries < equal_share
+        self.entries + added <= self.entries_max && held + added <= equal_share
     }
 }

@@ -1,7 +1,7 @@
 //! Deletes expired values, and keeps the database within its size limit.
 //!
-//! When the database is full, the gateways with the most values keep them for half as long. Each gateway's row counts
-//! these *halvings*. They are undone one by one when there is room again.
+//! When the database is full, the gateway that uses most of it keeps its values for half as long. Each gateway's row
+//! counts these *halvings*. They are undone one by one when there is room again.
 //!
 //! *Trimming* deletes expired values, a few series at a time. A *round* of it visits every series once. The quota
 //! limits the number of *entries*, which are devices and series.
@@ -11,10 +11,12 @@
 use std::fs;
 use std::ops::Range;
 
-use rusqlite::{Result, Row};
+use rusqlite::{Result, Row, params};
 
+use super::quota::entries_for;
 use super::{Database, FILE, select_all};
 use crate::history::level::{DAY_MS, Level};
+use crate::store::forecast::history::{self as limit, HALVINGS_MAX};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::files;
 use tidegate_common::sys::retention_clock::ClockJump;
@@ -26,10 +28,9 @@ pub const CROWDED_MS: i64 = DAY_MS;
 const UNUSED_MS: i64 = 7 * DAY_MS;
 /// Number of series that one call trims. Queries can run between two calls.
 const SERIES_PER_TRIM: i64 = 500;
-/// After this many halvings, five years have become five hours.
-const HALVINGS_MAX: i64 = 13;
-/// History may use this much even on a full disk.
-const DISK_BYTES_MIN: u64 = 1 << 20;
+/// Without `history.max_bytes`, the quota grows with the disk only up to this size, which allows four million entries.
+/// One gateway's names would otherwise slow down the lists of all.
+const QUOTA_BYTES_DEFAULT_MAX: u64 = 8 << 30;
 
 /// Whether a round of trimming has visited every series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +78,7 @@ impl Database {
         self.last_trimmed_id = last.id;
         for series in &next {
             if self.has_expired(series, now_ms)? {
-                self.delete_series(series)?;
+                self.delete_series(series.id, &series.gateway)?;
             } else {
                 self.delete_old_values(series, cause, now_ms)?;
             }
@@ -87,26 +88,40 @@ impl Database {
 
     /// Returns the bytes in use, divided by those that history may use.
     pub fn fill_ratio(&self) -> Result<f64> {
-        let query = "select (page_count - freelist_count) * page_size
-                     from pragma_page_count, pragma_freelist_count, pragma_page_size";
-        let used_bytes: i64 = self.sql.query_row(query, [], |row| row.get(0))?;
-        let allowed_bytes = self.settings.max_bytes.min(self.disk_allowance());
-        Ok(used_bytes as f64 / allowed_bytes as f64)
+        Ok(self.used_bytes()? as f64 / self.allowed_bytes() as f64)
     }
 
-    /// Halves the time for which the gateways with the most values keep them, and starts a new round of trimming.
-    /// Returns `false` if no gateway's time can be halved again.
+    pub fn used_bytes(&self) -> Result<i64> {
+        let query = "select (page_count - freelist_count) * page_size
+                     from pragma_page_count, pragma_freelist_count, pragma_page_size";
+        self.sql.prepare_cached(query)?.query_row([], |row| row.get(0))
+    }
+
+    /// Returns the size that history may have now.
+    pub fn allowed_bytes(&self) -> u64 {
+        let file_bytes = fs::metadata(self.dir.join(FILE)).map_or(0, |file| file.len());
+        // Unknown free space sets no limit. The half keeps the sum from overflowing.
+        let free_bytes = files::free_bytes(&self.dir).unwrap_or(u64::MAX / 2);
+        limit::allowed_bytes(self.settings.max_bytes, file_bytes, free_bytes)
+    }
+
+    /// Halves the time for which the gateways with the most bytes keep their values, and starts a new round of trimming.
+    /// Returns `false` if no gateway has values left.
     pub fn halve_retention(&mut self) -> Result<bool> {
-        // A gateway's values grow with its entries, and each halving leaves half. `1.0 *` avoids an integer division.
-        let estimated_values = "1.0 * entries / (1 << halvings)";
-        let can_halve = "halvings < ?1";
-        let most_values = format!("select max({estimated_values}) from gateways where {can_halve}");
-        let update = format!(
-            "update gateways set halvings = halvings + 1 where {can_halve} and {estimated_values} > ({most_values}) / 2"
-        );
+        let mut shares = self.shares().all()?;
+        shares.retain(|(_, share)| share.halvings < HALVINGS_MAX && share.value_bytes() > 0);
+        let Some(most_bytes) = shares.iter().map(|(_, share)| share.bytes()).max() else { return Ok(false) };
+        let now_ms = self.retention_clock.now_ms();
+        for (gateway, mut share) in shares {
+            if limit::is_among_largest(share.bytes() as f64, most_bytes as f64) {
+                share.halvings += 1;
+                let kept_from_ms = self.kept_from_ms(Level::HOURS, share.halvings, now_ms);
+                share.first_ms = share.first_ms.max(Some(kept_from_ms.min(now_ms)));
+                self.shares().save(&gateway, &share)?;
+            }
+        }
         self.last_trimmed_id = 0;
-        let affected_gateways = self.sql.execute(&update, [HALVINGS_MAX])?;
-        Ok(affected_gateways > 0)
+        Ok(true)
     }
 
     /// Undoes one halving for every gateway.
@@ -131,28 +146,29 @@ impl Database {
 
     /// Returns the time from which the hours of `gateway` are kept.
     pub fn hours_kept_from_ms(&self, gateway: &str) -> Result<i64> {
-        let halvings = self.load_share(gateway)?.unwrap_or_default().halvings;
+        let halvings = self.shares().get(gateway)?.unwrap_or_default().halvings;
         Ok(self.kept_from_ms(Level::HOURS, halvings, self.retention_clock.now_ms()))
     }
 
     /// Returns the start of the oldest step that `level` keeps, for a gateway with this many `halvings`.
     pub(super) fn kept_from_ms(&self, level: Level, halvings: i64, now_ms: i64) -> i64 {
-        let kept_ms = level.kept_ms.min(self.keep_for_ms()) >> halvings;
-        level.slot_at(now_ms - kept_ms) * level.step_ms
+        match limit::kept_ms(self.longest_kept_ms(level), halvings) {
+            Some(kept_ms) => level.slot_at(now_ms - kept_ms) * level.step_ms,
+            None => i64::MAX,
+        }
+    }
+
+    /// Returns the time for which `level` is kept while there is room.
+    pub fn longest_kept_ms(&self, level: Level) -> i64 {
+        level.kept_ms.min(self.keep_for_ms())
+    }
+
+    pub(super) fn bytes_for_quota(&self) -> u64 {
+        self.allowed_bytes().min(self.settings.max_bytes.unwrap_or(QUOTA_BYTES_DEFAULT_MAX))
     }
 
     fn keep_for_ms(&self) -> i64 {
         self.settings.keep_for.as_millis().try_into().unwrap_or(i64::MAX)
-    }
-
-    /// Returns how much of the disk history may use: a quarter of the space that nobody else uses.
-    fn disk_allowance(&self) -> u64 {
-        let file_bytes = fs::metadata(self.dir.join(FILE)).map_or(0, |file| file.len());
-        // Unknown free space sets no limit. The half keeps the sum from overflowing.
-        let free_bytes = files::free_bytes(&self.dir).unwrap_or(u64::MAX / 2);
-        let quarter = (file_bytes + free_bytes) / 4;
-        // The file never shrinks, so its pages stay usable on a disk that others have filled.
-        quarter.max(file_bytes).max(DISK_BYTES_MIN)
     }
 
     fn has_expired(&self, series: &SeriesToTrim, now_ms: i64) -> Result<bool> {
@@ -175,43 +191,66 @@ impl Database {
         let kept_ms = |level| -> Range<i64> {
             let from_ms = self.kept_from_ms(level, series.halvings, now_ms);
             if cause == TrimCause::Size && series.halvings > 0 {
-                from_ms..self.clock.unix_ms() + (now_ms - from_ms) + 1
+                from_ms..(self.clock.unix_ms() + 1).saturating_add(now_ms.saturating_sub(from_ms).max(0))
             } else {
                 from_ms..i64::MAX
             }
         };
         for level in Level::ALL {
-            self.blocks(series.id, level).keep_only(&kept_ms(level))?;
+            let freed_bytes = self.blocks(series.id, level).keep_only(&kept_ms(level))?;
+            self.shares().count(&series.gateway, level, -freed_bytes)?;
         }
-        self.activity(series.device_id).keep_only(&kept_ms(Level::HOURS))
+        let freed_bytes = self.activity(series.device_id).keep_only(&kept_ms(Level::HOURS))?;
+        self.shares().count(&series.gateway, Level::HOURS, -freed_bytes)
     }
 
-    fn delete_series(&mut self, series: &SeriesToTrim) -> Result<()> {
-        self.sql.execute("delete from blocks where series = ?", [series.id])?;
-        self.sql.execute("delete from series where id = ?", [series.id])?;
-        self.repairs().remove(series.id)?;
-        self.release_entry(&series.gateway)
+    pub(super) fn delete_series(&mut self, id: i64, gateway: &str) -> Result<()> {
+        for level in Level::ALL {
+            let freed_bytes = self.blocks(id, level).delete(i64::MIN..i64::MAX)?;
+            self.shares().count(gateway, level, -freed_bytes)?;
+        }
+        self.repairs().remove(id)?;
+        let name: String =
+            self.sql.query_row("delete from series where id = ? returning name", [id], |row| row.get(0))?;
+        self.release_entries(gateway, name.len())
+    }
+
+    /// The device must have no series.
+    pub(super) fn delete_device(&mut self, id: i64, gateway: &str) -> Result<()> {
+        self.delete_activity(id, gateway)?;
+        let name: String =
+            self.sql.query_row("delete from devices where id = ? returning name", [id], |row| row.get(0))?;
+        self.release_entries(gateway, name.len() + gateway.len())
+    }
+
+    fn delete_activity(&self, device_id: i64, gateway: &str) -> Result<()> {
+        let freed_bytes = self.activity(device_id).keep_only(&(i64::MAX..i64::MAX))?;
+        self.shares().count(gateway, Level::HOURS, -freed_bytes)
     }
 
     fn delete_unused_devices_and_gateways(&mut self, now_ms: i64) -> Result<()> {
-        let delete = "delete from devices
-                      where seen_ms < ? and not exists (select 1 from series where device = devices.id)
-                      returning id, gateway";
-        let deleted: Vec<(i64, String)> =
-            select_all(&self.sql, delete, [now_ms - UNUSED_MS], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        for (id, gateway) in deleted {
-            self.sql.execute("delete from activity where device = ?", [id])?;
-            self.release_entry(&gateway)?;
+        for device in self.catalog().devices_without_series()? {
+            if device.seen_ms < now_ms - UNUSED_MS {
+                self.delete_device(device.id, &device.gateway)?;
+            } else {
+                // The quota may refuse all series of a device that goes on sending, and nothing else trims its activity.
+                self.delete_activity(device.id, &device.gateway)?;
+            }
         }
+        self.delete_unused_gateways()
+    }
+
+    pub(super) fn delete_unused_gateways(&mut self) -> Result<()> {
         let deleted_gateways = self.sql.execute("delete from gateways where entries <= 0", [])?;
         self.quota.gateways -= deleted_gateways as i64;
         Ok(())
     }
 
-    /// Returns the room of a deleted device or series to the quota.
-    fn release_entry(&mut self, gateway: &str) -> Result<()> {
-        self.quota.entries -= 1;
-        self.sql.execute("update gateways set entries = entries - 1 where name = ?", [gateway])?;
+    /// Returns the room of a deleted device or series to the quota. Its names had `name_bytes`.
+    fn release_entries(&mut self, gateway: &str, name_bytes: usize) -> Result<()> {
+        let entries = entries_for(name_bytes);
+        self.quota.entries -= entries;
+        self.sql.execute("update gateways set entries = entries - ? where name = ?", params![entries, gateway])?;
         Ok(())
     }
 }

@@ -113,10 +113,8 @@ impl<'e> StoredEvent<'e> {
 
     /// Returns all times by which a query may look for the event or its readings.
     pub fn reading_times(&self, time: Timestamp) -> TimeSpan {
-        let view = self.view(time);
-        let mut span = TimeSpan::at(view.placed_time().unix_ms());
-        series::for_each_reading(&view, &mut |reading| span.include(TimeSpan::at(reading.time.unix_ms())));
-        span
+        let span = series::time_span(&self.view(time));
+        TimeSpan { min_ms: span.start().unix_ms(), max_ms: span.end().unix_ms() }
     }
 
     /// Returns the gateway, which is empty for an event of another producer.

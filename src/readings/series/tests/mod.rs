@@ -51,7 +51,28 @@ fn readings_and_omission(ty: &str, attributes: &str, data: &str) -> (Vec<String>
         }
         found.push(description);
     });
+    check_shortcuts(&event);
     (found, omission)
+}
+
+/// Checks that the faster ways to the times and to some of the series agree with all readings of `event`.
+fn check_shortcuts(event: &EventView<'_>) {
+    let mut all = Vec::new();
+    let mut span = event.placed_time()..=event.placed_time();
+    let omission = for_each_reading(event, &mut |reading| {
+        all.push((reading.series.to_owned(), format!("{reading:?}")));
+        span = reading.time.min(*span.start())..=reading.time.max(*span.end());
+    });
+    assert_eq!(time_span(event), span);
+
+    let last_series = all.last().map_or("none", |(series, _)| series);
+    for pattern in [last_series, "*t*"] {
+        let mut found = Vec::new();
+        let mut collect = |reading: Reading<'_>| found.push(format!("{reading:?}"));
+        assert_eq!(for_each_reading_of(event, Wanted::of(Some(pattern)), &mut collect), omission);
+        let expected = all.iter().filter(|(series, _)| tidegate_common::event::pattern::matches(pattern, series));
+        assert!(found.iter().eq(expected.map(|(_, reading)| reading)), "{pattern}: {found:?}");
+    }
 }
 
 #[test]

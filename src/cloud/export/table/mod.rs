@@ -11,9 +11,11 @@ use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::parser::parse_message_type;
 
-use tidegate_api::exports::spreadsheet_text;
-use tidegate_common::event::Timestamp;
 use tidegate_readings::series::{Reading, SeriesKey, TimeQuality, Value};
+
+pub use self::csv::Csv;
+
+mod csv;
 
 /// Every reader understands microseconds and signed types.
 const SCHEMA: &str = "message reading {
@@ -72,47 +74,6 @@ pub trait Table {
     fn add(&mut self, row: Row<'_>) -> io::Result<()>;
 
     fn finish(self) -> io::Result<()>;
-}
-
-pub struct Csv<W: Write>(csv::Writer<W>);
-
-impl<W: Write> Csv<W> {
-    pub fn new(out: W) -> io::Result<Self> {
-        let mut writer = csv::Writer::from_writer(out);
-        writer.write_record(["time", "gateway", "device", "series", "value", "text", "unit", "time_quality"])?;
-        Ok(Self(writer))
-    }
-
-    fn write_text(&mut self, text: &str) -> csv::Result<()> {
-        self.0.write_field(spreadsheet_text(text).as_bytes())
-    }
-}
-
-impl<W: Write> Table for Csv<W> {
-    fn add(&mut self, row: Row<'_>) -> io::Result<()> {
-        self.0.write_field(format_time(row.time_us))?;
-        self.write_text(row.gateway)?;
-        self.write_text(row.device)?;
-        self.write_text(row.series)?;
-        // `{:?}` writes 21 as 21.0, so that no reader takes the column for integers.
-        self.0.write_field(row.value.map(|value| format!("{value:?}")).unwrap_or_default())?;
-        self.write_text(row.text)?;
-        self.write_text(row.unit)?;
-        self.write_text(row.time_quality)?;
-        // A record without further fields ends the line.
-        Ok(self.0.write_record(None::<&[u8]>)?)
-    }
-
-    fn finish(mut self) -> io::Result<()> {
-        self.0.flush()
-    }
-}
-
-/// Always writes six decimal places, because readers guess one format for the whole column.
-fn format_time(unix_us: i64) -> String {
-    let whole_second = Timestamp::from_unix_ms(unix_us.div_euclid(1_000_000) * 1000).to_string();
-    let date_and_time = whole_second.get(.."2026-01-31T12:00:00".len()).unwrap_or_default();
-    format!("{date_and_time}.{:06}Z", unix_us.rem_euclid(1_000_000))
 }
 
 pub struct Parquet<W: Write + Send> {
