@@ -12,6 +12,7 @@ pub mod alerts;
 pub mod audit;
 pub mod descriptions;
 pub mod documents;
+pub mod erasures;
 pub mod exports;
 pub mod gateways;
 pub mod history;

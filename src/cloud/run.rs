@@ -14,6 +14,7 @@ use crate::fleet::{self, Control};
 use crate::keeper::Keeper;
 use crate::replay::Replays;
 use crate::store::dead_letters::DeadLetters;
+use crate::store::erasure::{Erasures, eraser};
 use crate::store::lane_monitor::{LaneMonitor, LaneStatus, blocking_problem};
 use crate::store::metrics::{CloudMetrics, StoringCollector};
 use crate::store::observer::Observers;
@@ -127,13 +128,18 @@ pub fn start(
     let retention_clock = Arc::new(RetentionClock::open(&config.cloud.data_dir, clock.clone()));
     retention::watch_clock(tasks, retention_clock.clone(), monitors.first().cloned());
     let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
-    let replays = Replays::new(tasks, config, control.senders.clone(), &clock)?;
+    let erasures = &control.erasures.erasures;
+    let replays = Replays::new(tasks, config, control.senders.clone(), erasures.clone(), &clock)?;
     let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
     let tls = load_tls(tasks, config, &clock, metrics)?;
     metrics.register(|r| r.register_collector(Box::new(StoringCollector(monitors.clone()))));
     let cloud_metrics = CloudMetrics::new(metrics);
     let live = LiveStream::new(config.http.max_listeners, metrics);
     tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
+    tasks.spawn_contained(
+        "live stream erasures",
+        live.clone().follow_erasures(erasures.clone(), tasks.stopping().clone()),
+    );
     let keeper = Keeper::start(tasks, config, control.clone(), monitors.clone(), clock.clone())?;
     let sinks = SinkStarter {
         tasks,
@@ -143,6 +149,7 @@ pub fn start(
         monitors: &monitors,
         metrics: &cloud_metrics,
         senders: &control.senders,
+        erasures,
         live: &live,
     };
     for sink in &config.sinks {
@@ -204,6 +211,7 @@ struct SinkStarter<'s> {
     monitors: &'s Arc<[LaneMonitor]>,
     metrics: &'s CloudMetrics,
     senders: &'s Senders,
+    erasures: &'s Erasures,
     live: &'s LiveStream,
 }
 
@@ -219,6 +227,8 @@ impl SinkStarter<'_> {
             self.start_lane(sink, lane, consume, lock)?;
         }
         retention::start(self.tasks, sink, self.monitors, self.retention_clock);
+        let locks = uploaded_lanes.iter().map(|(monitor, _, lock)| (&**monitor.lane(), lock.clone())).collect();
+        eraser::start(self.tasks, sink, locks, &self.config.cloud.data_dir, self.erasures);
         if let Sink::Files(files) = sink {
             if !files.shared {
                 let lanes = uploaded_lanes.iter().map(|(monitor, _, lock)| (monitor.clone(), lock.clone())).collect();
@@ -261,6 +271,7 @@ impl SinkStarter<'_> {
             monitor: monitor.clone(),
             metrics: self.metrics.of((&*lane.name, sink.name())),
             senders: self.senders.clone(),
+            erasures: self.erasures.clone(),
             dead_letters: None,
             stopping: self.tasks.stopping().clone(),
             writer_failed: CancellationToken::new(),

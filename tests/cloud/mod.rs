@@ -7,6 +7,7 @@ mod clickhouse;
 mod console;
 mod contiguity;
 mod crashes;
+mod erasure;
 mod failover;
 mod files;
 pub mod history;

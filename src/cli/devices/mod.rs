@@ -5,6 +5,7 @@
 mod central;
 mod command;
 mod edit;
+mod erase;
 mod labels;
 mod modbus;
 mod series;
@@ -65,6 +66,9 @@ pub enum DevicesCommand {
     /// Give series a label, unit or scale, or mark them as counters
     #[command(subcommand, after_long_help = series::AFTER)]
     Series(series::SeriesCommand),
+    /// Erase the stored data of a device, or of all devices of a gateway
+    #[command(after_long_help = erase::AFTER)]
+    Erase(erase::EraseArgs),
     /// Send, list or cancel commands for devices
     #[command(subcommand)]
     Command(command::Action),
@@ -182,6 +186,7 @@ pub fn run(command: &DevicesCommand) -> ExitCode {
         DevicesCommand::Credentials(command) => exit_code(manage_credentials(command)),
         DevicesCommand::Set(args) => exit_code(labels::set(args)),
         DevicesCommand::Series(command) => exit_code(series::run(command)),
+        DevicesCommand::Erase(args) => exit_code(erase::run(args)),
         DevicesCommand::Command(action) => command::run(action),
         DevicesCommand::Modbus(command) => exit_code(modbus::run(command)),
     }

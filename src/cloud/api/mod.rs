@@ -60,6 +60,7 @@ mod access_control;
 mod audit;
 mod body;
 mod descriptions;
+mod erasures;
 mod fleet;
 mod forecast;
 mod history;
@@ -356,7 +357,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
         ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             shared.control.replica.is_starting()
         }
-        ["descriptions" | "export"] | ["alerts", "rules" | "receivers" | "dry-run"] => {
+        ["descriptions" | "erasures" | "export"] | ["alerts", "rules" | "receivers" | "dry-run"] => {
             shared.control.replica.is_starting()
         }
         _ => false,
@@ -404,6 +405,7 @@ async fn dispatch<B: Buf>(
         }
         ["forecast"] => Box::pin(forecast::handle(&shared.keeper)).await,
         ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, &body.bytes)).await,
+        ["erasures"] => Box::pin(erasures::handle(shared, authorized, &body.bytes)).await,
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await

@@ -13,8 +13,8 @@ use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use tidegate_api::operators::Role;
 use tidegate_api::{
-    List, Page, ProblemDocument, alerts, audit, descriptions, documents, exports, gateways, history, in_use, members,
-    models, operators, replays, requests, rollouts, rules, status,
+    List, Page, ProblemDocument, alerts, audit, descriptions, documents, erasures, exports, gateways, history, in_use,
+    members, models, operators, replays, requests, rollouts, rules, status,
 };
 use tidegate_common::openapi::{self, AddSchema, reference};
 use tidegate_fleet::artifact::envelope::WireEnvelope;
@@ -89,6 +89,11 @@ fn event_operations() -> Vec<Operation> {
             .returns_media(200, "*/*"),
         Operation::new("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is")
             .returns::<exports::Progress>(200),
+        Operation::new("GET /v1/erasures", "Lists the erasures with their progress, and what they cannot reach")
+            .returns::<erasures::ErasureList>(200),
+        Operation::new("POST /v1/erasures", "Erases the stored data of a gateway or a device, for good")
+            .takes::<erasures::ErasureRequest>()
+            .returns::<erasures::Erasure>(201),
     ]
 }
 

@@ -105,7 +105,7 @@ mod tests {
     fn replays() -> Replays {
         let config = CloudConfig::default();
         let senders = crate::store::senders::Senders::new(&config, Clock::system()).unwrap();
-        Replays::new(&Tasks::new(), &config, senders, &Clock::system()).unwrap()
+        Replays::new(&Tasks::new(), &config, senders, Default::default(), &Clock::system()).unwrap()
     }
 
     fn whole_lane() -> ReplayRequest {

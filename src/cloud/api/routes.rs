@@ -92,6 +92,8 @@ pub static ROUTES: &[Route] = &[
     post("/v1/alerts/dry-run", DESCRIPTIONS_BYTES_MAX),
     view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", PATHS]),
     view("/v1/exports/{export}", &[]),
+    view("/v1/erasures", &["id"]),
+    change(Admin, "POST", "/v1/erasures", BodyKind::Json(ACTION_BYTES_MAX)),
     view("/v1/alerts", &[]),
     change(Operator, "POST", "/v1/alerts/test", BodyKind::Nothing),
     post("/v1/alerts/ack", ACTION_BYTES_MAX),

@@ -129,9 +129,10 @@ impl Job {
             devices: device.as_ref().map(std::slice::from_ref),
             ranges_ms: Some(std::slice::from_ref(&range_ms)),
         };
+        let erased = self.keeper.erasures().current();
         let mut visit_if_matching = |event: &StoredEvent<'_>, time| {
             self.body.ensure_not_interrupted()?;
-            if self.matches(event) { visit(event, time) } else { Ok(()) }
+            if self.matches(event) && !erased.covers(event, time) { visit(event, time) } else { Ok(()) }
         };
         match &self.source {
             Source::Files(sink) => self.read_files(sink, selection, visit_if_matching),

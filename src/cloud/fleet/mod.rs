@@ -62,7 +62,7 @@ use self::rollouts::election::Election;
 use self::rollouts::operator_requests::RolloutRequests;
 use self::rollouts::sender::Sender;
 use self::rollouts::uploads::DocumentUploads;
-use self::topics::{ControlTopics, Replica, TopicInputs};
+use self::topics::{ControlTopics, ErasuresTopic, Replica, TopicInputs};
 pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, TopicState};
 use self::views::Views;
 use self::views::metrics::FleetGauges;
@@ -90,6 +90,7 @@ pub struct Control {
     pub(crate) requests: Arc<GatewayRequests>,
     pub(crate) device_lists: Arc<DeviceLists>,
     pub(crate) descriptions: Arc<DescriptionsTopic>,
+    pub(crate) erasures: Arc<ErasuresTopic>,
     pub(crate) models: Models,
     pub(crate) views: Arc<Views>,
     pub(crate) model_views: Arc<ModelViews>,
@@ -144,6 +145,7 @@ impl Control {
             );
         }
         tasks.spawn_contained("control trust bundle", BundleSender::new(&topics, requests.clone()).run(stop.clone()));
+        tasks.spawn_contained("control erasures", topics.erasures.clone().maintain(stop.clone()));
         let gauges = FleetGauges::register(topics.replica.clone(), metrics);
         tasks.spawn_contained("control permissions", permissions.clone().run(stop.clone()));
         tasks.spawn_contained("control tag secrets", tag_secrets::run(topics.keys.clone(), stop.clone()));
@@ -165,6 +167,7 @@ impl Control {
             requests,
             device_lists,
             descriptions: topics.descriptions.clone(),
+            erasures: topics.erasures.clone(),
             views,
             model_views: Arc::new(ModelViews::new(&topics, &models)),
             models,

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use super::batch::Batch;
 use super::database::retention::{TrimCause, TrimRound};
 use super::database::{self, Database};
+use super::erasure::Eraser;
 use super::{History, HistoryError, repair};
+use crate::store::erasure::ErasureSet;
 use crate::store::stored::follow::{Bookmark, Consumer, LaneFollower};
 use crate::store::stored::{self, StoredEvent, StoredFile, listing};
 use tidegate_common::event::Timestamp;
@@ -97,6 +99,7 @@ struct LaneReader<'r, 'f> {
     follower: &'r mut Follower<'f>,
     dir: &'r Path,
     batch: Batch<'r>,
+    erased: Arc<ErasureSet>,
     /// The latest time at which an event can have been stored.
     stored_ms_max: i64,
     /// Whether readings have been added to the database since the bookmark was saved.
@@ -122,7 +125,9 @@ impl<'f> Follower<'f> {
     fn follow(mut self, backoff: &mut Backoff) -> Result<(), HistoryError> {
         self.history.open_database()?;
         self.tables = self.history.with_database(|database| Ok(database.tables()))?;
+        let mut eraser = Eraser::default();
         loop {
+            eraser.run_if_due(self.history)?;
             self.apply_new_tables()?;
             if self.poll()?.is_continue() {
                 self.repair_if_due()?;
@@ -210,7 +215,8 @@ impl<'f> Follower<'f> {
         let tables = self.tables.clone();
         let before = lane.bookmark.clone();
         let batch = Batch::new(&tables);
-        let mut reader = LaneReader { follower: self, dir: &dir, batch, stored_ms_max, has_added: false };
+        let erased = self.history.stored.erasures.current();
+        let mut reader = LaneReader { follower: self, dir: &dir, batch, erased, stored_ms_max, has_added: false };
         let flow = lane.follower.poll(&mut lane.bookmark, &mut reader)?;
         if lane.bookmark != before {
             reader.save(&lane.bookmark)?;
@@ -307,6 +313,9 @@ impl Consumer for LaneReader<'_, '_> {
     type Error = HistoryError;
 
     fn take(&mut self, event: &StoredEvent<'_>, time: Timestamp, stored_ms: i64) -> Result<(), HistoryError> {
+        if self.erased.covers(event, time) {
+            return Ok(());
+        }
         self.batch.add(event, time, stored_ms.min(self.stored_ms_max));
         if self.batch.is_full() { self.add_batch() } else { Ok(()) }
     }

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use self::axis::AxisError;
 use self::database::Database;
+use crate::store::erasure::Erasures;
 use crate::store::stored::FileError;
 use crate::store::stored::scan::StoredEvents;
 use tidegate_api::history::Progress;
@@ -29,6 +30,7 @@ pub mod batch;
 mod chart;
 mod database;
 mod drawing;
+mod erasure;
 pub mod follower;
 mod level;
 mod name_map;
@@ -94,6 +96,13 @@ impl History {
             progress: Mutex::default(),
             wanted_tables: Mutex::default(),
         }
+    }
+
+    /// Makes history carry out `erasures`, and leave out the stored events that they cover.
+    pub fn with_erasures(self, erasures: Erasures) -> Self {
+        let mut stored = StoredEvents::new(self.stored.dir().to_owned());
+        stored.erasures = erasures;
+        Self { stored: Arc::new(stored), ..self }
     }
 
     /// Sets the `[[series]]` tables. They apply once the follower has noticed them, usually within a second.

@@ -67,7 +67,9 @@ impl Candidate {
         files::create_dir_durable(&self.dir)?;
         let Some(lock) = DirLock::take(&self.dir)? else { return Ok(None) };
         let topic = self.descriptions.clone();
-        let services = Services::open(&self.dir, &self.sink_dir, self.keeper.config(), self.keeper.clock(), topic);
+        let keeper = &self.keeper;
+        let erasures = keeper.erasures().clone();
+        let services = Services::open(&self.dir, &self.sink_dir, keeper.config(), keeper.clock(), topic, erasures);
         Ok(Some((services, lock)))
     }
 

@@ -18,6 +18,7 @@ use self::services::Services;
 use crate::alerts::Conditions;
 use crate::fleet::Control;
 use crate::history::History;
+use crate::store::erasure::Erasures;
 use crate::store::lane_monitor::LaneMonitor;
 use crate::topics::TopicError;
 use tidegate_common::sys::clock::Clock;
@@ -46,6 +47,7 @@ pub struct Keeper(Arc<Inner>);
 struct Inner {
     config: CloudConfig,
     clock: Clock,
+    erasures: Erasures,
     role: Mutex<Role>,
     answer_permits: Arc<Semaphore>,
     relay: Relay,
@@ -72,6 +74,7 @@ impl Keeper {
         let keeper = Self(Arc::new(Inner {
             config: config.clone(),
             clock,
+            erasures: control.erasures.erasures.clone(),
             role: Mutex::new(Role::NotKeeper),
             answer_permits: Arc::new(Semaphore::new(ANSWERS_MAX)),
             relay,
@@ -101,6 +104,10 @@ impl Keeper {
 
     pub fn clock(&self) -> &Clock {
         &self.0.clock
+    }
+
+    pub fn erasures(&self) -> &Erasures {
+        &self.0.erasures
     }
 
     /// Returns the history if this process is the keeper.

@@ -33,6 +33,8 @@ pub enum Question {
     Watched(Vec<Rule>),
     /// Tries these rules on the stored events.
     DryRun(Vec<Rule>),
+    /// Asks how far the erasures have come in these places.
+    Erasures(Vec<String>),
     Alerts,
     /// Stops the repeats of alerts in the name of the operator `by`.
     Acknowledge {

@@ -2,6 +2,7 @@
 //!
 //! The *keeper* is the one cloud process that runs them. The *follower* is history's thread, which reads the sink.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use crate::alerts::{Alerts, Conditions};
 use crate::fleet::DescriptionsTopic;
 use crate::history::History;
 use crate::history::follower::{self, StopSignal};
+use crate::store::erasure::{Erasures, HISTORY, PlaceProgress};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::DirLock;
 use tidegate_common::sys::tasks;
@@ -43,11 +45,12 @@ impl Services {
         config: &CloudConfig,
         clock: &Clock,
         topic: Arc<DescriptionsTopic>,
+        erasures: Erasures,
     ) -> Self {
         let history = History::new(dir.to_owned(), sink_dir.to_owned(), config.history.clone(), clock.clone());
         let alerts = Alerts::open(dir, sink_dir, clock.clone());
         alerts.configure(&topic);
-        let history = Arc::new(history);
+        let history = Arc::new(history.with_erasures(erasures));
         let described = DescribedHistory::new(history.clone(), topic, clock.clone());
         described.update_tables();
         Self { history, described, alerts: Arc::new(alerts) }
@@ -94,6 +97,7 @@ impl Services {
             Question::Tables(question) => Answer::of(&self.described.follow_change(question)?),
             Question::Watched(rules) => Answer::of(&self.described.count_watched(&rules)?),
             Question::DryRun(rules) => Answer::of(&self.described.dry_run(&rules)?),
+            Question::Erasures(places) => Answer::of(&self.erasure_progress(places)),
             Question::Alerts => {
                 self.alerts.configure(&self.described.topic);
                 Answer::of(&self.alerts.view())
@@ -110,6 +114,18 @@ impl Services {
                 None => Err(AnswerError::UnknownSilence(id)),
             },
         }
+    }
+
+    fn erasure_progress(&self, places: Vec<String>) -> BTreeMap<String, PlaceProgress> {
+        let mut all = BTreeMap::new();
+        for place in places {
+            let mut progress = self.history.stored().erasures.progress(&place);
+            if place == HISTORY {
+                progress.problem = self.history.progress().problem.or(progress.problem);
+            }
+            all.insert(place, progress);
+        }
+        all
     }
 
     /// Starts the thread that follows the sink, and returns a channel that closes when the thread ends.

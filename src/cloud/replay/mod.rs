@@ -23,6 +23,7 @@ use self::request::{PlanError, ReplayPlan};
 pub use self::request::{ReplayRequest, Target};
 use self::run::{ReplayError, ReplayTask};
 use self::target::{CHUNKS_MAX, Copier, Sink};
+use crate::store::erasure::Erasures;
 use crate::store::senders::Senders;
 use crate::topics::{Cluster, EntryId, TopicError};
 use tidegate_api::replays::{ReplayState, ReplayView};
@@ -55,6 +56,7 @@ struct Inner {
     tenant: String,
     lanes: Vec<String>,
     senders: Senders,
+    erasures: Erasures,
     tasks: Tasks,
     jobs: Mutex<VecDeque<Arc<ReplayJob>>>,
 }
@@ -153,13 +155,20 @@ impl ReplayJob {
 }
 
 impl Replays {
-    pub fn new(tasks: &Tasks, config: &CloudConfig, senders: Senders, clock: &Clock) -> Result<Self, TopicError> {
+    pub fn new(
+        tasks: &Tasks,
+        config: &CloudConfig,
+        senders: Senders,
+        erasures: Erasures,
+        clock: &Clock,
+    ) -> Result<Self, TopicError> {
         Ok(Self(Arc::new(Inner {
             cluster: Cluster::of(&config.pulsar)?,
             clock: clock.clone(),
             tenant: config.pulsar.tenant.clone(),
             lanes: config.all_lanes().into_iter().map(|lane| lane.name).collect(),
             senders,
+            erasures,
             tasks: tasks.clone(),
             jobs: Mutex::default(),
         })))
@@ -191,7 +200,8 @@ impl Replays {
             }
         };
         let senders = self.is_lane(&job.plan.topic).then(|| self.0.senders.clone());
-        let task = ReplayTask { job: job.clone(), cluster: self.0.cluster.clone(), senders, sink };
+        let erasures = self.0.erasures.clone();
+        let task = ReplayTask { job: job.clone(), cluster: self.0.cluster.clone(), senders, erasures, sink };
         self.0.tasks.spawn_contained("replay", run_replay(task, self.0.clock.clone()));
         Some((job, download))
     }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::request::{RangeBound, ReplayPlan};
 use super::target::Sink;
 use super::{Progress, ReplayJob};
+use crate::store::erasure::{Erasures, UnknownErasuresError};
 use crate::store::ndjson::{self, Attributes};
 use crate::store::senders::{Proof, Senders};
 use crate::stream::FilterInput;
@@ -38,6 +39,8 @@ pub enum ReplayError {
          written)"
     )]
     Target(TopicError),
+    #[error(transparent)]
+    Erasures(#[from] UnknownErasuresError),
     #[error("the client closed the connection before the replay finished")]
     ClientClosed,
     #[error("an entry ID is only meaningful within one partition; specify the partition")]
@@ -52,6 +55,7 @@ pub struct ReplayTask {
     pub cluster: Cluster,
     /// Set if the source is a lane, whose forged events are left out.
     pub senders: Option<Senders>,
+    pub erasures: Erasures,
     pub sink: Sink,
 }
 
@@ -81,6 +85,7 @@ impl ReplayTask {
         let job = self.job.clone();
         let plan = &job.plan;
         let partitions = self.cluster.partitions(&plan.topic).await.map_err(ReplayError::Source)?;
+        self.erasures.wait_until_known().await?;
         let has_entry_bound =
             matches!(plan.from, RangeBound::Position(_)) || matches!(plan.to, RangeBound::Position(_));
         let indexes = match (plan.partition, partitions) {
@@ -227,9 +232,10 @@ impl ReplayTask {
         let mut matched = 0;
         let mut bytes = 0;
         let mut line = Vec::new();
+        let erased = self.erasures.current();
         for message in messages {
             line.clear();
-            if encode_and_match(&mut line, plan, &message) {
+            if encode_and_match(&mut line, plan, &message) && !erased.covers_line(&line) {
                 matched += 1;
                 bytes += message.data.len() as u64;
                 self.sink.write(&line, message).await?;

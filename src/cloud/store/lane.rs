@@ -244,7 +244,9 @@ fn open_writer(setup: &LaneSetup, runtime: &Handle) -> Result<Option<LaneWriter>
     monitor.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
     match opened {
         OpenOutcome::Owned(lane, account) => {
-            Ok(Some(LaneWriter::new(lane, account, sinks::commit_after(sink), monitor, metrics, observers.clone())))
+            let commit_after = sinks::commit_after(sink);
+            let observers = observers.clone();
+            Ok(Some(LaneWriter::new(lane, account, commit_after, monitor, metrics, observers, &consume.erasures)))
         }
         OpenOutcome::OwnedByOther(account) => {
             let missing = monitor.update_streams(account.audit.summaries(), account.without_stream);

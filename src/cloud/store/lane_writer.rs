@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::{Checkpoint, Position};
 use super::commit_limit::CommitLimit;
+use super::erasure::{Erasures, WriterGuard};
 use super::lane_monitor::LaneMonitor;
 use super::metrics::LaneMetrics;
 use super::ndjson::{self, Attributes, EventOrigin};
@@ -88,6 +89,7 @@ pub struct LaneWriter {
     monitor: LaneMonitor,
     metrics: LaneMetrics,
     observers: Observers,
+    erasures: WriterGuard,
 }
 
 #[derive(Debug, Default)]
@@ -120,6 +122,7 @@ impl LaneWriter {
         monitor: LaneMonitor,
         metrics: LaneMetrics,
         observers: Observers,
+        erasures: &Erasures,
     ) -> Self {
         monitor.revoke_claims(|_| true);
         monitor.requeue_uncommitted();
@@ -140,6 +143,7 @@ impl LaneWriter {
             pending_commit: None,
             refreshed: Instant::now(),
             spans: Vec::new(),
+            erasures: erasures.register_writer(monitor.sink(), monitor.lane()),
             monitor,
             metrics,
             observers,
@@ -154,10 +158,12 @@ impl LaneWriter {
     /// Stores messages from `chunks` until all senders are dropped, then makes a final commit.
     pub fn run(mut self, chunks: &mut mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<(), SinkError> {
         let work = WatchedWork::new(format!("writer of lane {}", self.monitor.lane()));
+        self.follow_erasures()?;
         loop {
             let next = self.next(chunks, runtime)?;
             // The watchdog covers only local sinks: an unresponsive database is no reason to restart this process.
             let _piece = self.sink.is_local().then(|| work.start());
+            self.follow_erasures()?;
             match next {
                 WriterInput::Chunk(chunk) => {
                     self.handle_chunk(chunk)?;
@@ -177,7 +183,7 @@ impl LaneWriter {
                     self.refresh()?;
                     self.monitor.clear_problem(self.monitor.sink());
                 }
-                WriterInput::Idle => {}
+                WriterInput::Idle | WriterInput::Erasure => {}
                 WriterInput::Reported => self.handle_reports(),
                 WriterInput::End => {
                     if self.dirty_since.is_some() {
@@ -227,6 +233,7 @@ impl LaneWriter {
                 chunk = chunks.recv() => chunk.map_or(WriterInput::End, WriterInput::Chunk),
                 () = is_due => WriterInput::Due,
                 () = self.monitor.wait_for_report() => WriterInput::Reported,
+                () = self.erasures.changed() => WriterInput::Erasure,
                 () = tokio::time::sleep(REFRESH_INTERVAL) => WriterInput::Idle,
             }
         }))
@@ -239,6 +246,20 @@ impl LaneWriter {
     fn due(&self) -> Option<Instant> {
         let commit = self.dirty_since.map(|since| since + self.commit_after);
         commit.into_iter().chain(self.sink.due()).min()
+    }
+
+    /// After a new erasure, commits the events that it may cover, so that the sink's eraser finds them.
+    fn follow_erasures(&mut self) -> Result<(), SinkError> {
+        if !self.erasures.update() {
+            return Ok(());
+        }
+        self.sink.close_log_soon()?;
+        if self.due().is_some() {
+            self.commit()?;
+        }
+        self.end_commit()?;
+        self.erasures.settle();
+        Ok(())
     }
 
     fn handle_reports(&mut self) {
@@ -344,6 +365,10 @@ impl LaneWriter {
                     }
                 }
             }
+        }
+        if self.erasures.set.covers_message(&attributes, payload) {
+            self.metrics.erased.inc();
+            return Ok(());
         }
         self.store((partition, message.at), position, &attributes, payload)
     }
@@ -470,6 +495,7 @@ enum WriterInput {
     Due,
     Idle,
     Reported,
+    Erasure,
     End,
 }
 

@@ -41,6 +41,7 @@ tidegate_common::metrics! {
         pub unchecked: Counter = "cloud_unchecked",
             "Events stored without a reliable duplicate check";
         pub undecodable: Counter = "cloud_undecodable", "Messages skipped because they could not be decoded";
+        pub erased: Counter = "cloud_erased", "Events not stored because an erasure covers them";
         pub forged: Counter = "cloud_forged", "Events not stored because they failed the check of their sender";
         /// Counts the Pulsar entries acknowledged after a commit. An entry is one message or one batch of messages.
         pub acknowledged: Counter = "cloud_acknowledged_entries", "Entries acknowledged to the broker";

@@ -27,6 +27,7 @@ mod commit_limit;
 pub(crate) mod compaction;
 mod contiguity;
 pub(crate) mod dead_letters;
+pub(crate) mod erasure;
 pub mod forecast;
 pub(crate) mod gap_reader;
 pub(crate) mod lane;

@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use super::checkpoint::{Position, fingerprint};
 use super::contiguity::ContiguityTracker;
 use super::dead_letters::DeadLetters;
+use super::erasure::{Erasures, UnknownErasuresError};
 use super::gap_reader::{self, GapReader};
 use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
@@ -95,6 +96,7 @@ pub struct LaneContext {
     pub monitor: LaneMonitor,
     pub metrics: LaneMetrics,
     pub senders: Senders,
+    pub erasures: Erasures,
     /// Set for only one sink, so that a forged event is copied once.
     pub dead_letters: Option<DeadLetters>,
     /// Canceled when the process shuts down.
@@ -114,6 +116,8 @@ enum ConsumeError {
     TopicTooShort { topic: String, to: EntryId },
     #[error("cannot read the keys with which the senders of events are checked: {0}")]
     Keys(TopicError),
+    #[error(transparent)]
+    Erasures(#[from] UnknownErasuresError),
     #[error("the subscription to {topic} was interrupted: {reason}")]
     Broken { topic: String, reason: String },
     /// The task that writes to the sink has failed. It logs the cause itself, so consumers exit silently.
@@ -356,6 +360,7 @@ impl PartitionConsumer {
     /// IDs may have been reused, so the whole topic is read.
     async fn rewind(&mut self) -> Result<(), ConsumeError> {
         self.lane.senders.wait_until_loaded().await.map_err(ConsumeError::Keys)?;
+        self.lane.erasures.wait_until_known().await?;
         if let Some(through) = self.through.filter(|_| self.is_storing() && !self.claim.is_cancelled())
             && !gap_reader::contains(&Cluster::of(&self.lane.pulsar)?, &self.topic, through).await?
         {

@@ -50,8 +50,12 @@ async fn forward(lane: &LaneContext, observers: &Observers, mut received: mpsc::
         if !lane.monitor.is_elsewhere(Some(chunk.partition)) {
             continue;
         }
+        let erased = lane.erasures.current();
         for message in chunk.messages {
             let attributes = Attributes::of(&message.payload);
+            if erased.covers_message(&attributes, &message.payload) {
+                continue;
+            }
             let (stream, seq) = attributes.position().unzip();
             let lane = lane.monitor.lane();
             let payload = &message.payload;

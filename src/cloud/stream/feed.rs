@@ -1,12 +1,25 @@
 //! Turns the events that the store observes into live events.
 
 use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
 
 use super::{LiveEvent, LiveStream};
+use crate::store::erasure::Erasures;
 use crate::store::observer::{ObservedEvent, Observer};
 
 /// Maximum size of a streamed event, in bytes. Larger events are sent without their data.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
+
+impl LiveStream {
+    /// Removes erased events from the buffer, from which a subscriber could still get them. Runs until shutdown.
+    pub async fn follow_erasures(self, erasures: Erasures, stopping: CancellationToken) {
+        let mut changes = erasures.subscribe();
+        while let Some(Ok(())) = stopping.run_until_cancelled(changes.changed()).await {
+            let erased = changes.borrow_and_update().clone();
+            self.ring_mut().evict_through_last(|event| erased.covers_line(&event.line));
+        }
+    }
+}
 
 impl Observer for LiveStream {
     fn is_watched(&self) -> bool {

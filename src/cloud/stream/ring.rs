@@ -143,6 +143,14 @@ impl EventRing {
         }
     }
 
+    /// Evicts the newest event that `is_unwanted`, and all before it, because positions have no gaps.
+    pub fn evict_through_last(&mut self, is_unwanted: impl Fn(&LiveEvent) -> bool) {
+        let Some(last) = self.events.iter().rposition(|buffered| is_unwanted(&buffered.event)) else { return };
+        for evicted in self.events.drain(..=last) {
+            self.bytes -= size(&evicted.event);
+        }
+    }
+
     /// Returns the position of the newest event.
     pub fn end(&self) -> StreamPosition {
         StreamPosition { run: self.run, number: self.next - 1 }

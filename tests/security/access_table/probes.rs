@@ -40,7 +40,7 @@ pub enum Probe {
     Join(&'static str),
 }
 
-pub const ROWS: [(&str, &[Probe]); 25] = [
+pub const ROWS: [(&str, &[Probe]); 26] = [
     (
         "Send events as the device",
         &[
@@ -111,6 +111,10 @@ pub const ROWS: [(&str, &[Probe]); 25] = [
             Http(Cloud, "GET /v1/alerts/receivers", ""),
             Http(Cloud, "POST /v1/descriptions", r#"{"version":0,"receivers":[]}"#),
         ],
+    ),
+    (
+        "Erase stored data, which needs the role `admin`",
+        &[Http(Cloud, "POST /v1/erasures", r#"{"device":"unused","reason":"probe"}"#)],
     ),
     ("Upload a document without the artifact key", &[StoreDocument { is_signed: false }]),
     ("Read all events", &[Consume("telemetry/telemetry-partition-0"), Consume("cloud/history")]),

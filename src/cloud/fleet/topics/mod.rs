@@ -6,6 +6,7 @@
 mod bundle_file;
 mod descriptions;
 mod documents;
+mod erasures;
 mod error;
 mod keys;
 mod log;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 pub use self::bundle_file::{BundleFile, SignedBundle};
 pub use self::descriptions::DescriptionsTopic;
 pub use self::documents::{DocumentsTopic, FetchError};
+pub use self::erasures::ErasuresTopic;
 pub use self::error::{AppendError, RequestError, SetupError};
 pub use self::keys::KeysTopic;
 pub use self::log::RolloutLog;
@@ -52,6 +54,7 @@ pub struct ControlTopics {
     pub documents: Arc<DocumentsTopic>,
     pub keys: Arc<KeysTopic>,
     pub descriptions: Arc<DescriptionsTopic>,
+    pub erasures: Arc<ErasuresTopic>,
     pub reports: Arc<ReportsTopic>,
 }
 
@@ -91,6 +94,7 @@ impl ControlTopics {
             log: Arc::new(RolloutLog::new(replica.clone(), log)),
             documents: Arc::new(DocumentsTopic::new(replica.clone(), documents)),
             keys: Arc::new(KeysTopic::new(replica.clone(), keys, config, inputs.generation)?),
+            erasures: Arc::new(ErasuresTopic::open(replica.clone(), descriptions.clone(), config)),
             descriptions: Arc::new(DescriptionsTopic::new(replica.clone(), descriptions)),
             reports: Arc::new(ReportsTopic::new(replica.clone(), config, inputs.lanes, metrics)),
             replica,

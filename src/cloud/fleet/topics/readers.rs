@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::progress::ReaderId;
 use super::report_snapshot::Snapshot;
-use super::{ControlTopics, log_snapshot};
+use super::{ControlTopics, erasures, log_snapshot};
 use crate::topics::{self, Bookmark, Entry, EntryId, TopicEvent};
 use tidegate_pulsar::{names, shard};
 
@@ -91,10 +91,10 @@ impl Session {
     }
 
     async fn read_descriptions(&self) {
-        let apply = |entry: Option<Entry>| {
-            if let Some(entry) = entry {
-                self.topics.descriptions.apply(&entry);
-            }
+        let apply = |entry: Option<Entry>| match entry {
+            Some(entry) if entry.key.as_deref() == Some(erasures::KEY) => self.topics.erasures.apply(&entry),
+            Some(entry) => self.topics.descriptions.apply(&entry),
+            None => self.topics.erasures.erasures.set_known(),
         };
         self.follow(ReaderId::Descriptions, None, apply).await;
     }
@@ -165,7 +165,12 @@ impl Session {
                 apply(None);
                 self.topics.replica.caught_up(reader);
             }
-            TopicEvent::Problem(reason) => self.topics.replica.set_problem(reader, reason),
+            TopicEvent::Problem(reason) => {
+                if reader == ReaderId::Descriptions {
+                    self.topics.erasures.handle_read_failure();
+                }
+                self.topics.replica.set_problem(reader, reason);
+            }
         }
     }
 

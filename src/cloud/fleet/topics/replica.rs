@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use super::erasures::AppendedErasures;
 use super::error::RequestError;
 use super::log_snapshot::UnsavedEvents;
 use super::progress::{ReadProgress, ReaderId, Topic, TopicProgress, TopicState};
@@ -52,6 +53,7 @@ pub struct SharedState {
     /// snapshot must name the last message that its state includes.
     pub(super) unsaved_reports: BTreeMap<usize, UnsavedReports>,
     pub(super) unsaved_events: UnsavedEvents,
+    pub(super) appended_erasures: AppendedErasures,
 }
 
 /// One term of this process as the leader, the one cloud process that drives rollouts.

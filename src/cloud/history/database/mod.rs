@@ -30,6 +30,7 @@ mod block_format;
 pub mod blocks;
 mod bookmarks;
 pub mod catalog;
+pub mod erasure;
 mod insert;
 mod quota;
 pub mod repairs;
@@ -108,6 +109,10 @@ create table repairs (
   first_slot integer not null,
   end_slot integer not null
 );
+
+create table erasures (
+  id text primary key
+) without rowid;
 
 create table tables (
   id integer primary key,

@@ -29,6 +29,7 @@ use tidegate_common::sys::{files, random};
 use tidegate_config::cloud::FilesSink;
 
 pub mod convert;
+pub mod erase;
 mod merge;
 mod plan;
 mod staging;

@@ -6,15 +6,18 @@ use std::path::Path;
 
 use proptest::prelude::*;
 
+use super::erase::{FileEraseError, FileEraser};
 use super::*;
 use crate::audit::EventArrival;
 use crate::store::checkpoint::{Checkpoint, Position};
+use crate::store::erasure::ErasureSet;
 use crate::store::sinks::files::LaneFiles;
 use crate::store::sinks::open_files;
 use crate::store::stored::follow::{Bookmark, Consumer, LaneFollower};
 use crate::store::stored::scan::{Scan, Selection, StoredEvents};
 use crate::store::stored::{FileKind, StoredEvent};
 use crate::topics::EntryId;
+use tidegate_api::erasures::Erasure;
 use tidegate_common::event::Timestamp;
 
 const START_MS: i64 = 1_798_000_000_000;
@@ -188,6 +191,36 @@ impl Consumer for Reader {
         self.lines.append(&mut self.unsaved);
         Ok(ControlFlow::Continue(()))
     }
+}
+
+#[test]
+fn erasure_is_pending_while_a_log_or_a_damaged_file_can_have_its_events() {
+    let mut lane = Lane::new();
+    let mut set = ErasureSet::default();
+    let device = Some("d1".to_owned());
+    set.add(Erasure { id: "e".into(), device, to_ms: START_MS + 1, at_ms: START_MS + 1, ..Erasure::default() });
+    let erase = |lane: &Lane| {
+        let lock = LaneLock::default();
+        open_files(&lane.config, &lock, "lane", &Clock::set_to(START_MS).0).unwrap();
+        let list = lane.sink.path().join("clean");
+        let mut eraser = FileEraser::new(&lane.config.dir, vec![("lane", lock)], list, CancellationToken::new());
+        let pass = eraser.erase(&set, &|_, _| {}).unwrap();
+        assert_eq!(pass.pending.contains("e"), pass.error.is_some());
+        pass.error
+    };
+    lane.commit(60, true);
+    assert!(matches!(erase(&lane), Some(FileEraseError::Log(_))));
+
+    lane.compact(usize::MAX);
+    let backup = lane.backup();
+    fs::write(lane.parquet_files()[0].path(), "damaged").unwrap();
+    assert!(matches!(erase(&lane), Some(FileEraseError::File(_))));
+
+    lane.lay_over(&backup);
+    assert!(erase(&lane).is_none());
+    let others = lane.lines.iter().filter(|line| !line.contains(r#""subject":"d1""#)).cloned().collect();
+    assert_eq!(lane.scan(Selection::default()).unwrap(), sorted(others));
+    assert_eq!(lane.counted(), 60);
 }
 
 #[derive(Clone, Debug)]

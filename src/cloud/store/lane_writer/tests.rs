@@ -47,6 +47,7 @@ impl Bench {
             self.board.clone(),
             self.meters.clone(),
             self.observers.clone(),
+            &Erasures::default(),
         )
     }
 
@@ -54,7 +55,7 @@ impl Bench {
         let board = self.board.clone();
         let meters = self.meters.clone();
         let observers = self.observers.clone();
-        LaneWriter::new(Box::new(table), account, Duration::ZERO, board, meters, observers)
+        LaneWriter::new(Box::new(table), account, Duration::ZERO, board, meters, observers, &Erasures::default())
     }
 
     fn stored(&self) -> String {

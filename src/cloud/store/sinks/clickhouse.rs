@@ -9,6 +9,8 @@
 //! condition, so the token of a checkpoint names the newest version that its writer has checked. Of all checkpoints
 //! that follow the same version, the server stores only the first.
 
+mod erasure;
+
 use std::fmt::Write as _;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -18,8 +20,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
-use ureq::Agent;
+use ureq::{Agent, Body};
 
+pub(crate) use self::erasure::Erasing;
 use super::shared::{Row, RowChange, SharedCheckpoint, WRITERS};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, RejectedEvents, SinkError, http, unlikely_time};
 use crate::audit::SnapshotError;
@@ -50,7 +53,7 @@ const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_field
 
 /// Statements that create the tables, with `{}` for the table name. `non_replicated_deduplication_window` is the number
 /// of insert tokens that the server remembers.
-const TABLES: [&str; 3] = [
+const TABLES: [&str; 4] = [
     "create table if not exists {} (gateway LowCardinality(String), run LowCardinality(String), lane \
      LowCardinality(String), seq UInt64, subject String, device String alias subject, type LowCardinality(String), \
      time DateTime64(3, 'UTC'), late Bool, id String, source String, data String, data_base64 String, datacontenttype \
@@ -63,6 +66,8 @@ const TABLES: [&str; 3] = [
        missing UInt64, last_at DateTime64(3, 'UTC'), number UInt64, state String) \
      engine = ReplacingMergeTree(number) order by (subscription, lane, stream) \
      settings non_replicated_deduplication_window = 1000",
+    "create table if not exists {}_erasures (id String, erased_at DateTime('UTC') default now()) \
+     engine = MergeTree order by id",
 ];
 
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +78,10 @@ pub enum ClickHouseError {
          events until a retry succeeds"
     )]
     Failed { url: String, action: &'static str, reason: String },
+    #[error(
+        "cannot erase from ClickHouse at {url}: {reason}; check the server, and that the user may alter the tables"
+    )]
+    Erasing { url: String, reason: String },
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
     Password { path: PathBuf, reason: String },
     #[error("{0}; check ca_file in the [[sink]] section")]
@@ -96,6 +105,12 @@ struct ServerError {
     reason: String,
 }
 
+impl From<ureq::Error> for ServerError {
+    fn from(error: ureq::Error) -> Self {
+        Self { code: 0, reason: error.to_string() }
+    }
+}
+
 struct Server {
     agent: Agent,
     config: ClickHouseSink,
@@ -106,13 +121,22 @@ impl Server {
     /// Creates a client without connecting. Reads the password and CA files on every call, so that rotated files take
     /// effect.
     fn new(config: &ClickHouseSink) -> Result<Self, ClickHouseError> {
-        let agent = http::agent(config.ca_file.as_deref(), REQUEST_TIMEOUT)?;
+        Self::with_timeout(config, REQUEST_TIMEOUT)
+    }
+
+    fn with_timeout(config: &ClickHouseSink, timeout: Duration) -> Result<Self, ClickHouseError> {
+        let agent = http::agent(config.ca_file.as_deref(), timeout)?;
         let password = config.password_file.as_deref().map(password).transpose()?;
         Ok(Self { agent, config: config.clone(), password })
     }
 
     /// Sends `query` with `data` as the request body and returns the response body.
     fn query(&self, query: &str, data: &[u8]) -> Result<String, ServerError> {
+        read_text(self.send(query, data)?)
+    }
+
+    /// Like [`Self::query`], but leaves it to the caller to read the response body.
+    fn send(&self, query: &str, data: &[u8]) -> Result<Body, ServerError> {
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let ClickHouseAddress { server, database, user } = &self.config.url;
         let address = format!("{server}/?database={}&query={}", encode(database), encode(query));
@@ -120,13 +144,12 @@ impl Server {
         if let Some(password) = &self.password {
             request = request.header("x-clickhouse-key", password);
         }
-        let away = |e: ureq::Error| ServerError { code: 0, reason: e.to_string() };
-        let mut answer = request.send(data).map_err(away)?;
+        let answer = request.send(data)?;
         let status = answer.status();
-        let text = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_string().map_err(away)?;
         if status == 200 {
-            return Ok(text);
+            return Ok(answer.into_body());
         }
+        let text = read_text(answer.into_body())?;
         let code = text.strip_prefix("Code: ").and_then(|rest| rest.split('.').next()?.parse().ok());
         let line = text.lines().next().unwrap_or_default();
         Err(ServerError { code: code.unwrap_or(0), reason: format!("{line} ({status})") })
@@ -136,6 +159,10 @@ impl Server {
         let url = self.config.url.to_string();
         move |error| ClickHouseError::Failed { url: url.clone(), action, reason: error.reason }
     }
+}
+
+fn read_text(mut body: Body) -> Result<String, ServerError> {
+    Ok(body.with_config().limit(RESPONSE_BYTES_MAX).read_to_string()?)
 }
 
 fn password(path: &Path) -> Result<String, ClickHouseError> {

@@ -116,6 +116,13 @@ impl LaneSink for FileSink {
         self.files.rotate_at()
     }
 
+    fn close_log_soon(&mut self) -> Result<(), SinkError> {
+        // The buffered lines may begin a log.
+        self.write()?;
+        self.files.rotate_soon();
+        Ok(())
+    }
+
     fn refresh(&mut self, _: &mut Checkpoint) -> Result<Vec<String>, SinkError> {
         self.files.ensure_unchanged()?;
         Ok(Vec::new())

@@ -202,6 +202,13 @@ impl LaneFiles {
         self.open.as_ref().map(|o| o.rotate_at)
     }
 
+    /// Makes the next commit close the open log, if there is one.
+    pub fn rotate_soon(&mut self) {
+        if let Some(open) = &mut self.open {
+            open.rotate_at = Instant::now();
+        }
+    }
+
     fn start_file(&mut self) -> Result<(), FilesError> {
         let now = self.clock.unix_ms();
         let name = file_name(now, self.state.next);

@@ -156,6 +156,11 @@ pub trait LaneSink {
         None
     }
 
+    /// Makes the next commit close the open log, so that events can be erased from it.
+    fn close_log_soon(&mut self) -> Result<(), SinkError> {
+        Ok(())
+    }
+
     /// Checks that the sink is still reachable, and was not restored from a backup. Adds the commits of other processes
     /// to `checkpoint`, which must be committed, and returns the streams that they have changed.
     fn refresh(&mut self, checkpoint: &mut Checkpoint) -> Result<Vec<String>, SinkError>;

@@ -87,6 +87,7 @@ impl ParquetFile {
         span
     }
 
+    #[cfg(test)]
     pub fn rows(&self) -> u64 {
         self.footer.file_metadata().num_rows().cast_unsigned()
     }

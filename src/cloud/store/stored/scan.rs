@@ -17,6 +17,7 @@ use super::merge::MergedRows;
 use super::parquet_reader::{ParquetFile, RowCursor};
 use super::row::Column;
 use super::{FileError, FrameId, StoredEvent, StoredFile, listing};
+use crate::store::erasure::Erasures;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::steps::TimeSpan;
 
@@ -29,6 +30,8 @@ pub struct StoredEvents {
     dir: PathBuf,
     /// The times of the events in each Parquet file that has been opened.
     times: Mutex<HashMap<PathBuf, TimeSpan>>,
+    /// A scan leaves out the events that these cover, which a file can have until it is rewritten.
+    pub erasures: Erasures,
 }
 
 /// `None` selects all. The gateway of another producer's event is empty.
@@ -71,7 +74,7 @@ pub struct Prefilter(Vec<Vec<Finder<'static>>>);
 
 impl StoredEvents {
     pub fn new(dir: PathBuf) -> Self {
-        Self { dir, times: Mutex::default() }
+        Self { dir, times: Mutex::default(), erasures: Erasures::default() }
     }
 
     pub fn dir(&self) -> &Path {
@@ -81,6 +84,9 @@ impl StoredEvents {
     /// Passes each selected event to `visit` once: lane by lane, day by day, and last those in logs. Fails if a file
     /// that can have such events is damaged.
     pub fn scan(&self, mut scan: Scan<'_>, mut visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>) -> io::Result<()> {
+        let erased = self.erasures.current();
+        let mut visit =
+            |found: FoundEvent<'_>| if erased.covers(found.event, found.time) { Ok(()) } else { visit(found) };
         for dir in listing::lanes(&self.dir)? {
             LaneScan { events: self, scan: &mut scan, dir: &dir, visit: &mut visit }.run()?;
         }

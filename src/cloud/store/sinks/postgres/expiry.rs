@@ -32,7 +32,7 @@ const TICK: Duration = Duration::from_micros(1);
 
 /// TimescaleDB unpacks a device's rows in batches of 1,000, so a short range of many devices exceeds its default limit.
 /// PostgreSQL ignores this setting without the extension.
-const NO_UNPACKING_LIMIT: &str = "set local timescaledb.max_tuples_decompressed_per_dml_transaction = 0";
+pub(super) const NO_UNPACKING_LIMIT: &str = "set local timescaledb.max_tuples_decompressed_per_dml_transaction = 0";
 
 /// An event with a wrong clock gets its full time too, because its arrival must also be before the cutoff.
 const IS_EXPIRED: &str = "time >= $1 and time <= $2 and received_at < $3";
@@ -98,7 +98,7 @@ async fn cutoff(client: &Client, keep_for: Duration, ages: &DataAges) -> Result<
     Ok(Cutoff { time, condition })
 }
 
-fn sql_time(unix_ms: i64) -> String {
+pub(super) fn sql_time(unix_ms: i64) -> String {
     format!("to_timestamp({unix_ms} / 1000.0)")
 }
 

@@ -14,7 +14,7 @@ use tidegate_config::cloud::PostgresSink;
 const ROWS: u64 = 2000;
 
 /// The SQL that turns a row into the JSON of the files sink.
-const LINE: &str = "(jsonb_build_object('gateway', nullif(gateway, ''), 'run', run, 'lane', lane, 'seq', seq, \
+pub(super) const LINE: &str = "(jsonb_build_object('gateway', nullif(gateway, ''), 'run', run, 'lane', lane, 'seq', seq, \
     'id', id, 'source', source, 'type', type, 'subject', device, \
     'time', to_char(time at time zone 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')) \
     || coalesce(attributes, '{}') \

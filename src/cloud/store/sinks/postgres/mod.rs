@@ -9,6 +9,7 @@
 //! that read the same subscription from another Pulsar cluster.
 
 mod commit;
+mod erasure;
 mod expiry;
 mod export;
 mod lease;
@@ -37,6 +38,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::{PostgresSink, Pulsar};
 
+pub(crate) use self::erasure::Erasing;
 pub use self::expiry::{ExpiryError, expire};
 pub use self::export::{RowSelection, scan};
 
@@ -56,6 +58,8 @@ pub enum PostgresError {
     #[error("PostgreSQL at {url}: {action}: {source}; {} (nothing is lost because the broker keeps the events until a \
          retry succeeds)", remedy(.source))]
     Failed { url: String, action: &'static str, source: Box<SessionError> },
+    #[error("cannot erase from PostgreSQL at {url}: {source}; {}", remedy(.source))]
+    Erasing { url: String, source: Box<SessionError> },
     #[error(
         "the database {url} has the encoding {encoding}, which cannot represent every event; create one with `create \
          database … encoding 'UTF8' template template0` and set url to it"

@@ -16,7 +16,7 @@ const MIGRATION_LOCK: i64 = 0x7469_6465_6761_7465;
 
 /// Schema migrations, one per version, with `{}` for the name of the events table. A released migration must never
 /// change.
-const MIGRATIONS: [&str; 4] = [
+const MIGRATIONS: [&str; 5] = [
     r#"
 create table "{}" (
   node text not null, run text not null, lane text not null, seq bigint not null,
@@ -48,6 +48,9 @@ create table "{}_leases" (
     r#"
 alter table "{}" rename column node to gateway;
 alter table "{}_rejected" rename column node to gateway;
+"#,
+    r#"
+create table "{}_erasures" (id text primary key, erased_at timestamptz not null default now());
 "#,
 ];
 

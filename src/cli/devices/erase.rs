@@ -1,0 +1,225 @@
+//! `tidegate devices erase`: erases the stored data of a device or a gateway, and lists the erasures.
+
+use std::io::{self, IsTerminal as _};
+use std::time::{Duration, Instant};
+
+use clap::ArgGroup;
+
+use crate::shared::args::Bound;
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
+use crate::shared::error::CliError;
+use crate::shared::table::table;
+use crate::shared::terminal::{print, print_error};
+use crate::shared::text::{escape_control, json_line, pluralize};
+use tidegate_api::erasures::{Erasure, ErasureList, ErasureProgress, ErasureRequest, ErasureView};
+use tidegate_api::history::DevicePage;
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::units::parse_duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const EXIT_PENDING: u8 = 2;
+
+pub const AFTER: &str = "\
+Removes events from the sinks, and their values from history, for good. It needs the role admin. The command shows what
+it will erase and what it cannot reach, and asks first. The audit still counts the events as delivered.
+
+  tidegate devices erase meter-3 --reason 'the tenant has moved out'
+  tidegate devices erase meter-3 --gateway house-7 --from 2026-12-01 --to 2026-12-22 --reason 'request 41'
+  tidegate devices erase --all --gateway test-1 --reason 'test data'
+  tidegate devices erase --list
+
+Events count by the time at which charts and exports show them. The range ends now at the latest, so new data is
+stored as usual. The erasure also applies to events that arrive later, and to a sink that is restored.
+
+Exit codes: 0 success; 2 an erasure is not finished, and the cloud goes on with it; 64 rejected or not confirmed; 75 the
+cloud is unreachable.";
+
+#[derive(clap::Args, Clone, Debug)]
+#[command(group(ArgGroup::new("subject").args(["device", "all", "list"]).required(true)))]
+pub struct EraseArgs {
+    /// Name of the device
+    #[arg(requires = "reason")]
+    device: Option<String>,
+    /// Erase the data of all devices of --gateway
+    #[arg(long, requires_all = ["gateway", "reason"])]
+    all: bool,
+    /// Only data from this gateway [default: from every gateway and every other producer]
+    #[arg(long)]
+    gateway: Option<String>,
+    /// Start, such as 24h, 2026-12-22 or "2026-12-22 08:00" [default: the oldest event]
+    #[arg(long, value_name = "TIME", value_parser = Bound::start)]
+    from: Option<Bound>,
+    /// End, in the same forms; a date includes that day [default and latest: now]
+    #[arg(long, value_name = "TIME", value_parser = Bound::end)]
+    to: Option<Bound>,
+    /// Why the data is erased; every viewer can read it
+    #[arg(long)]
+    reason: Option<String>,
+    /// Do not ask
+    #[arg(long)]
+    yes: bool,
+    /// How long to wait until the erasure is finished
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10min")]
+    timeout: Duration,
+    /// List the erasures: who has ordered them, when and why, and whether they are finished
+    #[arg(long, conflicts_with_all = ["gateway", "from", "to", "reason", "yes"])]
+    list: bool,
+    /// With --list: print the cloud's response as JSON
+    #[arg(long, conflicts_with_all = ["device", "all"])]
+    json: bool,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+pub fn run(args: &EraseArgs) -> Result<(), CliError> {
+    let cloud = args.at.client()?;
+    if args.list {
+        return list(&cloud, args.json);
+    }
+    let request = request_of(args)?;
+    // No erasure has this ID, so the response only names the places.
+    let reach: ErasureList = cloud.get("/v1/erasures?id=none")?;
+    print_error(&describe(&request, &reach, &describe_devices(&cloud, &request)));
+    if !args.yes && !is_confirmed()? {
+        return Err(CliError::usage("nothing was erased; confirm it, or pass --yes"));
+    }
+    let erasure: Erasure = cloud.post_once("/v1/erasures", &request)?;
+    print_error(&format!("ordered erasure {}; it goes on if you stop this command\n", erasure.id));
+    wait(&cloud, &erasure.id, args.timeout)
+}
+
+fn request_of(args: &EraseArgs) -> Result<ErasureRequest, CliError> {
+    let in_local_zone = |bound: Bound| bound.in_local_zone().map_err(CliError::usage);
+    let now = Timestamp::from_unix_ms(Clock::system().unix_ms());
+    let from = args.from.map(in_local_zone).transpose()?;
+    let to = args.to.map(in_local_zone).transpose()?.map_or(now, |to| to.min(now));
+    if from.is_some_and(|from| from >= to) {
+        return Err(CliError::usage("the time range is empty; let it start before its end, and in the past"));
+    }
+    Ok(ErasureRequest {
+        gateway: args.gateway.clone(),
+        device: args.device.clone(),
+        from: from.map(|from| from.to_string()),
+        to: Some(to.to_string()),
+        reason: args.reason.clone().unwrap_or_default(),
+    })
+}
+
+fn describe(request: &ErasureRequest, reach: &ErasureList, devices: &str) -> String {
+    let ErasureRequest { gateway, device, from, to, .. } = request;
+    let rows = [
+        ("device", device.as_deref().unwrap_or("ALL DEVICES")),
+        ("gateway", gateway.as_deref().unwrap_or("every gateway, and other producers")),
+        ("from", from.as_deref().unwrap_or("the oldest event")),
+        ("until", to.as_deref().unwrap_or("now")),
+        ("in", &reach.places.join(", ")),
+        ("matches", devices),
+    ];
+    let mut text = "This erases stored data, and cannot be undone:\n".to_owned();
+    for (label, value) in rows {
+        text += &format!("  {label:8} {}\n", escape_control(value));
+    }
+    text += "It cannot reach:\n";
+    for copy in &reach.out_of_reach {
+        text += &format!("  - {copy}\n");
+    }
+    text
+}
+
+/// Names the devices in history that `request` selects, so that a wrong name shows.
+fn describe_devices(cloud: &CloudClient, request: &ErasureRequest) -> String {
+    let filters = [("gateway", &request.gateway), ("name", &request.device)];
+    let query: Vec<String> =
+        filters.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", encode(value.as_ref()?)))).collect();
+    let page: DevicePage = match cloud.get(&format!("/v1/devices?{}", query.join("&"))) {
+        Ok(page) => page,
+        Err(error) => return format!("unknown: {error}"),
+    };
+    let selected = page.items.iter().filter(|found| request.device.as_ref().is_none_or(|name| *name == found.device));
+    let names: Vec<String> = selected.map(|found| format!("{}/{}", found.gateway, found.device)).collect();
+    if page.total > page.page {
+        format!("{} (history lists only {} of {} candidates)", names.join(", "), page.page, page.total)
+    } else if names.is_empty() {
+        "NO DEVICE that history knows; check the names".to_owned()
+    } else {
+        names.join(", ")
+    }
+}
+
+fn is_confirmed() -> Result<bool, CliError> {
+    let mut answer = String::new();
+    if io::stdin().is_terminal() {
+        print_error("Erase it? [y/N] ");
+        io::stdin().read_line(&mut answer).map_err(CliError::usage)?;
+    }
+    Ok(matches!(answer.trim(), "y" | "yes"))
+}
+
+/// Prints each change of the progress, until the erasure is done in every place.
+fn wait(cloud: &CloudClient, id: &str, timeout: Duration) -> Result<(), CliError> {
+    let started = Instant::now();
+    let mut shown = Vec::new();
+    loop {
+        // The cloud may be restarting, and another process may not have read the erasure yet.
+        let list = cloud.get::<ErasureList>(&format!("/v1/erasures?id={id}"));
+        if let Some(ErasureView { progress, .. }) = list.ok().and_then(|mut list| list.items.pop()) {
+            for changed in progress.iter().filter(|place| !shown.contains(*place)) {
+                print_error(&format!("  {}\n", describe_progress(changed)));
+            }
+            if progress.iter().all(|place| place.is_done) {
+                print(&format!("erasure {id} is done, except in the copies that it cannot reach\n"));
+                return Ok(());
+            }
+            shown = progress;
+        }
+        if started.elapsed() >= timeout {
+            let message = format!("erasure {id} is not finished; the cloud goes on, and --list shows how far it is");
+            return Err(CliError { code: EXIT_PENDING, message });
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn describe_progress(ErasureProgress { place, is_done, events, problem }: &ErasureProgress) -> String {
+    let mut text = format!("{place}: {}", if *is_done { "done" } else { "pending" });
+    if *events > 0 {
+        text += &format!(", {} removed", pluralize(*events as usize, "event"));
+    }
+    if let Some(problem) = problem {
+        text += &format!(": {}", escape_control(problem));
+    }
+    text
+}
+
+fn list(cloud: &CloudClient, is_json: bool) -> Result<(), CliError> {
+    let list: ErasureList = cloud.get("/v1/erasures")?;
+    if is_json {
+        print(&json_line(&list));
+    } else if list.items.is_empty() {
+        print("nothing has been erased\n");
+    } else {
+        let head = ["ID", "ORDERED", "BY", "GATEWAY", "DEVICE", "FROM", "UNTIL", "REASON", "STATE"];
+        print(&table(&head, &list.items.iter().map(row).collect::<Vec<_>>()));
+    }
+    match list.items.iter().filter(|view| view.progress.iter().any(|place| !place.is_done)).count() {
+        0 => Ok(()),
+        count => Err(CliError { code: EXIT_PENDING, message: format!("{} not finished", pluralize(count, "erasure")) }),
+    }
+}
+
+fn row(ErasureView { erasure, progress }: &ErasureView) -> Vec<String> {
+    let time = |unix_ms: i64| Timestamp::from_unix_ms(unix_ms).to_string();
+    let pending: Vec<String> = progress.iter().filter(|place| !place.is_done).map(describe_progress).collect();
+    vec![
+        erasure.id.clone(),
+        time(erasure.at_ms),
+        erasure.by.clone(),
+        erasure.gateway.clone().unwrap_or_else(|| "(all)".to_owned()),
+        erasure.device.clone().unwrap_or_else(|| "(all)".to_owned()),
+        erasure.from_ms.map_or_else(|| "-".to_owned(), time),
+        time(erasure.to_ms),
+        erasure.reason.clone(),
+        if pending.is_empty() { "done".to_owned() } else { pending.join("; ") },
+    ]
+}

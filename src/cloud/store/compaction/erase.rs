@@ -1,0 +1,263 @@
+//! Rewrites the Parquet files that have erased events. A log with such events waits for its conversion.
+//!
+//! This runs beside the compaction's thread. Both put a new file in place only under the lane's lock, and only if its
+//! inputs still exist. So one of two steps on the same file is discarded, and repeated.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::slice;
+
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::{CompactionError, merge};
+use crate::store::erasure::ErasureSet;
+use crate::store::erasure::set::{covers, range_ms};
+use crate::store::sinks::LaneLock;
+use crate::store::stored::log::{LogPosition, LogReader};
+use crate::store::stored::parquet_reader::ParquetFile;
+use crate::store::stored::row::Row;
+use crate::store::stored::scan::Selection;
+use crate::store::stored::{FileError, FileKind, StoredEvent, StoredFile, listing};
+use tidegate_api::erasures::Erasure;
+use tidegate_common::sys::state_file::StateFormat;
+
+const CLEAN_FORMAT: StateFormat = StateFormat::new("erased-files", 1, 256 << 20);
+/// The list of clean files is saved once this many have been read. After a restart, the others are read again.
+const UNSAVED_FILES_MAX: usize = 100;
+/// Number of passes in a row, while each finds a file replaced that it has listed.
+const PASSES_MAX: usize = 10;
+
+#[derive(Debug, thiserror::Error)]
+pub enum FileEraseError {
+    #[error("{} waits for its conversion to Parquet", .0.display())]
+    Log(PathBuf),
+    #[error("{} waits for its upload; the bucket will have its events", .0.display())]
+    Upload(PathBuf),
+    #[error(
+        "{} waits for the process that stores its lane; if you have removed the lane, add it again or delete its files",
+        .0.display()
+    )]
+    NotLocked(PathBuf),
+    #[error("cannot erase from {0}; check the disk, and replace or delete the file if it is damaged")]
+    File(#[from] FileError),
+    #[error("the files are being merged")]
+    Changed,
+}
+
+/// Erases from the files of one sink. The methods block on disk I/O.
+pub struct FileEraser {
+    dir: PathBuf,
+    /// By the lane's directory.
+    locks: BTreeMap<PathBuf, LaneLock>,
+    stopping: CancellationToken,
+    clean_path: PathBuf,
+    /// For each Parquet file, the number of erasures from the start of the set of which it has no events. No restore
+    /// makes this wrong, because a name stands for its content. `None` until it is loaded.
+    clean: Option<BTreeMap<PathBuf, usize>>,
+    unsaved_files: usize,
+}
+
+/// The files that have no events of any of these erasures. It only saves work, and may be deleted.
+#[derive(Default, Serialize, Deserialize)]
+struct CleanFiles {
+    erasures: BTreeSet<String>,
+    files: Vec<PathBuf>,
+}
+
+/// The result of a look at all files.
+#[derive(Default)]
+pub struct Pass {
+    /// The IDs of the erasures whose events a file may still have.
+    pub pending: BTreeSet<String>,
+    /// The first reason for that.
+    pub error: Option<FileEraseError>,
+    /// The IDs of the erasures for which a file was replaced before it could be read or rewritten.
+    unknown: BTreeSet<String>,
+}
+
+impl FileEraser {
+    /// `dir` is the sink's directory, and `clean_path` the file for the list of clean files.
+    pub fn new(dir: &Path, lanes: Vec<(&str, LaneLock)>, clean_path: PathBuf, stopping: CancellationToken) -> Self {
+        let locks = lanes.into_iter().map(|(lane, lock)| (dir.join(lane), lock)).collect();
+        Self { dir: dir.to_owned(), locks, stopping, clean_path, clean: None, unsaved_files: 0 }
+    }
+
+    /// Erases what it can. `count` gets the number of events of an erasure that have left a file.
+    pub fn erase(&mut self, set: &ErasureSet, count: &dyn Fn(&Erasure, u64)) -> Result<Pass, FileError> {
+        let mut pass = self.run_pass(set, count)?;
+        for _ in 1..PASSES_MAX {
+            if pass.unknown.is_empty() || self.stopping.is_cancelled() {
+                break;
+            }
+            pass = self.run_pass(set, count)?;
+        }
+        if !pass.unknown.is_empty() {
+            pass.pending.append(&mut pass.unknown);
+            pass.error.get_or_insert(FileEraseError::Changed);
+        }
+        if self.unsaved_files >= UNSAVED_FILES_MAX {
+            self.save_clean_files(set);
+        }
+        Ok(pass)
+    }
+
+    fn run_pass(&mut self, set: &ErasureSet, count: &dyn Fn(&Erasure, u64)) -> Result<Pass, FileError> {
+        let mut files = Vec::new();
+        for dir in listing::lanes(&self.dir)? {
+            // The logs are listed first, so that a conversion moves no event to where the listing has already been.
+            files.append(&mut listing::logs(&dir)?);
+            files.append(&mut listing::all_parquet_files(&dir)?);
+        }
+        let known = self.clean.take().unwrap_or_else(|| self.load_clean_files(set));
+        let mut clean = BTreeMap::new();
+        let mut pass = Pass::default();
+        for file in files {
+            let path = file.path();
+            let mut checked = known.get(&path).copied().unwrap_or(0);
+            let mut suspects: Vec<&Erasure> = set.all()[checked..].iter().collect();
+            if let FileKind::Parquet(day) = file.kind {
+                suspects.retain(|erasure| day.reaches(&range_ms(erasure)));
+            }
+            let result = self.erase_file(&file, &mut suspects, set, count);
+            let ids = suspects.iter().map(|erasure| erasure.id.clone());
+            match result {
+                Ok(()) => checked = set.all().len(),
+                Err(FileEraseError::Changed) => pass.unknown.extend(ids),
+                Err(FileEraseError::File(error)) if error.is_gone() => pass.unknown.extend(ids),
+                Err(error) => {
+                    pass.pending.extend(ids);
+                    pass.error.get_or_insert(error);
+                }
+            }
+            // A rewritten file must be read again if a restore brings it back.
+            if matches!(file.kind, FileKind::Parquet(_)) && suspects.is_empty() {
+                clean.insert(path, checked);
+            }
+        }
+        self.clean = Some(clean);
+        Ok(pass)
+    }
+
+    /// Narrows `suspects` to the erasures whose events the file has, and then removes those.
+    fn erase_file(
+        &mut self,
+        file: &StoredFile,
+        suspects: &mut Vec<&Erasure>,
+        set: &ErasureSet,
+        count: &dyn Fn(&Erasure, u64),
+    ) -> Result<(), FileEraseError> {
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        if self.stopping.is_cancelled() {
+            return Err(FileEraseError::Changed);
+        }
+        let is_log = !matches!(file.kind, FileKind::Parquet(_));
+        let found = if is_log { erasures_in_log(file, set)? } else { erasures_in_parquet(file, suspects)? };
+        self.unsaved_files += usize::from(!is_log);
+        suspects.retain(|erasure| found.contains(&erasure.id));
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        let lock = self.locks.get(&file.dir).filter(|lock| lock.while_recovered(|| ()).is_some());
+        match lock {
+            None => Err(FileEraseError::NotLocked(file.path())),
+            Some(_) if is_log => Err(FileEraseError::Log(file.path())),
+            // It may be on its way, and the bucket would get the other events twice.
+            Some(_) if file.is_ready() => Err(FileEraseError::Upload(file.path())),
+            Some(lock) => self.rewrite(file, lock, suspects, count),
+        }
+    }
+
+    fn rewrite(
+        &self,
+        file: &StoredFile,
+        lock: &LaneLock,
+        erasures: &[&Erasure],
+        count: &dyn Fn(&Erasure, u64),
+    ) -> Result<(), FileEraseError> {
+        let removed = RefCell::new(vec![0; erasures.len()]);
+        let keeps = |row: &Row<'_>| {
+            let Some((event, time)) = StoredEvent::from_row(row) else { return true };
+            let Some(index) = erasures.iter().position(|erasure| covers(erasure, &event, time)) else { return true };
+            removed.borrow_mut()[index] += 1;
+            false
+        };
+        let replacement = merge::merge(slice::from_ref(file), &keeps, &self.stopping)?;
+        lock.while_recovered(|| replacement.install()).ok_or(FileEraseError::Changed)??;
+        for (erasure, events) in erasures.iter().zip(removed.into_inner()) {
+            count(erasure, events);
+        }
+        Ok(())
+    }
+
+    fn load_clean_files(&self, set: &ErasureSet) -> BTreeMap<PathBuf, usize> {
+        let saved: CleanFiles = CLEAN_FORMAT.read(&self.clean_path).ok().flatten().unwrap_or_default();
+        let checked = set.all().iter().take_while(|erasure| saved.erasures.contains(&erasure.id)).count();
+        saved.files.into_iter().map(|path| (path, checked)).collect()
+    }
+
+    fn save_clean_files(&mut self, set: &ErasureSet) {
+        let files = self.clean.iter().flatten().filter(|(_, checked)| **checked == set.all().len());
+        let clean = CleanFiles {
+            erasures: set.all().iter().map(|erasure| erasure.id.clone()).collect(),
+            files: files.map(|(path, _)| path.clone()).collect(),
+        };
+        if let Err(error) = CLEAN_FORMAT.write(&self.clean_path, &clean) {
+            tracing::debug!(%error, "cannot save which files have no erased events; the next start reads them again");
+        }
+        self.unsaved_files = 0;
+    }
+}
+
+impl From<CompactionError> for FileEraseError {
+    fn from(error: CompactionError) -> Self {
+        match error {
+            CompactionError::File(error) => Self::File(error),
+            CompactionError::Interrupted => Self::Changed,
+        }
+    }
+}
+
+/// Returns the IDs of the erasures that cover an event of the log.
+fn erasures_in_log(log: &StoredFile, set: &ErasureSet) -> Result<BTreeSet<String>, FileError> {
+    let mut found = BTreeSet::new();
+    let mut visit_line = |line: &[u8], _| {
+        if let Some((event, time)) = StoredEvent::parse(line) {
+            let named = set.of_device(event.gateway(), event.device());
+            found.extend(named.filter(|erasure| covers(erasure, &event, time)).map(|erasure| erasure.id.clone()));
+        }
+        Ok::<(), FileError>(())
+    };
+    let mut reader = LogReader::open(log, LogPosition::default())?;
+    while reader.read_frame(&mut visit_line)? {}
+    Ok(found)
+}
+
+/// Like [`erasures_in_log`]. It reads only the rows that the statistics and the names leave.
+fn erasures_in_parquet(file: &StoredFile, erasures: &[&Erasure]) -> Result<BTreeSet<String>, FileError> {
+    let times = ParquetFile::open(file)?.reading_times();
+    let mut found = BTreeSet::new();
+    for erasure in erasures {
+        let range_ms = range_ms(erasure);
+        if !times.overlaps(range_ms.start, range_ms.end) {
+            continue;
+        }
+        let [gateway, device] = [&erasure.gateway, &erasure.device].map(Option::as_deref);
+        let mut rows = ParquetFile::open(file)?.select(Selection {
+            gateways: gateway.as_ref().map(slice::from_ref),
+            devices: device.as_ref().map(slice::from_ref),
+            ranges_ms: Some(slice::from_ref(&range_ms)),
+        })?;
+        while rows.advance()? {
+            let row = rows.row();
+            if StoredEvent::from_row(&row).is_some_and(|(event, time)| covers(erasure, &event, time)) {
+                found.insert(erasure.id.clone());
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
