@@ -123,11 +123,12 @@ fn code(path: &Path) -> String {
 #[test]
 fn gateway_is_never_called_a_node() {
     /// Files in which it is the word of ONNX, Sparkplug, Node.js or QEMU, or that read old events.
-    const EXEMPT: [&str; 15] = [
+    const EXEMPT: [&str; 16] = [
         "cloud/store/sinks/clickhouse.rs",
         "cloud/store/sinks/postgres/schema.rs",
         "cloud/store/sinks/recovery.rs",
-        "cloud/store/stored.rs",
+        "cloud/store/stored/event.rs",
+        "cloud/store/stored/row.rs",
         "edge/decode/payload",
         "edge/inference/graph.rs",
         "edge/inference/leaf_folding.rs",

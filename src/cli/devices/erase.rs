@@ -25,7 +25,7 @@ Removes events from the sinks, and their values from history, for good. It needs
 it will erase and what it cannot reach, and asks first. The audit still counts the events as delivered.
 
   tidegate devices erase meter-3 --reason 'the tenant has moved out'
-  tidegate devices erase meter-3 --gateway house-7 --from 2026-12-01 --to 2026-12-22 --reason 'request 41'
+  tidegate devices erase meter-3 --gateway house-7 --from 2026-12-01 --reason 'request 41'
   tidegate devices erase --all --gateway test-1 --reason 'test data'
   tidegate devices erase --list
 

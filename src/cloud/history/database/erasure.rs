@@ -27,50 +27,59 @@ pub struct NamedDevice {
     seen_ms: i64,
 }
 
-impl Database {
+pub struct Eraser<'d> {
+    database: &'d mut Database,
+}
+
+impl<'d> Eraser<'d> {
+    pub fn new(database: &'d mut Database) -> Self {
+        Self { database }
+    }
+
     pub fn recorded_erasures(&self) -> Result<BTreeSet<String>> {
-        Ok(select_all(&self.sql, "select id from erasures", [], |row| row.get(0))?.into_iter().collect())
+        Ok(select_all(&self.database.sql, "select id from erasures", [], |row| row.get(0))?.into_iter().collect())
     }
 
     pub fn record_erasure(&self, id: &str) -> Result<()> {
-        self.sql.execute("insert or ignore into erasures values (?)", [id]).map(drop)
+        self.database.sql.execute("insert or ignore into erasures values (?)", [id]).map(drop)
     }
 
     pub fn devices_named_by(&self, erasure: &Erasure) -> Result<Vec<NamedDevice>> {
         let query = "select id, gateway, seen_ms from devices
                      where (?1 is null or gateway = ?1) and (?2 is null or name = ?2)";
-        select_all(&self.sql, query, [&erasure.gateway, &erasure.device], |row| {
+        select_all(&self.database.sql, query, [&erasure.gateway, &erasure.device], |row| {
             Ok(NamedDevice { id: row.get(0)?, gateway: row.get(1)?, seen_ms: row.get(2)? })
         })
     }
 
     /// Removes the device's values in `range_ms`, and the device itself if nothing is left.
     pub fn erase(&mut self, device: &NamedDevice, range_ms: &Range<i64>) -> Result<()> {
-        let all = self.catalog().series(device.id, PageRequest { search: "", offset: 0, limit: i64::MAX })?.rows;
+        let all =
+            self.database.catalog().series(device.id, PageRequest { search: "", offset: 0, limit: i64::MAX })?.rows;
         let mut is_any_left = all.is_empty() && device.seen_ms < range_ms.start;
         for series in &all {
             if self.erase_series(series, &device.gateway, range_ms)? {
                 is_any_left = true;
             } else {
-                self.delete_series(series.id, &device.gateway)?;
+                self.database.delete_series(series.id, &device.gateway)?;
             }
         }
         if is_any_left {
             let added_bytes = self.erase_activity(device.id, range_ms)?;
-            return self.shares().count(&device.gateway, Level::HOURS, added_bytes);
+            return self.database.shares().count(&device.gateway, Level::HOURS, added_bytes);
         }
-        self.delete_device(device.id, &device.gateway)?;
-        self.delete_unused_gateways()
+        self.database.delete_device(device.id, &device.gateway)?;
+        self.database.delete_unused_gateways()
     }
 
     /// Commits, and writes a copy of the database that lacks the bytes of deleted rows. Those stay in free pages, in
     /// the gaps of other pages, and in the log. A plain `vacuum` would need as much room in memory or in `/tmp`.
     pub fn write_clean_copy(&mut self) -> Result<()> {
-        self.commit()?;
-        let copy = copy_path(&self.dir);
-        let written = self.sql.execute_batch("commit; pragma wal_checkpoint(truncate)");
-        let written = written.and_then(|()| self.sql.execute("vacuum into ?", [copy.to_string_lossy()]));
-        self.sql.execute_batch("begin")?;
+        self.database.commit()?;
+        let copy = copy_path(&self.database.dir);
+        let written = self.database.sql.execute_batch("commit; pragma wal_checkpoint(truncate)");
+        let written = written.and_then(|()| self.database.sql.execute("vacuum into ?", [copy.to_string_lossy()]));
+        self.database.sql.execute_batch("begin")?;
         written.map(drop)
     }
 
@@ -78,7 +87,7 @@ impl Database {
     fn erase_series(&self, series: &SeriesRow, gateway: &str, range_ms: &Range<i64>) -> Result<bool> {
         for level in Level::ALL {
             let added_bytes = self.erase_buckets(series.id, level, range_ms)?;
-            self.shares().count(gateway, level, added_bytes)?;
+            self.database.shares().count(gateway, level, added_bytes)?;
         }
         let mut last_ms = series.last.at_ms;
         if range_ms.contains(&last_ms) {
@@ -88,20 +97,22 @@ impl Database {
             let text = state.map(str::to_owned).or(number.map(|number| number.to_string())).unwrap_or_default();
             last_ms = bucket.last_ms;
             let update = "update series set at_ms = ?, text = ?, number = ?, is_state = ? where id = ?";
-            self.sql.execute(update, params![last_ms, text, number, state.is_some(), series.id])?;
+            self.database.sql.execute(update, params![last_ms, text, number, state.is_some(), series.id])?;
         }
         if range_ms.contains(&series.first_ms) {
-            let hours =
-                self.blocks(series.id, Level::HOURS).read(Level::HOURS.slots_in(&(range_ms.start..i64::MAX)))?;
+            let hours = self
+                .database
+                .blocks(series.id, Level::HOURS)
+                .read(Level::HOURS.slots_in(&(range_ms.start..i64::MAX)))?;
             let first_ms = hours.first().map_or(last_ms, |(_, bucket)| bucket.first_ms);
-            self.sql.execute("update series set first_ms = ? where id = ?", [first_ms, series.id])?;
+            self.database.sql.execute("update series set first_ms = ? where id = ?", [first_ms, series.id])?;
         }
         Ok(true)
     }
 
     /// Returns the bytes by which the database has grown, which are usually negative.
     fn erase_buckets(&self, series_id: i64, level: Level, range_ms: &Range<i64>) -> Result<i64> {
-        let blocks = self.blocks(series_id, level);
+        let blocks = self.database.blocks(series_id, level);
         let slots = level.slots_in(range_ms);
         let [first, last] = [slots.start, slots.end - 1].map(|slot| level.block_of(slot));
         // Only the outer blocks can have buckets that stay.
@@ -113,7 +124,7 @@ impl Database {
                 } else if let Some(stub) = stub_of(&bucket, range_ms) {
                     kept.push((slot, stub));
                     if level == Level::HOURS {
-                        self.repairs().add(series_id, slot..slot + 1)?;
+                        self.database.repairs().add(series_id, slot..slot + 1)?;
                     }
                 }
             }
@@ -127,7 +138,7 @@ impl Database {
         let is_stub = |bucket: &Summary| bucket.is_approximate && bucket.samples == 1 && bucket.numbers.is_none();
         let mut found = Vec::new();
         for level in Level::ALL {
-            let blocks = self.blocks(series_id, level);
+            let blocks = self.database.blocks(series_id, level);
             found.extend(blocks.last_before(i64::MAX, |bucket| !is_stub(bucket))?);
             found.extend(blocks.last_before(i64::MAX, |_| true)?);
         }
@@ -138,10 +149,11 @@ impl Database {
     fn erase_activity(&self, device_id: i64, range_ms: &Range<i64>) -> Result<i64> {
         let delete = "delete from activity where device = ? and max_ms >= ? and min_ms < ? returning min_ms, max_ms";
         let values = [device_id, range_ms.start, range_ms.end];
-        let spans: Vec<(i64, i64)> = select_all(&self.sql, delete, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let spans: Vec<(i64, i64)> =
+            select_all(&self.database.sql, delete, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
         let mut added_spans = -(spans.len() as i64);
         for (min_ms, max_ms) in spans {
-            let mut insert = self.sql.prepare_cached("insert into activity values (?, ?, ?)")?;
+            let mut insert = self.database.sql.prepare_cached("insert into activity values (?, ?, ?)")?;
             if min_ms < range_ms.start {
                 insert.execute([device_id, min_ms, range_ms.start - 1])?;
                 added_spans += 1;
@@ -155,7 +167,7 @@ impl Database {
     }
 }
 
-/// Puts the result of [`Database::write_clean_copy`] in the place of the database, which must be closed.
+/// Puts the result of [`Eraser::write_clean_copy`] in the place of the database, which must be closed.
 pub fn install_clean_copy(dir: &Path) -> io::Result<()> {
     fs::File::open(copy_path(dir))?.sync_all()?;
     fs::rename(copy_path(dir), dir.join(FILE))?;
