@@ -274,7 +274,11 @@ proptest! {
                 }
                 Step::Follow(bookmarks) => reader.follow(&lane, bookmarks),
                 Step::Backup => backup = lane.backup(),
-                Step::LayBackupOver => lane.lay_over(&backup),
+                Step::LayBackupOver => {
+                    // A log that is still open would get shorter, and only the broker would have its later events.
+                    let is_open_log = |path: &PathBuf| path.exists() && path.to_string_lossy().contains(".ndjson");
+                    lane.lay_over(&backup.iter().filter(|(path, _)| !is_open_log(path)).cloned().collect());
+                }
                 Step::LoseState => {
                     for name in ["state", "state.base"] {
                         fs::remove_file(lane.dir().join(name)).unwrap();
