@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::database::Database;
-use super::database::erasure::{self, Eraser};
+use super::database::erasure::{self, ErasureWriter};
 use super::{History, HistoryError};
 use crate::store::erasure::HISTORY;
 use crate::store::erasure::set::range_ms;
@@ -28,7 +28,7 @@ impl Eraser {
         if set.version == self.finished_version || self.failed_at.is_some_and(|at| at.elapsed() < RETRY_PAUSE) {
             return Ok(());
         }
-        let recorded = history.with_database(|database| Eraser::new(database).recorded_erasures())?;
+        let recorded = history.with_database(|database| ErasureWriter::new(database).recorded_erasures())?;
         let pending: Vec<&Erasure> = set.all().iter().filter(|erasure| !recorded.contains(&erasure.id)).collect();
         erasures.update_progress(HISTORY, |progress| progress.done = recorded);
         if pending.is_empty() {
@@ -38,7 +38,7 @@ impl Eraser {
         pending.iter().try_for_each(|erasure| erase(history, erasure))?;
 
         erasure::remove_clean_copy(&history.dir)?;
-        if let Err(error) = history.with_database(|database| Eraser::new(database).write_clean_copy()) {
+        if let Err(error) = history.with_database(|database| ErasureWriter::new(database).write_clean_copy()) {
             let problem = format!("{error}; make sure that its disk has room for a copy of it");
             tracing::warn!(problem, "cannot remove the bytes of erased values from history; retrying");
             erasures.update_progress(HISTORY, |progress| progress.problem = Some(problem));
@@ -48,7 +48,7 @@ impl Eraser {
         replace_database(history)?;
         erasures.update_progress(HISTORY, |progress| progress.problem = None);
         history.with_database(|database| {
-            pending.iter().try_for_each(|erasure| Eraser::new(database).record_erasure(&erasure.id))?;
+            pending.iter().try_for_each(|erasure| ErasureWriter::new(database).record_erasure(&erasure.id))?;
             database.commit()
         })
     }
@@ -61,8 +61,8 @@ fn erase(history: &History, erasure: &Erasure) -> Result<(), HistoryError> {
     if from_ms >= to_ms {
         return Ok(());
     }
-    for device in history.with_database(|database| Eraser::new(database).devices_named_by(erasure))? {
-        history.with_database(|database| Eraser::new(database).erase(&device, &(from_ms..to_ms)))?;
+    for device in history.with_database(|database| ErasureWriter::new(database).devices_named_by(erasure))? {
+        history.with_database(|database| ErasureWriter::new(database).erase(&device, &(from_ms..to_ms)))?;
     }
     Ok(())
 }

@@ -27,11 +27,11 @@ pub struct NamedDevice {
     seen_ms: i64,
 }
 
-pub struct Eraser<'d> {
+pub struct ErasureWriter<'d> {
     database: &'d mut Database,
 }
 
-impl<'d> Eraser<'d> {
+impl<'d> ErasureWriter<'d> {
     pub fn new(database: &'d mut Database) -> Self {
         Self { database }
     }
@@ -167,7 +167,7 @@ impl<'d> Eraser<'d> {
     }
 }
 
-/// Puts the result of [`Eraser::write_clean_copy`] in the place of the database, which must be closed.
+/// Puts the result of [`ErasureWriter::write_clean_copy`] in the place of the database, which must be closed.
 pub fn install_clean_copy(dir: &Path) -> io::Result<()> {
     fs::File::open(copy_path(dir))?.sync_all()?;
     fs::rename(copy_path(dir), dir.join(FILE))?;
