@@ -59,7 +59,8 @@ fn large_old_file_is_converted_in_bounded_memory() {
     const EVENT_BYTES: u64 = 100_000;
     let store = Store::new("files-large");
     let mut lines = Lines::default();
-    let data = format!("{{\"n\":1,\"image\":\"{}\"}}", "x".repeat(EVENT_BYTES as usize));
+    // With an escape, history leaves the text to serde_json, which is faster in a debug build.
+    let data = format!("{{\"n\":1,\"image\":\"\\n{}\"}}", "x".repeat(EVENT_BYTES as usize));
     let start_ms = noon_ms(5);
     let commit = |second: u64| {
         let at_ms = start_ms + second.cast_signed() * 1000;
