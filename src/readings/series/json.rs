@@ -61,6 +61,7 @@ impl<'j> Object<'j> {
         self.0.iter().map(|field| &*field.key)
     }
 
+    #[inline]
     pub fn has(&self, key: &'static str) -> bool {
         self.get(key).is_some()
     }
@@ -71,15 +72,15 @@ impl<'j> Object<'j> {
     }
 
     /// Returns the JSON text of a value.
+    #[inline]
     pub fn get(&self, key: &'static str) -> Option<&'j str> {
         let head = head_of(key);
-        let first = self.0.partition_point(|field| field.head < head);
-        let candidates = &self.0[first..];
-        if candidates.first()?.head != head {
+        // Most objects are small, and most keys that are asked for are missing.
+        if self.0.len() <= USUAL_FIELDS && self.0.iter().all(|field| field.head != head) {
             return None;
         }
-        let index = candidates.binary_search_by(|field| (*field.key).cmp(key)).ok()?;
-        Some(candidates[index].value)
+        let index = self.0.binary_search_by(|field| field.head.cmp(&head).then_with(|| (*field.key).cmp(key))).ok()?;
+        Some(self.0[index].value)
     }
 
     pub fn get_string(&self, key: &'static str) -> Option<Cow<'j, str>> {
@@ -117,6 +118,7 @@ impl<'j> Field<'j> {
 }
 
 /// Returns the first eight bytes of `key` as a number. A key with a smaller number sorts first.
+#[inline]
 fn head_of(key: &str) -> u64 {
     if let Some(head) = key.as_bytes().first_chunk() {
         return u64::from_be_bytes(*head);

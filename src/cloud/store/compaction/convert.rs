@@ -2,6 +2,7 @@
 //!
 //! Rows are sorted in memory. A log that does not fit gives several files per day, which are merged afterward.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use tokio_util::sync::CancellationToken;
@@ -10,7 +11,7 @@ use super::CompactionError;
 use super::staging::{Output, Replacement, StagedFile};
 use crate::store::stored::day::{Day, EventTimes};
 use crate::store::stored::log::{LogPosition, LogReader};
-use crate::store::stored::row::{self, Line, Rows};
+use crate::store::stored::row::{self, Column, Line, Rows};
 use crate::store::stored::{FileError, FrameId, StoredEvent, StoredFile};
 use tidegate_readings::steps::TimeSpan;
 
@@ -103,9 +104,7 @@ impl Conversion {
     fn write(&mut self, logs: &[StoredFile]) -> Result<(), FileError> {
         let Self { rows, order, outputs, .. } = self;
         let Some(StoredFile { dir, .. }) = logs.first() else { return Ok(()) };
-        order.sort_by(|(day_a, a), (day_b, b)| {
-            day_a.cmp(day_b).then_with(|| row::compare(|column| rows.cell(*a, column), |column| rows.cell(*b, column)))
-        });
+        *order = sorted(rows, order);
         for of_one_day in order.chunk_by(|(day_a, _), (day_b, _)| day_a == day_b) {
             let mut output = Output::create(dir, LEVEL)?;
             let mut first_log = u64::MAX;
@@ -124,4 +123,19 @@ impl Conversion {
         order.clear();
         Ok(())
     }
+}
+
+/// Returns `order` by folder, and then as in a file.
+///
+/// A device's rows mostly arrive in order. So grouping them first saves most comparisons.
+fn sorted(rows: &Rows, order: &[(Day, usize)]) -> Vec<(Day, usize)> {
+    let mut groups: BTreeMap<_, Vec<(Day, usize)>> = BTreeMap::new();
+    for &(day, index) in order {
+        let key = (day, rows.cell(index, Column::Gateway), rows.cell(index, Column::Device));
+        groups.entry(key).or_default().push((day, index));
+    }
+    for group in groups.values_mut() {
+        group.sort_by(|(_, a), (_, b)| row::compare(|column| rows.cell(*a, column), |column| rows.cell(*b, column)));
+    }
+    groups.into_values().flatten().collect()
 }

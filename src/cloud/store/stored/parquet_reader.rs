@@ -19,7 +19,7 @@ use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::file::statistics::Statistics;
 
 use super::parquet_writer::{CHECKSUMS_KEY, GroupChecksum, to_io};
-use super::row::{Cell, Column, Row};
+use super::row::{Cell, Column, OwnedCell, Row};
 use super::scan::Selection;
 use super::{FileError, StoredFile};
 use tidegate_readings::steps::TimeSpan;
@@ -54,12 +54,10 @@ pub struct RowCursor<'s> {
 struct ColumnCursor {
     reader: ColumnReader,
     levels: Vec<i16>,
-    /// For each row of the batch, the index of its value.
-    indexes: Vec<Option<u16>>,
-    numbers: Vec<i64>,
-    /// The texts one after the other, and the offset at which each starts, followed by their end.
+    /// One for each row of the batch, or none if all are null.
+    cells: Vec<OwnedCell>,
+    /// The texts one after the other.
     text: String,
-    offsets: Vec<usize>,
 }
 
 /// The checked bytes of a row group, which lie at `start` in the file.
@@ -167,7 +165,11 @@ impl RowCursor<'_> {
     }
 
     pub fn row(&self) -> Row<'_> {
-        Row(Column::ALL.map(|column| self.cell(column)))
+        let mut row = Row::default();
+        for (cell, column) in row.0.iter_mut().zip(&self.columns) {
+            *cell = column.cell(self.batch.start);
+        }
+        row
     }
 
     fn decode_batch(&mut self) -> io::Result<bool> {
@@ -212,10 +214,8 @@ impl ColumnCursor {
         Ok(Self {
             reader: get_column_reader(chunk.column_descr_ptr(), Box::new(pages)),
             levels: Vec::new(),
-            indexes: Vec::new(),
-            numbers: Vec::new(),
+            cells: Vec::new(),
             text: String::new(),
-            offsets: Vec::new(),
         })
     }
 
@@ -247,19 +247,21 @@ impl ColumnCursor {
     /// Passes over `skipped` rows, and decodes the next `rows`.
     fn decode(&mut self, skipped: usize, rows: usize) -> Result<(), ParquetError> {
         self.levels.clear();
-        self.numbers.clear();
-        self.offsets.clear();
+        self.cells.clear();
         let levels = Some(&mut self.levels);
         let (read_rows, ..) = match &mut self.reader {
             ColumnReader::Int64ColumnReader(reader) => {
+                let mut numbers = Vec::new();
                 reader.skip_records(skipped)?;
-                reader.read_records(rows, levels, None, &mut self.numbers)?
+                let counts = reader.read_records(rows, levels, None, &mut numbers)?;
+                self.cells.extend(numbers.into_iter().map(OwnedCell::Number));
+                counts
             }
             ColumnReader::BoolColumnReader(reader) => {
                 let mut flags = Vec::new();
                 reader.skip_records(skipped)?;
                 let counts = reader.read_records(rows, levels, None, &mut flags)?;
-                self.numbers.extend(flags.into_iter().map(i64::from));
+                self.cells.extend(flags.into_iter().map(|flag| OwnedCell::Number(flag.into())));
                 counts
             }
             ColumnReader::ByteArrayColumnReader(reader) => {
@@ -274,9 +276,11 @@ impl ColumnCursor {
         if read_rows != rows || self.levels.len() != rows {
             return Err(ParquetError::General("a column has too few rows".to_owned()));
         }
-        let mut values = 0..;
-        self.indexes.clear();
-        self.indexes.extend(self.levels.iter().map(|level| if *level > 0 { values.next() } else { None }));
+        if (1..rows).contains(&self.cells.len()) {
+            let mut values = std::mem::take(&mut self.cells).into_iter();
+            let cells = self.levels.iter().map(|level| if *level > 0 { values.next() } else { None });
+            self.cells.extend(cells.map(|cell| cell.unwrap_or(OwnedCell::Null)));
+        }
         Ok(())
     }
 
@@ -284,21 +288,18 @@ impl ColumnCursor {
     fn set_texts(&mut self, texts: &[ByteArray]) -> Result<(), ParquetError> {
         let mut bytes = std::mem::take(&mut self.text).into_bytes();
         bytes.clear();
-        self.offsets.push(0);
-        for text in texts {
-            bytes.extend_from_slice(text.data());
-            self.offsets.push(bytes.len());
+        // Neighbors often share an entry of the dictionary.
+        for same in texts.chunk_by(|one, other| std::ptr::eq(one.data(), other.data())) {
+            let start = u32::try_from(bytes.len())?;
+            bytes.extend_from_slice(same[0].data());
+            self.cells.extend(std::iter::repeat_n(OwnedCell::Text(start, u32::try_from(bytes.len())?), same.len()));
         }
         self.text = String::from_utf8(bytes).map_err(|error| error.utf8_error())?;
         Ok(())
     }
 
     fn cell(&self, row: usize) -> Cell<'_> {
-        let Some(index) = self.indexes[row].map(usize::from) else { return Cell::Null };
-        match self.offsets.get(index..index + 2) {
-            Some(&[start, end]) => self.text.get(start..end).map_or(Cell::Null, Cell::Text),
-            _ => self.numbers.get(index).map_or(Cell::Null, |number| Cell::Number(*number)),
-        }
+        self.cells.get(row).map_or(Cell::Null, |cell| cell.within(&self.text))
     }
 }
 

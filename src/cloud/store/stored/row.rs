@@ -101,7 +101,7 @@ pub struct Rows {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum OwnedCell {
+pub(super) enum OwnedCell {
     Null,
     Number(i64),
     /// Offsets in the text of all rows. Its users keep that far below 4 GiB.
@@ -341,6 +341,18 @@ impl<'r> Row<'r> {
     }
 }
 
+impl OwnedCell {
+    /// `text` is that of all rows.
+    #[inline]
+    pub(super) fn within(self, text: &str) -> Cell<'_> {
+        match self {
+            Self::Null => Cell::Null,
+            Self::Number(number) => Cell::Number(number),
+            Self::Text(start, end) => text.get(start as usize..end as usize).map_or(Cell::Null, Cell::Text),
+        }
+    }
+}
+
 impl Rows {
     pub fn push(&mut self, row: &Row<'_>) {
         for cell in row.0 {
@@ -371,11 +383,7 @@ impl Rows {
     }
 
     pub fn cell(&self, index: usize, column: Column) -> Cell<'_> {
-        match self.cells[index * Column::ALL.len() + column as usize] {
-            OwnedCell::Null => Cell::Null,
-            OwnedCell::Number(number) => Cell::Number(number),
-            OwnedCell::Text(start, end) => Cell::Text(&self.text[start as usize..end as usize]),
-        }
+        self.cells[index * Column::ALL.len() + column as usize].within(&self.text)
     }
 
     pub fn row(&self, index: usize) -> Row<'_> {
