@@ -30,7 +30,6 @@ import duckdb
 import pyarrow
 import pyarrow.parquet
 import zstandard
-from chdb.session import Session
 
 import rig
 from joined import cpu, size, until
@@ -203,6 +202,9 @@ class Peers:
             pyarrow.parquet.write_table(pyarrow.table(rows), f"{day}.parquet", **options)
         duckdb.sql("drop table events; set threads = 1")
         self.duckdb_bytes = size("*.parquet")
+
+        # The import starts threads, which must be in the sandbox's mount namespace.
+        from chdb.session import Session
 
         self.house = Session("clickhouse")
         columns = ", ".join(f"{name} Nullable(Float64) codec(ZSTD(3))" for name in FIELDS)

@@ -16,6 +16,8 @@ pub struct AuditResponse {
     pub streams_left_out: usize,
     /// The events that failed the check of their sender since this process started. No counter above includes them.
     pub forged: Vec<ForgedEvents>,
+    /// The reasons why events or reports are not being read. The counters may then lack any number of events.
+    pub problems: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -22,6 +22,19 @@ pub struct Status {
     /// Topics that a client has locked with an exclusive producer, each with the remedy.
     pub problems: Vec<Problem>,
     pub refused: Vec<RefusalSummary>,
+    /// Null unless this process makes a backup.
+    pub backup: Option<BackupStatus>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct BackupStatus {
+    /// The directory or the bucket.
+    pub place: String,
+    /// The backup has everything from before this time, in Unix milliseconds. Null until this process has seen that.
+    pub complete_ms: Option<i64>,
+    /// Why the last attempt failed, and the remedy.
+    pub problem: Option<String>,
 }
 
 /// Status of a lane in one sink, as returned by the API.

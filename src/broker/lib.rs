@@ -133,6 +133,12 @@ impl RunningBroker {
         self.broker.store.gateway_observer.get_or_init(|| observer);
     }
 
+    /// Returns a function that says why the broker takes no events, if it is full.
+    pub fn refusal(&self) -> impl Fn() -> Option<String> + Send + use<> {
+        let store = self.broker.store.clone();
+        move || store.space.refusal_of_lanes()
+    }
+
     /// Closes all connections and saves the subscriptions' positions. Returns `false` if that took too long.
     pub async fn stop(&self) -> bool {
         let in_time = self.tasks.stop(STOP_MAX).await;

@@ -142,6 +142,12 @@ impl Space {
         self.check(self.segment_bytes() / 2 + spare)
     }
 
+    /// Returns the reason and the remedy if the lanes take no producer, even once acknowledged entries are deleted.
+    pub fn refusal_of_lanes(&self) -> Option<String> {
+        let is_full = self.available() < self.segment_bytes();
+        is_full.then(|| format!("the broker has no room, so the gateways keep their events; {}", self.remedy()))
+    }
+
     /// Reserves `bytes`, if that leaves room for `spare` more.
     pub fn reserve(&self, bytes: u64, spare: u64) -> Result<(), Refusal> {
         if self.is_short() {

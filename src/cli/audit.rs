@@ -29,7 +29,7 @@ before is unknown: it may have had more events. --json lists those runs. The aud
 copy and report was overwritten.
 
 Exit codes: 0 complete; 1 events are missing or were not checked; 2 events still wait on gateways; 64 unknown gateway,
-lane or sink; 75 the cloud is unreachable.";
+lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
 
 const EXIT_WAITING: u8 = 2;
 
@@ -79,6 +79,10 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         print(&render(&audit));
         print(&audit.forged.iter().map(forgery_warning).collect::<String>());
     }
+    if !audit.problems.is_empty() {
+        let problems = audit.problems.join("\n  ");
+        return Err(CliError::temporary(format!("the audit is not current, and may lack events:\n  {problems}")));
+    }
     if let Some(gateway) = &args.gateway
         && audit.totals.streams == 0
         && audit.totals.closed_streams == 0
@@ -112,7 +116,8 @@ fn verdict(totals: &Counters) -> Result<(), CliError> {
     let Counters { missing, unchecked, waiting, .. } = *totals;
     if missing > 0 {
         return Err(CliError::failed(format!(
-            "{missing} events did not arrive, and no gateway has reported them lost; if they are gone for good, run \
+            "{missing} events did not arrive, and no gateway has reported them lost; gateways that still have them \
+             send them again, and if they are gone for good, run \
              {ACCEPT}"
         )));
     }

@@ -9,6 +9,8 @@ macro_rules! eprintln {
 
 mod alerts;
 mod audit;
+#[cfg(feature = "cloud")]
+mod backup;
 pub mod broker;
 #[cfg(feature = "cloud")]
 mod cloud;
@@ -93,6 +95,14 @@ enum Command {
     #[cfg(feature = "cloud")]
     #[command(after_long_help = init::AFTER)]
     Init(Box<init::InitArgs>),
+    /// Set up a server from its backup
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = init::restore::AFTER)]
+    Restore(init::restore::RestoreArgs),
+    /// Check the server's backup
+    #[cfg(feature = "cloud")]
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Diagnose this gateway or cloud, and suggest fixes
     Doctor(doctor::DoctorArgs),
     /// Publish releases of Tidegate, and upgrade gateways
@@ -173,6 +183,10 @@ fn run(command: Command) -> ExitCode {
         Command::Cloud(args) => cloud::run(&args),
         #[cfg(feature = "cloud")]
         Command::Init(args) => init::run(&args),
+        #[cfg(feature = "cloud")]
+        Command::Restore(args) => init::restore::run(&args),
+        #[cfg(feature = "cloud")]
+        Command::Backup(command) => backup::run(&command),
         Command::Doctor(args) => return doctor::run(&args),
         Command::Release(command) => release::run(&command).map(|out| print(&out)),
         Command::Config(command) => config::run(&command),
@@ -214,6 +228,8 @@ mod tests {
         "join",
         "cloud",
         "init",
+        "restore",
+        "backup",
         "keys",
         "broker run",
         "broker provision",

@@ -7,6 +7,7 @@
 //! stream  export  replay  migrate      live events, exports, replays, the move to another cluster
 //! history  alerts  keeper              series and alerts, and the one process that runs them
 //! fleet                                registry, reports, rollouts, documents, models
+//! backup                               copies the server, and restores it
 //! store                                consumes, checks and writes events; the sinks
 //! audit                                which sequence numbers have arrived
 //! topics                               Pulsar readers and writers
@@ -17,6 +18,7 @@
 mod alerts;
 pub mod api;
 pub mod audit;
+pub mod backup;
 mod export;
 pub mod fleet;
 mod history;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::api;
+use crate::backup::BackupMonitor;
 use crate::export::Exports;
 use crate::fleet::{self, Control};
 use crate::keeper::Keeper;
@@ -46,6 +47,10 @@ const STOP_CLOUD_MAX: Duration = Duration::from_secs(15);
 
 /// Time limit at shutdown for exporting the remaining spans.
 const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
+
+/// The component under which the lanes report that the embedded broker is full.
+const BROKER_PART: &str = "broker";
+const BROKER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -102,6 +107,24 @@ impl RunningCloud {
         move || status_line(&monitors)
     }
 
+    /// Makes it a problem of every lane whenever `refusal` says why the embedded broker takes no events. The lanes would
+    /// otherwise look idle.
+    pub fn watch_broker(&self, refusal: impl Fn() -> Option<String> + Send + 'static) {
+        let monitors = self.monitors.clone();
+        let stopping = self.tasks.stopping().clone();
+        self.tasks.spawn_contained("broker space", async move {
+            while stopping.run_until_cancelled(tokio::time::sleep(BROKER_POLL_INTERVAL)).await.is_some() {
+                let refusal = refusal();
+                for monitor in monitors.iter() {
+                    match &refusal {
+                        Some(text) => monitor.set_problem(BROKER_PART, text.clone()),
+                        None => monitor.clear_problem(BROKER_PART),
+                    }
+                }
+            }
+        });
+    }
+
     /// Stores and acknowledges the events in memory, then stops. Returns `false` if that took too long.
     pub async fn stop(&self) -> bool {
         let in_time = self.tasks.stop(STOP_CLOUD_MAX).await;
@@ -140,7 +163,8 @@ pub fn start(
         "live stream erasures",
         live.clone().follow_erasures(erasures.clone(), tasks.stopping().clone()),
     );
-    let keeper = Keeper::start(tasks, config, control.clone(), monitors.clone(), clock.clone())?;
+    let backup = BackupMonitor::start(tasks, config, &clock);
+    let keeper = Keeper::start(tasks, config, control.clone(), monitors.clone(), backup.clone(), clock.clone())?;
     let sinks = SinkStarter {
         tasks,
         config,
@@ -162,6 +186,7 @@ pub fn start(
             live,
             exports: Exports::new(keeper.clone(), tasks.stopping().clone()),
             keeper,
+            backup,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
             control: control.clone(),

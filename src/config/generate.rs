@@ -65,6 +65,7 @@ pub fn cloud() -> String {
     keys::<cloud::PostgresSink>(&mut out, Header::ArrayInComment, &cloud::sinks::postgres_keys());
     keys::<cloud::ClickHouseSink>(&mut out, Header::ArrayInComment, &cloud::sinks::clickhouse_keys());
     section::<History>(&mut out, Header::Table);
+    section::<cloud::Backup>(&mut out, Header::Table);
     section::<cloud::Control>(&mut out, Header::Table);
     section::<cloud::Join>(&mut out, Header::Table);
     section::<cloud::Models>(&mut out, Header::Table);

@@ -146,7 +146,8 @@ impl Joined {
 impl CloudConfig {
     /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
     pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        Self::read(&Document::load(path)?, env)
+        let (config, warnings) = Self::read(&Document::load(path)?, env)?;
+        Ok((Self { file: path.map(Path::to_owned), ..config }, warnings))
     }
 
     pub(crate) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {

@@ -116,6 +116,11 @@ pub fn pack_topic(tenant: &str, name: &str, version: u64) -> String {
     format!("persistent://{tenant}/{MODELS}/pack-{name}-{version}")
 }
 
+/// Returns whether `topic` is a [`pack_topic`].
+pub fn is_pack_topic(topic: &str) -> bool {
+    topic.contains(&format!("/{MODELS}/pack-"))
+}
+
 /// Returns the topic to which training pipelines send new models.
 pub fn updates_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{MODELS}/updates")

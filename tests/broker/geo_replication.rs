@@ -1,9 +1,11 @@
 //! Tests geo-replication between two real clusters provisioned in one run: an event sent to the first arrives once at
-//! the second.
+//! the second. They reach each other through TLS with a private CA.
 
+use std::path::Path;
 use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
+use crate::support::certificates::certificates;
 use crate::support::provision::{api, config_for, everything, provision};
 use crate::support::pulsar_client::{client, receive, send};
 use serde_json::json;
@@ -33,12 +35,13 @@ impl WayIn for PlainProducer<'_> {
     }
 }
 
-fn config_of(clusters: &[&Broker], tenant: &str) -> CloudConfig {
+fn config_of(clusters: &[&Broker], tenant: &str, ca_file: &Path) -> CloudConfig {
     let mut config = config_for(clusters[0], tenant);
     config.clusters = clusters
         .iter()
-        .map(|b| Cluster { name: b.cluster().to_owned(), service: b.service_url(), admin: b.admin_url() })
+        .map(|b| Cluster { name: b.cluster().to_owned(), service: b.tls_url(), admin: b.admin_tls_url() })
         .collect();
+    config.pulsar.ca_file = Some(ca_file.to_owned());
     config.pulsar.clusters = clusters.iter().map(|b| b.cluster().to_owned()).collect();
     config
 }
@@ -64,12 +67,17 @@ async fn arrives_once_and_in_order_per_key(way_in: &mut impl WayIn, from: &Broke
 #[test]
 #[ignore = "needs Pulsar"]
 fn provisioned_geo_replication_delivers_each_event_once_to_other_cluster() {
-    let [east, west] =
-        ["east", "west"].map(|name| Broker::pulsar_with(Options { name: Some(name), ..Options::default() }));
-    let mut config = config_of(&[&east, &west], "geo");
+    let dir = tempfile::tempdir().unwrap();
+    let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
+    let ca_file = &tls[2];
+    let [east, west] = ["east", "west"].map(|name| {
+        let conf = vec![format!("brokerClientTrustCertsFilePath={}", ca_file.display())];
+        Broker::pulsar_with(Options { name: Some(name), tls: Some(tls.clone()), conf, ..Options::default() })
+    });
+    let mut config = config_of(&[&east, &west], "geo", ca_file);
     let first = provision(&config, false).unwrap();
-    assert!(first.contains("east: register cluster west at pulsar://"), "{first}");
-    assert!(first.contains("west: register cluster east at pulsar://"), "{first}");
+    assert!(first.contains("east: register cluster west at pulsar+ssl://"), "{first}");
+    assert!(first.contains("west: register cluster east at pulsar+ssl://"), "{first}");
     assert!(provision(&config, false).unwrap().contains("nothing to do"));
     for broker in [&east, &west] {
         let there = everything(&api(broker));
@@ -94,9 +102,9 @@ fn provisioned_geo_replication_delivers_each_event_once_to_other_cluster() {
     assert!(provision(&config, false).unwrap().contains("nothing to do"));
 
     // A tenant that had one cluster gets a second.
-    let mut alone = config_of(&[&east], "later");
+    let mut alone = config_of(&[&east], "later", ca_file);
     assert!(provision(&alone, false).unwrap().contains("done"));
-    alone = config_of(&[&east, &west], "later");
+    alone = config_of(&[&east, &west], "later", ca_file);
     let text = provision(&alone, false).unwrap();
     assert!(text.contains("east: replicate later/telemetry to west as well"), "{text}");
     assert!(provision(&alone, false).unwrap().contains("nothing to do"));

@@ -12,7 +12,7 @@ use super::site::{PATIENCE, Site};
 
 /// Keeps the bodies of the requests that it accepts.
 pub struct Receiver {
-    url: String,
+    pub url: String,
     bodies: Arc<Mutex<Vec<String>>>,
 }
 

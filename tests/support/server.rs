@@ -54,8 +54,16 @@ impl SecuredPulsar {
         let (tls, token_key) = (certificates(dir.path(), &["localhost", "127.0.0.1"]), dir.path().join("token.key"));
         fs::write(&token_key, STANDARD.decode(tokens::SIGNING_KEY).unwrap()).unwrap();
         let (ca, conf) = (tls[2].clone(), tokens::authentication(&admin));
+        let conf =
+            [conf, vec!["forceDeleteNamespaceAllowed=true".into(), "forceDeleteTenantAllowed=true".into()]].concat();
         let options = Options { conf, tls: Some(tls), admin_token: Some(admin), ..Options::default() };
         Self { broker: Broker::pulsar_with(options), ca, token_key, _dir: dir }
+    }
+
+    pub fn delete_tenant(&self, tenant: &str) {
+        let token = fs::read_to_string(self.broker.admin_token_file().unwrap()).unwrap();
+        let url = format!("{}/admin/v2/tenants/{tenant}?force=true", self.broker.admin_url());
+        ureq::delete(url).header("authorization", format!("Bearer {}", token.trim())).call().unwrap();
     }
 }
 

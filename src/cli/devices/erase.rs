@@ -13,11 +13,14 @@ use crate::shared::terminal::{print, print_error};
 use crate::shared::text::{escape_control, json_line, pluralize};
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureProgress, ErasureRequest, ErasureView};
 use tidegate_api::history::DevicePage;
+use tidegate_api::status::Status;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::units::parse_duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A gateway does not note the arrival of an event whose time is at most this far ahead.
+const UNNOTED_LEAD_MS: i64 = 60_000;
 const EXIT_PENDING: u8 = 2;
 
 pub const AFTER: &str = "\
@@ -77,16 +80,22 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
     if args.list {
         return list(&cloud, args.json);
     }
-    let request = request_of(args)?;
+    let mut request = request_of(args)?;
+    let devices = find_devices(&cloud, &request);
     // No erasure has this ID, so the response only names the places.
     let reach: ErasureList = cloud.get("/v1/erasures?id=none")?;
-    print_error(&describe(&request, &reach, &describe_devices(&cloud, &request)));
+    print_error(&describe(&request, &reach, &describe_devices(&devices)));
     if !args.yes && !is_confirmed()? {
         return Err(CliError::usage("nothing was erased; confirm it, or pass --yes"));
     }
+    if let Some(lead) = devices.ok().and_then(|page| lead_of_clocks(&page)) {
+        print_error(&format!("waiting {} s, because a device's clock is ahead\n", lead.as_secs()));
+        std::thread::sleep(lead);
+        request = request_of(args)?;
+    }
     let erasure: Erasure = cloud.post_once("/v1/erasures", &request)?;
     print_error(&format!("ordered erasure {}; it goes on if you stop this command\n", erasure.id));
-    wait(&cloud, &erasure.id, args.timeout)
+    wait(&cloud, &erasure, args.timeout)
 }
 
 fn request_of(args: &EraseArgs) -> Result<ErasureRequest, CliError> {
@@ -127,17 +136,32 @@ fn describe(request: &ErasureRequest, reach: &ErasureList, devices: &str) -> Str
     text
 }
 
-/// Names the devices in history that `request` selects, so that a wrong name shows.
-fn describe_devices(cloud: &CloudClient, request: &ErasureRequest) -> String {
+/// Returns the devices in history that `request` selects.
+fn find_devices(cloud: &CloudClient, request: &ErasureRequest) -> Result<DevicePage, CliError> {
     let filters = [("gateway", &request.gateway), ("name", &request.device)];
     let query: Vec<String> =
         filters.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", encode(value.as_ref()?)))).collect();
-    let page: DevicePage = match cloud.get(&format!("/v1/devices?{}", query.join("&"))) {
+    let mut page: DevicePage = cloud.get(&format!("/v1/devices?{}", query.join("&")))?;
+    page.items.retain(|found| request.device.as_ref().is_none_or(|name| *name == found.device));
+    Ok(page)
+}
+
+/// Returns the time until the latest reading of `devices` is in the past. Before that, it would count as new data.
+fn lead_of_clocks(devices: &DevicePage) -> Option<Duration> {
+    let now_ms = Clock::system().unix_ms();
+    let leads =
+        devices.items.iter().flat_map(|device| &device.series).map(|series| series.at_ms.saturating_sub(now_ms));
+    let lead_ms = leads.filter(|lead_ms| (0..=UNNOTED_LEAD_MS).contains(lead_ms)).max()?;
+    Some(Duration::from_secs(lead_ms.unsigned_abs() / 1000 + 1))
+}
+
+/// Names the devices, so that a wrong name shows.
+fn describe_devices(devices: &Result<DevicePage, CliError>) -> String {
+    let page = match devices {
         Ok(page) => page,
         Err(error) => return format!("unknown: {error}"),
     };
-    let selected = page.items.iter().filter(|found| request.device.as_ref().is_none_or(|name| *name == found.device));
-    let names: Vec<String> = selected.map(|found| format!("{}/{}", found.gateway, found.device)).collect();
+    let names: Vec<String> = page.items.iter().map(|found| format!("{}/{}", found.gateway, found.device)).collect();
     if page.total > page.page {
         format!("{} (history lists only {} of {} candidates)", names.join(", "), page.page, page.total)
     } else if names.is_empty() {
@@ -157,13 +181,15 @@ fn is_confirmed() -> Result<bool, CliError> {
 }
 
 /// Prints each change of the progress, until the erasure is done in every place.
-fn wait(cloud: &CloudClient, id: &str, timeout: Duration) -> Result<(), CliError> {
+fn wait(cloud: &CloudClient, erasure: &Erasure, timeout: Duration) -> Result<(), CliError> {
+    let id = &erasure.id;
     let started = Instant::now();
     let mut shown = Vec::new();
     loop {
         // The cloud may be restarting, and another process may not have read the erasure yet.
         let list = cloud.get::<ErasureList>(&format!("/v1/erasures?id={id}"));
-        if let Some(ErasureView { progress, .. }) = list.ok().and_then(|mut list| list.items.pop()) {
+        if let Some(ErasureView { mut progress, .. }) = list.ok().and_then(|mut list| list.items.pop()) {
+            progress.extend(progress_of_backup(cloud, erasure));
             for changed in progress.iter().filter(|place| !shown.contains(*place)) {
                 print_error(&format!("  {}\n", describe_progress(changed)));
             }
@@ -179,6 +205,15 @@ fn wait(cloud: &CloudClient, id: &str, timeout: Duration) -> Result<(), CliError
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns whether the backup has the order, without which a restore brings the data back.
+fn progress_of_backup(cloud: &CloudClient, erasure: &Erasure) -> Option<ErasureProgress> {
+    let (is_done, problem) = match cloud.get::<Status>("/v1/status") {
+        Ok(Status { backup, .. }) => backup.map(|backup| (backup.complete_ms > Some(erasure.at_ms), backup.problem))?,
+        Err(error) => (false, Some(error.to_string())),
+    };
+    Some(ErasureProgress { place: "the order in the backup".to_owned(), is_done, events: 0, problem })
 }
 
 fn describe_progress(ErasureProgress { place, is_done, events, problem }: &ErasureProgress) -> String {

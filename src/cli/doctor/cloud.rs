@@ -14,9 +14,10 @@ use super::{certificates, clock, gateway, limits, server_keys};
 use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
+use crate::shared::text::rough_duration;
 use tidegate_api::alerts::{AlertsView, ReceiverView};
 use tidegate_api::history::DevicePage;
-use tidegate_api::status::{Health, HealthStatus, Prediction, PredictionSubject, Status};
+use tidegate_api::status::{BackupStatus, Health, HealthStatus, Prediction, PredictionSubject, Status};
 use tidegate_api::{List, ProblemDocument};
 use tidegate_cloud::store::forecast::Forecast;
 use tidegate_cloud::store::sinks::{clickhouse, postgres};
@@ -102,6 +103,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path) -> Vec<Fin
     let mut findings = vec![process(listen, api)];
     if let Some(status) = &status {
         findings.extend(sink_problems(status));
+        findings.extend(status.backup.as_ref().map(backup));
         if status.ready {
             findings.extend(history_problems(api));
             findings.extend(receiver_problems(api));
@@ -109,6 +111,16 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path) -> Vec<Fin
     }
     findings.extend(limits::check(status.map(|status| status.refused), dir));
     findings
+}
+
+fn backup(BackupStatus { place, complete_ms, problem }: &BackupStatus) -> Finding {
+    let age_s = complete_ms.map(|at_ms| Clock::system().unix_ms().saturating_sub(at_ms).max(0).unsigned_abs() / 1000);
+    let why = "a restore would lose all changes since the last backup";
+    match (problem, age_s) {
+        (Some(problem), _) => Finding::from_error("backup", problem, why, "tidegate backup verify").lasting(age_s),
+        (None, None) => Finding::warning("backup", format!("{place} is not complete yet"), why, "let the server run"),
+        (None, Some(age_s)) => Finding::ok("backup", format!("{place} was complete {} ago", rough_duration(age_s))),
+    }
 }
 
 /// Returns the reason in `page`, if it is a response with the status 503.

@@ -27,7 +27,7 @@ pub fn is_example(text: &str) -> bool {
 }
 
 /// Returns the text of `cloud.toml`. `pulsar` is the section for a cluster, or `None` for the embedded broker.
-pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> String {
+pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>, backup_key: &str) -> String {
     let data = if place.is_installed() { INSTALLED_DATA_DIR.to_owned() } else { format!("{CONFIG_DIR}/data") };
     let certificate = certificate_keys();
     let broker = match pulsar {
@@ -51,6 +51,7 @@ pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>) -> S
          [tls]\n{certificate}\n\
          [[lane]]\nname = \"telemetry\"\n\n\
          [[sink]]\nkind = \"files\"\n\n\
+         [backup]\n#dir = \"/mnt/backup/tidegate\"\npublic_key = \"{backup_key}\"\n\n\
          [control]\noperators_file = \"{CONFIG_DIR}/{OPERATORS_FILE}\"\n{controller}\n\
          [join]\nbundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\n{secret}{issuer}required = true\n",
         tenant = quoted(&args.tenant),

@@ -6,6 +6,7 @@
 
 mod cloud_toml;
 mod pulsar;
+pub mod restore;
 mod staging;
 
 #[cfg(test)]
@@ -31,6 +32,7 @@ use crate::shared::passphrase::Passphrase;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS};
 use crate::shared::terminal::print;
+use tidegate_cloud::backup::keys::PrivateKey;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::{CloudConfig, Env, PASSPHRASE_VARIABLE};
@@ -43,8 +45,9 @@ pub const AFTER: &str = "\
 Creates a CA, a certificate, the signing keys, the secrets, a first administrator and cloud.toml. Everything uses TLS
 and tokens, and only gateways that have joined may deliver. No key is ever overwritten.
 
-It prints two secrets once, and saves neither: the passphrase of the root and release keys, and the spare root key.
-Keep its output out of logs. Commands ask for the passphrase on the terminal, or take it from TIDEGATE_PASSPHRASE.
+It prints two secrets once, and saves neither: the passphrase of the root key, the release key and the backup, and the
+spare root key. Keep its output out of logs. Commands ask for the passphrase on the terminal, or take it from
+TIDEGATE_PASSPHRASE.
 
   sudo tidegate init --name cloud.example               the installed service, which it starts
   sudo tidegate init --name cloud.example --port 443
@@ -174,8 +177,7 @@ struct SigningKeys {
 pub fn run(args: &InitArgs) -> Result<(), CliError> {
     let place = Place::of(args.dir.as_deref(), Path::new("/"))?;
     let secrets = create(args, &place, &Clock::system())?;
-    // This directory exists only if systemd runs.
-    let starts_service = place.is_installed() && Path::new("/run/systemd/system").is_dir();
+    let starts_service = place.has_running_systemd();
     print(&summary(args, &place, &secrets, starts_service));
     if starts_service {
         start_service()?;
@@ -204,7 +206,8 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
         root: create_encrypted_key(&offline.join(ROOT_KEYS[0]), &passphrase)?,
         spare_root: SecretKey::from_pem(spare_root_key.as_bytes()).map_err(CliError::internal)?,
     };
-    let config = create_config(dir, &cloud_toml::text(args, place, pulsar.as_ref()))?;
+    let backup_key = PrivateKey::of_passphrase(passphrase.reveal()).public_key();
+    let config = create_config(dir, &cloud_toml::text(args, place, pulsar.as_ref(), &backup_key))?;
     let bundle = create_bundle(args, &config, keys)?;
     let login = create_administrator(dir, &bundle, args.api_port())?;
     if let Some(service) = &args.pulsar {
@@ -294,16 +297,16 @@ fn check_ports(args: &InitArgs, place: &Place) -> Result<(), CliError> {
 }
 
 fn start_service() -> Result<(), CliError> {
-    for action in ["enable", "restart"] {
-        let status = Command::new("systemctl").args(["--quiet", action, SERVICE]).status();
-        if !status.is_ok_and(|status| status.success()) {
-            return Err(CliError::temporary(format!(
-                "the server is set up, but `systemctl {action} {SERVICE}` failed; see `journalctl -u {SERVICE} -n 50`, \
-                 and repeat that command"
-            )));
-        }
+    let started = ["enable", "restart"].into_iter().try_for_each(control_service);
+    started.map_err(|error| CliError::temporary(format!("the server is set up, but {error}, and repeat that command")))
+}
+
+fn control_service(action: &str) -> Result<(), CliError> {
+    let status = Command::new("systemctl").args(["--quiet", action, SERVICE]).status();
+    if status.is_ok_and(|status| status.success()) {
+        return Ok(());
     }
-    Ok(())
+    Err(CliError::temporary(format!("`systemctl {action} {SERVICE}` failed; see `journalctl -u {SERVICE} -n 50`")))
 }
 
 /// Returns the text that `init` prints: what it has created, the next steps, and the secrets.
@@ -324,13 +327,14 @@ fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, starts_service: bo
     format!(
         "Created {config} and its keys.\n\
          Gateways connect to {gateways}. The console is at https://{api}/.\n{pulsar_notes}\n\
-         Next:\n{start}  {sudo}tidegate gateways token create{option}\n\n\
+         Next:\n{start}  {sudo}tidegate gateways token create{option}\n  \
+         Name a place for the backup below [backup] in {config}, and restart the server.\n\n\
          To manage the fleet from another machine, run this there. The token is secret, and also opens the console:\n  \
          tidegate operators login {login}\n\n\
          Copy {offline} to your own machine. As long as its {ARTIFACT_KEY} is also here, pushes\n\
          from this server need no --sign, and a thief of the server can push too.\n\n\
          Save the following two secrets now, and not on this server. They are never shown again.\n\n\
-         The passphrase opens the root key and the release key, for upgrades and for changes of keys:\n  \
+         The passphrase opens the root key, the release key and the backup:\n  \
          {PASSPHRASE_VARIABLE}={passphrase}\n\n\
          The spare root key replaces a lost or stolen root key. Whoever has it controls every gateway.\n\
          Put these three lines into a safe, as the file {spare_file}:\n{spare}",

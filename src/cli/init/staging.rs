@@ -6,7 +6,7 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown, lchown};
 use std::path::{Path, PathBuf};
 
 use super::{BUNDLE_FILE, CONFIG_FILE, OPERATORS_FILE, SERVICE_DIR, cloud_toml};
@@ -59,6 +59,29 @@ impl Place {
 
     pub fn is_installed(&self) -> bool {
         self.service.is_some()
+    }
+
+    pub fn has_running_systemd(&self) -> bool {
+        self.is_installed() && Path::new("/run/systemd/system").is_dir()
+    }
+
+    /// Lets the service read a restored file. It also writes in subdirectories, such as that of its certificate.
+    pub fn give_to_service(&self, file: &Path) -> io::Result<()> {
+        let subdirs = || file.ancestors().skip(1).take_while(|dir| *dir != self.dir);
+        subdirs().try_for_each(|dir| fs::set_permissions(dir, Permissions::from_mode(0o750)))?;
+        let Some(Account { user, group }) = self.service else { return Ok(()) };
+        subdirs().try_for_each(|dir| lchown(dir, Some(user), Some(group)))?;
+        let is_for_group = subdirs().next().is_none() && fs::symlink_metadata(file)?.mode() & 0o040 != 0;
+        lchown(file, if is_for_group { None } else { Some(user) }, Some(group))
+    }
+
+    /// Creates a directory for the service's data, unless it exists.
+    pub fn create_service_dir(&self, dir: &Path) -> io::Result<()> {
+        if dir.is_dir() {
+            return Ok(());
+        }
+        files::create_data_dir(dir)?;
+        self.service.map_or(Ok(()), |Account { user, group }| lchown(dir, Some(user), Some(group)))
     }
 }
 

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+#[cfg(feature = "cloud")]
+use tidegate_cloud::backup::BackupError;
 use tidegate_common::sys::run::AppError;
 use tidegate_config::ConfigErrors;
 use tidegate_pulsar::admin_error::ErrorClass;
@@ -66,6 +68,21 @@ impl CliError {
 
     pub fn cannot_write(path: &Path, error: &std::io::Error) -> Self {
         Self::temporary(format!("cannot write {}: {error}", path.display()))
+    }
+}
+
+#[cfg(feature = "cloud")]
+impl From<BackupError> for CliError {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Missing { .. } | BackupError::Damaged { .. } | BackupError::UnsafeName { .. } => {
+                Self::failed(error)
+            }
+            BackupError::File(_) | BackupError::Bucket(_) | BackupError::Topic(_) | BackupError::Admin(_) => {
+                Self::temporary(error)
+            }
+            _ => Self::usage(error),
+        }
     }
 }
 

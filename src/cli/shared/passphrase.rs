@@ -65,7 +65,8 @@ pub fn unlock(path: &Path, pem: &[u8]) -> Result<SecretKey, CliError> {
     Ok(key)
 }
 
-fn ask(path: &Path) -> Result<Zeroizing<String>, CliError> {
+/// Returns the passphrase for `path`, from the environment or else from the terminal.
+pub fn ask(path: &Path) -> Result<Zeroizing<String>, CliError> {
     if let Some(given) = std::env::var(PASSPHRASE_VARIABLE).ok().filter(|given| !given.is_empty()) {
         return Ok(Zeroizing::new(given));
     }

@@ -47,6 +47,7 @@ impl Server {
         let cloud = RunningCloud::start(config, listener, clock)?;
         if let Some(broker) = &broker {
             broker.register_metrics(&cloud.metrics);
+            cloud.watch_broker(broker.refusal());
             broker.observe_gateways(Box::new(cloud.control.connection_observer()));
         }
         renewal.watch(&cloud.tasks).map_err(unavailable)?;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::engine::{Findings, Gateways};
 use super::message::to_whole_second;
+use crate::backup::BackupMonitor;
 use crate::fleet::Control;
 use crate::history::History;
 use crate::store::compaction;
@@ -25,7 +26,8 @@ use tidegate_readings::rules::{Rule, When};
 
 const FORECAST_INTERVAL: Duration = Duration::from_secs(60);
 const SUMMARY_BYTES_MAX: usize = 500;
-/// Stand in for a sink's name in the alerts about history, and about the reading of episodes.
+/// Stand in for a sink's name in the alerts about history, the backup, and the reading of episodes.
+const BACKUP_AS_SINK: &str = "_backup";
 const HISTORY_AS_SINK: &str = "_history";
 const EPISODES_AS_SINK: &str = "_episodes";
 /// Does the same in the alert about a jump of the clock, which holds back the deletion in all sinks.
@@ -38,6 +40,7 @@ pub struct Conditions {
     /// The name of the sink from which the episodes are read.
     followed_sink: String,
     disks: DiskForecasts,
+    backup: BackupMonitor,
 }
 
 /// The state of the fleet and of the keeper at one check.
@@ -59,9 +62,9 @@ pub enum IntakeState {
 }
 
 impl Conditions {
-    pub fn new(config: &CloudConfig, control: Control, monitors: Arc<[LaneMonitor]>) -> Self {
+    pub fn new(config: &CloudConfig, control: Control, monitors: Arc<[LaneMonitor]>, backup: BackupMonitor) -> Self {
         let followed_sink = config.local_files().map(|sink| sink.name.clone()).unwrap_or_default();
-        Self { control, monitors, followed_sink, disks: DiskForecasts::new(config) }
+        Self { control, monitors, followed_sink, disks: DiskForecasts::new(config), backup }
     }
 
     /// Returns whether new episodes reach the files from which they are read.
@@ -91,9 +94,9 @@ impl Conditions {
             if monitor.unavailable_reason().is_some() {
                 return None;
             }
-            for (gateway, missing_in_lane) in monitor.missing_by_gateway() {
+            for (gateway, stream) in monitor.missing_by_gateway() {
                 let missing = missing_by_gateway.entry(gateway).or_default();
-                *missing = missing.saturating_add(missing_in_lane);
+                *missing = missing.saturating_add(stream.missing);
             }
         }
         let mut findings = Findings::default();
@@ -140,6 +143,11 @@ impl Conditions {
             add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
         } else if history.complete_ms.is_none() {
             findings.unknown.insert(HISTORY_AS_SINK.to_owned());
+        }
+        if let Some(problem) = self.backup.status().and_then(|status| status.problem) {
+            add_for_sink(&mut findings, rule, BACKUP_AS_SINK, &format!("the backup has stopped: {problem}"));
+        } else if self.backup.is_starting() {
+            findings.unknown.insert(BACKUP_AS_SINK.to_owned());
         }
         match situation.intake {
             IntakeState::Starting => findings.unknown.extend([EPISODES_AS_SINK.to_owned()]),

@@ -8,9 +8,10 @@ use warp::http::StatusCode;
 use warp::reply::Response;
 
 use super::response::{Problem, Query, json_with_summary};
-use super::{ApiContext, lane_exists};
+use super::{ApiContext, is_unprovisioned, lane_exists};
 use crate::audit::{AuditAction, OTHERS, Summary, gateway_of};
-use crate::store::lane_monitor::{GatewayPattern, LaneMonitor};
+use crate::fleet::Topic;
+use crate::store::lane_monitor::{GatewayPattern, LaneMonitor, LaneStatus, blocking_problem};
 use tidegate_api::audit::{ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, StreamView, Totals};
 use tidegate_common::event::Timestamp;
 
@@ -28,6 +29,7 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let mut totals = Totals::default();
     let mut all = Vec::new();
     let mut forged = Vec::new();
+    let problems = problems(shared, &monitors);
     for monitor in monitors {
         for ((gateway, reason), events) in monitor.forged() {
             if gateways.as_ref().is_none_or(|gateways| gateways.matches(&gateway)) {
@@ -59,7 +61,19 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let left_out = all.len().saturating_sub(limit.unwrap_or(STREAMS_MAX));
     all.truncate(limit.unwrap_or(STREAMS_MAX));
     let streams = all.into_iter().map(|(name, lane, summary)| stream_view(&name, lane, summary)).collect();
-    Ok(AuditResponse { sink: sink.to_owned(), totals, streams, streams_left_out: left_out, forged })
+    Ok(AuditResponse { sink: sink.to_owned(), totals, streams, streams_left_out: left_out, forged, problems })
+}
+
+/// Returns the reasons why the audit of `monitors` is not current.
+fn problems(shared: &ApiContext, monitors: &[&LaneMonitor]) -> Vec<String> {
+    let lanes = monitors.iter().map(|monitor| monitor.status()).filter(|lane| !is_unprovisioned(lane));
+    let of_lane =
+        |lane: LaneStatus| Some(format!("lane {} is not being stored: {}", lane.lane, blocking_problem(&lane)?.text));
+    let mut problems: Vec<String> = lanes.filter_map(of_lane).collect();
+    if let Some(problem) = shared.control.replica.problem_of(Topic::Reports) {
+        problems.push(format!("the gateways' reports cannot be read: {problem}"));
+    }
+    problems
 }
 
 /// Accepts the gaps of streams or closes them, and answers once the sink has stored that.

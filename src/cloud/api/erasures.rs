@@ -107,7 +107,7 @@ fn out_of_reach(config: &CloudConfig) -> Vec<String> {
     }
     copies.extend(
         [
-            "backups; a restored sink or history is erased again",
+            "backups; a restored sink or history is erased again, unless the whole server is older than the order",
             "exports, copied files, and whatever other programs have read",
             "quarantined files, and the files of a cloud process that is stopped, until it starts",
             "labels, alerts, notifications and logs that name the device",

@@ -35,6 +35,7 @@ use self::response::{Problem, Query, json, typed};
 use self::routes::{BodyKind, Route};
 use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::audit::AuditAction;
+use crate::backup::BackupMonitor;
 use crate::export::Exports;
 use crate::fleet::Control;
 use crate::keeper::Keeper;
@@ -100,6 +101,7 @@ pub(super) struct ApiContext {
     pub monitors: Arc<[LaneMonitor]>,
     pub live: LiveStream,
     pub keeper: Keeper,
+    pub backup: BackupMonitor,
     pub exports: Exports,
     pub metrics: Metrics,
     /// Task group for connections and for requests that change state.
@@ -440,11 +442,14 @@ fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
     Problem::not_found(format!("no handler for {} {}", request.method, request.path.join("/")))
 }
 
+/// A tenant that was provisioned without the built-in lane must not take the process out of service.
+fn is_unprovisioned(lane: &tidegate_api::status::LaneStatus) -> bool {
+    lane.lane == EPISODES_LANE && lane.problems.contains_key(TOPIC_PART)
+}
+
 fn status(shared: &ApiContext) -> Status {
     let lanes: Vec<_> = shared.monitors.iter().map(LaneMonitor::status).collect();
-    // A tenant that was provisioned without the built-in lane must not take the process out of service.
-    let ready =
-        lanes.iter().all(|lane| lane.ready || lane.lane == EPISODES_LANE && lane.problems.contains_key(TOPIC_PART));
+    let ready = lanes.iter().all(|lane| lane.ready || is_unprovisioned(lane));
     Status {
         ready,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -454,6 +459,7 @@ fn status(shared: &ApiContext) -> Status {
         control: shared.control.views.status(),
         problems: shared.problems.borrow().clone(),
         refused: refusals::summaries(),
+        backup: shared.backup.status(),
     }
 }
 

@@ -56,6 +56,7 @@ use self::requests::alert_rules::RuleSender;
 use self::requests::bundles::BundleSender;
 use self::requests::commands::GatewayRequests;
 use self::requests::device_lists::DeviceLists;
+use self::requests::missing_events::MissingEvents;
 use self::rollouts::controller::Controller;
 use self::rollouts::document_checks::{self, DocumentChecks};
 use self::rollouts::election::Election;
@@ -135,6 +136,10 @@ impl Control {
             tasks.spawn_contained("controller", Controller::new(&topics, config).run(leases, stop.clone()));
             tasks.spawn_contained("control device lists", device_lists.clone().run(stop.clone()));
             tasks.spawn_contained("control alert rules", RuleSender::new(&topics, requests.clone()).run(stop.clone()));
+            for monitor in lanes.iter() {
+                let missing = MissingEvents::new(&topics, requests.clone(), monitor.clone());
+                tasks.spawn_contained("control missing events", missing.run(stop.clone()));
+            }
             let snapshots = topics::save_log_snapshots(topics.replica.clone(), config.pulsar.clone(), tasks.clone());
             tasks.spawn_contained("control log snapshots", snapshots);
             tasks.spawn_contained("control sender", sender.run(stop.clone()));

@@ -16,6 +16,7 @@ pub use self::question::{Answer, AnswerError, Question, TablesOutcome, TablesQue
 use self::relay::Relay;
 use self::services::Services;
 use crate::alerts::Conditions;
+use crate::backup::BackupMonitor;
 use crate::fleet::Control;
 use crate::history::History;
 use crate::store::erasure::Erasures;
@@ -68,6 +69,7 @@ impl Keeper {
         config: &CloudConfig,
         control: Control,
         monitors: Arc<[LaneMonitor]>,
+        backup: BackupMonitor,
         clock: Clock,
     ) -> Result<Self, TopicError> {
         let relay = Relay::new(tasks, config, &clock)?;
@@ -89,7 +91,7 @@ impl Keeper {
                 sink_dir: sink.dir.clone(),
                 first_lane: first_lane.clone(),
                 descriptions: control.descriptions.clone(),
-                conditions: Conditions::new(config, control, monitors.clone()),
+                conditions: Conditions::new(config, control, monitors.clone(), backup),
                 stopping: tasks.stopping().clone(),
             };
             tasks.spawn_contained("history", candidate.run());

@@ -11,7 +11,8 @@ use super::commit_limit::CommitLimit;
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
 use super::{compaction, retention};
-use crate::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary};
+use crate::audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary, gateway_of};
+use crate::topics::EntryId;
 pub use tidegate_api::status::{LaneStatus, Problem};
 use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::LaneProgress;
@@ -38,6 +39,8 @@ pub struct LaneMonitor {
 struct Inner {
     partitions: Option<u32>,
     connected: BTreeSet<u32>,
+    /// The last entry of each connected partition that the sink has handled.
+    stored: BTreeMap<u32, EntryId>,
     /// Current problems by component: `topic`, `partition 0`, or the name of the sink.
     problems: BTreeMap<String, Problem>,
     last_problem: Option<Problem>,
@@ -168,7 +171,23 @@ impl LaneMonitor {
         } else {
             inner.connected.remove(&partition);
             inner.elsewhere.remove(&partition);
+            inner.stored.remove(&partition);
         }
+    }
+
+    pub fn set_stored(&self, partition: u32, entry: EntryId) {
+        self.lock().stored.insert(partition, entry);
+    }
+
+    /// Returns whether the sink has handled all entries of `partition` up to `entry`.
+    pub fn has_stored(&self, partition: u32, entry: EntryId) -> bool {
+        self.lock().stored.get(&partition).is_some_and(|stored| *stored >= entry)
+    }
+
+    /// Returns the partitions that this process stores.
+    pub fn own_partitions(&self) -> Vec<u32> {
+        let inner = self.lock();
+        inner.connected.difference(&inner.elsewhere).copied().collect()
     }
 
     /// Records whether the broker serves a partition of a shared sink to another process.
@@ -410,11 +429,11 @@ impl LaneMonitor {
         !inner.is_standby && inner.is_served.unwrap_or(inner.problems.keys().any(|part| is_blocking(part)))
     }
 
-    /// Returns the number of missing events of each gateway that has any.
-    pub fn missing_by_gateway(&self) -> Vec<(String, u64)> {
+    /// Returns each gateway that has missing events, with the summary of its stream.
+    pub fn missing_by_gateway(&self) -> BTreeMap<String, Summary> {
         let inner = self.lock();
         let streams = inner.streams.iter().take_while(|_| inner.missing > 0).filter(|(_, stream)| stream.missing > 0);
-        streams.map(|(name, stream)| (name.split('.').next().unwrap_or_default().to_owned(), stream.missing)).collect()
+        streams.map(|(name, stream)| (gateway_of(name).to_owned(), stream.clone())).collect()
     }
 
     pub fn is_standby(&self) -> bool {

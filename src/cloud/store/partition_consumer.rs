@@ -371,6 +371,9 @@ impl PartitionConsumer {
             );
             self.restart_after(None, true);
         }
+        if let Some(through) = self.through {
+            self.lane.monitor.set_stored(self.index, through.entry);
+        }
         self.contiguity = ContiguityTracker::new(self.through);
         Ok(())
     }
@@ -616,6 +619,9 @@ impl PartitionConsumer {
 
     async fn acknowledge(&mut self, consumer: &mut Consumer) {
         let stored = *self.stored.borrow_and_update();
+        if let Some(entry) = stored {
+            self.lane.monitor.set_stored(self.index, entry);
+        }
         if let Some(entry) = stored.filter(|entry| self.joiner.may_acknowledge(*entry)) {
             consumer.acknowledge(entry).await;
         }

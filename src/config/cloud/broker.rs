@@ -109,7 +109,8 @@ section! {
     "cluster" => Cluster {
         /// Name of the cluster as configured in Pulsar.
         name: String = String::new(), key(PULSAR_NAME).required().example("\"east\"");
-        /// Service URL under which the other clusters reach this cluster.
+        /// Service URL under which the other clusters reach this cluster. With a private CA, their brokers need
+        /// `brokerClientTrustCertsFilePath` in broker.conf.
         service: String = String::new(), key(SERVICE_URL).required().example("\"pulsar://east.example:6650\"");
         /// URL of this cluster's admin API.
         admin: String = String::new(), key(ADMIN_URL).required().example("\"http://east.example:8080\"");

@@ -1,5 +1,6 @@
 //! The keys of `cloud.toml` and the rules between them.
 
+mod backup;
 mod broker;
 mod data_dir;
 pub mod history;
@@ -7,6 +8,9 @@ mod rules;
 mod sections;
 pub(crate) mod sinks;
 
+use std::path::PathBuf;
+
+pub use self::backup::Backup;
 pub use self::broker::{Broker, Cluster, Pulsar};
 pub use self::data_dir::Cloud;
 use self::history::History;
@@ -21,14 +25,16 @@ use crate::syntax::table::{Section, changes, variables_of};
 pub use crate::syntax::urls::ClickHouseAddress;
 use crate::syntax::urls::EMBEDDED;
 
-pub(crate) const SECTIONS: [&str; 14] = [
-    "cloud", "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "control", "join", "models",
-    "trace", "log",
+pub(crate) const SECTIONS: [&str; 15] = [
+    "cloud", "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "backup", "control", "join",
+    "models", "trace", "log",
 ];
 
 /// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]
 pub struct CloudConfig {
+    /// The file from which it was loaded.
+    pub file: Option<PathBuf>,
     pub cloud: Cloud,
     pub pulsar: Pulsar,
     /// Whether `pulsar.service` was `"embedded"`. The URLs in `pulsar` are then those of `broker.listen`.
@@ -43,6 +49,7 @@ pub struct CloudConfig {
     pub lanes: Vec<Lane>,
     pub sinks: Vec<Sink>,
     pub history: History,
+    pub backup: Backup,
     pub control: Control,
     pub join: Join,
     pub models: Models,
@@ -53,6 +60,7 @@ pub struct CloudConfig {
 impl Default for CloudConfig {
     fn default() -> Self {
         Self {
+            file: None,
             cloud: Cloud::default(),
             pulsar: Pulsar::default(),
             is_embedded: false,
@@ -63,6 +71,7 @@ impl Default for CloudConfig {
             lanes: vec![Lane::default()],
             sinks: vec![Sink::Files(FilesSink::default())],
             history: History::default(),
+            backup: Backup::default(),
             control: Control::default(),
             join: Join::default(),
             models: Models::default(),
@@ -82,6 +91,7 @@ impl CloudConfig {
             reader.reject_section(name, text);
         }
         Self {
+            file: None,
             cloud: reader.section(),
             pulsar: reader.section(),
             is_embedded: false,
@@ -92,6 +102,7 @@ impl CloudConfig {
             lanes: or_default(reader.tables(), default.lanes),
             sinks: or_default(reader.tables_with(FilesSink::NAME, sinks::read), default.sinks),
             history: reader.section(),
+            backup: reader.section(),
             control: reader.section(),
             join: reader.section(),
             models: reader.section(),
@@ -138,6 +149,7 @@ impl CloudConfig {
         lines.extend(self.lanes.iter().map(|lane| format!("lane {}: {} partitions", lane.name, lane.partitions)));
         lines.extend(self.sinks.iter().flat_map(Sink::describe));
         lines.extend(changes(&self.history, &default.history));
+        lines.extend(changes(&self.backup, &default.backup));
         lines.extend(changes(&self.control, &default.control));
         lines.extend(changes(&self.join, &default.join));
         lines.extend(changes(&self.models, &default.models));
@@ -160,6 +172,7 @@ pub(crate) fn variables() -> Vec<String> {
         variables_of::<Http>(),
         variables_of::<Tls>(),
         variables_of::<History>(),
+        variables_of::<Backup>(),
         variables_of::<Control>(),
         variables_of::<Join>(),
         variables_of::<Models>(),

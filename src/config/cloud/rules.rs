@@ -1,7 +1,7 @@
 //! Validation rules that involve several keys of `cloud.toml`.
 
 use super::{CloudConfig, Cluster, Control, Http, Join, Lane, Models, Pulsar, Trace};
-use super::{broker, sinks};
+use super::{backup, broker, sinks};
 use crate::shared::rules::{Credentials, PULSAR_SCHEMES, check_readable, check_unique_names};
 use crate::shared::tls::ClientCertificates;
 use crate::shared::{EPISODES_LANE, collector, tls};
@@ -14,6 +14,7 @@ pub(crate) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     broker::check_embedded(&config.broker, reader);
     broker::check_clusters(config, reader);
     sinks::check(&config.sinks, reader);
+    backup::check(&config.backup, reader);
     check_control(&config.control, reader);
     check_join(&config.join, reader);
     warn_of_exposure(config, reader);

@@ -38,6 +38,11 @@ section! {
         /// How long duplicates are detected. An event with the same subject, source, ID and content as an earlier one
         /// is not stored again, and gets the same response. "0s" disables deduplication.
         dedup_window: Duration = Duration::from_secs(600), key(Time(Duration::ZERO, Duration::from_secs(86_400)));
+        /// How long events stay on disk after their delivery, so that a server that has lost them gets them again. They
+        /// use at most half of `max_bytes`, and yield to anything that needs the space. Whoever steals the disk can read
+        /// them unless `key_file` is set. With "0s", only the newest few megabytes stay.
+        keep_delivered: Duration = Duration::from_secs(7 * 86_400),
+            key(Time(Duration::ZERO, Duration::from_secs(3650 * 86_400)));
     }
 }
 

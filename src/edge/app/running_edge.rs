@@ -36,6 +36,7 @@ use tidegate_config::edge::Downlink;
 use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EPISODES_LANE, EdgeConfig};
 use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::artifact::request::RunRange;
 use tidegate_fleet::report;
 use tidegate_identity::{Authenticator, IdentityError};
 use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, Run};
@@ -378,6 +379,12 @@ impl Reconfigurable for RunningEdge {
         let devices = self.modbus.clone();
         let device = device.to_owned();
         Some(Box::pin(async move { Ok(devices.read(&device, unit, span).await?) }))
+    }
+
+    fn resend(&self, lane: String, ranges: Vec<RunRange>) {
+        if let Some(reader) = self.outbox.reader(&lane) {
+            self.uplink.resend(&reader, &ranges);
+        }
     }
 
     fn log(&self) -> Archive {

@@ -125,7 +125,7 @@ pub enum SessionEnd {
     Failed(LaneError),
     /// A data limit or quiet hours paused delivery.
     Paused,
-    /// The lane changes between the shared connection and one of its own.
+    /// The lane changes between the shared connection and one of its own, or returns from a resend.
     Moving,
 }
 

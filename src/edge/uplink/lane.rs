@@ -1,6 +1,7 @@
 //! The task of one lane: connects to Pulsar, delivers events, and after any error restarts from the state in the
 //! outbox.
 
+mod resending;
 mod router;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use super::linger::{Linger, Lingers};
 use super::metrics::LaneMetrics;
 use super::migration::{self, Migration};
 use super::open::Producer;
+use super::resend;
 use super::resume::{Resume, Seq};
 use super::route::SequenceIds;
 use super::shared_schedule::ScheduleHandle;
@@ -105,6 +107,7 @@ pub struct LaneTask {
     /// Handle to the scheduler that divides the uplink's bandwidth among lanes.
     pub schedule: ScheduleHandle,
     pub lingers: Lingers,
+    pub resends: resend::Requests,
     /// Writer for events that can never be delivered.
     pub dead_letters: DeadLetterWriter,
     pub links: Links,
@@ -185,14 +188,20 @@ async fn deliver_to(
                 None => lane.url(cluster, attempt, &mut allowed).await?.to_owned(),
             };
             let cluster = migration::cluster_name(&lane.clusters, cluster, successor.as_ref());
-            Some(router.open(reader, &url, (cluster, &successor)).await)
+            let opened = router.open(reader, &url, (cluster, &successor)).await;
+            Some((opened, url))
         };
-        let Some(Some(opened)) = stop.run_until_cancelled(opening).await else { break };
+        let Some(Some((opened, url))) = stop.run_until_cancelled(opening).await else { break };
         let end = match opened {
             Ok(producer) => {
                 migration.opened();
                 lane.set_successor(successor.as_ref());
-                Some(run_session(lane, &mut router.core, reader, producer, &mut retry.outage, stop).await)
+                let end = run_session(lane, &mut router.core, reader, producer, &mut retry.outage, stop).await;
+                if matches!(end, SessionEnd::Stopped) && !stop.is_cancelled() {
+                    Some(resending::run_session(lane, &router, reader, &url, stop).await)
+                } else {
+                    Some(end)
+                }
             }
             Err(error) => lane.follow_migration(&mut migration, error).map(SessionEnd::Failed),
         };
@@ -218,7 +227,7 @@ async fn deliver_to(
     }
 }
 
-/// Delivers events through `producer` until the session ends.
+/// Delivers events through `producer` until the session ends. It also stops once it is the turn of a resend.
 async fn run_session(
     lane: &LaneTask,
     core: &mut Resume,
@@ -256,6 +265,13 @@ async fn run_session(
     let mut delivery = DeliverySession::new(lane, core, producer, backlog_end, &confirmed);
     let linger = Linger { lane: &lane.name, lingers: &lane.lingers, limits: lane.limits, links: &lane.links, stop };
     let stopped = linger.stopped(reader.second_handle(), through.clone());
+    let resend_turn = resending::wait_for_turn(lane, reader.second_handle(), through.clone());
+    let stopped = async {
+        tokio::select! {
+            () = stopped => {}
+            () = resend_turn => {}
+        }
+    };
     let end = tokio::select! {
         end = delivery.run(queue, stopped) => end,
         error = feed(reader, &linger, from, chunks, through) => SessionEnd::Failed(error.into()),

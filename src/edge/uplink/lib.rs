@@ -11,8 +11,8 @@
 //! - The uplink keeps no state outside the outbox, except its daily and monthly byte counts.
 //! - A "duplicate" receipt counts only up to a last sequence ID with the tag of one of this outbox's runs. Any other
 //!   ID, or a producer name that stays busy, makes the lane take a new name.
-//! - If the broker's last event is below the confirmed position, the lane sends again what it still has. The cloud
-//!   never asks a gateway for events.
+//! - If the broker's last event is below the confirmed position, the lane sends again what it still has. Events
+//!   that the cloud asks for (`resend`) come under a producer name of their own, and within the lane's limits.
 //! - Every batch has the gateway's name as its ordering key, so that `Key_Shared` consumers keep each device in order.
 //! - All events of a batch have the same gateway name, and a joined gateway tags the batch with that name's secret.
 
@@ -34,6 +34,7 @@ mod migration;
 mod open;
 mod pump;
 mod refusal;
+mod resend;
 #[doc(hidden)]
 pub mod resume;
 mod route;
@@ -56,6 +57,7 @@ use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge};
+use tidegate_fleet::artifact::request::RunRange;
 use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
@@ -104,6 +106,7 @@ pub struct Uplink {
     broker_cas: Vec<String>,
     schedule: SharedSchedule,
     lingers: Lingers,
+    resends: resend::Requests,
     multiplexer: Option<Multiplexer>,
     /// Whether the task that saves the data usage has been started.
     saves_usage: bool,
@@ -136,6 +139,7 @@ impl Uplink {
             broker_cas: Vec::new(),
             schedule,
             lingers: Lingers::default(),
+            resends: resend::Requests::default(),
             multiplexer: None,
             saves_usage: false,
             allowed,
@@ -289,6 +293,14 @@ impl Uplink {
         &self.lingers
     }
 
+    /// Makes the lane of `reader` send its delivered events in `ranges` again, instead of any that it was asked for
+    /// earlier.
+    pub fn resend(&self, reader: &OutboxReader, ranges: &[RunRange]) {
+        if reader.keeps_delivered() {
+            self.resends.set(reader.lane(), resend::Resend::of(reader, ranges));
+        }
+    }
+
     /// Returns live counters of the events that Pulsar has confirmed for `lane`.
     pub fn acknowledged(&self, lane: &str) -> AckCounters {
         self.metrics.of(lane).acknowledged()
@@ -327,6 +339,7 @@ impl Uplink {
             bulk: Default::default(),
             schedule,
             lingers: self.lingers.clone(),
+            resends: self.resends.clone(),
             dead_letters: reader.dead_letter_writer(),
             links: self.links.clone(),
             log_throttle: LogThrottle::default(),

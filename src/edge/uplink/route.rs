@@ -55,6 +55,11 @@ impl Routes {
         route
     }
 
+    /// Returns the producer name and the route that were selected last.
+    pub fn current(&self) -> (&str, Route) {
+        (&self.current, self.routes.get(&self.current).cloned().unwrap_or_default())
+    }
+
     /// Returns the producer name and the route that the lane last used, if they belong to `cluster`.
     pub fn current_at(&self, cluster: &str) -> Option<(String, Route)> {
         let (_, at) = self.current.rsplit_once('@')?;

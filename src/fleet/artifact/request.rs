@@ -27,6 +27,9 @@ pub const WAIT_S_MAX: u32 = 60;
 /// Maximum number of addresses in one Modbus request of an operator. The device's polls wait meanwhile.
 pub const MODBUS_COUNT_MAX: u16 = 1000;
 
+/// Maximum number of ranges in one [`Action::Resend`].
+pub const RANGES_MAX: usize = 256;
+
 const MODBUS_DEVICE_BYTES_MAX: usize = 512;
 /// No rule watches a device with a longer name.
 const WATCHED_NAME_BYTES_MAX: usize = 256;
@@ -90,6 +93,19 @@ pub enum Action {
     AlertRules { version: RulesVersion, rules: RuleSet },
     /// Closes the episodes of a device that was removed. Answered with nothing.
     ForgetDevice { device: String },
+    /// Asks for delivered events that a sink lacks, and replaces the lane's earlier such request. The events are the
+    /// answer.
+    #[cfg_attr(feature = "testing", schemars(skip))]
+    Resend { lane: String, ranges: Vec<RunRange> },
+}
+
+/// The events `first` to `last` of one run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RunRange {
+    pub run: String,
+    pub first: u64,
+    pub last: u64,
 }
 
 /// The reason why an [`Action`] is invalid.
@@ -107,6 +123,8 @@ pub enum ActionError {
     ModbusDevice,
     #[error("the request has {count} rules, the limit is {RULES_MAX}")]
     RuleCount { count: usize },
+    #[error("the request has {count} ranges, the limit is {RANGES_MAX}")]
+    RangeCount { count: usize },
     #[error("a rule's {} {}", .0.key(), .0)]
     Rule(#[from] RuleError),
 }
@@ -127,6 +145,7 @@ impl Action {
             Self::DeviceLists { .. } => "device lists".to_owned(),
             Self::AlertRules { .. } => "alert rules".to_owned(),
             Self::ForgetDevice { device } => format!("devices remove {device}"),
+            Self::Resend { lane, .. } => format!("missing events of lane {lane}"),
         }
     }
 
@@ -151,6 +170,9 @@ impl Action {
                 Err(ActionError::RuleCount { count: rules.rules.len() })
             }
             Self::AlertRules { rules, .. } => Ok(rules.rules.iter().try_for_each(Rule::check)?),
+            Self::Resend { ranges, .. } if ranges.len() > RANGES_MAX => {
+                Err(ActionError::RangeCount { count: ranges.len() })
+            }
             // A mapping can give a device a name that is no topic level, such as `cellar/freezer`.
             Self::ForgetDevice { device } => Ok(check_text("the device name", device, WATCHED_NAME_BYTES_MAX)?),
             Self::Commands { device } => Ok(check_device(device)?),

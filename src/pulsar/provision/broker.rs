@@ -34,6 +34,8 @@ pub struct BrokerSettings {
     pub connections_max: Option<i64>,
     /// Milliseconds between two passes of the cache eviction, which visits every topic.
     pub eviction_ms: Option<i64>,
+    /// The file on the broker's machine with the CA certificates for its own connections.
+    pub client_ca_file: Option<String>,
 }
 
 impl BrokerSettings {
@@ -53,6 +55,7 @@ impl BrokerSettings {
                 .then(|| text("authorizationAllowWildcardsMatching") == Some("true")),
             connections_max: number("brokerMaxConnections").filter(|max| *max > 0),
             eviction_ms: number("managedLedgerCacheEvictionIntervalMs"),
+            client_ca_file: text("brokerClientTrustCertsFilePath").filter(|path| !path.is_empty()).map(str::to_owned),
             evicts_backlog: text("backlogQuotaDefaultRetentionPolicy") == Some("consumer_backlog_eviction")
                 && (limited("backlogQuotaDefaultLimitBytes") || limited("backlogQuotaDefaultLimitSecond")),
         }

@@ -119,7 +119,15 @@ impl<'a> Planner<'a> {
     fn clusters(&mut self, observed: &Observed) {
         let cluster = self.cluster();
         for other in self.desired.clusters.iter().filter(|c| c.name != cluster.name) {
-            let expected = addresses(other);
+            let mut expected = addresses(other);
+            // With TLS in a cluster's entry, Pulsar 4.0.7 ignores the CA file in the broker's own settings.
+            let entry_ca_file = observed.known.get(&other.name).and_then(|entry| entry.get(CA_FILE)?.as_str());
+            if expected.contains_key(TLS_ENABLED)
+                && entry_ca_file.is_none_or(str::is_empty)
+                && let Some(ca_file) = observed.broker.as_ref().and_then(|broker| broker.client_ca_file.as_ref())
+            {
+                expected.insert(CA_FILE.to_owned(), json!(ca_file));
+            }
             let path = format!("clusters/{}", encode(&other.name));
             match observed.known.get(&other.name) {
                 None => {
@@ -397,6 +405,9 @@ impl<'a> Planner<'a> {
     }
 }
 
+const TLS_ENABLED: &str = "brokerClientTlsEnabled";
+const CA_FILE: &str = "brokerClientTrustCertsFilePath";
+
 /// Returns the URL fields of Pulsar's `ClusterData` for `cluster`.
 fn addresses(cluster: &ClusterEndpoint) -> serde_json::Map<String, Value> {
     let admin = cluster.admin.trim_end_matches('/');
@@ -405,7 +416,7 @@ fn addresses(cluster: &ClusterEndpoint) -> serde_json::Map<String, Value> {
     data.insert(key.to_owned(), json!(admin));
     if cluster.service.starts_with("pulsar+ssl:") {
         data.insert("brokerServiceUrlTls".to_owned(), json!(cluster.service));
-        data.insert("brokerClientTlsEnabled".to_owned(), json!(true));
+        data.insert(TLS_ENABLED.to_owned(), json!(true));
     } else {
         data.insert("brokerServiceUrl".to_owned(), json!(cluster.service));
     }

@@ -12,8 +12,11 @@ use tidegate_common::sys::files;
 
 /// Delivered events are deleted early once disk usage exceeds the budget divided by this value.
 ///
-/// Below that threshold, they are kept for deduplication.
+/// Below that threshold, they are kept.
 const RETENTION_DIVISOR: u64 = 2;
+
+/// Delivered events yield this many bytes before a file system is nearly full, so that they cause no warning.
+const WARNING_MARGIN_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutOfSpace {
@@ -98,6 +101,13 @@ impl DiskBudget {
         let needed = self.max().saturating_sub(self.used().saturating_sub(deletable));
         let after_deleting = |space: DiskSpace| DiskSpace { free: space.free.saturating_add(deletable), ..space };
         DiskSpace::of(&self.dir).is_ok_and(|space| after_deleting(space).is_nearly_full(needed))
+    }
+
+    /// Returns whether the file system is about to be nearly full. Until then, it has room for an upgrade.
+    pub fn is_disk_short(&self) -> bool {
+        let with_margin =
+            |space: DiskSpace| DiskSpace { free: space.free.saturating_sub(WARNING_MARGIN_BYTES), ..space };
+        DiskSpace::of(&self.dir).is_ok_and(|space| with_margin(space).is_nearly_full(self.max()))
     }
 
     /// Returns the bytes that commits can still use, based on the cached free space of the file system.

@@ -23,7 +23,7 @@ use super::lane::{OutboxLane, SegmentInfo};
 use super::loss_log::{Loss, LossReason};
 use super::metadata::{SegmentSummary, last_loss};
 use super::usage::{self, LaneUsage, Sampler, SegmentUsage, UsageSummary};
-use super::{Seq, StoredEvent, maintenance, segment};
+use super::{Seq, StoredEvent, delivered, segment};
 use tidegate_common::event::record;
 use tidegate_common::sys::files;
 
@@ -119,11 +119,15 @@ impl Evictor {
     ) -> Result<(), OutOfSpace> {
         let requester = lane.policy();
         let mut futile = self.futile.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut short = match lane.reserve(bytes, reserved, sender) {
-            Ok(()) => return Ok(()), // another thread has just freed space
-            Err(short) => short,
-        };
         let mut lanes = self.lanes();
+        let mut short = loop {
+            // Another thread may just have freed space.
+            let Err(short) = lane.reserve(bytes, reserved, sender) else { return Ok(()) };
+            let helping = lanes.iter().filter(|other| !short.lane_limit || other.name == lane.name);
+            if !delivered::reclaim_one(helping) {
+                break short;
+            }
+        };
         lanes.retain(|lane| lane.policy().yields_to(&requester));
         let free = || files::free_bytes(&lane.settings.dir).unwrap_or(0);
         for _ in 0..STEPS_MAX {
@@ -135,7 +139,7 @@ impl Evictor {
             // If the lane's own limit is reached, evicting from other lanes does not help.
             let helps = |other: &&Arc<OutboxLane>| !short.lane_limit || other.name == lane.name;
             let helping: Vec<&Arc<OutboxLane>> = lanes.iter().filter(helps).collect();
-            helping.iter().for_each(|lane| maintenance::reclaim(lane));
+            while delivered::reclaim_one(helping.iter().copied()) {}
             let candidates: Vec<(EvictionPolicy, Vec<EvictionCandidate>)> =
                 helping.iter().map(|l| (l.policy(), l.eviction_candidates())).collect();
             let evictable: u64 = candidates.iter().flat_map(|(_, offers)| offers).map(|candidate| candidate.disk).sum();

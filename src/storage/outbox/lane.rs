@@ -73,6 +73,8 @@ pub struct Settings {
     pub segment_bytes_max: u64,
     /// Duration of the deduplication window.
     pub window: Duration,
+    /// How long confirmed events stay on disk while there is room.
+    pub keep_delivered: Duration,
     /// How long a commit waits for more events before it is written.
     pub commit_wait: Duration,
     pub maintenance: Arc<MaintenanceSignal>,
@@ -129,6 +131,8 @@ pub struct LaneState {
     /// The highest sequence number that is on disk or known to be lost.
     pub last: Seq,
     pub cursor: Cursor,
+    /// The confirmed position when the lane was opened.
+    pub confirmed_at_start: Seq,
     pub loss_log: LossLog,
     /// The reason why the lane currently rejects events, if it does.
     pub refusing: Option<String>,
@@ -156,6 +160,8 @@ pub struct SegmentInfo {
     pub sealed: bool,
     /// When the segment's last event was accepted, by the monotonic clock.
     pub newest: Instant,
+    /// The running time at which this process found the segment full and confirmed.
+    pub delivered_ms: Option<i64>,
     /// The segment's disk usage per sender and device.
     pub usage: Arc<SegmentUsage>,
 }
@@ -477,7 +483,9 @@ fn check_fair_share(sender: &str, used: u64, left: u64) -> Result<(), OutOfSpace
 
 impl LaneState {
     pub fn new(segments: VecDeque<SegmentInfo>, last: Seq, cursor: Cursor, loss_log: LossLog) -> Self {
-        Self { segments, last, cursor, loss_log, ..Self::default() }
+        let confirmed_at_start = cursor.confirmed();
+        let redelivery = RedeliveryWindow::after(confirmed_at_start);
+        Self { segments, last, cursor, confirmed_at_start, redelivery, loss_log, ..Self::default() }
     }
 
     /// Returns the first sequence number that may still be on disk.

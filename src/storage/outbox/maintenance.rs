@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use super::Seq;
 use super::lane::{LaneState, OutboxLane, SegmentInfo};
 use super::metadata::SegmentSummary;
 use super::metrics::OutboxMetrics;
 use super::room::Room;
 use super::segment::{self, EVENTS_MAX, PreparedSegment, SPARE};
 use super::wear::WearTracker;
+use super::{Seq, delivered};
 use tidegate_common::sys::tasks::panic_message;
 use tidegate_common::sys::watchdog::WatchedWork;
 
@@ -34,10 +34,6 @@ const SYNC_TO_FREE_AFTER: Duration = Duration::from_secs(1);
 
 /// Delay before retrying to prepare a segment, so that a full disk is not kept busy.
 const PREPARE_RETRY: Duration = Duration::from_secs(1);
-
-/// Maximum bytes of fully delivered segments kept per lane, for deduplication after a restart and for redelivery after
-/// a failover.
-pub const KEEP_BYTES_MAX: u64 = 64 << 20;
 
 /// Wakes or stops the outbox's maintenance thread.
 #[derive(Debug, Default)]
@@ -121,6 +117,7 @@ pub fn run(
             });
         }
         if let Some(lane) = lanes.first() {
+            delivered::yield_space(&lane.budget, &lanes);
             metrics.room.set(Room::measure(&lane.budget, &lanes).ratio);
         }
         wear_tracker.tick(&mut wear_schedule, &lanes, metrics);
@@ -168,7 +165,7 @@ fn maintain(lane: &OutboxLane, LaneTimers { synced, written, prepare_failed_at: 
         }
         *written = confirmed;
     }
-    remove_drained(lane, under_pressure);
+    delivered::remove_expired(lane);
     let status = lane.status();
     let oldest = lane.state().oldest();
     lane.lane_clock.maintain(oldest, status.last);
@@ -179,7 +176,7 @@ fn maintain(lane: &OutboxLane, LaneTimers { synced, written, prepare_failed_at: 
 }
 
 /// Returns whether a sync of the cursor would allow deleting a segment, or merging entries of the loss log.
-fn sync_frees_space(state: &LaneState) -> bool {
+pub fn sync_frees_space(state: &LaneState) -> bool {
     let unsynced = state.cursor.synced() + 1..=state.cursor.confirmed();
     let full = state.segments.len().saturating_sub(usize::from(state.active));
     let segments = state.segments.iter().take(full).map(|segment| segment.summary.last);
@@ -257,85 +254,11 @@ pub fn recount(lane: &OutboxLane) {
     }
 }
 
-/// Frees disk space by deleting fully delivered segments, even those still kept for deduplication.
-pub fn reclaim(lane: &OutboxLane) {
-    if lane.state().cursor.unsynced().is_some() {
-        sync_position(lane);
-    }
-    remove_drained(lane, true);
-}
-
-fn sync_position(lane: &OutboxLane) {
+pub fn sync_position(lane: &OutboxLane) {
     if let Err(e) = lane.sync_checkpoint(false) {
         let line = format!("cannot write the confirmed position: {e}");
         if lane.log_throttle.should_log(&line) {
             tracing::warn!(lane = lane.name, "{line}");
         }
-    }
-}
-
-/// Deletes fully delivered segments that are no longer needed for deduplication or redelivery.
-fn remove_drained(lane: &OutboxLane, under_pressure: bool) {
-    let _alone = lane.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
-    let next = || pop_drained(lane, &mut lane.state(), under_pressure);
-    let mut stuck = Vec::new();
-    while let Some(segment) = next() {
-        lane.close(segment.first);
-        let dir = lane.segment_dir(segment.first);
-        if segment::remove(&dir) {
-            lane.budget.release(segment.disk);
-            lane.state().stuck.remove(&segment.first);
-        } else {
-            // Log only the first failure for each segment.
-            if lane.state().stuck.insert(segment.first) {
-                tracing::warn!(dir = %dir.display(), "cannot remove a fully delivered outbox segment; retrying");
-            }
-            stuck.push(segment);
-        }
-    }
-    // Keep the segments that could not be removed, for example on a read-only file system. They still use space, and
-    // the next pass retries.
-    let mut state = lane.state();
-    stuck.into_iter().rev().for_each(|segment| state.segments.push_front(segment));
-}
-
-/// Removes the oldest segment from the lane's state and returns it, if all its events are delivered and it no longer
-/// needs to be kept.
-fn pop_drained(lane: &OutboxLane, state: &mut LaneState, under_pressure: bool) -> Option<SegmentInfo> {
-    let confirmed = state.cursor.synced();
-    let growing = usize::from(state.active);
-    let full = state.segments.len().saturating_sub(growing);
-    let drained = state.segments.iter().take(full).take_while(|s| s.summary.last <= confirmed);
-    let kept: u64 = drained.map(|s| s.disk).sum();
-    let oldest = state.segments.front().filter(|s| full > 0 && s.summary.last <= confirmed)?;
-    let in_window = oldest.summary.named && oldest.newest.elapsed() < lane.settings.window;
-    // The newest segment outlasts a restart, because a broker that was restored meanwhile may need it again.
-    let is_newest = state.segments.len() == 1;
-    let is_kept = (in_window || is_newest || state.redelivery.needs(oldest.summary.last)) && kept <= KEEP_BYTES_MAX;
-    if (is_kept || lane.settings.followers.needs(&lane.name, oldest.summary.last)) && !under_pressure {
-        return None;
-    }
-    state.segments.pop_front()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::cursor::Cursor;
-    use super::super::loss_log::LossLog;
-    use super::super::testing::HungLane;
-    use super::*;
-
-    /// After a power failure only the cursor on disk counts, and missing events after it would be reported as lost.
-    #[test]
-    fn drained_segment_is_deleted_only_after_cursor_is_synced() {
-        let lane = HungLane::new("a").writer().lane;
-        let summary = SegmentSummary { last: 9, ..SegmentSummary::default() };
-        let store =
-            SegmentInfo { first: 1, summary, disk: 1, sealed: true, newest: Instant::now(), usage: Arc::default() };
-        let mut book = LaneState::new([store].into(), 9, Cursor::default(), LossLog::default());
-        book.cursor.raise(9, 9);
-        assert!(pop_drained(&lane, &mut book, true).is_none(), "space is short, and yet");
-        book.cursor.mark_synced(9);
-        assert!(pop_drained(&lane, &mut book, true).is_some());
     }
 }

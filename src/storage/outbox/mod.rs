@@ -1,5 +1,5 @@
-//! The durable event queue between ingest and Pulsar. Events are acknowledged once they are on disk, and kept until
-//! Pulsar confirms them. Other modules see only `append`, `read`, `confirm` and `status`.
+//! The durable event queue between ingest and Pulsar. Events are acknowledged once they are on disk, and kept at least
+//! until Pulsar confirms them. Other modules see only `append`, `read`, `confirm` and `status`.
 //!
 //! ```text
 //! outbox/identity, identity.copy      incarnation and format of this outbox
@@ -18,9 +18,10 @@
 //! segment files without sled. [`codec`] optionally compresses and encrypts. A [`follower`] reads all lanes
 //! beside the uplink.
 //!
-//! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background. When the disk
-//! budget is exhausted, [`eviction`] removes the events that [`eviction_policy`] chooses, and [`loss_log`] records
-//! them. [`usage`] tracks disk usage per sender and device. [`lane_clock`] corrects the times that a wrong clock gave.
+//! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background, and
+//! [`delivered`] decides how long confirmed events stay. When the disk budget is exhausted, [`eviction`] removes the
+//! events that [`eviction_policy`] chooses, and [`loss_log`] records them. [`usage`] tracks disk usage per sender and
+//! device. [`lane_clock`] corrects the times that a wrong clock gave.
 //! [pure]: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_epochs`],
 //! [`restamp`].
 //!
@@ -55,6 +56,7 @@ mod dead_letter_retry;
 mod dead_letter_writer;
 pub mod dead_letters;
 mod dedup_window;
+mod delivered;
 mod disk_budget;
 mod eviction;
 mod eviction_policy;
@@ -275,6 +277,7 @@ struct OutboxContext {
     durable: bool,
     record_bytes_max: u64,
     window: Duration,
+    keep_delivered: Duration,
     fingerprints: Fingerprints,
     budget: Arc<DiskBudget>,
     maintenance: Arc<maintenance::MaintenanceSignal>,
@@ -324,6 +327,7 @@ impl Outbox {
             durable,
             record_bytes_max: config.outbox.max_event.min(block::RECORD_BYTES_MAX as u64),
             window: config.outbox.dedup_window,
+            keep_delivered: config.outbox.keep_delivered,
             fingerprints: Fingerprints::default(),
             budget: Arc::new(DiskBudget::new(dir.clone(), config.outbox.max_bytes)),
             maintenance: Arc::default(),
@@ -515,6 +519,7 @@ impl OutboxContext {
             record_bytes_max: self.record_bytes_max,
             segment_bytes_max: store_share.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
             window: self.window,
+            keep_delivered: self.keep_delivered,
             commit_wait: self.commit_wait,
             maintenance: self.maintenance.clone(),
             dead_letters: self.dead_letters.clone(),

@@ -2,14 +2,15 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::block_index::{self, BlockIndex};
-use super::checkpoint;
 use super::lane::{OutboxLane, ReadSource};
 use super::loss_log::{Loss, LossReason};
 use super::{ReadError, RoutesFile, Runs, Seq, StoredEvent};
+use super::{checkpoint, delivered};
 
 /// Minimum bytes read from a segment at a time. The excess is buffered for later calls.
 const AHEAD_BYTES: usize = 256 * 1024;
@@ -112,6 +113,55 @@ impl OutboxReader {
         }
     }
 
+    /// Returns the first confirmed events in `range` that are still on disk, up to about `max_bytes`, or none.
+    pub async fn read_delivered(
+        &mut self,
+        range: RangeInclusive<Seq>,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredEvent>, ReadError> {
+        let mut from = *range.start();
+        let last = (self.first_unconfirmed() - 1).min(*range.end());
+        while from <= last {
+            let source = self.lane.state().find(from, max_bytes);
+            let mut events = Vec::new();
+            let mut searched = Seq::MAX - 1;
+            match source {
+                ReadSource::Memory(blocks) => {
+                    for block in &blocks {
+                        block_index::push_records(&block.head, &block.payload, from, &mut events)
+                            .map_err(|e| self.error(&e))?;
+                    }
+                }
+                ReadSource::Segment(segment, end) => {
+                    (events, searched) = self.read_segment(segment, end, from, max_bytes).await?
+                }
+                ReadSource::Pending => {}
+            }
+            from = events.last().map_or(searched, |event| event.seq) + 1;
+            events.retain(|event| event.seq <= last);
+            self.buffer(events);
+            if !self.ahead.is_empty() {
+                return Ok(std::mem::take(&mut self.ahead).into());
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the first sequence number that may still be on disk.
+    pub fn oldest(&self) -> Seq {
+        self.lane.state().oldest()
+    }
+
+    /// Returns whether the lane keeps its delivered events for the cloud.
+    pub fn keeps_delivered(&self) -> bool {
+        !self.lane.settings.keep_delivered.is_zero()
+    }
+
+    /// Returns the first of the delivered events that are recent. Sending those again takes little time.
+    pub fn recent_start(&self) -> Seq {
+        delivered::recent_start(&self.lane.state(), self.lane.settings.window)
+    }
+
     /// Corrects and marks the times of `events`, which must be ascending and about to be sent. They get the same times
     /// in every resend. While the clock is in doubt, this waits a limited time for the true time. Cancel-safe.
     pub async fn stamp(&self, events: &mut [StoredEvent]) {
@@ -195,7 +245,9 @@ impl OutboxReader {
     pub fn rewind(&self) {
         let mut state = self.lane.state();
         let confirmed = state.cursor.confirmed();
-        state.redelivery.rewind(confirmed);
+        // A backlog of any age may have been confirmed just before this start.
+        let recent_start = delivered::recent_start(&state, Duration::MAX);
+        state.redelivery.rewind(confirmed, recent_start);
     }
 
     /// Moves the read position back to the event `from`, so that the confirmed events that are still on disk are sent

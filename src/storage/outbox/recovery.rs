@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use super::block_index::{self, BlockIndex};
 use super::checkpoint::CheckpointFile;
 use super::dedup_window::{DedupWindow, ENTRIES_MAX, Fingerprint, Fingerprints, age_ms};
+use super::delivered::RECENT_BYTES_MAX;
 use super::disk_budget::DiskBudget;
 use super::eviction;
 use super::lane::{LaneState, OutboxLane, SegmentInfo, Settings};
 use super::lane_clock::LaneClock;
 use super::lane_scan::{LaneScan, scan_lane};
 use super::loss_log::{Loss, LossReason};
-use super::maintenance::KEEP_BYTES_MAX;
 use super::metadata::{LANE_BYTES, SegmentSummary, is_damage, quarantine_unreadable_files, read_runs, write_loss_log};
 use super::metrics::LaneMetrics;
 use super::runs::{RunId, Runs};
@@ -210,6 +210,7 @@ fn build_state(found: &LaneScan) -> LaneState {
         disk: s.disk,
         sealed: s.sealed,
         newest: Instant::now(),
+        delivered_ms: None,
         summary,
         usage: Arc::default(),
     });
@@ -220,8 +221,13 @@ fn build_state(found: &LaneScan) -> LaneState {
 /// data.
 fn restore_usage(lane: &OutboxLane) {
     let mut unsealed = Vec::new();
+    let confirmed = lane.state().cursor.confirmed();
     for segment in &mut lane.state().segments {
-        segment.usage = Arc::new(SegmentUsage::restore(&lane.usage, std::mem::take(&mut segment.summary.holdings)));
+        let holdings = std::mem::take(&mut segment.summary.holdings);
+        if segment.summary.last <= confirmed {
+            continue;
+        }
+        segment.usage = Arc::new(SegmentUsage::restore(&lane.usage, holdings));
         if !segment.sealed {
             unsealed.push((segment.first, segment.summary.last));
         }
@@ -283,7 +289,7 @@ fn rebuild_window(
     for segment in state.segments.iter().rev() {
         let old = |now_ms| age_ms(segment.summary.newest_ms, now_ms);
         let is_needed = old(lane_clock.now_ms_for(segment.summary.last)) < span_ms || old(last_ms) < recall_ms;
-        if bytes >= KEEP_BYTES_MAX || events >= ENTRIES_MAX || !is_needed {
+        if bytes >= RECENT_BYTES_MAX || events >= ENTRIES_MAX || !is_needed {
             break;
         }
         if segment.summary.named {

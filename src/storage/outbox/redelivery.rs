@@ -21,6 +21,8 @@ pub struct RedeliveryWindow {
     ///
     /// At most one is older than the retention period.
     positions: VecDeque<(Instant, Seq)>,
+    /// The last event that was confirmed before the oldest sample, at a time that is not known.
+    unsampled: Seq,
     last: Option<Instant>,
     /// First sequence number of the running redelivery.
     from: Seq,
@@ -29,6 +31,11 @@ pub struct RedeliveryWindow {
 }
 
 impl RedeliveryWindow {
+    /// Returns the window of a lane whose events up to `confirmed` were delivered before this process started.
+    pub fn after(confirmed: Seq) -> Self {
+        Self { unsampled: confirmed, ..Self::default() }
+    }
+
     pub fn set_retention(&mut self, keep: Duration) {
         self.retention = keep;
     }
@@ -40,8 +47,10 @@ impl RedeliveryWindow {
         if self.positions.back().is_none_or(|(at, _)| now - *at >= self.retention / POSITIONS) {
             self.positions.push_back((now, confirmed));
         }
-        while self.positions.get(1).is_some_and(|(at, _)| now - *at >= self.retention) {
-            self.positions.pop_front();
+        while self.positions.get(1).is_some_and(|(at, _)| now - *at >= self.retention)
+            && let Some((_, through)) = self.positions.pop_front()
+        {
+            self.unsampled = through;
         }
     }
 
@@ -59,9 +68,15 @@ impl RedeliveryWindow {
     }
 
     /// Starts redelivering the retained events up to `confirmed`. Returns the sequence number at which reading resumes.
-    pub fn rewind(&mut self, confirmed: Seq) -> Seq {
+    ///
+    /// Of the events whose time of confirmation is not known, those from `recent_start` on are sent.
+    pub fn rewind(&mut self, confirmed: Seq, recent_start: Seq) -> Seq {
         if !self.retention.is_zero() {
-            self.rewind_to(self.expired_through() + 1, confirmed);
+            let from = match self.expired_through() {
+                0 => recent_start.min(self.unsampled + 1),
+                expired => expired + 1,
+            };
+            self.rewind_to(from, confirmed);
         }
         self.read_start(confirmed + 1)
     }
@@ -114,7 +129,7 @@ mod tests {
                 let due = all.iter().rev().find(|(at, _)| ms - at >= keep).map_or(1, |(_, seq)| seq + 1);
                 let slack = all.iter().rev().find(|(at, _)| ms - at >= keep + keep / 8 + 20_000).map_or(1, |(_, seq)| seq + 1);
                 let mut now = RedeliveryWindow { positions: again.positions.clone(), ..again };
-                let from = now.rewind(through);
+                let from = now.rewind(through, 1);
                 prop_assert!((slack..=due).contains(&from), "{from}, not {slack} to {due}");
                 prop_assert!(now.needs(from.max(1)) && now.read_start(through + 1) == from);
                 now.arrived(through - 1);
@@ -130,7 +145,7 @@ mod tests {
         let mut again = RedeliveryWindow::default();
         again.confirmed(10, Instant::now());
         assert!(!again.needs(10));
-        assert_eq!((again.rewind(10), again.read_start(11)), (11, 11));
+        assert_eq!((again.rewind(10, 1), again.read_start(11)), (11, 11));
     }
 
     #[test]
@@ -138,19 +153,20 @@ mod tests {
         let mut again = RedeliveryWindow::default();
         again.set_retention(KEEP);
         again.confirmed(10, Instant::now());
-        assert_eq!(again.rewind(10), 1);
+        assert_eq!(again.rewind(10, 1), 1);
         again.set_retention(Duration::ZERO);
         assert!(again.needs(10) && again.read_start(11) == 1);
         again.arrived(10);
         assert!(!again.needs(10));
     }
 
-    /// Confirmation times from before the restart are unknown, so everything on disk is within the window.
+    /// Confirmation times from before the restart are unknown, so all recent events are within the window.
     #[test]
-    fn outbox_redelivery_after_restart_begins_at_oldest_stored_event() {
-        let mut again = RedeliveryWindow::default();
+    fn outbox_redelivery_after_restart_begins_at_oldest_recent_event() {
+        let mut again = RedeliveryWindow::after(500);
         again.set_retention(KEEP);
         assert!(again.needs(1));
-        assert_eq!(again.rewind(500), 1);
+        assert_eq!(again.rewind(500, 400), 400);
+        assert_eq!(again.rewind(500, 1), 1);
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -111,6 +112,13 @@ impl Runs {
     /// Returns the run of the event `seq`, or `None` if the event is older than all known runs.
     pub fn at(&self, seq: Seq) -> Option<&Run> {
         self.0.get(self.0.partition_point(|run| run.first <= seq).checked_sub(1)?)
+    }
+
+    /// Returns the sequence numbers of the run `id` under the gateway's current name. Those of the current run have no
+    /// end.
+    pub fn numbers_of(&self, id: &str) -> Option<RangeInclusive<Seq>> {
+        let index = self.0.iter().rposition(|run| run.id.to_string() == id && run.gateway == self.current().gateway)?;
+        Some(self.0[index].first..=self.0.get(index + 1).map_or(Seq::MAX, |next| next.first - 1))
     }
 
     pub fn current(&self) -> &Run {

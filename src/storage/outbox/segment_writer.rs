@@ -66,10 +66,10 @@ impl SegmentWriter {
             return Err(error.clone());
         }
         let needed = bytes + bytes / 8 + APPEND_OVERHEAD_BYTES;
-        let reserved = self.lane.reserve(needed, self.reserved, sender).or_else(|_| {
-            maintenance::reclaim(&self.lane);
-            self.lane.settings.evictor.reserve(&self.lane, needed, self.reserved, sender)
-        });
+        let reserved = self
+            .lane
+            .reserve(needed, self.reserved, sender)
+            .or_else(|_| self.lane.settings.evictor.reserve(&self.lane, needed, self.reserved, sender));
         match reserved {
             Ok(()) => {
                 self.reserved += needed;
@@ -222,6 +222,7 @@ impl SegmentWriter {
                 let newest = Instant::now();
                 let usage = Arc::default();
                 state.segments.push_back(SegmentInfo {
+                    delivered_ms: None,
                     first: entry.first,
                     summary,
                     disk: counted,

@@ -55,6 +55,7 @@ impl HungLane {
             record_bytes_max: config.outbox.max_event,
             segment_bytes_max: 1 << 20,
             window: config.outbox.dedup_window,
+            keep_delivered: config.outbox.keep_delivered,
             commit_wait: config.outbox.commit_wait,
             maintenance: Arc::default(),
             dead_letters: Arc::new(DeadLetters::new(

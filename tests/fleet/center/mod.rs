@@ -2,6 +2,7 @@
 
 mod devices;
 mod diagnosis;
+mod disasters;
 mod interruptions;
 mod layers;
 mod modbus;

@@ -3,7 +3,8 @@
 //!
 //! The keys topic lists each withdrawal until it is done, so any process finishes one after a crash or an outage.
 //! Another process may grant a role while this one withdraws it. Every process therefore also looks for roles that
-//! should have no permissions, at its start and after each revocation.
+//! should have no permissions, at its start and after each revocation. It also grants those that a restored broker
+//! lacks.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -132,8 +133,8 @@ impl Permissions {
                 return;
             }
             let cleaned = self.clean_up().await;
-            let withdrawn = self.withdraw_stale_roles().await;
-            let error = cleaned.err().or(withdrawn.err());
+            let reconciled = self.reconcile_roles().await;
+            let error = cleaned.err().or(reconciled.err());
             let problem = error.map(|e| format!("cannot withdraw permissions or delete topics of gateways: {e}"));
             self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&problem);
             let Some(problem) = problem else { return };
@@ -323,14 +324,14 @@ impl Permissions {
         Ok(())
     }
 
-    async fn withdraw_stale_roles(&self) -> Result<(), PermissionError> {
+    async fn reconcile_roles(&self) -> Result<(), PermissionError> {
         if !self.is_granting {
             return Ok(());
         }
-        join_all(self.clusters.iter().map(|cluster| self.withdraw_stale_roles_at(cluster))).await.into_iter().collect()
+        join_all(self.clusters.iter().map(|cluster| self.reconcile_roles_at(cluster))).await.into_iter().collect()
     }
 
-    async fn withdraw_stale_roles_at(&self, cluster: &ClusterAdmin) -> Result<(), PermissionError> {
+    async fn reconcile_roles_at(&self, cluster: &ClusterAdmin) -> Result<(), PermissionError> {
         let roles = cluster.call(cluster.turn(1).await?, access::roles).await?;
         // A role is granted only after its key's record is stored. After catching up, no new role looks stale.
         self.keys.catch_up().await?;
@@ -346,6 +347,17 @@ impl Permissions {
                 if roles.contains(role) {
                     tracing::info!(role, "withdrew the permissions of a key that does not have its name");
                 }
+            }
+        }
+        let lacking: Vec<(GatewayName, String)> = self.replica.with(|state| {
+            let joined = state.members.after(None).filter_map(|(name, gateway)| Some((name, gateway.role(name)?)));
+            joined.filter(|(_, role)| !roles.contains(role)).map(|(name, role)| (name.clone(), role)).collect()
+        });
+        for (gateway, role) in lacking {
+            // The gateway also asks for its permissions itself, when the broker refuses it.
+            if let Err(error) = self.grant_at(cluster, &gateway, &role, false).await {
+                tracing::warn!(role, %error, "cannot grant the permissions that a gateway lacks");
+                break;
             }
         }
         Ok(())

@@ -113,6 +113,9 @@ impl ModelAssignments {
         }
         let selected = self.gateways_to_assign(request)?;
         let plan = self.replica.with(|state| AssignPlan::of(state, selected, &model));
+        if let Some(obstacle) = self.replica.with(|state| state.ahead().obstacle(&plan.to_assign, None)) {
+            return Err(RequestError::Conflict(obstacle));
+        }
         for batch in plan.to_assign.chunks(BATCH_MAX) {
             let reason = request.reason.clone();
             let event = EventKind::ModelAssigned { gateways: batch.to_vec(), model: model.clone(), reason };

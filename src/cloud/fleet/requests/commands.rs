@@ -103,6 +103,9 @@ impl GatewayRequests {
         if matches!(request.action, Action::AlertRules { .. }) {
             return Err(RequestError::Invalid("set alert rules with POST /v1/descriptions".to_owned()));
         }
+        if matches!(request.action, Action::Resend { .. }) {
+            return Err(RequestError::Invalid("the cloud asks for missing events by itself".to_owned()));
+        }
         request.action.check().map_err(RequestError::invalid)?;
         self.send_request(gateway, request.action, request.expires_in.as_deref(), by).await
     }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use self::absence::{AbsenceThresholds, absent};
 use self::reports::ReportProcessor;
 use crate::fleet::state::ControlState;
-use crate::fleet::state::reports::NEXT_S_MAX;
+use crate::fleet::state::reports::{NEXT_S_MAX, sanitize};
 use crate::fleet::state::rollout::{Author, Event, EventKind, EventRejection, UnixMs};
 use crate::fleet::topics::{AppendError, ControlTopics, LeaderTerm, Replica, RolloutLog, Topic, TopicProgress};
 use crate::topics::LeaderLease;
@@ -175,7 +175,8 @@ impl Controller {
             let was_current_at_last_pass = memory.last_caught_up_at.is_some();
             due = memory.reports.process(state, timeout, was_current_at_last_pass);
         }
-        due.extend(state.decide(leader_ms, reports.is_current));
+        let decisions = state.decide(leader_ms, reports.is_current);
+        due.extend(decisions.into_iter().map(|decision| pause_before_stripping(state, decision)));
         if reports.is_current {
             due.extend(self.absences(state, &reports, memory, now_ms));
             memory.log_ahead(state, now_ms);
@@ -216,6 +217,15 @@ impl Controller {
             known_ms,
         };
         absent(state, &thresholds)
+    }
+}
+
+/// Returns `decision`, or a pause instead of a wave that may remove documents which a restore has made this cloud forget.
+fn pause_before_stripping(state: &ControlState, decision: EventKind) -> EventKind {
+    let EventKind::Advanced { rollout, .. } = &decision else { return decision };
+    match state.rollout_obstacle(rollout, &state.rollouts.members(rollout)) {
+        Some(obstacle) => EventKind::Paused { rollout: rollout.clone(), reason: sanitize(obstacle) },
+        None => decision,
     }
 }
 

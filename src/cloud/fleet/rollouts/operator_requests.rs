@@ -59,6 +59,13 @@ impl RolloutRequests {
         let ResolvedGateways { gateways, warnings } =
             if is_finished { ResolvedGateways::default() } else { self.resolve_gateways(request)? };
         let request = &self.with_layer_of_document(request).await?;
+        let layer = request.layer.as_ref().map(|layer| (layer, request.document.map(target)));
+        // A rollout without a layer says that it replaces all of them.
+        if (layer.is_some() || request.model.is_some())
+            && let Some(obstacle) = self.replica.with(|state| state.ahead().obstacle(&gateways, layer))
+        {
+            return Err(RequestError::Conflict(obstacle));
+        }
         if request.model.is_none() {
             self.check_audience(request)?;
             let update = LayerUpdate { layer: request.layer.clone(), document: request.document.map(target) };

@@ -6,8 +6,9 @@
 use super::artifact;
 use super::device_lists::DeviceListCheck;
 use super::documents::Documents;
-use super::reports::Fleet;
-use super::rollout::{GatewayName, Rollouts};
+use super::reports::{Fleet, ReportedState};
+use super::rollout::{GatewayName, Rollouts, Stack, TargetDigest};
+use tidegate_config::layers::Layer;
 use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNKNOWN};
 
 /// Time before an unknown assignment counts. Its report can be read before its event, which is in another topic.
@@ -25,7 +26,53 @@ impl AheadCheck<'_> {
     pub fn is_ahead(&self, gateway: &GatewayName, now_ms: u64) -> bool {
         self.has_unknown_assignment(gateway, now_ms)
             || self.has_unassigned_document(gateway)
+            || self.runs_forgotten_document(gateway) && self.is_past_grace(gateway, now_ms)
             || !self.device_lists.unknown(gateway).is_empty()
+    }
+
+    /// Returns whether `gateway` runs documents of this epoch that the log has not assigned to it. The next assignment
+    /// would remove them, although nobody knows what they say.
+    pub fn runs_forgotten_document(&self, gateway: &GatewayName) -> bool {
+        let Some(reported) = self.fleet.get(gateway) else { return false };
+        let running = reported.committed;
+        if running.sha256.is_none() || running.epoch != self.documents.trust().epoch() {
+            return false;
+        }
+        self.rollouts
+            .assignment(gateway)
+            .is_none_or(|assigned| running.number >= assigned.number && running.sha256 != assigned.target.map(artifact))
+    }
+
+    /// Returns whether assigning `stack` to `gateway` would remove forgotten documents.
+    fn would_strip(&self, gateway: &GatewayName, stack: &Stack) -> bool {
+        let running = self.fleet.get(gateway).and_then(|reported| reported.committed.sha256);
+        self.runs_forgotten_document(gateway) && running != stack.digest().map(artifact)
+    }
+
+    /// Returns the reason and the remedy if a change of one layer, or of a model, would remove forgotten documents from
+    /// any of `gateways`. `layer` is `None` for a model.
+    pub fn obstacle<'n>(
+        &self,
+        gateways: impl IntoIterator<Item = &'n GatewayName>,
+        layer: Option<(&Layer, Option<TargetDigest>)>,
+    ) -> Option<String> {
+        let loses_documents = |gateway: &&GatewayName| match layer {
+            Some((layer, document)) => {
+                self.runs_forgotten_document(gateway)
+                    && self.would_strip(gateway, &self.rollouts.next_stack(gateway, Some(layer), document))
+            }
+            None => self.runs_forgotten_document(gateway),
+        };
+        let mut found = gateways.into_iter().filter(loses_documents);
+        let first = found.next()?;
+        let subject = match found.count() {
+            0 => format!("{first} runs"),
+            others => format!("{first} and {others} more gateways run"),
+        };
+        Some(format!(
+            "{subject} documents that this cloud does not know, as after a restore, and this change would remove \
+             them; save what \"tidegate config show --gateway {first}\" says, {NEW_EPOCH}, and push all layers again"
+        ))
     }
 
     /// Returns whether `gateway` rejects this cloud's changes until a new epoch. Otherwise the next change reaches it.
@@ -35,6 +82,7 @@ impl AheadCheck<'_> {
         let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
         // A list of an earlier epoch does not block this cloud's lists, because any number of a later epoch is higher.
         self.has_unknown_assignment(gateway, now_ms)
+            || self.runs_forgotten_document(gateway) && self.is_past_grace(gateway, now_ms)
             || versions.any(|list| list.epoch >= self.documents.trust().epoch())
     }
 
@@ -65,23 +113,36 @@ impl AheadCheck<'_> {
             && self.rollouts.assignment(gateway).is_none()
     }
 
+    fn is_past_grace(&self, gateway: &GatewayName, now_ms: u64) -> bool {
+        let since_ms =
+            |reported: &ReportedState| reported.accepted.map_or(reported.last_seen_ms, |(_, since_ms)| since_ms);
+        self.fleet.get(gateway).is_some_and(|reported| now_ms.abs_diff(since_ms(reported)) >= GRACE_MS)
+    }
+
     /// Returns whether `gateway` has accepted an assignment that this cloud has not issued.
     ///
     /// An assignment's number is the epoch and the index of the event in the rollout log that made the assignment.
     fn has_unknown_assignment(&self, gateway: &GatewayName, now_ms: u64) -> bool {
-        let Some(reported) = self.fleet.get(gateway) else { return false };
-        // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
-        let (accepted_by_gateway, since_ms) =
-            reported.accepted.unwrap_or_else(|| (reported.number(), reported.last_seen_ms));
-        if now_ms.abs_diff(since_ms) < GRACE_MS {
+        let Some(reported) = self.fleet.get(gateway).filter(|_| self.is_past_grace(gateway, now_ms)) else {
             return false;
-        }
+        };
+        // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
+        let accepted_by_gateway = reported.accepted.map_or_else(|| reported.number(), |(number, _)| number);
         let epoch = self.documents.trust().epoch();
         let Some(assignment) = self.rollouts.assignment(gateway) else {
             let end_of_log = AssignmentNumber::new(epoch, self.rollouts.index());
             return accepted_by_gateway > end_of_log;
         };
         let issued_by_cloud = AssignmentNumber::new(epoch, assignment.number);
+        // A rollout that a restore has set back gives the same documents again. The next assignment has a higher number.
+        let running = reported.committed;
+        let runs_assigned = running.sha256.is_some() && running.sha256 == assignment.target.map(artifact);
+        if runs_assigned
+            && running.assignment_number() == accepted_by_gateway
+            && accepted_by_gateway <= AssignmentNumber::new(epoch, self.rollouts.index())
+        {
+            return false;
+        }
         // After a restore, this cloud may have issued the same number again, for another document.
         let is_reused = reported.has_other_document(issued_by_cloud, assignment.target.map(artifact));
         // The leader ignores a success for another document, so an assignment that is stuck this way stays outstanding.
@@ -95,7 +156,7 @@ mod tests {
     use super::*;
     use crate::fleet::state::ControlState;
     use crate::fleet::state::reports::LogContext;
-    use crate::fleet::state::rollout::{Author, Event, EventKind, TargetDigest};
+    use crate::fleet::state::rollout::{Author, Event, EventKind};
     use tidegate_fleet::artifact::TrustBundle;
 
     #[derive(Default)]

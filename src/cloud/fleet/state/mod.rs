@@ -248,6 +248,16 @@ impl ControlState {
             .filter(|gateway| audience.includes(self.members.groups(gateway)))
     }
 
+    /// Returns why `rollout` must not reach `gateways`, if it would remove forgotten documents from any of them.
+    pub fn rollout_obstacle<'n>(
+        &self,
+        rollout: &rollout::RolloutId,
+        gateways: impl IntoIterator<Item = &'n GatewayName>,
+    ) -> Option<String> {
+        let spec = self.rollouts.created(rollout).filter(|spec| spec.layer.is_some() || spec.model.is_some())?;
+        self.ahead().obstacle(gateways, spec.layer.map(|layer| (layer, spec.target)))
+    }
+
     /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.
     ///
     /// The rollout log and the keys topic must be read first, because the report is checked against them.

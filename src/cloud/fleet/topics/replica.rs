@@ -139,6 +139,11 @@ impl Replica {
         }
     }
 
+    /// Returns why `topic` cannot be read now, even if it was read before.
+    pub fn problem_of(&self, topic: Topic) -> Option<String> {
+        self.lock().progress.of(topic).problem
+    }
+
     /// Fails until `topic` has been read to its end once.
     pub fn require_read(&self, topic: Topic) -> Result<(), RequestError> {
         self.lock().progress.require_read(topic)

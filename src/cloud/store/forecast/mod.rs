@@ -164,5 +164,6 @@ fn in_words(time_ms: i64) -> String {
 }
 
 fn megabytes_per_day(bytes_per_ms: f64) -> String {
-    format!("{:.1} MB a day", bytes_per_ms * DAY_MS as f64 / 1e6)
+    // The sum of no rates is -0.
+    format!("{:.1} MB a day", bytes_per_ms.abs() * DAY_MS as f64 / 1e6)
 }

@@ -39,13 +39,13 @@ pub enum BucketError {
     #[error("cannot {action} {}: {source}", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "the [[sink]] bucket has no credentials; set access_key and secret_key_file, or AWS_ACCESS_KEY_ID and \
+        "the bucket has no credentials; set access_key and secret_key_file, or AWS_ACCESS_KEY_ID and \
          AWS_SECRET_ACCESS_KEY"
     )]
     NoKey,
-    #[error("cannot read [[sink]] secret_key_file {}: {reason}", path.display())]
+    #[error("cannot read the bucket's secret_key_file {}: {reason}", path.display())]
     Secret { path: PathBuf, reason: String },
-    #[error("{0}; check ca_file in the [[sink]] section")]
+    #[error("{0}; check the bucket's ca_file")]
     Trust(#[from] TlsError),
     #[error("a request to {bucket} ({name}) failed: {reason}; nothing is lost, and it will be retried")]
     Request { bucket: String, name: String, reason: String },

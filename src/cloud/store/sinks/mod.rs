@@ -13,7 +13,7 @@ pub mod files;
 pub(crate) mod http;
 pub mod postgres;
 mod recovery;
-mod s3;
+pub(crate) mod s3;
 mod shared;
 pub mod state;
 mod unlikely_time;

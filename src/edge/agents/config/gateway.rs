@@ -17,6 +17,7 @@ use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_downlink::trial::Input;
 use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::artifact::request::RunRange;
 use tidegate_fleet::report::{LaneBacklog, LaneProgress};
 use tidegate_identity::Authenticator;
 use tidegate_uplink::{AddressAllowlist, LinkUser};
@@ -150,6 +151,9 @@ pub trait Reconfigurable: Send + Sync + 'static {
     fn read_modbus(&self, _device: &str, _unit: Option<u8>, _span: Span) -> Option<ModbusRead> {
         None
     }
+
+    /// Sends those delivered events of `lane` again that are in `ranges` and still on disk.
+    fn resend(&self, _lane: String, _ranges: Vec<RunRange>) {}
 
     fn log(&self) -> Archive {
         Archive::default()

@@ -128,6 +128,10 @@ impl Requests {
         let GatewayRequest { id, action, by, .. } = request;
         let RequestContext { edge, local, store, source, header } = context;
         let Ok(permit) = self.permits.clone().try_acquire_owned() else { return };
+        if let Action::Resend { lane, ranges } = action {
+            edge.resend(lane, ranges);
+            return;
+        }
         let is_follow_up = matches!(action, Action::Logs { after: Some(_), .. } | Action::CommandState { .. });
         if !is_follow_up {
             tracing::info!(by, request = action.describe(), "an operator sent a request from the center");

@@ -77,8 +77,12 @@ impl<'a> Router<'a> {
             self.core = Resume::new(reader.read_start() - 1, lane.limits);
             self.core_of = core_of;
         }
-        if let Some(from) = route.first_absent(last).filter(|from| reader.rewind_to(*from)) {
+        // Pulsar forgets a producer that was idle for six hours. That is no reason to send a week again.
+        let earliest = if last.is_some() { 0 } else { reader.recent_start() };
+        let first_absent = route.first_absent(last).map(|from| from.max(earliest));
+        if let Some(from) = first_absent.filter(|from| reader.rewind_to(*from)) {
             self.core.rewind(from);
+            lane.resends.update(&lane.name, |resend| resend.drop_from(from));
             tracing::warn!(
                 lane = lane.name,
                 from,
@@ -91,6 +95,23 @@ impl<'a> Router<'a> {
         }
         self.core.opened(last);
         self.save().await;
+        Ok((producer, ids))
+    }
+
+    /// Opens a further producer beside the one that was opened last. Its name ends in `suffix`.
+    pub async fn open_beside(
+        &self,
+        reader: &OutboxReader,
+        url: &str,
+        suffix: &str,
+    ) -> Result<(Producer, SequenceIds), LaneError> {
+        let lane = self.lane;
+        let ids = SequenceIds::new(reader.runs(), reader.last_durable());
+        let (name, mut route) = self.routes.current();
+        let gateway = &ids.runs().current().gateway;
+        let is_bulk = lane.bulk.is_recent(Instant::now());
+        let destination = Destination { connector: &lane.connector, url, topic: &lane.topic, gateway, is_bulk };
+        let producer = destination.open(&format!("{name}{suffix}"), &mut route).await?;
         Ok((producer, ids))
     }
 

@@ -105,6 +105,7 @@ async fn redelivery_rereads_confirmed_events_but_not_dead_letters() {
 #[tokio::test]
 async fn recently_confirmed_events_survive_restart_when_standby_is_configured() {
     let (_dir, mut config) = config(&["a"]);
+    config.outbox.keep_delivered = Duration::ZERO;
     config.uplink.standby = vec![Standby { cluster: "west".to_owned(), url: "pulsar://west".to_owned() }];
     // Each start begins a segment, and the newest is kept in any case.
     for last in [3, 6] {

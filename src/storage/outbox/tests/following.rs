@@ -32,6 +32,7 @@ async fn follower_reads_lanes_in_order_of_arrival_across_clock_steps() {
 #[tokio::test]
 async fn delivered_events_stay_for_a_follower_until_it_releases_them() {
     let (_dir, mut config) = config(&["a"]);
+    config.outbox.keep_delivered = Duration::ZERO;
     config.outbox.max_bytes = 16 << 20;
     let outbox = open(&config);
     let follower = OutboxFollower::new(&outbox, "own", Positions::new());

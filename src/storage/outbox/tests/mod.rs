@@ -4,6 +4,7 @@ mod bad_sectors;
 mod clocks;
 mod damage;
 mod dead_lettering;
+mod delivered_events;
 mod disk;
 mod encoded_events;
 mod evicting;
@@ -308,6 +309,7 @@ fn listing(dir: &std::path::Path) -> Vec<(PathBuf, u64)> {
 #[tokio::test]
 async fn drained_segments_are_deleted_so_busy_lane_stays_small() {
     let (_dir, mut config) = config(&["a"]);
+    config.outbox.keep_delivered = Duration::ZERO;
     config.outbox.max_bytes = 16 << 20;
     let outbox = open(&config);
     let (writer, reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());

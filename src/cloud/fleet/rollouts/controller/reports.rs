@@ -109,7 +109,7 @@ impl ReportProcessor {
             }
             let Some(assignment) = state.rollouts.assignment(&gateway) else { continue };
             verdicts.extend(self.rejection_verdicts(state, &gateway, reported, &assignment, rejection_timeout));
-            if self.needs_resend(state, &gateway, reported, &assignment) {
+            if self.needs_resend(state, &gateway, reported, &assignment, is_current) {
                 state.to_send.insert(gateway);
             }
         }
@@ -140,6 +140,9 @@ impl ReportProcessor {
         missing: &mut MissingAssignments,
     ) -> bool {
         match state.layers().next_change(gateway) {
+            // Only an operator may remove documents that a restore has made this cloud forget.
+            Ok(Some(LayerChange::Join(rollout, _))) if state.rollout_obstacle(&rollout, [gateway]).is_some() => false,
+            Ok(Some(LayerChange::Assign(_))) if state.ahead().runs_forgotten_document(gateway) => false,
             Ok(Some(LayerChange::Join(rollout, labels))) => {
                 if self.tried.insert((gateway.clone(), rollout.clone(), reported.first_seen_ms)) {
                     missing.labels.extend(labels.map(|labels| (gateway.clone(), labels)));
@@ -204,6 +207,7 @@ impl ReportProcessor {
         gateway: &GatewayName,
         reported: &ReportedState,
         assignment: &Assignment,
+        is_current: bool,
     ) -> bool {
         let epoch = state.documents.trust().epoch();
         if reported.number() >= AssignmentNumber::new(epoch, assignment.number) {
@@ -218,8 +222,9 @@ impl ReportProcessor {
             ResendCause::Lost
         };
         // The epoch may have begun while no leader ran, as in a recovery. Then nobody has sent the assignment for the
-        // new epoch, so the first resend does not wait.
-        let is_due_at_once = cause == ResendCause::Voided && !self.resends.contains_key(gateway);
+        // new epoch, so the first resend does not wait. Nor does it for a new disk, whose inbox is empty after a restore.
+        let has_new_disk = is_current && cause == ResendCause::Lost && reported.number() == AssignmentNumber::default();
+        let is_due_at_once = (cause == ResendCause::Voided || has_new_disk) && !self.resends.contains_key(gateway);
         let resend = self.resends.entry(gateway.clone()).or_insert_with(|| ResendState::new(assignment.number));
         if resend.number != assignment.number {
             *resend = ResendState::new(assignment.number);
@@ -290,10 +295,29 @@ fn document_verdicts(state: &ControlState, gateway: &GatewayName, reported: &Rep
     let has_other_document = state.rollouts.assignment(gateway).is_some_and(|assigned| {
         reported.has_other_document(AssignmentNumber::new(epoch, assigned.number), assigned.target.map(artifact))
     });
-    reported
-        .verdicts(gateway, epoch)
-        .filter(|report| !has_other_document || report.verdict != Verdict::Success)
-        .collect()
+    let verdicts = reported.verdicts(gateway, epoch);
+    let mut verdicts: Vec<_> =
+        verdicts.filter(|report| !has_other_document || report.verdict != Verdict::Success).collect();
+    // A server that was lost has given it the same documents under a higher number, so it rejects this assignment.
+    let running = reported.committed;
+    if state.rollouts.is_outstanding(gateway)
+        && let Some(assigned) = state.rollouts.assignment(gateway)
+        && running.epoch == epoch
+        && running.number > assigned.number
+        && running.sha256.is_some()
+        && running.sha256 == assigned.target.map(artifact)
+    {
+        let success = Verdict::Success;
+        let gateway = gateway.clone();
+        verdicts.push(GatewayVerdict {
+            gateway,
+            number: assigned.number,
+            model: None,
+            verdict: success,
+            reason: String::new(),
+        });
+    }
+    verdicts
 }
 
 /// Returns whether a verdict on a model counts. A gateway that cannot store models reports all of them as failed, and

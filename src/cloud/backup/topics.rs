@@ -1,0 +1,158 @@
+//! Copies the topics that hold the fleet's state, and writes them to another broker. Every function blocks.
+//!
+//! A piece is a series of entries. Each is its metadata and its data, and both have their length before them as a
+//! varint. The restored entries get new positions, which nothing that is signed or logged contains.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message as _;
+use prost::encoding::{decode_varint, encode_varint};
+use pulsar::message::proto::MessageMetadata;
+use tokio::runtime::Handle;
+
+use super::BackupError;
+use super::pieces::{PIECE_BYTES, PieceWriter};
+use super::snapshot::TopicCopy;
+use crate::store::checkpoint::fingerprint;
+use crate::topics::{Cluster, MirrorWriter, Start, TopicRange};
+use tidegate_config::cloud::Pulsar;
+use tidegate_pulsar::admin::{Admin, encode};
+use tidegate_pulsar::names::{self, Shard};
+use tidegate_pulsar::wire::Payload;
+
+/// Each round with a change adds a piece. Beyond this many small ones, the topic is copied anew.
+const SMALL_PIECES_MAX: usize = 200;
+
+const PRODUCER: &str = "tidegate-restore";
+
+/// Returns the copies of all topics, given those of the last round.
+pub fn copy_all(
+    pulsar: &Pulsar,
+    runtime: &Handle,
+    before: &BTreeMap<String, TopicCopy>,
+    writer: &mut PieceWriter<'_>,
+) -> Result<BTreeMap<String, TopicCopy>, BackupError> {
+    let cluster = Cluster::of(pulsar)?;
+    let admin = Admin::of(pulsar)?;
+    let tenant = &pulsar.tenant;
+    let mut copies = BTreeMap::new();
+    // A topic comes before those that it refers to, so that those have all that it needs.
+    let ordered = [
+        names::snapshots_topic(tenant),
+        names::rollouts_topic(tenant),
+        names::catalog_topic(tenant),
+        names::documents_topic(tenant),
+        names::descriptions_topic(tenant),
+        names::keys_topic(tenant),
+        names::operator_log_topic(tenant),
+    ];
+    for topic in ordered {
+        let copy = copy(&cluster, runtime, &topic, before.get(&topic), writer)?;
+        copies.insert(topic, copy);
+    }
+
+    // A pack is complete before the catalog lists it, and then never changes.
+    let catalog = names::catalog_topic(tenant);
+    let has_new_catalog = copies.get(&catalog) != before.get(&catalog);
+    let path = format!("persistent/{}/{}", encode(tenant), names::MODELS);
+    let listed: BTreeSet<String> = admin.get(&path)?.unwrap_or_default();
+    for topic in listed.into_iter().filter(|topic| names::is_pack_topic(topic)) {
+        let known = before.get(&topic);
+        let copy = match known {
+            Some(known) if !has_new_catalog => known.clone(),
+            _ => copy(&cluster, runtime, &topic, known, writer)?,
+        };
+        copies.insert(topic, copy);
+    }
+    Ok(copies)
+}
+
+pub fn last_shard(pulsar: &Pulsar) -> Result<Shard, BackupError> {
+    let namespaces: Option<Vec<String>> = Admin::of(pulsar)?.get(&format!("namespaces/{}", encode(&pulsar.tenant)))?;
+    Ok(Shard::last_in(&namespaces.unwrap_or_default()))
+}
+
+/// Continues the copy `before` if the topic still has its last entry.
+fn copy(
+    cluster: &Cluster,
+    runtime: &Handle,
+    topic: &str,
+    before: Option<&TopicCopy>,
+    writer: &mut PieceWriter<'_>,
+) -> Result<TopicCopy, BackupError> {
+    let is_compact = |copy: &&TopicCopy| copy.pieces.len() <= SMALL_PIECES_MAX + copy.bytes as usize / PIECE_BYTES;
+    let mut copy = before.filter(is_compact).cloned().unwrap_or_default();
+    let mut range = runtime.block_on(TopicRange::open(cluster, topic, copy.last.map(|(at, _)| at).into()))?;
+    if copy.last.is_some() {
+        let first = runtime.block_on(range.next())?;
+        if first.and_then(|(at, entry)| Some((at, fingerprint(&entry.ok()?)))) != copy.last {
+            copy = TopicCopy::default();
+            range = runtime.block_on(TopicRange::open(cluster, topic, Start::First))?;
+        }
+    }
+    let mut piece = Vec::new();
+    loop {
+        let next = runtime.block_on(range.next())?;
+        if let Some((position, Ok(entry))) = &next {
+            copy.last = Some((*position, fingerprint(entry)));
+            for part in [&entry.metadata.encode_to_vec()[..], &entry.data] {
+                encode_varint(part.len() as u64, &mut piece);
+                piece.extend_from_slice(part);
+            }
+        }
+        if piece.len() >= PIECE_BYTES || (next.is_none() && !piece.is_empty()) {
+            copy.pieces.push(writer.write(&piece)?);
+            copy.bytes += piece.len() as u64;
+            piece.clear();
+        }
+        if next.is_none() {
+            return Ok(copy);
+        }
+    }
+}
+
+/// Appends the entries of `pieces` that `topic` lacks. A topic that does not begin like them is left alone, because
+/// its cluster has survived.
+pub fn restore(
+    cluster: &Cluster,
+    runtime: &Handle,
+    topic: &str,
+    pieces: impl Iterator<Item = Result<Vec<u8>, BackupError>>,
+) -> Result<(), BackupError> {
+    let mut present = runtime.block_on(TopicRange::open(cluster, topic, Start::First))?;
+    let mut mirror = None;
+    let mut number = 0;
+    for piece in pieces {
+        let mut piece = Bytes::from(piece?);
+        while !piece.is_empty() {
+            let mut entry = take_entry(&mut piece).ok_or(BackupError::Version)?;
+            number += 1;
+            if mirror.is_none() {
+                match runtime.block_on(present.next())? {
+                    Some((_, Ok(found))) if found.data == entry.data => continue,
+                    Some(_) => return Ok(()),
+                    None => mirror = Some(runtime.block_on(MirrorWriter::open(cluster, topic))?),
+                }
+            }
+            PRODUCER.clone_into(&mut entry.metadata.producer_name);
+            entry.metadata.sequence_id = number;
+            entry.metadata.highest_sequence_id = None;
+            if let Some(mirror) = &mut mirror {
+                runtime.block_on(mirror.write(&entry))?;
+            }
+        }
+    }
+    if let Some(mirror) = mirror {
+        runtime.block_on(mirror.close())?;
+    }
+    Ok(())
+}
+
+fn take_entry(piece: &mut Bytes) -> Option<Payload> {
+    let mut take = || {
+        let length = usize::try_from(decode_varint(piece).ok()?).ok()?;
+        (length <= piece.len()).then(|| piece.split_to(length))
+    };
+    Some(Payload { metadata: MessageMetadata::decode(take()?).ok()?, data: take()? })
+}

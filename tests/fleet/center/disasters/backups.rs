@@ -1,0 +1,198 @@
+//! The backup itself: its cost, its secrecy, its check, and the alerts about a server that cannot store.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::{BackedUpSite, QUICK_RETURN, Site};
+use crate::cloud::history::eventually;
+use crate::support::BINARY;
+use crate::support::gateway::Gateway;
+use crate::support::process::run_with_env;
+use crate::support::receiver::Receiver;
+use crate::support::s3::S3;
+use crate::support::server::{SecuredPulsar, Server};
+use tidegate_storage::testing::Mount;
+
+impl Site {
+    /// Sends the alert `not-storing` to a new receiver, without the usual delay.
+    fn watch_storing(&mut self) -> Receiver {
+        let receiver = Receiver::start();
+        self.ok(&format!("alerts receivers set phone --url {} --format text", receiver.url));
+        self.ok("alerts set not-storing --for 0s");
+        self.server.wait_until("/v1/alerts", |alerts| alerts["receivers"][0].is_object());
+        receiver
+    }
+}
+
+fn objects(backup: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(backup.join("objects")).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect()
+}
+
+#[test]
+fn backup_of_an_unchanged_server_writes_nothing_and_shows_no_secret() {
+    let mut plant = BackedUpSite::start(1);
+    plant.post(0, 100);
+    plant.wait_complete();
+    plant.site.gateways[0].stop();
+    plant.site.wait_backup();
+    let mut before = objects(&plant.backup());
+    // The gateway's last report may still change the audit.
+    for quiet_rounds_left in (0..5).rev() {
+        plant.site.wait_backup();
+        plant.site.wait_backup();
+        let after = objects(&plant.backup());
+        if std::mem::replace(&mut before, after) == before {
+            break;
+        }
+        assert!(quiet_rounds_left > 0, "every round writes to the backup");
+    }
+
+    let secrets = ["cloud/ca.key", "cloud/broker.secret", "admin.token", "cloud.toml"];
+    for secret in secrets.map(|name| fs::read(plant.site.server.path(name)).unwrap()) {
+        let end = &secret[secret.len() - 24..];
+        assert!(!before.values().any(|object| object.windows(end.len()).any(|part| part == end)));
+    }
+}
+
+#[test]
+fn verify_and_restore_refuse_a_wrong_passphrase_a_damaged_object_and_a_used_directory() {
+    let mut plant = BackedUpSite::start(0);
+    plant.site.wait_backup();
+    assert!(plant.site.ok("backup verify").contains("The backup is intact"));
+    plant.site.server.stop();
+    let (backup, new) = (plant.backup(), plant.elsewhere.path().join("new"));
+    let run = |passphrase: &str, line: &str, code: i32, text: &str| {
+        let line = format!("{line} {}", backup.display());
+        let args: Vec<&str> = line.split(' ').collect();
+        let (found, out, err) = run_with_env(Path::new(BINARY), &[("TIDEGATE_PASSPHRASE", passphrase)], &args);
+        assert!(found == code && format!("{out}{err}").contains(text), "{line}: {found}\n{out}{err}");
+    };
+    let passphrase = plant.site.server.passphrase();
+    let restore = format!("restore --dir {}", new.display());
+    run("wrong", "backup verify", 64, "the passphrase does not open");
+    run("wrong", &restore, 64, "the passphrase does not open");
+    run(passphrase, &format!("restore --dir {}", plant.site.server.dir().display()), 64, "nothing is overwritten");
+
+    // The first object is part of every snapshot: the trust bundle's topic, or a file of the configuration.
+    let (path, object) = objects(&backup).pop_first().unwrap();
+    fs::write(&path, &object[1..]).unwrap();
+    run(passphrase, "backup verify", 1, "is damaged");
+    run(passphrase, &restore, 1, "is damaged");
+    assert!(!new.join("cloud.toml").exists(), "a server could start on half of its data");
+    fs::write(&path, object).unwrap();
+    run(passphrase, &restore, 0, "The backup cannot know");
+}
+
+#[test]
+fn running_server_replaces_the_objects_that_vanish() {
+    let mut plant = BackedUpSite::start(1);
+    plant.post(0, 10);
+    plant.wait_complete();
+    plant.site.wait_backup();
+    for path in objects(&plant.backup()).keys() {
+        // The server may just have deleted it.
+        let _ = fs::remove_file(path);
+    }
+    eventually("an intact backup", || plant.site.run("backup verify").0 == 0);
+    plant.site.gateways[0].stop();
+    plant.restore();
+    plant.wait_complete();
+}
+
+#[test]
+fn backup_to_a_disk_that_is_gone_is_an_alert_until_it_returns() {
+    let mut plant = BackedUpSite::start(0);
+    let receiver = plant.site.watch_storing();
+    plant.site.wait_backup();
+    let unmounted = plant.elsewhere.path().join("unmounted");
+    fs::rename(plant.backup(), &unmounted).unwrap();
+    receiver.wait_line("the backup has stopped");
+
+    // An empty mount point must not silently become the backup.
+    fs::create_dir(plant.backup()).unwrap();
+    let is_named = |status: &serde_json::Value| status["backup"]["problem"].to_string().contains("mount it");
+    plant.site.server.wait_until("/v1/status", is_named);
+    assert!(plant.site.run("doctor").1.contains("no longer holds this server's backup"));
+    fs::rename(&unmounted, plant.backup()).unwrap();
+    receiver.wait_line("RESOLVED not-storing");
+    plant.site.wait_backup();
+}
+
+#[test]
+#[ignore = "needs Java"]
+fn server_is_restored_from_a_bucket() {
+    let s3 = S3::start();
+    let keys: toml::Table = s3.keys().parse().unwrap();
+    let settings: Vec<_> = keys.iter().map(|(key, value)| (format!("backup.{key}"), value.to_string())).collect();
+    let mut settings: Vec<_> = settings.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+    settings.push(("backup.interval", "\"1s\""));
+    let mut site = Site { gateways: Vec::new(), server: Server::init_with(&settings) };
+    site.add(Gateway::builder(), "", QUICK_RETURN);
+    super::post_next(&site.gateways[0].url()).unwrap();
+    site.server.wait_delivered(1);
+    site.gateways[0].stop();
+    site.wait_backup();
+
+    let text = |key: &str| keys[key].as_str().unwrap();
+    let secret = fs::read_to_string(text("secret_key_file")).unwrap();
+    site.restore_from(
+        &[text("bucket")],
+        &[("AWS_ACCESS_KEY_ID", text("access_key")), ("AWS_SECRET_ACCESS_KEY", &secret)],
+    );
+    site.server.wait_delivered(1);
+    site.gateways[0].start_again();
+    site.wait_returned("gw-0");
+    site.wait_backup();
+}
+
+#[test]
+#[ignore = "needs Pulsar"]
+fn server_is_restored_beside_its_pulsar_with_or_without_the_tenant() {
+    let pulsar = SecuredPulsar::start();
+    let elsewhere = tempfile::tempdir().unwrap();
+    let backup = elsewhere.path().join("backup");
+    fs::create_dir(&backup).unwrap();
+    let keys = [("backup.dir", &*format!("{backup:?}")), ("backup.interval", "\"1s\"")];
+    let site = Site { gateways: Vec::new(), server: Server::on_pulsar(&pulsar, "plant", &keys) };
+    let mut plant = BackedUpSite { site, acknowledged: Default::default(), elsewhere };
+    plant.site.add(Gateway::builder(), "", QUICK_RETURN);
+    plant.site.ok(&plant.site.push_line("[http]\nmax_batch = 7\n", "--gateway gw-0"));
+    for (batch, is_tenant_lost) in [(8, false), (9, true)] {
+        plant.post(0, 10);
+        plant.site.wait_backup();
+        plant.site.server.kill9();
+        if is_tenant_lost {
+            plant.site.gateways[0].stop();
+            pulsar.delete_tenant("plant");
+        }
+        plant.restore();
+        if is_tenant_lost {
+            plant.site.gateways[0].start_again();
+        }
+        plant.post(0, 10);
+        plant.wait_complete();
+        assert_eq!(plant.site.wait_returned("gw-0")["assignment"]["version"], batch - 7);
+        plant.site.ok(&plant.site.push_line(&format!("[http]\nmax_batch = {batch}\n"), "--gateway gw-0"));
+    }
+}
+
+#[test]
+#[ignore = "needs mounts"]
+fn full_disk_of_the_server_is_an_alert_and_fails_the_audit() {
+    let disk = Mount::tmpfs(256 << 20);
+    let server = Server::init_with(&[("cloud.data_dir", &format!("{:?}", disk.path().join("data")))]);
+    let mut site = Site { gateways: Vec::new(), server };
+    site.add(Gateway::builder(), "", QUICK_RETURN);
+    let receiver = site.watch_storing();
+    let filler = disk.path().join("filler");
+    assert!(fs::write(&filler, vec![1; 256 << 20]).is_err());
+    receiver.wait_line("the broker has no room");
+    site.fails("audit", 75, "the audit is not current");
+
+    super::post_next(&site.gateways[0].url()).unwrap();
+    fs::remove_file(filler).unwrap();
+    receiver.wait_line("RESOLVED not-storing");
+    site.server.wait_delivered(1);
+}

@@ -1,0 +1,106 @@
+//! Restores from a backup that lacks the last changes.
+
+use serde_json::json;
+
+use super::BackedUpSite;
+use crate::cloud::history::now_ms;
+
+const NEW_EPOCH: &str = "tidegate keys rotate controller";
+const OF_FLEET: &str = "[http]\nmax_batch = 7\n";
+const OF_GATEWAY: &str = "[log]\nlevel = \"debug\"\n";
+
+#[test]
+fn restarted_gateway_sends_the_events_that_an_old_backup_lacks() {
+    let mut plant = BackedUpSite::start(1);
+    plant.post(0, 50);
+    plant.wait_complete();
+    plant.lose_server_with(|plant| {
+        for _ in 0..2 {
+            plant.post(0, 106);
+            plant.wait_complete();
+            plant.site.gateways[0].stop();
+            plant.site.gateways[0].start_again();
+        }
+        plant.post(0, 5);
+        plant.wait_complete();
+    });
+    plant.wait_complete();
+    plant.site.ok("audit");
+
+    // The restored server continues the backup.
+    plant.site.wait_backup();
+    plant.site.gateways[0].stop();
+    plant.restore();
+    plant.wait_complete();
+}
+
+#[test]
+fn push_after_a_restore_removes_no_forgotten_layer() {
+    let mut plant = BackedUpSite::start(2);
+    plant.lose_server_with(|plant| {
+        plant.site.ok(&plant.site.push_line(OF_GATEWAY, "--gateway gw-0"));
+    });
+    let site = &mut plant.site;
+    site.wait_returned("gw-1");
+    let running = site.wait_gateway("gw-0", |gateway| gateway["ahead"] == true)["committed"].take();
+    assert!(site.ok("gateways list").contains(NEW_EPOCH));
+    let refusal = site.fails(&site.push_line(OF_FLEET, "--all"), 64, "this change would remove them");
+    assert!(refusal.contains("gw-0 runs") && refusal.contains(NEW_EPOCH), "{refusal}");
+    assert_eq!(site.wait_returned("gw-0")["committed"], running);
+    site.ok(&site.push_line(OF_FLEET, "--gateway gw-1"));
+
+    // The remedy that the refusal names.
+    assert!(site.ok("config show --gateway gw-0").contains("debug"));
+    site.ok("keys rotate controller --yes");
+    site.wait_gateway("gw-0", |gateway| gateway["needs_epoch"] == false);
+    site.ok(&site.push_line(OF_GATEWAY, "--gateway gw-0"));
+    site.ok(&site.push_line(OF_FLEET, "--all"));
+    let shown = site.ok("config show --gateway gw-0");
+    assert!(shown.contains("debug") && shown.contains("max_batch"), "{shown}");
+}
+
+#[test]
+fn rollout_finishes_after_a_restore_from_its_middle() {
+    let mut plant = BackedUpSite::start(3);
+    let document = plant.site.file("document.toml", OF_FLEET);
+    let site = &mut plant.site;
+    site.ok(&format!("config push {document} --all --id fleet --waves 1%,100% --soak 0s --require-approval"));
+    site.server.wait_until("/v1/rollouts/fleet", |rollout| rollout["waits_for_approval"] == true);
+    plant.lose_server_with(|plant| {
+        plant.site.ok("rollout approve fleet");
+        plant.site.server.wait_until("/v1/rollouts/fleet", |rollout| rollout["stage"] == "completed");
+    });
+    let site = &mut plant.site;
+    for gateway in ["gw-0", "gw-1", "gw-2"] {
+        site.wait_returned(gateway);
+    }
+    site.ok("rollout approve fleet");
+    site.server.wait_until("/v1/rollouts/fleet", |rollout| rollout["stage"] == "completed");
+    site.ok(&site.push_line("[http]\nmax_batch = 8\n", "--all"));
+}
+
+#[test]
+fn restore_of_an_earlier_snapshot_can_be_undone() {
+    let mut plant = BackedUpSite::start(0);
+    plant.site.wait_backup();
+    plant.site.ok("gateways token create --group later");
+    plant.site.wait_backup();
+    let backup = plant.backup().display().to_string();
+    for has_token in [false, true] {
+        assert!(plant.site.restore_from(&[&backup, "--before", "0s"], &[]).contains("keeps the newer state"));
+        plant.site.wait_backup();
+        assert_eq!(plant.site.ok("gateways token list").contains("later"), has_token);
+    }
+}
+
+#[test]
+fn finished_erasure_covers_a_fast_clock_and_survives_a_restore() {
+    let mut plant = BackedUpSite::start(1);
+    let reading = ("meter", now_ms() + 8000, json!({ "level": 1 }).to_string());
+    plant.site.gateways[0].post_readings([reading]);
+    plant.site.server.wait_until("/v1/devices", |page| page["total"] == 1);
+    plant.site.fails("devices erase meter --reason moved --yes", 0, "the order in the backup: done");
+    plant.restore();
+    plant.site.server.wait_delivered(1);
+    assert_eq!(plant.site.ok("export --device meter --from 1h --to 2100-01-01 --format ndjson"), "");
+}
