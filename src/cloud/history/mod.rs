@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use self::axis::AxisError;
 use self::database::Database;
 use crate::store::erasure::Erasures;
+use crate::store::forecast::history::HistoryGrowth;
 use crate::store::stored::FileError;
 use crate::store::stored::scan::StoredEvents;
 use tidegate_api::history::Progress;
@@ -150,5 +151,14 @@ impl History {
 
     fn lock_progress(&self) -> MutexGuard<'_, Progress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a sentence for each way in which the size limit cuts the history of `gateway`, or of any gateway.
+    pub fn cuts(&self, gateway: Option<&str>) -> Result<Vec<String>, HistoryError> {
+        room::cuts(self, gateway)
+    }
+
+    pub fn growth(&self) -> Result<HistoryGrowth, HistoryError> {
+        room::growth(self)
     }
 }

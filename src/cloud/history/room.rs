@@ -15,59 +15,52 @@ const NAMED_MAX: usize = 10;
 /// The size of the database's pages, divided by that of the rows in them.
 const PAGE_OVERHEAD: f64 = 1.3;
 
-impl History {
-    /// Returns a sentence for each way in which the size limit cuts the history of `gateway`, or of any gateway.
-    pub fn cuts(&self, gateway: Option<&str>) -> Result<Vec<String>, HistoryError> {
-        let now_ms = self.clock.unix_ms();
-        self.with_database(|database| {
-            let shares = match gateway {
-                Some(name) => Vec::from_iter(database.shares().get(name)?.map(|share| (name.to_owned(), share))),
-                None => database.shares().all()?,
-            };
-            let mut crowded = Vec::new();
-            let mut by_halvings = BTreeMap::<i64, Vec<&str>>::new();
-            for (name, share) in &shares {
-                if share.refused_ms.is_some_and(|refused_ms| (now_ms - refused_ms).abs() < CROWDED_MS) {
-                    crowded.push(name.as_str());
-                }
-                if share.halvings > 0 {
-                    by_halvings.entry(share.halvings).or_default().push(name);
-                }
+pub fn cuts(history: &History, gateway: Option<&str>) -> Result<Vec<String>, HistoryError> {
+    let now_ms = history.clock.unix_ms();
+    history.with_database(|database| {
+        let shares = match gateway {
+            Some(name) => Vec::from_iter(database.shares().get(name)?.map(|share| (name.to_owned(), share))),
+            None => database.shares().all()?,
+        };
+        let mut crowded = Vec::new();
+        let mut by_halvings = BTreeMap::<i64, Vec<&str>>::new();
+        for (name, share) in &shares {
+            if share.refused_ms.is_some_and(|refused_ms| (now_ms - refused_ms).abs() < CROWDED_MS) {
+                crowded.push(name.as_str());
             }
+            if share.halvings > 0 {
+                by_halvings.entry(share.halvings).or_default().push(name);
+            }
+        }
 
-            let remedy = limit::remedy(self.settings.max_bytes, database.allowed_bytes());
-            let mut cuts = Vec::new();
-            for (halvings, names) in by_halvings.iter().rev() {
-                let kept = limit::describe_kept(longest_kept_ms(database), *halvings);
-                cuts.push(format!(
-                    "History has reached its size limit, and for {} it keeps {kept}; {remedy}",
-                    list(names)
-                ));
-            }
-            if !crowded.is_empty() {
-                cuts.push(format!("History leaves out new devices or series of {}; {remedy}", list(&crowded)));
-            }
-            Ok(cuts)
-        })
-    }
+        let remedy = limit::remedy(history.settings.max_bytes, database.allowed_bytes());
+        let mut cuts = Vec::new();
+        for (halvings, names) in by_halvings.iter().rev() {
+            let kept = limit::describe_kept(longest_kept_ms(database), *halvings);
+            cuts.push(format!("History has reached its size limit, and for {} it keeps {kept}; {remedy}", list(names)));
+        }
+        if !crowded.is_empty() {
+            cuts.push(format!("History leaves out new devices or series of {}; {remedy}", list(&crowded)));
+        }
+        Ok(cuts)
+    })
+}
 
-    pub fn growth(&self) -> Result<HistoryGrowth, HistoryError> {
-        let now_ms = self.clock.unix_ms();
-        self.with_database(|database| {
-            let kept_ms = longest_kept_ms(database);
-            let mut growth =
-                HistoryGrowth { kept_ms, bytes: database.used_bytes()? as f64, ..HistoryGrowth::default() };
-            for (_, share) in database.shares().all()? {
-                growth.entry_bytes += (share.entries * ENTRY_BYTES) as f64;
-                let levels = growth_by_level(&share, kept_ms, now_ms);
-                growth.gateway_bytes_max.push(levels.iter().map(|level| level.bytes_max).sum::<f64>().round());
-                for (sum, level) in growth.levels.iter_mut().zip(levels) {
-                    sum.include(level);
-                }
+pub fn growth(history: &History) -> Result<HistoryGrowth, HistoryError> {
+    let now_ms = history.clock.unix_ms();
+    history.with_database(|database| {
+        let kept_ms = longest_kept_ms(database);
+        let mut growth = HistoryGrowth { kept_ms, bytes: database.used_bytes()? as f64, ..HistoryGrowth::default() };
+        for (_, share) in database.shares().all()? {
+            growth.entry_bytes += (share.entries * ENTRY_BYTES) as f64;
+            let levels = growth_by_level(&share, kept_ms, now_ms);
+            growth.gateway_bytes_max.push(levels.iter().map(|level| level.bytes_max).sum::<f64>().round());
+            for (sum, level) in growth.levels.iter_mut().zip(levels) {
+                sum.include(level);
             }
-            Ok(growth)
-        })
-    }
+        }
+        Ok(growth)
+    })
 }
 
 fn longest_kept_ms(database: &Database) -> [i64; 3] {

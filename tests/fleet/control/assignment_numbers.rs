@@ -67,11 +67,9 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     ureq::delete(url).call().unwrap();
     site.clouds[0].restart();
     site.wait_ready(0);
-    let (code, out, err) = push(&site, "[http]\nmax_batch = 7\n", &[]);
-    assert_eq!(code, 0, "{out}{err}");
-    assert_ne!(site.get(0, "/v1/status")["control"]["log_id"], begun, "another log");
-
     let text = problem(&site, NEW_EPOCH);
+    let (code, out, err) = push(&site, "[http]\nmax_batch = 7\n", &[]);
+    assert!(code == 64 && err.contains(NEW_EPOCH), "{out}{err}");
     assert!(text.contains("gateway press-7 reports an assignment"), "{text}");
     site.clouds[0].wait_for("the warning", STOP, |cloud| cloud.log().contains(NEW_EPOCH));
     let (_, out, _) = site.cli(0, &["gateways", "list"]);
@@ -80,7 +78,10 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     assert_eq!((&gateway["ahead"], &gateway["committed"]["version"]), (&json!(true), &json!(2)), "{gateway:#}");
 
     start_epoch(&site);
-    let gateway = runs(&site, 3);
+    let (code, out, err) = push(&site, "[http]\nmax_batch = 8\n", &[]);
+    assert_eq!(code, 0, "{out}{err}");
+    assert_ne!(site.get(0, "/v1/status")["control"]["log_id"], begun, "another log");
+    let gateway = runs(&site, 4);
     assert_eq!(gateway["ahead"], false, "{gateway:#}");
     site.wait(0, "/v1/status", |status| status["control"]["problems"] == json!([]));
 }
