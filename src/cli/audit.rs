@@ -1,5 +1,7 @@
 //! `tidegate audit`: checks that every event that gateways acknowledged was delivered or reported lost.
 
+use std::time::{Duration, Instant};
+
 use clap::{ArgGroup, Args};
 
 use crate::shared::cloud_client::{CloudArgs, encode};
@@ -32,6 +34,10 @@ Exit codes: 0 complete; 1 events are missing or were not checked; 2 events still
 lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
 
 const EXIT_WAITING: u8 = 2;
+
+/// Time that a cloud gets to start or to reconnect, before its audit counts as not current.
+const RECONNECT_WAIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of gaps in a gateway's sequence numbers that `tidegate audit` prints per run.
 const GAPS_MAX: usize = 4;
@@ -72,7 +78,7 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     let query: String =
         filters.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
     // With a limit, the cloud returns the streams with the most missing events first.
-    let audit: AuditResponse = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
+    let audit = fetch(&args.at, &format!("/v1/audit?limit=1000{query}"))?;
     if args.json {
         print(&json_line(&audit));
     } else {
@@ -90,6 +96,19 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         return Err(CliError::usage(format!("the audit knows no events of {gateway}")));
     }
     verdict(&audit.totals.counters)
+}
+
+/// Returns the audit once it is current, or else as it is after [`RECONNECT_WAIT`].
+fn fetch(at: &CloudArgs, path: &str) -> Result<AuditResponse, CliError> {
+    let cloud = at.client()?;
+    let started = Instant::now();
+    loop {
+        let audit: AuditResponse = cloud.get(path)?;
+        if audit.problems.is_empty() || started.elapsed() >= RECONNECT_WAIT {
+            return Ok(audit);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 fn request_action(args: &AuditArgs) -> Result<(), CliError> {

@@ -169,6 +169,7 @@ fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
         let totals = &audit["totals"];
         let found = ["acknowledged", "missing", "reported_lost", "order_violations"].map(|key| totals[key].as_u64());
         assert_eq!(found, [Some(events), Some(0), Some(0), Some(0)], "{audit:#}");
+        cloud.wait_for("/v1/audit", |audit| audit["problems"][0].is_null());
         assert_eq!(run(Path::new(BINARY), &["audit", "--cloud", &cloud.url()]).0, 0);
     }
 }
