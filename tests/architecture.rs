@@ -46,8 +46,8 @@ const CLOUD: House = House {
     folder: "src/cloud",
     depth: 0,
     rooms: &[
-        "topics", "audit", "store", "backup", "fleet", "history", "alerts", "keeper", "stream", "export", "replay",
-        "migrate", "api", "run",
+        "topics", "audit", "store", "backup", "fleet", "clusters", "history", "alerts", "keeper", "stream", "export",
+        "replay", "migrate", "api", "run",
     ],
     single_files: &["run"],
     has_top_code: false,

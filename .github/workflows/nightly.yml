@@ -47,7 +47,7 @@ jobs:
           - name: Kills and power cuts of compaction
             run: TIDEGATE_TEST_FULL_SIZES=1 deploy/test.sh --all --profile campaign files::crashes::
           - name: Restores of the server
-            run: TIDEGATE_TEST_FULL_SIZES=1 deploy/test.sh --all --profile campaign disasters::campaign::
+            run: TIDEGATE_TEST_FULL_SIZES=1 deploy/test.sh --all --profile campaign disasters::campaign:: disasters::regions::
           - name: Restarts
             run: TIDEGATE_TEST_RESTARTS=5000 deploy/test.sh --all --profile campaign backups::restarts::
           - name: Power cuts and damage

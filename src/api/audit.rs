@@ -18,6 +18,17 @@ pub struct AuditResponse {
     pub forged: Vec<ForgedEvents>,
     /// The reasons why events or reports are not being read. The counters may then lack any number of events.
     pub problems: Vec<String>,
+    /// The gateways that have not reported since the server was restored. The counters lack their later events.
+    pub unheard: Vec<UnheardGateway>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct UnheardGateway {
+    pub gateway: String,
+    /// The time of the backup.
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub since: String,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

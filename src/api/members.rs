@@ -90,6 +90,9 @@ impl TokenState {
 pub struct TokenRevocation {
     /// The gateways that came with the token, and were not revoked before this request.
     pub gateways: Vec<String>,
+    /// The Pulsar clusters that have this revocation, if there are several. `warnings` names the others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clusters: Vec<String>,
     pub warnings: Vec<String>,
 }
 
@@ -135,6 +138,9 @@ pub struct GatewayChange {
     /// The join token for a replacement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The Pulsar clusters that have this revocation, if there are several. `warnings` names the others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clusters: Vec<String>,
     pub warnings: Vec<String>,
 }
 

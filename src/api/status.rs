@@ -19,11 +19,24 @@ pub struct Status {
     pub listeners: usize,
     pub lanes: Vec<LaneStatus>,
     pub control: ControlStatus,
-    /// Topics that a client has locked with an exclusive producer, each with the remedy.
+    /// Topics that a client has locked with an exclusive producer, and faults of the clusters. Each has its remedy.
     pub problems: Vec<Problem>,
     pub refused: Vec<RefusalSummary>,
     /// Null unless this process makes a backup.
     pub backup: Option<BackupStatus>,
+    /// Null unless there are several Pulsar clusters.
+    pub clusters: Option<ClustersStatus>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct ClustersStatus {
+    /// The cluster from which this process stores events.
+    pub current: String,
+    /// The cluster in which the fleet is changed.
+    pub control: String,
+    /// Starts at 0, and increases whenever the control plane moves to another cluster.
+    pub term: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -8,8 +8,10 @@ use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::print;
-use crate::shared::text::json_line;
-use tidegate_api::audit::{ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, RunSummary, StreamView};
+use crate::shared::text::{json_line, pluralize};
+use tidegate_api::audit::{
+    ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, RunSummary, StreamView, UnheardGateway,
+};
 
 pub const AFTER: &str = "\
   tidegate audit
@@ -28,12 +30,17 @@ A stream is one lane of one gateway. Each of its acknowledged events is in one o
 
 Every start of a gateway begins a run. After a crash, or the restore of a copy of a running gateway, the end of the run
 before is unknown: it may have had more events. --json lists those runs. The audit cannot know of events whose every
-copy and report was overwritten.
+copy and report was overwritten. After a restore of the server, it fails until each gateway has reported or is accepted.
 
-Exit codes: 0 complete; 1 events are missing or were not checked; 2 events still wait on gateways; 64 unknown gateway,
-lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
+Exit codes: 0 complete; 1 events are missing, unknown or not checked; 2 events still wait on gateways; 64 unknown
+gateway, lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
 
 const EXIT_WAITING: u8 = 2;
+
+const ACCEPT: &str = "`tidegate audit GATEWAY --accept --reason TEXT`";
+
+/// Maximum number of gateways that are named as unheard. `--json` has all.
+const UNHEARD_MAX: usize = 20;
 
 /// Time that a cloud gets to start or to reconnect, before its audit counts as not current.
 const RECONNECT_WAIT: Duration = Duration::from_secs(10);
@@ -89,6 +96,9 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         let problems = audit.problems.join("\n  ");
         return Err(CliError::temporary(format!("the audit is not current, and may lack events:\n  {problems}")));
     }
+    if !audit.unheard.is_empty() {
+        return Err(CliError::failed(describe_unheard(&audit.unheard)));
+    }
     if let Some(gateway) = &args.gateway
         && audit.totals.streams == 0
         && audit.totals.closed_streams == 0
@@ -130,8 +140,18 @@ fn request_action(args: &AuditArgs) -> Result<(), CliError> {
     Ok(())
 }
 
+fn describe_unheard(unheard: &[UnheardGateway]) -> String {
+    let line = |UnheardGateway { gateway, since }: &UnheardGateway| format!("\n  {gateway}, after {since}");
+    let listed: String = unheard.iter().take(UNHEARD_MAX).map(line).collect();
+    let more = if unheard.len() > UNHEARD_MAX { "\n  …" } else { "" };
+    format!(
+        "the later events of {} are unknown, because the machine has not reported since the server was restored; if it \
+         is dead or was replaced, they are gone, so run {ACCEPT}{listed}{more}",
+        pluralize(unheard.len(), "gateway")
+    )
+}
+
 fn verdict(totals: &Counters) -> Result<(), CliError> {
-    const ACCEPT: &str = "`tidegate audit GATEWAY --accept --reason TEXT`";
     let Counters { missing, unchecked, waiting, .. } = *totals;
     if missing > 0 {
         return Err(CliError::failed(format!(

@@ -6,6 +6,7 @@
 //! api                                  all HTTP handlers
 //! stream  export  replay  migrate      live events, exports, replays, the move to another cluster
 //! history  alerts  keeper              series and alerts, and the one process that runs them
+//! clusters                             keeps a standby cluster ready, and moves there
 //! fleet                                registry, reports, rollouts, documents, models
 //! backup                               copies the server, and restores it
 //! store                                consumes, checks and writes events; the sinks
@@ -19,6 +20,7 @@ mod alerts;
 pub mod api;
 pub mod audit;
 pub mod backup;
+pub mod clusters;
 mod export;
 pub mod fleet;
 mod history;

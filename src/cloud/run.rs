@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api;
 use crate::backup::BackupMonitor;
+use crate::clusters::ClusterMonitor;
 use crate::export::Exports;
 use crate::fleet::{self, Control};
 use crate::keeper::Keeper;
@@ -81,6 +82,7 @@ pub struct RunningCloud {
     pub tasks: Tasks,
     pub metrics: Metrics,
     pub control: Control,
+    pub clusters: ClusterMonitor,
     spans: Tasks,
     monitors: Arc<[LaneMonitor]>,
 }
@@ -95,10 +97,10 @@ impl RunningCloud {
         let http = listener.local_addr();
         let metrics = Metrics::of_process(&clock);
         spans::start(&spans, collector(config, http.port()), &clock, &metrics);
-        let (monitors, control) = start(&tasks, config, listener, clock, &metrics)?;
+        let CloudParts { monitors, control, clusters } = start(&tasks, config, listener, clock, &metrics)?;
         refusals::start(&tasks, Side::Cloud, &config.cloud.data_dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
-        Ok(Self { http, tasks, metrics, control, spans, monitors })
+        Ok(Self { http, tasks, metrics, control, clusters, spans, monitors })
     }
 
     /// Returns a function that formats the current status for the service manager.
@@ -133,6 +135,13 @@ impl RunningCloud {
     }
 }
 
+/// The parts of a started cloud that its process watches.
+pub struct CloudParts {
+    monitors: Arc<[LaneMonitor]>,
+    control: Control,
+    clusters: ClusterMonitor,
+}
+
 /// Starts consuming and storing events, and serves the API on `listener` until `tasks` stops.
 ///
 /// Shutdown loses nothing: consumers stop, lane writers commit, the commits are acknowledged, and then the connections
@@ -143,7 +152,7 @@ pub fn start(
     listener: api::Listener,
     clock: Clock,
     metrics: &Metrics,
-) -> Result<(Arc<[LaneMonitor]>, Control), StartError> {
+) -> Result<CloudParts, StartError> {
     config.sinks.iter().try_for_each(create_sink_directory)?;
     let monitors = new_monitors(config, &clock);
     // The parts that cannot do without this directory report the error.
@@ -164,7 +173,16 @@ pub fn start(
         live.clone().follow_erasures(erasures.clone(), tasks.stopping().clone()),
     );
     let backup = BackupMonitor::start(tasks, config, &clock);
-    let keeper = Keeper::start(tasks, config, control.clone(), monitors.clone(), backup.clone(), clock.clone())?;
+    let clusters = ClusterMonitor::start(tasks, config, &control, &monitors, &clock)?;
+    let keeper = Keeper::start(
+        tasks,
+        config,
+        control.clone(),
+        monitors.clone(),
+        backup.clone(),
+        clusters.clone(),
+        clock.clone(),
+    )?;
     let sinks = SinkStarter {
         tasks,
         config,
@@ -187,6 +205,7 @@ pub fn start(
             exports: Exports::new(keeper.clone(), tasks.stopping().clone()),
             keeper,
             backup,
+            clusters: clusters.clone(),
             metrics: metrics.clone(),
             tasks: tasks.clone(),
             control: control.clone(),
@@ -198,7 +217,7 @@ pub fn start(
             problems: lock_watch::start(tasks, config, clock, metrics),
         },
     );
-    Ok((monitors, control))
+    Ok(CloudParts { monitors, control, clusters })
 }
 
 /// Returns a monitor for each lane in each sink, ordered by sink.

@@ -38,6 +38,8 @@ pub const RUN_START: &str = "tg_run_start";
 pub const LATE: &str = "tg_late";
 /// Name of the message property that marks an event as republished by an operator. The value is the ID of the replay.
 pub const REPLAY: &str = "tg_replay";
+/// Message property with the random ID of a message that only tests the replication between clusters.
+pub const PROBE: &str = "tg_probe";
 /// Message property of a dead letter that says why it was not stored.
 pub const DEAD_REASON: &str = "tg_dead_reason";
 /// Message property with the CloudEvents `id`. The `ce_` names follow the CloudEvents Kafka binding.
@@ -90,10 +92,38 @@ pub fn descriptions_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/descriptions")
 }
 
-/// Returns the topic used for leader election. It has no messages: the process with the exclusive producer is the
+/// Returns the topic used for leader election. It has no messages: the process with the only producer is the
 /// leader.
 pub fn leader_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/lead")
+}
+
+/// Returns the topic that says which cluster has the control plane, if there are several.
+pub fn terms_topic(tenant: &str) -> String {
+    format!("persistent://{tenant}/{ROLLOUTS}/terms")
+}
+
+/// Returns the topics that hold the fleet's state, besides the packs. Each comes before those that it refers to.
+pub fn fleet_topics(tenant: &str) -> [String; 7] {
+    [
+        snapshots_topic(tenant),
+        rollouts_topic(tenant),
+        catalog_topic(tenant),
+        documents_topic(tenant),
+        descriptions_topic(tenant),
+        keys_topic(tenant),
+        operator_log_topic(tenant),
+    ]
+}
+
+/// Returns whether `topic` is written only in the control cluster. Pulsar must not replicate its messages.
+pub fn is_fleet_topic(topic: &str) -> bool {
+    topic.rsplit('/').nth(1) == Some(ROLLOUTS) || is_pack_topic(topic)
+}
+
+/// Returns the topic through which the replication of a namespace is tested.
+pub fn probe_topic(tenant: &str, namespace: &str) -> String {
+    format!("persistent://{tenant}/{namespace}/probe")
 }
 
 /// Returns the topic with the audit log of operator actions, which records who requested each change and its result.

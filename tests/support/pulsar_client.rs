@@ -51,6 +51,9 @@ pub async fn receive(
         let Ok(Some(message)) = tokio::time::timeout(patience, consumer.next()).await else { break };
         let message = message.unwrap();
         consumer.ack(&message).await.unwrap();
+        if message.payload.metadata.properties.iter().any(|property| property.key == tidegate_pulsar::names::PROBE) {
+            continue;
+        }
         let key = message.payload.metadata.partition_key.clone().unwrap_or_default();
         got.push((key, String::from_utf8(message.payload.data.clone()).unwrap()));
     }

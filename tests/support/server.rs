@@ -4,6 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -45,18 +46,41 @@ pub struct SecuredPulsar {
     pub ca: PathBuf,
     /// The file with the key that signs its tokens.
     pub token_key: PathBuf,
-    _dir: TempDir,
+    _dir: Arc<TempDir>,
 }
 
 impl SecuredPulsar {
     pub fn start() -> Self {
-        let (dir, admin) = (tempfile::tempdir().unwrap(), tokens::token("admin", 3600));
-        let (tls, token_key) = (certificates(dir.path(), &["localhost", "127.0.0.1"]), dir.path().join("token.key"));
+        let dir = tempfile::tempdir().unwrap();
+        let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
+        Self::launch(None, Arc::new(dir), tls)
+    }
+
+    /// Starts two clusters with one CA and one token key, so that they can replicate to each other.
+    pub fn pair(names: [&'static str; 2]) -> [Self; 2] {
+        let dir = Arc::new(tempfile::tempdir().unwrap());
+        let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
+        names.map(|name| Self::launch(Some(name), dir.clone(), tls.clone()))
+    }
+
+    /// Kills the cluster, and deletes all its data. A restart then gives a new cluster of the same name.
+    pub fn destroy(&self) {
+        self.broker.kill9();
+        fs::remove_dir_all(self.broker.data_dir()).unwrap();
+    }
+
+    fn launch(name: Option<&'static str>, dir: Arc<TempDir>, tls: [PathBuf; 3]) -> Self {
+        let admin = tokens::token("admin", 4 * 3600);
+        let token_key = dir.path().join("token.key");
         fs::write(&token_key, STANDARD.decode(tokens::SIGNING_KEY).unwrap()).unwrap();
         let (ca, conf) = (tls[2].clone(), tokens::authentication(&admin));
-        let conf =
-            [conf, vec!["forceDeleteNamespaceAllowed=true".into(), "forceDeleteTenantAllowed=true".into()]].concat();
-        let options = Options { conf, tls: Some(tls), admin_token: Some(admin), ..Options::default() };
+        let more = vec![
+            "forceDeleteNamespaceAllowed=true".into(),
+            "forceDeleteTenantAllowed=true".into(),
+            format!("brokerClientTrustCertsFilePath={}", ca.display()),
+        ];
+        let conf = [conf, more].concat();
+        let options = Options { name, conf, tls: Some(tls), admin_token: Some(admin), ..Options::default() };
         Self { broker: Broker::pulsar_with(options), ca, token_key, _dir: dir }
     }
 
@@ -80,11 +104,18 @@ impl Server {
 
     /// Like [`Self::init_with`], but provisions `tenant` in `pulsar` and uses that.
     pub fn on_pulsar(pulsar: &SecuredPulsar, tenant: &str, keys: &[(&str, &str)]) -> Self {
-        let SecuredPulsar { broker, ca, token_key, .. } = pulsar;
+        Self::on_clusters(std::slice::from_ref(pulsar), tenant, keys)
+    }
+
+    /// Like [`Self::on_pulsar`], with clusters that replicate to each other.
+    pub fn on_clusters(clusters: &[SecuredPulsar], tenant: &str, keys: &[(&str, &str)]) -> Self {
+        let SecuredPulsar { broker, ca, token_key, .. } = &clusters[0];
+        let addresses = |SecuredPulsar { broker, .. }: &SecuredPulsar| {
+            format!("--pulsar {} --admin {} ", broker.tls_url(), broker.admin_tls_url())
+        };
         let options = format!(
-            "--pulsar {} --admin {} --tenant {tenant} --ca-file {} --token-file {} --token-key-file {}",
-            broker.tls_url(),
-            broker.admin_tls_url(),
+            "{}--tenant {tenant} --ca-file {} --token-file {} --token-key-file {}",
+            clusters.iter().map(addresses).collect::<String>(),
             ca.display(),
             broker.admin_token_file().unwrap().display(),
             token_key.display(),

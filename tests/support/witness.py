@@ -39,7 +39,7 @@ with open(output, "w", encoding="utf-8") as out:
             continue
         position = message.message_id()
         place = (message.topic_name(), position.ledger_id(), position.entry_id(), position.batch_index())
-        if place not in seen:
+        if place not in seen and "tg_probe" not in message.properties():
             seen.add(place)
             properties = message.properties()
             fields = (properties.get("ce_id", ""), message.partition_key(), properties.get("tg_stream", ""),

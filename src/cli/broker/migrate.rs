@@ -76,7 +76,7 @@ pub fn run(args: &MigrateArgs) -> Result<(), CliError> {
     let config = embedded::load_cloud_config(args.config.as_deref())?;
     let _service = act_as_service(&config.broker.dir)?;
     check_source(&config)?;
-    let target = args.cluster.section(&args.to, &config.pulsar)?;
+    let target = args.cluster.sections(std::slice::from_ref(&args.to), &config.pulsar)?.remove(0);
     let dir = config.broker.dir.display();
     let (outcome, state) = match Record::read(&config.broker.dir)? {
         Some(Record { to, outcome: Some(outcome) }) if to == target.service => (outcome, "already complete"),

@@ -3,6 +3,8 @@
 mod access;
 #[cfg(feature = "cloud")]
 mod migrate;
+#[cfg(feature = "cloud")]
+mod promote;
 pub mod provision;
 mod replay;
 #[cfg(feature = "cloud")]
@@ -23,6 +25,10 @@ pub(crate) enum BrokerCommand {
     /// Create the tenant, namespaces and topics
     #[command(after_long_help = provision::AFTER)]
     Provision(provision::ProvisionArgs),
+    /// Move the control plane to another Pulsar cluster
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = promote::AFTER)]
+    Promote(promote::PromoteArgs),
     /// Grant or revoke the permissions of a gateway on its own
     #[command(subcommand)]
     Access(access::AccessCommand),
@@ -40,6 +46,8 @@ pub(crate) fn run(command: &BrokerCommand) -> Result<(), CliError> {
         #[cfg(feature = "cloud")]
         BrokerCommand::Run(args) => run::run(args),
         BrokerCommand::Provision(args) => provision::load_and_run(args),
+        #[cfg(feature = "cloud")]
+        BrokerCommand::Promote(args) => promote::run(args),
         BrokerCommand::Access(command) => access::run(command),
         BrokerCommand::Replay(command) => replay::run(command),
         #[cfg(feature = "cloud")]

@@ -4,13 +4,15 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+#[cfg(feature = "cloud")]
+use crate::shared::clusters;
 use crate::shared::embedded;
 use crate::shared::error::{CliError, EXIT_INTERNAL, provision_exit_code};
 use crate::shared::text::pluralize;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::provision::desired::ClusterEndpoint;
-use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
+use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, Summary, provision};
 
 /// Largest accepted value of `--wait` (one day). A larger value was probably given in the wrong unit.
 const WAIT_SECONDS_MAX: u64 = 86_400;
@@ -22,7 +24,8 @@ pub const AFTER: &str = "\
 Creates the tenant, namespaces, topics and subscriptions, and the settings that keep events safe. The command compares
 the broker with the configuration, applies what is missing, and checks again, so it is safe to repeat. It raises
 settings that are too weak, but never lowers one and deletes nothing. With several [[cluster]] entries, it
-registers the clusters with each other and sets up replication.
+registers the clusters with each other, proves replication with a message in each partition, and gives each standby
+a copy of the fleet's state. Run it also after a cluster was built again or restored.
 
   tidegate broker provision --config cloud.toml --dry-run    shows the plan
   tidegate broker provision --config cloud.toml
@@ -58,6 +61,8 @@ pub enum RunError {
     Provision(#[from] ProvisionError),
     #[error("cannot write the progress output: {0}")]
     Output(#[from] io::Error),
+    #[error(transparent)]
+    Clusters(#[from] CliError),
 }
 
 impl RunError {
@@ -65,6 +70,7 @@ impl RunError {
         match self {
             Self::Provision(e) => provision_exit_code(e),
             Self::Output(_) => EXIT_INTERNAL,
+            Self::Clusters(e) => e.code,
         }
     }
 }
@@ -72,15 +78,10 @@ impl RunError {
 /// Provisions all clusters, writing the plan and the progress to `out`.
 pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<(), RunError> {
     let started = Instant::now();
-    let mut report = ProgressPrinter { out, dry_run: args.dry_run, error: None, waiting: false, line_open: false };
-    let gateways = args.gateways.unwrap_or(0) as usize;
-    let summary = provision(config, gateways, args.dry_run, Duration::from_secs(args.wait), &mut report);
-    let ProgressPrinter { out, error, .. } = report;
-    let summary = summary.inspect_err(|_| {
-        let _ = writeln!(out); // end the failed step's line; the provisioning error matters more than a write error
-    })?;
-    if let Some(e) = error {
-        return Err(e.into());
+    let summary = apply(args, config, out)?;
+    #[cfg(feature = "cloud")]
+    if !args.dry_run {
+        clusters::prepare_failover(config, out)?;
     }
     let seconds = started.elapsed().as_secs_f64();
     let steps = pluralize(summary.steps, "step");
@@ -92,6 +93,18 @@ pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> R
         writeln!(out, "done: {steps} in {seconds:.1} s; a second check found nothing left to do")?;
     }
     Ok(())
+}
+
+/// Creates and changes what the clusters need, but neither proves their replication nor gives them a term.
+pub(crate) fn apply(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<Summary, RunError> {
+    let mut report = ProgressPrinter { out, dry_run: args.dry_run, error: None, waiting: false, line_open: false };
+    let gateways = args.gateways.unwrap_or(0) as usize;
+    let summary = provision(config, gateways, args.dry_run, Duration::from_secs(args.wait), &mut report);
+    let ProgressPrinter { out, error, .. } = report;
+    let summary = summary.inspect_err(|_| {
+        let _ = writeln!(out); // end the failed step's line; the provisioning error matters more than a write error
+    })?;
+    error.map_or(Ok(summary), |error| Err(error.into()))
 }
 
 /// Prints provisioning progress. A failed write stops the output but not the work, to avoid a half-provisioned cluster.

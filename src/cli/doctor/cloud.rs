@@ -10,7 +10,7 @@ use super::disk::{self, DiskTarget};
 use super::finding::Finding;
 use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
-use super::{certificates, clock, gateway, limits, server_keys};
+use super::{certificates, clock, clusters, gateway, limits, server_keys};
 use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
@@ -91,6 +91,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         let config = config.clone();
         checks.push(Check::blocking("topics", move || locked_topics(&config)));
     }
+    checks.extend(clusters::checks(&config));
     let name = target.name();
     checks.push(Check::blocking("provisioned", move || provisioned(&config, &name)));
     checks

@@ -10,6 +10,8 @@ mod check;
 mod clock;
 #[cfg(feature = "cloud")]
 mod cloud;
+#[cfg(feature = "cloud")]
+mod clusters;
 mod config;
 mod disk;
 mod edge;

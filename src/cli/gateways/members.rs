@@ -6,6 +6,7 @@ use serde::Serialize;
 use crate::shared::args::ProfileArgs;
 use crate::shared::cloud_client::{CloudArgs, print_cloud_warnings};
 use crate::shared::error::CliError;
+use crate::shared::text::in_clusters;
 use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
 use tidegate_config::gateway_name;
 
@@ -89,26 +90,34 @@ pub fn change(command: &MemberCommand) -> Result<String, CliError> {
         MemberCommand::Revoke(Target { gateway, at }) => {
             let change: GatewayChange = at.client()?.post_empty(&format!("/v1/gateways/{gateway}/revoke"))?;
             print_cloud_warnings(&change.warnings);
-            format!("revoked {gateway}; \"tidegate gateways replace {gateway}\" gives its name to another machine")
+            let clusters = in_clusters(&change.clusters);
+            format!(
+                "revoked {gateway}{clusters}; \"tidegate gateways replace {gateway}\" gives its name to another machine"
+            )
         }
         MemberCommand::Replace { target, with } => {
             let gateway = &target.gateway;
             let change = target.post("replace", &ReplaceRequest { with: with.clone() })?;
+            let clusters = in_clusters(&change.clusters);
             match (with, change.token) {
-                (Some(other), _) => format!("revoked the key of {gateway}; {other} takes the name at its next contact"),
+                (Some(other), _) => {
+                    format!("revoked the key of {gateway}{clusters}; {other} takes the name at its next contact")
+                }
                 (None, Some(token)) => {
                     eprintln!(
-                        "revoked the key of {gateway}; run this once on its replacement: sudo tidegate join TOKEN"
+                        "revoked the key of {gateway}{clusters}; run this once on its replacement: sudo tidegate join TOKEN"
                     );
                     token
                 }
-                (None, None) => format!("revoked the key of {gateway}; set up [join] to let a replacement join"),
+                (None, None) => {
+                    format!("revoked the key of {gateway}{clusters}; set up [join] to let a replacement join")
+                }
             }
         }
         MemberCommand::Remove(Target { gateway, at }) => {
             let change: GatewayChange = at.client()?.delete(&format!("/v1/gateways/{gateway}"))?;
             print_cloud_warnings(&change.warnings);
-            format!("removed {gateway}")
+            format!("removed {gateway}{}", in_clusters(&change.clusters))
         }
         MemberCommand::Set { target, profile, no_groups } => {
             let groups = (*no_groups || !profile.group.is_empty()).then(|| profile.group.clone());

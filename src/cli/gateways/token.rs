@@ -8,7 +8,7 @@ use crate::shared::cloud_client::{CloudArgs, print_cloud_warnings};
 use crate::shared::error::CliError;
 use crate::shared::gateway_state::labels;
 use crate::shared::table::table;
-use crate::shared::text::{json_line, pluralize};
+use crate::shared::text::{in_clusters, json_line, pluralize};
 use tidegate_api::List;
 use tidegate_api::members::{JoinTokenRequest, TokenRevocation, TokenView};
 
@@ -89,6 +89,7 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
             }
             let revocation: TokenRevocation = at.client()?.delete(&format!("{PATH}/{id}?gateways={gateways}"))?;
             print_cloud_warnings(&revocation.warnings);
+            let id = format!("{id}{}", in_clusters(&revocation.clusters));
             let count = revocation.gateways.len();
             let came = format!("{} that came with it", pluralize(count, "gateway"));
             if *gateways {

@@ -26,12 +26,12 @@ pub fn is_example(text: &str) -> bool {
     EXAMPLE.parse::<toml::Table>().is_ok_and(|example| example == keys)
 }
 
-/// Returns the text of `cloud.toml`. `pulsar` is the section for a cluster, or `None` for the embedded broker.
-pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>, backup_key: &str) -> String {
+/// Returns the text of `cloud.toml`. `clusters` has a section for each cluster, and none for the embedded broker.
+pub fn text(args: &InitArgs, place: &Place, clusters: &[cloud::Pulsar], backup_key: &str) -> String {
     let data = if place.is_installed() { INSTALLED_DATA_DIR.to_owned() } else { format!("{CONFIG_DIR}/data") };
     let certificate = certificate_keys();
-    let broker = match pulsar {
-        Some(pulsar) => cluster_keys(pulsar),
+    let broker = match clusters.first() {
+        Some(first) => cluster_keys(first, clusters),
         None => embedded_broker_keys(args),
     };
     // The key of `[join]` that says how gateways get their tokens for a Pulsar cluster.
@@ -61,21 +61,28 @@ pub fn text(args: &InitArgs, place: &Place, pulsar: Option<&cloud::Pulsar>, back
     )
 }
 
-/// Returns the keys of `[pulsar]` for a cluster.
-fn cluster_keys(pulsar: &cloud::Pulsar) -> String {
-    // `PulsarArgs::section` has made sure that the list has exactly one name.
-    let cluster = pulsar.clusters.concat();
+/// Returns the keys of `[pulsar]` for the first cluster, and the `[[cluster]]` tables if there are more.
+fn cluster_keys(pulsar: &cloud::Pulsar, all: &[cloud::Pulsar]) -> String {
+    // `PulsarArgs::sections` has made sure that each list has exactly one name.
+    let name = |cluster: &cloud::Pulsar| quoted(&cluster.clusters.concat());
     let mut keys = format!(
         "service = {}\nadmin = {}\nclusters = [{}]\n",
         quoted(&pulsar.service),
         quoted(&pulsar.admin),
-        quoted(&cluster),
+        all.iter().map(name).collect::<Vec<_>>().join(", "),
     );
     if pulsar.token_file.is_some() {
         keys += &file_key("token_file", PULSAR_TOKEN);
     }
     if pulsar.ca_file.is_some() {
         keys += &file_key("ca_file", PULSAR_CA);
+    }
+    if all.len() > 1 {
+        for cluster in all {
+            let service = quoted(&cluster.service);
+            let admin = quoted(&cluster.admin);
+            keys += &format!("\n[[cluster]]\nname = {}\nservice = {service}\nadmin = {admin}\n", name(cluster));
+        }
     }
     keys
 }

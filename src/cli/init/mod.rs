@@ -61,6 +61,9 @@ The embedded broker is the default. To use a Pulsar cluster, which this command 
 The cluster needs TLS, token authentication and authorization. The server signs the gateways' tokens with the cluster's
 token key, which can also make superuser tokens. To keep that key elsewhere, use --token-command.
 
+With --pulsar twice, gateways and server use the first cluster, and fail over to the second. Both must accept the same
+tokens. See docs/how-to/disasters.md.
+
 Exit codes: 0 success; 64 the options or the directory must be fixed first; 75 temporary failure.";
 
 const CONFIG_FILE: &str = "cloud.toml";
@@ -100,9 +103,10 @@ pub struct InitArgs {
     /// Tenant that holds Tidegate's topics
     #[arg(long, value_name = "NAME", default_value = "tidegate")]
     tenant: String,
-    /// Service URL of a Pulsar cluster to use instead of the embedded broker; gateways must reach it too
+    /// Service URL of a Pulsar cluster to use instead of the embedded broker; gateways must reach it too. Repeat it for
+    /// clusters that replicate to each other, and then also --admin and --cluster
     #[arg(long, value_name = "URL", value_parser = service_url, help_heading = "Pulsar")]
-    pulsar: Option<Address>,
+    pulsar: Vec<Address>,
     /// File with the cluster's tokenSecretKey or private key, with which the server signs the gateways' tokens
     #[arg(long, value_name = "FILE", help_heading = "Pulsar")]
     token_key_file: Option<PathBuf>,
@@ -146,14 +150,14 @@ impl InitArgs {
     /// With a Pulsar cluster, gateways join on the API's port, so `--port` sets it.
     fn api_port(&self) -> u16 {
         match self.port {
-            Some(port) if self.pulsar.is_some() => port,
+            Some(port) if !self.pulsar.is_empty() => port,
             _ => self.api_port,
         }
     }
 
     /// Returns the embedded broker's TLS port, or `None` with a Pulsar cluster.
     fn broker_port(&self) -> Option<u16> {
-        if self.pulsar.is_some() { None } else { Some(self.port.unwrap_or(BROKER_PORT)) }
+        if self.pulsar.is_empty() { Some(self.port.unwrap_or(BROKER_PORT)) } else { None }
     }
 }
 
@@ -192,10 +196,7 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
     check_ports(args, place)?;
     let dir = staging.dir();
     let service_dir = dir.join(SERVICE_DIR);
-    let pulsar = match &args.pulsar {
-        Some(service) => Some(pulsar::copy_files(args, service, &service_dir)?),
-        None => None,
-    };
+    let clusters = if args.pulsar.is_empty() { Vec::new() } else { pulsar::copy_files(args, &service_dir)? };
     create_service_keys(args, &service_dir, now)?;
     let passphrase = Passphrase::generate();
     let spare_root_key = SecretKey::pem_of_seed(&Zeroizing::new(random::bytes()));
@@ -207,11 +208,11 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
         spare_root: SecretKey::from_pem(spare_root_key.as_bytes()).map_err(CliError::internal)?,
     };
     let backup_key = PrivateKey::of_passphrase(passphrase.reveal()).public_key();
-    let config = create_config(dir, &cloud_toml::text(args, place, pulsar.as_ref(), &backup_key))?;
+    let config = create_config(dir, &cloud_toml::text(args, place, &clusters, &backup_key))?;
     let bundle = create_bundle(args, &config, keys)?;
     let login = create_administrator(dir, &bundle, args.api_port())?;
-    if let Some(service) = &args.pulsar {
-        pulsar::provision(&config, service, clock)?;
+    if !args.pulsar.is_empty() {
+        pulsar::provision(&config, &args.pulsar, clock)?;
     }
     staging.commit()?;
     Ok(Secrets { login, passphrase, spare_root_key })
@@ -227,7 +228,7 @@ fn create_service_keys(args: &InitArgs, dir: &Path, now: DateTime<Utc>) -> Resul
     let overwrites = false;
     authority.sign(&CertificateFiles::named(dir, "server"), server_params(&hosts)?, DAYS_DEFAULT, overwrites, now)?;
     replace(&dir.join("join.secret"), &random::bytes::<32>(), 0o600)?;
-    if args.pulsar.is_none() {
+    if args.pulsar.is_empty() {
         replace(&dir.join("broker.secret"), &random::bytes::<32>(), 0o600)?;
     }
     create_secret_key(&dir.join("controller.key"))?;
@@ -338,7 +339,7 @@ fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, starts_service: bo
          {PASSPHRASE_VARIABLE}={passphrase}\n\n\
          The spare root key replaces a lost or stolen root key. Whoever has it controls every gateway.\n\
          Put these three lines into a safe, as the file {spare_file}:\n{spare}",
-        pulsar_notes = args.pulsar.as_ref().map(|service| pulsar::notes(args, service)).unwrap_or_default(),
+        pulsar_notes = if args.pulsar.is_empty() { String::new() } else { pulsar::notes(args) },
         login = secrets.login,
         passphrase = secrets.passphrase.reveal(),
         spare_file = ROOT_KEYS[1],

@@ -1,5 +1,6 @@
 //! The steps of `tidegate init --pulsar`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,10 +21,16 @@ const COPY_BYTES_MAX: usize = 1 << 20;
 /// Lifetime of the token that tests the token key, long enough for clocks that differ. Its role has no permissions.
 const TEST_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// Copies the cluster's files to where the service can read them, and returns `[pulsar]` with the original paths.
-pub fn copy_files(args: &InitArgs, service: &Address, to: &Path) -> Result<cloud::Pulsar, CliError> {
+/// Copies the cluster's files to where the service can read them, and returns `[pulsar]` for each
+/// cluster, with the original paths. There must be a cluster.
+pub fn copy_files(args: &InitArgs, to: &Path) -> Result<Vec<cloud::Pulsar>, CliError> {
     let defaults = cloud::Pulsar { tenant: args.tenant.clone(), ..cloud::Pulsar::default() };
-    let pulsar = args.of_pulsar.section(service, &defaults)?;
+    let sections = args.of_pulsar.sections(&args.pulsar, &defaults)?;
+    let names: BTreeSet<_> = sections.iter().map(|section| &section.clusters).collect();
+    if names.len() < sections.len() {
+        return Err(CliError::usage("two of the clusters have the same name; give each its own clusterName"));
+    }
+    let pulsar = &sections[0];
     if pulsar.token_file.is_some() && args.token_key_file.is_none() && args.token_command.is_none() {
         return Err(CliError::usage(
             "gateways need tokens for this cluster too; pass its token key with --token-key-file, or a program that \
@@ -43,13 +50,14 @@ pub fn copy_files(args: &InitArgs, service: &Address, to: &Path) -> Result<cloud
         let Some(file) = file else { continue };
         replace(&to.join(name), &read(file, COPY_BYTES_MAX)?, 0o600)?;
     }
-    Ok(pulsar)
+    Ok(sections)
 }
 
 /// Provisions the cluster, and prints only the warnings.
-pub fn provision(config: &CloudConfig, service: &Address, clock: &Clock) -> Result<(), CliError> {
-    check_connection(config, service, clock)?;
-    eprintln!("provisioning {} …", config.pulsar.admin);
+pub fn provision(config: &CloudConfig, services: &[Address], clock: &Clock) -> Result<(), CliError> {
+    services.iter().try_for_each(|service| check_connection(config, service, clock))?;
+    let others = if services.len() > 1 { " and its standby, and proving their replication" } else { "" };
+    eprintln!("provisioning {}{others} …", config.pulsar.admin);
     let mut out = Vec::new();
     let done = provision::run(&ProvisionArgs::default(), config, &mut out);
     for warning in String::from_utf8_lossy(&out).lines().filter(|line| line.starts_with("warning: ")) {
@@ -91,9 +99,10 @@ fn test_token(key_file: &Path, clock: &Clock) -> Result<String, CliError> {
 }
 
 /// Says what the cluster's administrator must do, and what the token key allows.
-pub fn notes(args: &InitArgs, service: &Address) -> String {
+pub fn notes(args: &InitArgs) -> String {
+    let service = args.pulsar.iter().map(Address::to_string).collect::<Vec<_>>().join(" and ");
     let mut notes = format!("\nPulsar is provisioned. Its administrator must:\n- let gateways reach {service}\n");
-    if !service.tls {
+    if args.pulsar.iter().any(|service| !service.tls) {
         notes += "- turn on TLS: events and tokens now cross the network unencrypted\n";
     }
     notes += if args.token_key_file.is_some() || args.token_command.is_some() {

@@ -19,9 +19,11 @@ use crate::shared::files::{read, replace};
 use crate::shared::server_files::{ADMIN_TOKEN, OFFLINE_DIR};
 use crate::shared::service::{act_as_service, service_env};
 use crate::shared::terminal::print;
-use crate::shared::{bundle, embedded, operators};
+use crate::shared::{bundle, clusters, embedded, operators};
 use tidegate_cloud::backup::BackupError;
 use tidegate_cloud::backup::restore::{CONFIG_FILE, OpenBackup, dir_in_use};
+use tidegate_cloud::clusters::Sites;
+use tidegate_cloud::fleet::joining::restores::record_restore;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
 use tidegate_config::CloudConfig;
@@ -144,12 +146,27 @@ fn restore_data(backup: &OpenBackup, config: &CloudConfig, place: &Place) -> Res
         config.pulsar.service = format!("pulsar://{address}");
         config.pulsar.admin = format!("http://{address}");
     }
+    if let Some(sites) = Sites::of(&config).map_err(CliError::usage)? {
+        let survey = runtime.block_on(Box::pin(sites.survey()));
+        // A cluster that has survived has a newer state than the backup, and may be the only one that answers.
+        if survey.has_fleet() {
+            if let Some(refusal) = survey.refusal() {
+                print(&format!("warning: {refusal}\n"));
+            }
+            return Ok(());
+        }
+    }
     let restore_topics = || {
         let planned = u32::from(backup.snapshot.content.last_shard.0) * GATEWAYS_PLANNED as u32;
         let args = ProvisionArgs { gateways: (planned > 0).then_some(planned), ..ProvisionArgs::default() };
-        let provisioned = provision::run(&args, &config, &mut io::sink());
+        // The first term says that the fleet's topics are complete, so `prepare_failover` comes last.
+        let provisioned = provision::apply(&args, &config, &mut io::sink());
         provisioned.map_err(|error| CliError { code: error.exit_code(), message: error.to_string() })?;
-        Ok(backup.restore_topics(&config.pulsar, runtime.handle(), &|bytes| progress.add(bytes))?)
+        backup.restore_topics(&config.pulsar, runtime.handle(), &|bytes| progress.add(bytes))?;
+        let backup_ms = u64::try_from(backup.snapshot.at_ms).unwrap_or(0);
+        let recorded = record_restore(&config.pulsar, backup_ms, Clock::system().unix_ms_or_zero());
+        runtime.block_on(Box::pin(recorded)).map_err(CliError::temporary)?;
+        clusters::prepare_failover(&config, &mut io::sink())
     };
     let restored = restore_topics();
     if let Some(broker) = broker {
@@ -187,7 +204,7 @@ fn summary(backup: &OpenBackup, config: &CloudConfig, place: &Place, has_service
             The backup cannot know:\n  \
             - changes that it had not copied yet. Revoke gateways and erase data again; documents and device lists \
             that a gateway still runs show in \"tidegate gateways list\"\n  \
-            - later events of gateways that never return, and of other producers. The audit cannot count them\n  \
+            - later events of other producers, and of machines that never return. The audit names those machines\n  \
             - commands that waited for offline gateways, and the last state of those gateways\n\
             It does not have:\n  \
             - history, which is now made again from the stored events\n";

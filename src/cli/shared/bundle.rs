@@ -15,6 +15,7 @@ use tidegate_fleet::artifact::{
     BrokerAccess, BundleChain, CaCertificate, Envelope, Fingerprint, KeyId, PublicKey, Rejection, SecretKey,
     Sha256Digest, TrustBundle,
 };
+use tidegate_pulsar::provision::access;
 
 const REMEDY: &str = "sign a new bundle with \"tidegate keys bundle\"";
 
@@ -128,16 +129,17 @@ pub fn next(config: &CloudConfig, previous: Option<&TrustBundle>, changes: &Chan
         None => Vec::new(),
     };
     let old_standby = previous.filter(|_| changes.pulsar.is_empty()).map_or(&[][..], |old| &old.broker.standby);
+    let clusters = access::own_cluster_first(config);
+    let own_name = clusters.first().map(|cluster| &cluster.name).or(config.pulsar.clusters.first());
+    // The name is part of the producer names, so it outlasts a migration.
+    let cluster = previous.map(|old| &old.broker.cluster).or(own_name).cloned().unwrap_or_default();
+    let others = clusters.iter().filter(|other| other.name != cluster && !pulsar.contains(&other.service));
+    let configured_standby: Vec<String> = others.map(|other| format!("{} {}", other.name, other.service)).collect();
     let broker = BrokerAccess {
         pulsar,
         tenant: config.pulsar.tenant.clone(),
-        // The name is part of the producer names, so it outlasts a migration.
-        cluster: previous
-            .map(|old| &old.broker.cluster)
-            .or(config.pulsar.clusters.first())
-            .cloned()
-            .unwrap_or_default(),
-        standby: first_filled([&changes.standby, old_standby]),
+        cluster,
+        standby: first_filled([&changes.standby, old_standby, &configured_standby]),
         cas: broker_cas,
     };
     let controller_keys = match (&changes.controller, &config.control.controller_key) {
@@ -274,6 +276,7 @@ fn disagreements(config: &CloudConfig, bundle: &TrustBundle) -> Result<Vec<Strin
     let differences = [
         ("the server's CA", bundle.cas != wanted.cas),
         ("pulsar.service", broker.pulsar != wanted_broker.pulsar),
+        ("[[cluster]]", broker.standby != wanted_broker.standby),
         ("pulsar.tenant", broker.tenant != wanted_broker.tenant),
         ("pulsar.ca_file", !config.is_embedded && broker.cas != wanted_broker.cas),
         ("control.controller_key", bundle.controller_keys != wanted.controller_keys),

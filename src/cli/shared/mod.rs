@@ -5,6 +5,8 @@ pub mod authority;
 #[cfg(feature = "cloud")]
 pub mod bundle;
 pub mod cloud_client;
+#[cfg(feature = "cloud")]
+pub mod clusters;
 pub mod data_dir;
 pub mod descriptions;
 pub mod devices;

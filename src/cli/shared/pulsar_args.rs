@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::error::CliError;
+use super::text::pluralize;
 use tidegate_cloud::migrate::MigrateError;
 use tidegate_config::cloud;
 use tidegate_pulsar::admin::Admin;
@@ -16,10 +17,10 @@ use tidegate_pulsar::wire::Address;
 pub struct PulsarArgs {
     /// URL of the cluster's admin API [default: the same host, with http on port 8080 or https on port 8443]
     #[arg(long, value_name = "URL")]
-    admin: Option<String>,
+    admin: Vec<String>,
     /// Name of the cluster [default: the only one that its admin API lists]
     #[arg(long, value_name = "NAME")]
-    cluster: Option<String>,
+    cluster: Vec<String>,
     /// File with a token that may create the tenant in the cluster
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
@@ -43,15 +44,27 @@ pub fn service_url(url: &str) -> Result<Address, ServiceUrlError> {
 }
 
 impl PulsarArgs {
-    /// Returns the `[pulsar]` section for the cluster at `service`, with the other keys of `source`.
-    pub fn section(&self, service: &Address, source: &cloud::Pulsar) -> Result<cloud::Pulsar, CliError> {
+    /// Returns a `[pulsar]` section for the cluster at each of `services`, with the other keys of `source`.
+    pub fn sections(&self, services: &[Address], source: &cloud::Pulsar) -> Result<Vec<cloud::Pulsar>, CliError> {
+        for (option, given) in [("--admin", self.admin.len()), ("--cluster", self.cluster.len())] {
+            if given != 0 && given != services.len() {
+                let clusters = pluralize(services.len(), "cluster");
+                return Err(CliError::usage(format!(
+                    "{option} is given {given} time(s) for {clusters}; give it once for each, in the same order"
+                )));
+            }
+        }
+        services.iter().enumerate().map(|(index, service)| self.section(index, service, source)).collect()
+    }
+
+    fn section(&self, index: usize, service: &Address, source: &cloud::Pulsar) -> Result<cloud::Pulsar, CliError> {
         let (scheme, port) = if service.tls { ("https", 8443) } else { ("http", 8080) };
         let usual = || format!("{scheme}://{}", Address { port, ..service.clone() }.authority());
         let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
         let mut target = cloud::Pulsar {
             service: service.to_string(),
-            admin: self.admin.clone().unwrap_or_else(usual),
-            clusters: self.cluster.iter().cloned().collect(),
+            admin: self.admin.get(index).cloned().unwrap_or_else(usual),
+            clusters: self.cluster.get(index).cloned().into_iter().collect(),
             token: None,
             token_file: self.token_file.as_ref().map(absolute),
             ca_file: self.ca_file.as_ref().map(absolute),

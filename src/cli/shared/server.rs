@@ -7,8 +7,8 @@ use super::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
 use super::server_certificate::Renewal;
 use super::terminal::print_warnings;
 use tidegate_broker::{RunningBroker, SharedPort};
-use tidegate_cloud::api;
 use tidegate_cloud::run::RunningCloud;
+use tidegate_cloud::{api, clusters};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
@@ -19,14 +19,20 @@ use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::provision::desired::ClusterEndpoint;
 use tidegate_pulsar::provision::{self, Progress, ProvisionPlan, Step};
 
-/// Runs `tidegate cloud` until shutdown is requested.
+/// Runs `tidegate cloud` until shutdown is requested. It restarts itself to change to another cluster.
 pub fn run(config: &CloudConfig) -> Result<(), CliError> {
     let listener = api::bind(&config.http).map_err(unavailable)?;
     Ok(run::run(async {
         let stop = StopSignals::listen()?;
+        let stop_during_restart = StopSignals::listen()?;
         let server = Server::start(config, listener).await?;
-        stop.requested(&server.tasks(), Service::ready(&server.cloud.tasks, server.cloud.status_line())).await;
-        exit_result(&server.tasks(), server.stop().await)
+        let tasks = server.tasks();
+        let is_restart = tokio::select! {
+            () = stop.requested(&tasks, Service::ready(&server.cloud.tasks, server.cloud.status_line())) => false,
+            () = server.cloud.clusters.moved() => true,
+        };
+        exit_result(&tasks, server.stop().await)?;
+        if is_restart && !stop_during_restart.has_arrived() { Err(run::restart()) } else { Ok(()) }
     })?)
 }
 
@@ -39,6 +45,7 @@ pub struct Server {
 impl Server {
     /// Starts the broker before the cloud side, whose first connections then succeed without a retry.
     pub async fn start(config: &CloudConfig, mut listener: api::Listener) -> Result<Self, AppError> {
+        let config = &Box::pin(clusters::place(config)).await.map_err(setup)?;
         let renewal = Renewal::at_start(config);
         // The cloud dates the tokens that the broker judges, so both must count on from the same time in 1970.
         let clock = Clock::system();

@@ -12,6 +12,11 @@ pub fn pluralize(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Returns the words that say which clusters have a change, such as " in east and west", or nothing without names.
+pub fn in_clusters(names: &[String]) -> String {
+    if names.is_empty() { String::new() } else { format!(" in {}", names.join(" and ")) }
+}
+
 /// Formats a value for a table, or "-" if there is none.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use super::engine::{Findings, Gateways};
 use super::message::to_whole_second;
 use crate::backup::BackupMonitor;
+use crate::clusters::ClusterMonitor;
 use crate::fleet::Control;
 use crate::history::History;
 use crate::store::compaction;
@@ -26,7 +27,8 @@ use tidegate_readings::rules::{Rule, When};
 
 const FORECAST_INTERVAL: Duration = Duration::from_secs(60);
 const SUMMARY_BYTES_MAX: usize = 500;
-/// Stand in for a sink's name in the alerts about history, the backup, and the reading of episodes.
+/// Stand in for a sink's name in the alerts about history, the backup, the clusters, and the reading of episodes.
+const CLUSTERS_AS_SINK: &str = "_clusters";
 const BACKUP_AS_SINK: &str = "_backup";
 const HISTORY_AS_SINK: &str = "_history";
 const EPISODES_AS_SINK: &str = "_episodes";
@@ -41,6 +43,7 @@ pub struct Conditions {
     followed_sink: String,
     disks: DiskForecasts,
     backup: BackupMonitor,
+    clusters: ClusterMonitor,
 }
 
 /// The state of the fleet and of the keeper at one check.
@@ -62,9 +65,15 @@ pub enum IntakeState {
 }
 
 impl Conditions {
-    pub fn new(config: &CloudConfig, control: Control, monitors: Arc<[LaneMonitor]>, backup: BackupMonitor) -> Self {
+    pub fn new(
+        config: &CloudConfig,
+        control: Control,
+        monitors: Arc<[LaneMonitor]>,
+        backup: BackupMonitor,
+        clusters: ClusterMonitor,
+    ) -> Self {
         let followed_sink = config.local_files().map(|sink| sink.name.clone()).unwrap_or_default();
-        Self { control, monitors, followed_sink, disks: DiskForecasts::new(config), backup }
+        Self { control, monitors, followed_sink, disks: DiskForecasts::new(config), backup, clusters }
     }
 
     /// Returns whether new episodes reach the files from which they are read.
@@ -148,6 +157,11 @@ impl Conditions {
             add_for_sink(&mut findings, rule, BACKUP_AS_SINK, &format!("the backup has stopped: {problem}"));
         } else if self.backup.is_starting() {
             findings.unknown.insert(BACKUP_AS_SINK.to_owned());
+        }
+        if let Some(problem) = self.clusters.problems().first() {
+            add_for_sink(&mut findings, rule, CLUSTERS_AS_SINK, &problem.text);
+        } else if self.clusters.is_unsettled() {
+            findings.unknown.insert(CLUSTERS_AS_SINK.to_owned());
         }
         match situation.intake {
             IntakeState::Starting => findings.unknown.extend([EPISODES_AS_SINK.to_owned()]),

@@ -10,7 +10,7 @@ use warp::reply::Response;
 use super::response::{Problem, Query, json_with_summary};
 use super::{ApiContext, is_unprovisioned, lane_exists};
 use crate::audit::{AuditAction, OTHERS, Summary, gateway_of};
-use crate::fleet::Topic;
+use crate::fleet::{RequestError, Topic};
 use crate::store::lane_monitor::{GatewayPattern, LaneMonitor, LaneStatus, blocking_problem};
 use tidegate_api::audit::{ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, StreamView, Totals};
 use tidegate_common::event::Timestamp;
@@ -61,7 +61,9 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let left_out = all.len().saturating_sub(limit.unwrap_or(STREAMS_MAX));
     all.truncate(limit.unwrap_or(STREAMS_MAX));
     let streams = all.into_iter().map(|(name, lane, summary)| stream_view(&name, lane, summary)).collect();
-    Ok(AuditResponse { sink: sink.to_owned(), totals, streams, streams_left_out: left_out, forged, problems })
+    let unheard = shared.control.unheard.list(|name| gateways.as_ref().is_none_or(|pattern| pattern.matches(name)));
+    let sink = sink.to_owned();
+    Ok(AuditResponse { sink, totals, streams, streams_left_out: left_out, forged, problems, unheard })
 }
 
 /// Returns the reasons why the audit of `monitors` is not current.
@@ -72,12 +74,20 @@ fn problems(shared: &ApiContext, monitors: &[&LaneMonitor]) -> Vec<String> {
     let mut problems: Vec<String> = lanes.filter_map(of_lane).collect();
     if let Some(problem) = shared.control.replica.problem_of(Topic::Reports) {
         problems.push(format!("the gateways' reports cannot be read: {problem}"));
+    } else if shared.control.senders.is_joinable() && shared.control.replica.is_starting() {
+        problems.push("the cloud is starting, and still reads the gateways' reports".to_owned());
     }
+    problems.extend(shared.clusters.delivery_problems().into_iter().map(|problem| problem.text));
     problems
 }
 
 /// Accepts the gaps of streams or closes them, and answers once the sink has stored that.
-pub async fn handle_action(shared: &ApiContext, action: AuditAction, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle_action(
+    shared: &ApiContext,
+    action: AuditAction,
+    body: &[u8],
+    by: &str,
+) -> Result<Response, Problem> {
     let ActionRequest { gateway, lane, sink, reason } =
         tidegate_common::json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request: {e}")))?;
     if reason.trim().is_empty() {
@@ -100,7 +110,9 @@ pub async fn handle_action(shared: &ApiContext, action: AuditAction, body: &[u8]
         streams += changed_streams;
         events = events.saturating_add(changed_events);
     }
-    if streams == 0 {
+    let pattern = GatewayPattern(gateway.clone());
+    let unheard = shared.control.unheard.accept(|name| pattern.matches(name), by).await.map_err(RequestError::from)?;
+    if streams == 0 && unheard == 0 {
         return Err(Problem::not_found(format!("no open stream of {gateway:?}; `tidegate audit` lists the streams")));
     }
     let lane = lane.map_or_else(|| "all lanes".to_owned(), |lane| format!("lane {lane}"));

@@ -8,7 +8,8 @@ use warp::reply::Response;
 
 use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary, typed};
-use super::{AuthorizedRequest, no_handler};
+use super::{ApiContext, AuthorizedRequest, no_handler};
+use crate::clusters::KeysCopies;
 use crate::fleet::state::is_gateway;
 use crate::fleet::state::rollout::GatewayName;
 use crate::fleet::views::gateway_filter::{GatewayFilter, GatewayStateFilter};
@@ -21,10 +22,10 @@ use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart};
 
-pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     match request.method {
-        "GET" => get(control, request).await,
-        _ => handle_change(control, request, body).await,
+        "GET" => get(&shared.control, request).await,
+        _ => handle_change(shared, request, body).await,
     }
 }
 
@@ -102,7 +103,8 @@ fn answer_text(parts: &[AnswerPart]) -> AnswerText {
     AnswerText { text: Some(String::from_utf8_lossy(&content).into_owned()), error }
 }
 
-async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    let control = &shared.control;
     let by = request.by;
     let status = |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK };
     match (request.method, request.path) {
@@ -149,20 +151,21 @@ async fn handle_change(control: &Control, request: &AuthorizedRequest<'_>, body:
         }
         (_, ["gateways", gateway, action @ ..]) => {
             let gateway = GatewayName::from(valid_gateway_name(gateway)?);
-            Box::pin(change_gateway(control, &gateway, action, body, by)).await
+            Box::pin(change_gateway(shared, &gateway, action, body, by)).await
         }
         _ => Err(no_handler(request)),
     }
 }
 
 async fn change_gateway(
-    control: &Control,
+    shared: &ApiContext,
     gateway: &GatewayName,
     action: &[&str],
     body: &[u8],
     by: &str,
 ) -> Result<Response, Problem> {
-    let changed = match action {
+    let control = &shared.control;
+    let mut changed = match action {
         ["approve"] => control.gateways.approve(gateway, &parse_json(body)?, by).await?,
         ["revoke"] => control.gateways.revoke(gateway, by).await?,
         ["replace"] => control.gateways.replace(gateway, &parse_json(body)?, by).await?,
@@ -170,6 +173,11 @@ async fn change_gateway(
         [] => control.gateways.remove(gateway, by).await?,
         _ => return Err(Problem::not_found("unknown action")),
     };
+    if matches!(action, [] | ["revoke" | "replace"]) {
+        let KeysCopies { clusters, warnings } = shared.clusters.confirm_keys().await;
+        changed.clusters = clusters;
+        changed.warnings.extend(warnings);
+    }
     // These requests hold only names, and their responses may hold a token.
     let mut given: serde_json::Map<_, _> = serde_json::from_slice(body).unwrap_or_default();
     given.retain(|_, value| !value.is_null());

@@ -7,8 +7,8 @@ use warp::reply::Response;
 
 use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
-use super::{AuthorizedRequest, no_handler};
-use crate::fleet::Control;
+use super::{ApiContext, AuthorizedRequest, no_handler};
+use crate::clusters::KeysCopies;
 use crate::fleet::joining::JoinError;
 use tidegate_api::List;
 use tidegate_api::members::TokenView;
@@ -16,11 +16,12 @@ use tidegate_common::observe::limit::Limit;
 use tidegate_fleet::join::{JoinRefusal, JoinReply};
 
 pub async fn handle(
-    control: &Control,
+    shared: &ApiContext,
     request: &AuthorizedRequest<'_>,
     from: IpAddr,
     body: &[u8],
 ) -> Result<Response, Problem> {
+    let control = &shared.control;
     match (request.method, request.path) {
         ("GET", ["join"]) => {
             let known = request.query.get("bundle").unwrap_or_default();
@@ -45,7 +46,11 @@ pub async fn handle(
             let with_gateways = request.query.get("gateways").map_or(Ok(false), str::parse);
             let with_gateways =
                 with_gateways.map_err(|_| Problem::bad_request("the parameter gateways must be true or false"))?;
-            Ok(json(StatusCode::OK, &control.tokens.revoke(id, with_gateways, request.by).await?))
+            let mut revocation = control.tokens.revoke(id, with_gateways, request.by).await?;
+            let KeysCopies { clusters, warnings } = shared.clusters.confirm_keys().await;
+            revocation.clusters = clusters;
+            revocation.warnings.extend(warnings);
+            Ok(json(StatusCode::OK, &revocation))
         }
         ("GET", ["unknown-keys"]) => Ok(json(StatusCode::OK, &control.approvals.unknown_keys())),
         _ => Err(no_handler(request)),

@@ -36,6 +36,7 @@ use self::routes::{BodyKind, Route};
 use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::audit::AuditAction;
 use crate::backup::BackupMonitor;
+use crate::clusters::ClusterMonitor;
 use crate::export::Exports;
 use crate::fleet::Control;
 use crate::keeper::Keeper;
@@ -102,6 +103,7 @@ pub(super) struct ApiContext {
     pub live: LiveStream,
     pub keeper: Keeper,
     pub backup: BackupMonitor,
+    pub clusters: ClusterMonitor,
     pub exports: Exports,
     pub metrics: Metrics,
     /// Task group for connections and for requests that change state.
@@ -396,10 +398,10 @@ async fn dispatch<B: Buf>(
     };
     match authorized.path {
         ["models" | "in-use", ..] => Box::pin(models::handle(&shared.control, authorized, &body.bytes)).await,
-        ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes).await,
-        ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes).await,
+        ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes, authorized.by).await,
+        ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes, authorized.by).await,
         ["join" | "join-tokens" | "unknown-keys", ..] => {
-            Box::pin(join::handle(&shared.control, authorized, request.peer.from, &body.bytes)).await
+            Box::pin(join::handle(shared, authorized, request.peer.from, &body.bytes)).await
         }
         ["alerts", "rules" | "receivers" | "dry-run"] => Box::pin(rules::handle(shared, authorized, &body.bytes)).await,
         ["devices" | "series" | "events" | "export" | "exports" | "alerts", ..] => {
@@ -410,7 +412,7 @@ async fn dispatch<B: Buf>(
         ["erasures"] => Box::pin(erasures::handle(shared, authorized, &body.bytes)).await,
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
-            Box::pin(fleet::handle(&shared.control, authorized, &body.bytes)).await
+            Box::pin(fleet::handle(shared, authorized, &body.bytes)).await
         }
         _ => get(shared, request, authorized),
     }
@@ -457,9 +459,10 @@ fn status(shared: &ApiContext) -> Status {
         listeners: shared.live.listeners(),
         lanes,
         control: shared.control.views.status(),
-        problems: shared.problems.borrow().clone(),
+        problems: [shared.problems.borrow().clone(), shared.clusters.problems()].concat(),
         refused: refusals::summaries(),
         backup: shared.backup.status(),
+        clusters: shared.clusters.status(),
     }
 }
 

@@ -51,7 +51,7 @@ impl OperatorLog {
     /// Starts the background tasks that write the operator log to its Pulsar topic and read it back. They run until
     /// `tasks` stops.
     pub fn start(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
-        let cluster = Cluster::of(&config.pulsar)?;
+        let cluster = Cluster::of_fleet(config)?;
         let topic = names::operator_log_topic(&config.pulsar.tenant);
         let stop = tasks.stopping();
         let (writer, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), stop.clone());

@@ -15,7 +15,7 @@ use super::BackupError;
 use super::pieces::{PIECE_BYTES, PieceWriter};
 use super::snapshot::TopicCopy;
 use crate::store::checkpoint::fingerprint;
-use crate::topics::{Cluster, MirrorWriter, Start, TopicRange};
+use crate::topics::{Cluster, MirrorWriter, Start, TopicRange, replicate_to};
 use tidegate_config::cloud::Pulsar;
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::names::{self, Shard};
@@ -38,16 +38,7 @@ pub fn copy_all(
     let tenant = &pulsar.tenant;
     let mut copies = BTreeMap::new();
     // A topic comes before those that it refers to, so that those have all that it needs.
-    let ordered = [
-        names::snapshots_topic(tenant),
-        names::rollouts_topic(tenant),
-        names::catalog_topic(tenant),
-        names::documents_topic(tenant),
-        names::descriptions_topic(tenant),
-        names::keys_topic(tenant),
-        names::operator_log_topic(tenant),
-    ];
-    for topic in ordered {
+    for topic in names::fleet_topics(tenant) {
         let copy = copy(&cluster, runtime, &topic, before.get(&topic), writer)?;
         copies.insert(topic, copy);
     }
@@ -138,6 +129,7 @@ pub fn restore(
             PRODUCER.clone_into(&mut entry.metadata.producer_name);
             entry.metadata.sequence_id = number;
             entry.metadata.highest_sequence_id = None;
+            entry.metadata.replicate_to = replicate_to(topic);
             if let Some(mirror) = &mut mirror {
                 runtime.block_on(mirror.write(&entry))?;
             }

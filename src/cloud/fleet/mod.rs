@@ -26,8 +26,7 @@
 //! only after reading it back. A process may crash at any point, and the next one resumes from the log. The control
 //! plane is not on the data path: without its topics, the cloud still stores and streams events.
 //!
-//! All processes of a tenant must use the same Pulsar cluster. A log that is written in two clusters and replicated has
-//! two different orders.
+//! With several Pulsar clusters, these topics are written in only one. The module `clusters` chooses it.
 //!
 //! Architecture invariants:
 //! - The cloud holds only controller keys. It can choose among signed documents, but never create one.
@@ -49,6 +48,7 @@ use std::sync::Arc;
 use self::joining::approval::KeyApprovals;
 use self::joining::gateway_changes::GatewayChanges;
 use self::joining::permissions::Permissions;
+use self::joining::restores::UnheardGateways;
 use self::joining::tokens::JoinTokens;
 use self::joining::{JoinSecrets, Joining, tag_secrets};
 use self::models::Models;
@@ -86,6 +86,8 @@ pub struct Control {
     pub(crate) tokens: Arc<JoinTokens>,
     pub(crate) approvals: Arc<KeyApprovals>,
     pub(crate) gateways: Arc<GatewayChanges>,
+    pub(crate) unheard: Arc<UnheardGateways>,
+    keys: Arc<topics::KeysTopic>,
     pub(crate) documents: Arc<DocumentUploads>,
     pub(crate) rollouts: Arc<RolloutRequests>,
     pub(crate) requests: Arc<GatewayRequests>,
@@ -107,10 +109,7 @@ impl Control {
         metrics: &Metrics,
     ) -> Result<Self, SetupError> {
         let controller_key = config.control.controller_key.as_deref().map(topics::read_controller_key).transpose()?;
-        if let Some(path) = &config.control.policy {
-            // Fail at the start if the policy is invalid. Each check reads the file again.
-            document_checks::read_policy(path).map_err(|error| SetupError::Policy(error.into()))?;
-        }
+        check_policy(config)?;
         let secrets = JoinSecrets::read(config)?.map(Arc::new);
         let inputs = TopicInputs {
             controller_key,
@@ -158,6 +157,8 @@ impl Control {
         tasks.spawn_contained("control metrics", gauges.run(stop.clone()));
         let views = Arc::new(Views::new(&topics, election, permissions.clone()));
         tasks.spawn_contained("control problems", views.clone().watch_problems(stop.clone()));
+        let unheard = Arc::new(UnheardGateways::new(&topics));
+        tasks.spawn_contained("control restores", unheard.clone().run(stop.clone()));
         let models = Models::start(tasks, config, &topics, metrics);
 
         Ok(Self {
@@ -167,6 +168,8 @@ impl Control {
             tokens: Arc::new(JoinTokens::new(&topics, secrets.clone(), permissions.clone())),
             gateways: Arc::new(GatewayChanges::new(&topics, secrets, permissions, approvals.clone(), lanes)),
             approvals,
+            unheard,
+            keys: topics.keys.clone(),
             documents: Arc::new(DocumentUploads::new(&topics, checks.clone())),
             rollouts: Arc::new(RolloutRequests::new(&topics, checks)),
             requests,
@@ -179,10 +182,23 @@ impl Control {
         })
     }
 
+    /// Has the permissions in all clusters compared with the keys topic, and corrected.
+    pub(crate) fn reconcile_permissions(&self) {
+        self.keys.cleanups_due.notify_one();
+    }
+
     /// Returns the function with which the embedded broker says that a gateway has subscribed to a topic (`true`), or
     /// has lost its connection (`false`).
     pub fn connection_observer(&self) -> impl Fn(&str, bool) + Send + Sync + use<> {
         let replica = self.replica.clone();
         move |topic, is_connected| replica.record_connection(topic, is_connected)
     }
+}
+
+/// Fails at the start if the policy is invalid. Each check of a document reads the file again.
+fn check_policy(config: &CloudConfig) -> Result<(), SetupError> {
+    if let Some(path) = &config.control.policy {
+        document_checks::read_policy(path).map_err(|error| SetupError::Policy(error.into()))?;
+    }
+    Ok(())
 }

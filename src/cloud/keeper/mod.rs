@@ -17,6 +17,7 @@ use self::relay::Relay;
 use self::services::Services;
 use crate::alerts::Conditions;
 use crate::backup::BackupMonitor;
+use crate::clusters::ClusterMonitor;
 use crate::fleet::Control;
 use crate::history::History;
 use crate::store::erasure::Erasures;
@@ -70,6 +71,7 @@ impl Keeper {
         control: Control,
         monitors: Arc<[LaneMonitor]>,
         backup: BackupMonitor,
+        clusters: ClusterMonitor,
         clock: Clock,
     ) -> Result<Self, TopicError> {
         let relay = Relay::new(tasks, config, &clock)?;
@@ -91,7 +93,7 @@ impl Keeper {
                 sink_dir: sink.dir.clone(),
                 first_lane: first_lane.clone(),
                 descriptions: control.descriptions.clone(),
-                conditions: Conditions::new(config, control, monitors.clone(), backup),
+                conditions: Conditions::new(config, control, monitors.clone(), backup, clusters),
                 stopping: tasks.stopping().clone(),
             };
             tasks.spawn_contained("history", candidate.run());

@@ -212,7 +212,7 @@ impl ReplayTask {
         position: EntryId,
         entry: Result<Payload, EntryError>,
     ) -> Result<u64, ReplayError> {
-        if entry.as_ref().is_ok_and(|entry| !is_in_time_range(plan, entry)) {
+        if entry.as_ref().is_ok_and(|entry| !is_in_time_range(plan, entry) || unpack::is_probe(entry)) {
             // A skipped entry does not count against the rate limit.
             return Ok(0);
         }

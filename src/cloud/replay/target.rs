@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pulsar::message::proto::{KeyValue, MessageMetadata, ProducerAccessMode};
+use pulsar::message::proto::{KeyValue, MessageMetadata};
 use tidegate_pulsar::wire::Payload;
 use tokio::sync::mpsc;
 
@@ -164,7 +164,7 @@ impl Copier {
             writer.wait_until_confirmed().await?;
         }
         let topic = if partitions == 0 { self.topic.clone() } else { names::partition(&self.topic, index) };
-        let writer = PipelinedWriter::open(&self.cluster, &topic, ProducerAccessMode::Shared).await?;
+        let writer = PipelinedWriter::open(&self.cluster, &topic).await?;
         self.has_opened = true;
         Ok(writer)
     }

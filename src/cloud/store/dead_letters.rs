@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
-use pulsar::message::proto::{KeyValue, ProducerAccessMode};
+use pulsar::message::proto::KeyValue;
 use tokio::sync::mpsc;
 
 use super::senders::ForgeryReason;
@@ -73,7 +73,7 @@ async fn copy(
     first: Vec<Payload>,
     queued: &mut mpsc::Receiver<Vec<Payload>>,
 ) -> Result<(), TopicError> {
-    let mut writer = PipelinedWriter::open(cluster, topic, ProducerAccessMode::Shared).await?;
+    let mut writer = PipelinedWriter::open(cluster, topic).await?;
     let mut next = Some(first);
     while let Some(messages) = next {
         for message in messages {

@@ -567,6 +567,10 @@ impl PartitionConsumer {
     /// Adds the messages of an entry to the chunk. An unreadable entry is logged and skipped, because endless
     /// redelivery would block the lane.
     fn unpack_entry(&mut self, entry: EntryId, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
+        if payload.as_ref().is_ok_and(unpack::is_probe) {
+            gathered.empty = Some(entry);
+            return;
+        }
         let mut at = Position::new(entry, 0, payload.as_ref().map_or(0, fingerprint));
         let Some(payload) = payload.map(|payload| self.joiner.join(entry, payload)).transpose() else {
             gathered.empty = Some(entry);

@@ -107,7 +107,7 @@ impl Proof {
 impl Senders {
     pub fn new(config: &CloudConfig, clock: Clock) -> Result<Self, TopicError> {
         Ok(Self(Arc::new(Inner {
-            cluster: Cluster::of(&config.pulsar)?,
+            cluster: Cluster::of_fleet(config)?,
             clock,
             retention_ms: config.pulsar.retention.as_millis().try_into().unwrap_or(u64::MAX),
             keys_topic: names::keys_topic(&config.pulsar.tenant),

@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use pulsar::message::proto::ServerError;
 use serde::{Deserialize, Serialize};
 
 use super::{Cluster, EntryId, TopicError, UNNAMED, newest};
 use tidegate_pulsar::names;
-use tidegate_pulsar::wire::LinkError;
 
 /// Number of partitions whose end is requested at the same time. Each takes a connection.
 const CONCURRENT_MAX: usize = 16;
@@ -16,7 +14,7 @@ const CONCURRENT_MAX: usize = 16;
 /// The end of some topics at one moment. Positions are used because a producer can forge publish times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
-    /// The address of the cluster that the positions belong to.
+    /// The identity of the cluster that the positions belong to.
     cluster: String,
     /// Time of the cut, in Unix milliseconds.
     at_ms: u64,
@@ -32,7 +30,7 @@ impl Cut {
         for topic in topics {
             let count = match cluster.partitions(topic).await {
                 // A lane that is not provisioned yet has no entries.
-                Err(TopicError::Link(LinkError::Refused { code: ServerError::TopicNotFound, .. })) => 0,
+                Err(error) if error.is_missing_topic() => 0,
                 count => count?,
             };
             partitions.extend((0..count).map(|index| names::partition(topic, index)));
@@ -42,7 +40,7 @@ impl Cut {
             Ok::<_, TopicError>(end.map(|end| (partition, (end.ledger, end.entry))))
         };
         let ends: Vec<_> = stream::iter(partitions).map(end_of).buffer_unordered(CONCURRENT_MAX).try_collect().await?;
-        Ok(Self { cluster: cluster.address(), at_ms, ends: ends.into_iter().flatten().collect() })
+        Ok(Self { cluster: cluster.identity(), at_ms, ends: ends.into_iter().flatten().collect() })
     }
 
     /// Returns whether an entry of `partition` was written before the cut.
@@ -57,7 +55,7 @@ impl Cut {
         published_ms: u64,
         retained_since_ms: u64,
     ) -> bool {
-        if self.cluster == cluster.address() {
+        if self.cluster == cluster.identity() {
             self.ends.get(partition).is_some_and(|end| (position.ledger, position.entry) <= *end)
         } else {
             published_ms <= self.at_ms && retained_since_ms <= self.at_ms

@@ -151,7 +151,7 @@ impl FanoutWriter {
             SendError::Refused(e.into())
         })?;
         let sequence = last.map_or(1, |last| last + 1);
-        let sent = self.put(&channel, producer_id, sequence, message, is_due).await;
+        let sent = self.put(&channel, topic, producer_id, sequence, message, is_due).await;
         // Wait for the close, because the next producer on this topic has the same name.
         let _ = channel.request(|id| close_producer(producer_id, id)).await;
         opened.id = None;
@@ -161,6 +161,7 @@ impl FanoutWriter {
     async fn put(
         &self,
         channel: &MultiplexedConnection,
+        topic: &str,
         producer_id: u64,
         sequence: u64,
         message: &OutgoingMessage,
@@ -172,7 +173,7 @@ impl FanoutWriter {
         }
         let sender = Sender { producer_id, name: &self.0.name, publish_time_ms: self.0.clock.unix_ms_or_zero() };
         let mut frames = BytesMut::new();
-        append(&mut frames, sender, sequence, message);
+        append(&mut frames, sender, sequence, topic, message);
         if !is_due() {
             return Err(SendError::Stale.into());
         }

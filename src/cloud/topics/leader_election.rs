@@ -1,6 +1,6 @@
-//! Elects a leader: the process that is the exclusive producer of a topic, for as long as its connection lasts.
+//! Elects a leader: the process that is the only producer of a topic, for as long as its connection lasts.
 //!
-//! With `ProducerAccessMode::Exclusive` (Pulsar ≥ 2.8), the broker rejects a second producer until the first one's
+//! All candidates use the same producer name, so the broker rejects a second one until the first one's
 //! connection ends. That is immediate after `kill -9`. If the machine disappears, the broker's keep-alive detects it
 //! within a minute.
 //!
@@ -10,12 +10,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pulsar::message::proto::ProducerAccessMode;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::topic::{Cluster, TopicError};
-use super::writer::open_producer;
+use super::writer::{Access, open_producer};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_pulsar::wire::connection::SILENCE_MAX;
@@ -92,7 +91,7 @@ impl LeaderElection {
         on_elected: &(impl Fn(LeaderLease) + Send),
         backoff: &mut Backoff,
     ) -> Result<(), TopicError> {
-        let (mut connection, _) = open_producer(&self.cluster, &self.topic, ProducerAccessMode::Exclusive).await?;
+        let mut connection = open_producer(&self.cluster, &self.topic, Access::Sole).await?.connection;
         let received = |connection: &Connection| Instant::from_std(connection.last_received());
         let last_received = Arc::new(Mutex::new(received(&connection)));
         backoff.reset();

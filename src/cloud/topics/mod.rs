@@ -32,5 +32,6 @@ pub use reader::{
     Bookmark, Entry, Start, TopicEvent, UNNAMED, failover, fetch, listen, tail, tail_after, unacknowledged,
 };
 pub use topic::{Cluster, RawEntry, TopicError};
-pub use topic_range::{TopicRange, entry_at, newest, read_all, read_from};
-pub use writer::{WriteError, Writer};
+pub use topic_range::{TopicRange, entry_at, last_entry, newest, read_all, read_from};
+pub use unpack::is_probe;
+pub use writer::{WriteError, Writer, replicate_to};

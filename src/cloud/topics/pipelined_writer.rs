@@ -1,19 +1,18 @@
-//! Writes many messages to one topic, with several in flight, normally as the exclusive producer.
+//! Writes many messages to one topic, with several in flight, optionally as its only writer.
 //!
-//! With exclusive access, as in the leader election, the broker rejects other producers until this connection ends. The
-//! next producer then finds a prefix without gaps, because the broker stores a producer's messages in order and none
-//! after a failed one.
+//! The broker then rejects other such writers until this connection ends. The next one finds a prefix without gaps,
+//! because the broker stores a producer's messages in order and none after a failed one.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use pulsar::message::proto::{MessageMetadata, ProducerAccessMode};
+use pulsar::message::proto::MessageMetadata;
 
 use super::topic::{Cluster, TopicError};
-use super::writer::{OutgoingMessage, PRODUCER, append, append_like, open_producer, receipt};
-use tidegate_pulsar::wire::Connection;
+use super::writer::{Access, OpenProducer, OutgoingMessage, PRODUCER, append, append_like, open_producer, receipt};
 use tidegate_pulsar::wire::frame::Sender;
+use tidegate_pulsar::wire::{Connection, Frame};
 
 /// Maximum number of messages in flight. At 256 KiB each, they fill a gigabit link with a 30 ms round trip.
 const WINDOW: usize = 16;
@@ -33,11 +32,31 @@ pub struct PipelinedWriter {
 }
 
 impl PipelinedWriter {
-    /// Opens a Pulsar producer. Exclusive access fails if the topic already has a producer (see
-    /// [`TopicError::is_taken`]).
-    pub async fn open(cluster: &Cluster, topic: &str, mode: ProducerAccessMode) -> Result<Self, TopicError> {
-        let (connection, name) = open_producer(cluster, topic, mode).await?;
-        Ok(Self { connection, topic: topic.to_owned(), name, next: 0, in_flight: VecDeque::new() })
+    pub async fn open(cluster: &Cluster, topic: &str) -> Result<Self, TopicError> {
+        Self::with_access(cluster, topic, Access::Shared).await
+    }
+
+    /// Fails while another writer has opened the topic in this way (see [`TopicError::is_taken`]).
+    pub async fn open_alone(cluster: &Cluster, topic: &str) -> Result<Self, TopicError> {
+        Self::with_access(cluster, topic, Access::Sole).await
+    }
+
+    async fn with_access(cluster: &Cluster, topic: &str, access: Access) -> Result<Self, TopicError> {
+        let OpenProducer { connection, name, next } = open_producer(cluster, topic, access).await?;
+        Ok(Self { connection, topic: topic.to_owned(), name, next, in_flight: VecDeque::new() })
+    }
+
+    /// Keeps an idle writer's connection alive, and returns once the producer is closed.
+    pub async fn lost(&mut self) -> TopicError {
+        loop {
+            match self.connection.next().await {
+                Ok(Some(Frame::Command(command))) if command.close_producer.is_some() => {
+                    return TopicError::Closed { topic: self.topic.clone() };
+                }
+                Ok(_) => {}
+                Err(error) => return error.into(),
+            }
+        }
     }
 
     /// Returns the broker's maximum message size, in bytes.
@@ -47,24 +66,24 @@ impl PipelinedWriter {
 
     /// Sends a message, waiting first if the window is full. Discard the writer after an error or a cancellation.
     pub async fn write(&mut self, publish_time_ms: u64, message: &OutgoingMessage) -> Result<(), TopicError> {
-        self.send(publish_time_ms, |out, sender, sequence_id| append(out, sender, sequence_id, message)).await
+        self.send(publish_time_ms, |out, sender, id, topic| append(out, sender, id, topic, message)).await
     }
 
     /// Like [`Self::write`], but copies the key, properties and event time from an existing message.
     pub async fn copy(&mut self, publish_time_ms: u64, like: &MessageMetadata, data: &[u8]) -> Result<(), TopicError> {
-        self.send(publish_time_ms, |out, sender, sequence_id| append_like(out, sender, sequence_id, like, data)).await
+        self.send(publish_time_ms, |out, sender, id, topic| append_like(out, sender, id, topic, like, data)).await
     }
 
     async fn send(
         &mut self,
         publish_time_ms: u64,
-        append: impl FnOnce(&mut BytesMut, Sender<'_>, u64),
+        append: impl FnOnce(&mut BytesMut, Sender<'_>, u64, &str),
     ) -> Result<(), TopicError> {
         while self.in_flight.len() >= WINDOW {
             self.receipt().await?;
         }
         let sender = Sender { producer_id: PRODUCER, name: &self.name, publish_time_ms };
-        append(self.connection.output(), sender, self.next);
+        append(self.connection.output(), sender, self.next, &self.topic);
         self.connection.flush().await?;
         self.in_flight.push_back(self.next);
         self.next += 1;

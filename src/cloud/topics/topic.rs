@@ -6,8 +6,10 @@ use std::time::Duration;
 use pulsar::message::proto::MessageIdData;
 
 use super::entry_id::EntryId;
-use tidegate_config::cloud;
+use tidegate_config::CloudConfig;
+use tidegate_config::cloud::{self, ControlPlane};
 use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::names;
 use tidegate_pulsar::wire::{self, Address, Connection, Connector, Entry, EntryError, LinkError, Payload, Pool};
 
 /// Time limit for connecting to one broker address.
@@ -15,7 +17,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The address of the Pulsar cluster and the credentials for it.
 #[derive(Clone, Debug)]
-pub struct Cluster(wire::Cluster);
+pub struct Cluster {
+    brokers: wire::Cluster,
+    control_plane: ControlPlane,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum TopicError {
@@ -38,13 +43,21 @@ pub enum TopicError {
     Silent { topic: String, seconds: u64 },
     #[error("the broker closed topic {topic}, which was moved to another broker, unloaded or deleted")]
     Closed { topic: String },
+    /// The cluster has only a copy of the fleet's topics.
+    #[error("{0}")]
+    ReadOnly(String),
 }
 
 impl TopicError {
-    /// Returns whether an exclusive producer was rejected because the topic already has a producer.
+    /// Returns whether a producer that must be alone was rejected, because the topic has one.
     pub fn is_taken(&self) -> bool {
         use pulsar::message::proto::ServerError as E;
         matches!(self, Self::Link(LinkError::Refused { code: E::ProducerFenced | E::ProducerBusy, .. }))
+    }
+
+    pub fn is_missing_topic(&self) -> bool {
+        use pulsar::message::proto::ServerError as E;
+        matches!(self, Self::Link(LinkError::Refused { code: E::TopicNotFound, .. }))
     }
 
     /// Returns whether the topic's policies or permissions deny the request, so that retrying is pointless.
@@ -67,22 +80,46 @@ impl Cluster {
             connect_timeout: CONNECT_TIMEOUT,
             ..Default::default()
         };
-        Ok(Self(wire::Cluster { connector, service: (Address::parse(&pulsar.service)?, None) }))
+        let brokers = wire::Cluster { connector, service: (Address::parse(&pulsar.service)?, None) };
+        Ok(Self { brokers, control_plane: ControlPlane::default() })
     }
 
-    /// Returns the `host:port` of `pulsar.service`.
-    pub(super) fn address(&self) -> String {
-        self.0.service.0.authority()
+    /// Like [`Self::of`], for a process that uses the fleet's topics. It writes to them only in the control cluster.
+    pub fn of_fleet(config: &CloudConfig) -> Result<Self, TopicError> {
+        Ok(Self { control_plane: config.control_plane.clone(), ..Self::of(&config.pulsar)? })
+    }
+
+    /// Returns the term of the control plane, which is 0 if that has never moved.
+    pub fn term(&self) -> u64 {
+        self.control_plane.term
+    }
+
+    /// Fails if `topic` is only a copy in this cluster.
+    pub fn check_writable(&self, topic: &str) -> Result<(), TopicError> {
+        match &self.control_plane.refusal {
+            Some(refusal) if names::is_fleet_topic(topic) => Err(TopicError::ReadOnly(refusal.clone())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a name for the positions in this cluster's topics. In another term, the address may lead to a cluster
+    /// that was built again.
+    pub(super) fn identity(&self) -> String {
+        let address = self.brokers.service.0.authority();
+        match self.term() {
+            0 => address,
+            term => format!("{address} in term {term}"),
+        }
     }
 
     /// Returns the underlying cluster, for callers that look up topics and connect themselves.
     pub(super) fn brokers(&self) -> &wire::Cluster {
-        &self.0
+        &self.brokers
     }
 
     /// Connects to the broker that owns `topic`. Fails if the topic is partitioned.
     pub async fn connect_to(&self, topic: &str) -> Result<Connection, TopicError> {
-        let mut pool = Pool::new(&self.0);
+        let mut pool = Pool::new(&self.brokers);
         match pool.partitions(topic).await? {
             0 => Ok(pool.broker_of(topic).await?),
             partitions => Err(TopicError::Partitioned { topic: topic.to_owned(), partitions }),
@@ -91,7 +128,7 @@ impl Cluster {
 
     /// Returns the partition count of `topic`, or 0 if it is not partitioned or does not exist.
     pub async fn partitions(&self, topic: &str) -> Result<u32, TopicError> {
-        Ok(Pool::new(&self.0).partitions(topic).await?)
+        Ok(Pool::new(&self.brokers).partitions(topic).await?)
     }
 }
 
@@ -140,7 +177,6 @@ impl ChecksumHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_config::CloudConfig;
 
     #[tokio::test]
     async fn topic_connection_error_names_the_missing_ca_file() {

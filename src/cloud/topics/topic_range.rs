@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::entry_id::EntryId;
-use super::reader::{Entry, EntryReader, SILENT_MAX, Start};
+use super::reader::{Entry, EntryReader, SILENT_MAX, Start, UNNAMED};
 use super::topic::{Cluster, RawEntry, TopicError};
 use tidegate_pulsar::wire::Payload;
 
@@ -17,7 +17,7 @@ const PERMITS: u32 = 1000;
 
 /// Returns the position of the newest entry of `topic`, or `None` if the topic is empty.
 ///
-/// Returns [`UNNAMED`](super::UNNAMED) if the broker cannot report the position.
+/// Returns [`UNNAMED`] if the broker cannot report the position.
 pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<EntryId>, TopicError> {
     Ok(TopicRange::open(cluster, topic, Start::At(EntryId { ledger: 0, entry: 0 })).await?.end)
 }
@@ -29,6 +29,12 @@ pub async fn entry_at(cluster: &Cluster, topic: &str, position: EntryId) -> Resu
         Some((found, payload)) if found == position => Ok(payload.ok()),
         _ => Ok(None),
     }
+}
+
+/// Returns the newest entry of `topic` and its position, or `None` if the topic is empty or that entry is unreadable.
+pub async fn last_entry(cluster: &Cluster, topic: &str) -> Result<Option<(EntryId, Payload)>, TopicError> {
+    let Some(position) = newest(cluster, topic).await?.filter(|end| *end != UNNAMED) else { return Ok(None) };
+    Ok(entry_at(cluster, topic, position).await?.map(|entry| (position, entry)))
 }
 
 /// Calls `take` for each message currently in `topic`, stopping early if it returns `Break`. Prefetches up to `permits`
@@ -71,7 +77,7 @@ pub struct TopicRange {
     entries: EntryReader,
     last: Option<EntryId>,
     /// Position of the topic's last entry when this reader was opened. Holds the placeholder
-    /// [`UNNAMED`](super::UNNAMED) if the broker could not report it.
+    /// [`UNNAMED`] if the broker could not report it.
     pub end: Option<EntryId>,
 }
 

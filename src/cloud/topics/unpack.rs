@@ -1,6 +1,7 @@
 //! Unpacks topic entries, such as compressed batches, within the limits of the cloud mode. [pure]
 
 use pulsar::message::proto::{CompressionType, MessageMetadata};
+use tidegate_pulsar::names;
 use tidegate_pulsar::wire::entry::Limits;
 use tidegate_pulsar::wire::{EntryError, Payload};
 
@@ -13,6 +14,11 @@ pub const LIMITS: Limits = Limits { bytes: 64 << 20, messages: 100_000, metadata
 /// Unpacks an entry. Encrypted entries and single chunks of larger messages are returned unchanged.
 pub fn messages(entry: Payload) -> Result<Vec<Payload>, EntryError> {
     if entry.is_opaque() { Ok(vec![entry]) } else { decompress_snappy(entry)?.messages(&LIMITS) }
+}
+
+/// Returns whether `entry` only tests the replication between clusters, and is no event.
+pub fn is_probe(entry: &Payload) -> bool {
+    entry.data.is_empty() && entry.metadata.properties.iter().any(|property| property.key == names::PROBE)
 }
 
 /// Decompresses an entry in Snappy's raw format, and returns any other entry unchanged.

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::topic::{Cluster, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
+use tidegate_pulsar::names;
 use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::requests::{last_sequence, producer};
@@ -24,6 +25,12 @@ const RECEIPT_MAX: Duration = Duration::from_secs(15);
 
 /// Producer ID of the single producer on each connection.
 pub(super) const PRODUCER: u64 = 1;
+
+/// Its messages are never replicated, so the name can be the same in all clusters.
+const SOLE_PRODUCER: &str = "cloud.sole";
+
+/// The value of `replicate_to` that keeps a message in its cluster, as `disableReplication` does in Pulsar's clients.
+const LOCAL_CLUSTER: &str = "__local__";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
@@ -81,13 +88,25 @@ struct WriterTask {
     cluster: Cluster,
     topic: String,
     clock: Clock,
-    open: Option<OpenTopicWriter>,
+    open: Option<OpenProducer>,
 }
 
-struct OpenTopicWriter {
-    connection: Connection,
-    name: String,
-    next: u64,
+pub(super) struct OpenProducer {
+    pub connection: Connection,
+    pub name: String,
+    /// The next sequence ID.
+    pub next: u64,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Access {
+    /// The producer has a new random name. So it has no sequence IDs that Pulsar's deduplication would remember, in any
+    /// cluster.
+    Shared,
+    /// The producer has the name [`SOLE_PRODUCER`], and the broker admits each name once.
+    ///
+    /// Pulsar's access mode `Exclusive` cannot be used, because it fails while another cluster's replicator is connected.
+    Sole,
 }
 
 impl WriterTask {
@@ -109,16 +128,14 @@ impl WriterTask {
         let mut open = match self.open.take() {
             Some(open) => open,
             None => {
-                let opened = open_producer(&self.cluster, &topic, ProducerAccessMode::Shared).await;
-                let (connection, name) =
-                    opened.map_err(|e| WriteError::NotStored { topic: topic.clone(), reason: e.to_string() })?;
-                OpenTopicWriter { connection, name, next: 0 }
+                let opened = open_producer(&self.cluster, &topic, Access::Shared).await;
+                opened.map_err(|e| WriteError::NotStored { topic: topic.clone(), reason: e.to_string() })?
             }
         };
         let sender = Sender { producer_id: PRODUCER, name: &open.name, publish_time_ms: self.clock.unix_ms_or_zero() };
         let sequence = open.next;
         open.next += 1;
-        append(open.connection.output(), sender, sequence, message);
+        append(open.connection.output(), sender, sequence, &topic, message);
         let unknown = |e: TopicError| WriteError::Unknown { topic: topic.clone(), reason: e.to_string() };
         let outcome = receipt(&mut open.connection, &topic, Some(sequence), RECEIPT_MAX).await.map_err(unknown);
         if outcome.is_ok() {
@@ -128,20 +145,23 @@ impl WriterTask {
     }
 }
 
-/// Connects to the broker and creates a producer. Returns the connection and the producer's name.
-///
-/// Each call picks a new name. Sequence IDs restart at 0, so Pulsar's deduplication would silently drop messages sent
-/// under an old name.
-pub(super) async fn open_producer(
-    cluster: &Cluster,
-    topic: &str,
-    mode: ProducerAccessMode,
-) -> Result<(Connection, String), TopicError> {
+/// Connects to the broker and creates a producer.
+pub(super) async fn open_producer(cluster: &Cluster, topic: &str, access: Access) -> Result<OpenProducer, TopicError> {
+    cluster.check_writable(topic)?;
     let mut connection = cluster.connect_to(topic).await?;
-    let name = format!("cloud.{}", random::hex16());
-    let opened = connection.request("opening the producer", |id| producer(topic, PRODUCER, id, &name, mode)).await?;
-    last_sequence(&connection.broker, topic, opened)?;
-    Ok((connection, name))
+    let name = match access {
+        Access::Shared => format!("cloud.{}", random::hex16()),
+        Access::Sole => SOLE_PRODUCER.to_owned(),
+    };
+    let request = |id| producer(topic, PRODUCER, id, &name, ProducerAccessMode::Shared);
+    let opened = connection.request("opening the producer", request).await?;
+    let next = last_sequence(&connection.broker, topic, opened)?.unwrap_or(0) + 1;
+    Ok(OpenProducer { connection, name, next })
+}
+
+/// Returns the value of `replicate_to` for a message in `topic`.
+pub fn replicate_to(topic: &str) -> Vec<String> {
+    if names::is_fleet_topic(topic) { vec![LOCAL_CLUSTER.to_owned()] } else { Vec::new() }
 }
 
 /// Waits up to `limit` for the receipt of message `sequence`, or for any receipt if that is `None`.
@@ -171,8 +191,8 @@ pub(super) async fn receipt(
 }
 
 /// Keeps an idle connection alive, and drops it if it is lost.
-async fn idle(open: &mut Option<OpenTopicWriter>) {
-    let Some(OpenTopicWriter { connection, .. }) = open else { return std::future::pending().await };
+async fn idle(open: &mut Option<OpenProducer>) {
+    let Some(OpenProducer { connection, .. }) = open else { return std::future::pending().await };
     let is_closed = match connection.next().await {
         Ok(Some(Frame::Command(command))) => command.close_producer.is_some(),
         Ok(_) => false,
@@ -184,20 +204,27 @@ async fn idle(open: &mut Option<OpenTopicWriter>) {
 }
 
 /// Appends the send frame for `message`.
-pub fn append(out: &mut BytesMut, sender: Sender<'_>, sequence_id: u64, message: &OutgoingMessage) {
+pub fn append(out: &mut BytesMut, sender: Sender<'_>, sequence_id: u64, topic: &str, message: &OutgoingMessage) {
     let properties = message.properties.iter();
     let like = MessageMetadata {
         partition_key: Some(message.key.clone()),
         properties: properties.map(|(key, value)| KeyValue { key: (*key).to_owned(), value: value.clone() }).collect(),
         ..MessageMetadata::default()
     };
-    append_like(out, sender, sequence_id, &like, &message.payload);
+    append_like(out, sender, sequence_id, topic, &like, &message.payload);
 }
 
 /// Appends a send frame with the key, properties and event time copied from `like`.
 ///
 /// Chunked and encrypted entries were not unpacked, so they also keep the metadata that a consumer needs to do that.
-pub fn append_like(out: &mut BytesMut, sender: Sender<'_>, sequence_id: u64, like: &MessageMetadata, data: &[u8]) {
+pub fn append_like(
+    out: &mut BytesMut,
+    sender: Sender<'_>,
+    sequence_id: u64,
+    topic: &str,
+    like: &MessageMetadata,
+    data: &[u8],
+) {
     let producer_id = sender.producer_id;
     let mut metadata = MessageMetadata {
         partition_key: like.partition_key.clone(),
@@ -206,6 +233,7 @@ pub fn append_like(out: &mut BytesMut, sender: Sender<'_>, sequence_id: u64, lik
         properties: like.properties.clone(),
         event_time: like.event_time,
         null_value: like.null_value,
+        replicate_to: replicate_to(topic),
         ..sender.metadata(sequence_id)
     };
     if like.num_chunks_from_msg() > 1 || !like.encryption_keys.is_empty() {

@@ -105,16 +105,27 @@ section! {
 
 section! {
     /// `[[cluster]]`: the addresses of one Pulsar cluster. For geo-replication, add one table for each name in
-    /// `pulsar.clusters`.
+    /// `pulsar.clusters`. The cluster of `pulsar.service` has the control plane until `tidegate broker promote` moves
+    /// it. See docs/how-to/disasters.md.
     "cluster" => Cluster {
         /// Name of the cluster as configured in Pulsar.
         name: String = String::new(), key(PULSAR_NAME).required().example("\"east\"");
-        /// Service URL under which the other clusters reach this cluster. With a private CA, their brokers need
-        /// `brokerClientTrustCertsFilePath` in broker.conf.
+        /// Service URL under which the cloud, the gateways and the other clusters reach this cluster. With a private CA,
+        /// their brokers need `brokerClientTrustCertsFilePath` in broker.conf.
         service: String = String::new(), key(SERVICE_URL).required().example("\"pulsar://east.example:6650\"");
         /// URL of this cluster's admin API.
         admin: String = String::new(), key(ADMIN_URL).required().example("\"http://east.example:8080\"");
     }
+}
+
+/// Where the control plane is, as a process with several clusters has found it at its start.
+#[derive(Clone, Debug, Default)]
+pub struct ControlPlane {
+    /// Starts at 0, and increases whenever the control plane moves to another cluster.
+    pub term: u64,
+    pub cluster: String,
+    /// Set if the cluster in `[pulsar]` is not in control: the reason why the fleet cannot be changed, and the remedy.
+    pub refusal: Option<String>,
 }
 
 impl Cluster {

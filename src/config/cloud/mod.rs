@@ -11,7 +11,7 @@ pub(crate) mod sinks;
 use std::path::PathBuf;
 
 pub use self::backup::Backup;
-pub use self::broker::{Broker, Cluster, Pulsar};
+pub use self::broker::{Broker, Cluster, ControlPlane, Pulsar};
 pub use self::data_dir::Cloud;
 use self::history::History;
 pub use self::sections::{Control, Http, Join, Lane, Models, Trace};
@@ -42,6 +42,8 @@ pub struct CloudConfig {
     pub broker: Broker,
     /// The addresses of all clusters that replicate the topics. Empty if there is only one cluster.
     pub clusters: Vec<Cluster>,
+    /// No key sets this.
+    pub control_plane: ControlPlane,
     pub http: Http,
     /// TLS settings of the operator API. If a certificate is set, the API serves only HTTPS.
     pub tls: Tls,
@@ -66,6 +68,7 @@ impl Default for CloudConfig {
             is_embedded: false,
             broker: Broker::default(),
             clusters: Vec::new(),
+            control_plane: ControlPlane::default(),
             http: Http::default(),
             tls: Tls::default(),
             lanes: vec![Lane::default()],
@@ -97,6 +100,7 @@ impl CloudConfig {
             is_embedded: false,
             broker: reader.section(),
             clusters: reader.tables(),
+            control_plane: ControlPlane::default(),
             http: reader.section(),
             tls: reader.section(),
             lanes: or_default(reader.tables(), default.lanes),

@@ -290,12 +290,16 @@ fn ignore_missing(result: Result<(), AdminError>) -> Result<(), AdminError> {
     }
 }
 
-/// Returns one configuration per cluster, so that a caller need not wait for all of them.
-///
-/// The first is for the cloud's own: the one with `pulsar.service` or `pulsar.admin`, or else the first `[[cluster]]`.
-pub fn split_by_cluster(config: &CloudConfig) -> Vec<CloudConfig> {
+/// Returns the `[[cluster]]` tables. The first is the one with `pulsar.service` or `pulsar.admin`, if there is one.
+pub fn own_cluster_first(config: &CloudConfig) -> Vec<ClusterEndpoint> {
     let mut clusters = config.clusters.clone();
     clusters.sort_by_key(|cluster| (cluster.service != config.pulsar.service, cluster.admin != config.pulsar.admin));
+    clusters
+}
+
+/// Returns one configuration per cluster, so that a caller need not wait for all of them. The cloud's own is the first.
+pub fn split_by_cluster(config: &CloudConfig) -> Vec<CloudConfig> {
+    let clusters = own_cluster_first(config);
     let only = |cluster: ClusterEndpoint| {
         let mut config = config.clone();
         config.pulsar.clusters = vec![cluster.name.clone()];

@@ -373,7 +373,7 @@ impl<'a> Planner<'a> {
             for (other, backlog) in stuck {
                 self.warn(format!(
                     "{backlog} events of {name} wait for {other}, and replication is not connected: check that the \
-                     brokers of {} reach {other}'s service URL",
+                     brokers of {} reach {other}'s service URL, trust its CA and have a token for it",
                     here.name
                 ));
             }

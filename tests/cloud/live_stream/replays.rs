@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pulsar::message::proto::ProducerAccessMode;
 use serde_json::{Value, json};
 
 use super::subscribers::{site, stream_of};
@@ -183,7 +182,7 @@ async fn replay_finds_all_events_in_time_range_despite_gateways_with_wrong_clock
     let cluster = Cluster::of(&config_for(&broker, "clocks").pulsar).unwrap();
     broker.admin("PUT", "persistent/clocks/telemetry/mixed", "");
     let topic = "persistent://clocks/telemetry/mixed";
-    let mut writer = PipelinedWriter::open(&cluster, topic, ProducerAccessMode::Shared).await.unwrap();
+    let mut writer = PipelinedWriter::open(&cluster, topic).await.unwrap();
     // Gateways with a wrong clock deliver their backlog between the events of a healthy one.
     let now = Clock::system().unix_ms_or_zero();
     for (published_ms, events) in [(now, 100), (now - HOUR_MS, 5400), (now, 50), (now + HOUR_MS, 5100), (now, 50)] {

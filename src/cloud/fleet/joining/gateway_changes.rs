@@ -299,5 +299,5 @@ impl GatewayChanges {
 }
 
 fn gateway_change(gateway: &GatewayName, warnings: Vec<String>) -> GatewayChange {
-    GatewayChange { gateway: gateway.to_string(), token: None, warnings }
+    GatewayChange { gateway: gateway.to_string(), token: None, clusters: Vec::new(), warnings }
 }

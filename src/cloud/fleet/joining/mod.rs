@@ -15,6 +15,7 @@ pub(crate) mod gateway_changes;
 mod metrics;
 pub(super) mod permissions;
 mod rate_limits;
+pub mod restores;
 pub mod seal;
 mod secrets;
 pub(super) mod tag_secrets;

@@ -90,11 +90,11 @@ impl JoinTokens {
             self.replica.with(|state| state.members.of_token(&token)).iter().map(GatewayName::to_string).collect();
         if !with_gateways {
             self.keys.change(by, Change::TokenRevoked(token)).await?;
-            return Ok(TokenRevocation { gateways, warnings: Vec::new() });
+            return Ok(TokenRevocation { gateways, clusters: Vec::new(), warnings: Vec::new() });
         }
         // The cut is the current end of the lanes. The gateways' events before it stay valid.
         self.keys.change(by, Change::GatewaysRevoked { token, cut: self.keys.cut().await? }).await?;
-        Ok(TokenRevocation { gateways, warnings: self.permissions.wait_for_cleanup().await })
+        Ok(TokenRevocation { gateways, clusters: Vec::new(), warnings: self.permissions.wait_for_cleanup().await })
     }
 
     fn token(&self, id: &str) -> Result<Token, RequestError> {

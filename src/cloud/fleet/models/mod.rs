@@ -67,10 +67,13 @@ impl Models {
         let catalog = Arc::new(CatalogTopic::new(start_writer("model catalog writer", catalog_topic.clone())));
         let publisher = Arc::new(Publisher::new(control, catalog.clone(), config, metrics));
         let results = start_writer("model update results", names::results_topic(&replica.tenant));
-        let updates = updates::run(publisher.clone(), config.pulsar.subscription.clone(), results, stop.clone());
-        tasks.spawn_contained("model updates", updates);
-        let retirer = PackRetirer::new(control, catalog.clone(), config.pulsar.clone());
-        tasks.spawn_contained("model packs", retirer.run(stop.clone()));
+        // In a standby, updates wait for the control plane.
+        if config.control_plane.refusal.is_none() {
+            let updates = updates::run(publisher.clone(), config.pulsar.subscription.clone(), results, stop.clone());
+            tasks.spawn_contained("model updates", updates);
+            let retirer = PackRetirer::new(control, catalog.clone(), config.pulsar.clone());
+            tasks.spawn_contained("model packs", retirer.run(stop.clone()));
+        }
         let on_event = {
             let catalog = catalog.clone();
             move |event| catalog.handle(event)

@@ -10,7 +10,6 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use pulsar::message::proto::ProducerAccessMode;
 use tokio::sync::mpsc;
 
 use super::catalog::{CatalogEventKind, CatalogRejection, Event, Pack, Version};
@@ -211,7 +210,7 @@ impl Publisher {
     ) -> Result<Pack, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
         let topic = names::pack_topic(&self.replica.tenant, name.as_str(), *version);
-        let opened = PipelinedWriter::open(&self.replica.cluster, &topic, ProducerAccessMode::Exclusive).await;
+        let opened = PipelinedWriter::open_alone(&self.replica.cluster, &topic).await;
         let mut writer = opened.map_err(|e| if e.is_taken() { PublishError::Busy } else { e.into() })?;
         let PartialPack { next, bytes, base_ms, layout: stored_layout, .. } =
             self.partial_pack(signed, chunked, &new_layout, &topic).await?;
@@ -257,7 +256,7 @@ impl Publisher {
         })
     }
 
-    /// Reads the messages that an interrupted publication left in the version's topic. The caller is the exclusive
+    /// Reads the messages that an interrupted publication left in the version's topic. The caller is the only
     /// producer, so the topic cannot grow meanwhile.
     async fn partial_pack(
         &self,

@@ -240,6 +240,13 @@ impl ControlState {
             || self.members.get(gateway).is_some_and(Gateway::is_listed)
     }
 
+    /// Returns whether the machine that had the name before a restore has reported its progress since.
+    pub fn has_returned(&self, gateway: &GatewayName) -> bool {
+        let machine = self.members.unheard().get(gateway);
+        machine.is_some_and(|machine| self.members.key(gateway) == Some(&machine.key))
+            && self.fleet.get(gateway).is_some_and(|reported| reported.health.is_some())
+    }
+
     /// Returns the gateways in `audience` that have reported.
     pub fn audience(&self, audience: &Audience) -> impl Iterator<Item = &GatewayName> {
         self.fleet

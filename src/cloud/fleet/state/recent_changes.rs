@@ -244,30 +244,8 @@ impl LogEntry {
     }
 
     fn describe(&mut self, event: &EventKind) {
-        let (kind, rollout) = match event {
-            EventKind::Begun { .. } => ("begun", None),
-            EventKind::Claimed => ("claimed", None),
-            EventKind::Created { rollout, .. } => ("created", Some(rollout)),
-            EventKind::Enrolled { rollout, .. } => ("enrolled", Some(rollout)),
-            EventKind::Started { rollout } => ("started", Some(rollout)),
-            EventKind::Advanced { rollout, .. } => ("advanced", Some(rollout)),
-            EventKind::Approved { rollout, .. } => ("approved", Some(rollout)),
-            EventKind::Passed { rollout, .. } => ("passed", Some(rollout)),
-            EventKind::Paused { rollout, .. } => ("paused", Some(rollout)),
-            EventKind::Resumed { rollout } => ("resumed", Some(rollout)),
-            EventKind::Retired { rollout, .. } => ("retired", Some(rollout)),
-            EventKind::Soaking { rollout } => ("soaking", Some(rollout)),
-            EventKind::Aborted { rollout, .. } => ("aborted", Some(rollout)),
-            EventKind::Completed { rollout } => ("completed", Some(rollout)),
-            EventKind::Reported { .. } => ("reported", None),
-            EventKind::Absent { rollout, .. } => ("absent", Some(rollout)),
-            EventKind::Departed { .. } => ("departed", None),
-            EventKind::Assigned { .. } => ("assigned", None),
-            EventKind::Labeled { .. } => ("labeled", None),
-            EventKind::ModelAssigned { .. } => ("assigned-model", None),
-        };
-        self.what = Cow::Borrowed(kind);
-        self.rollout = rollout.cloned();
+        self.what = Cow::Borrowed(event.name());
+        self.rollout = event.rollout().cloned();
         match event {
             EventKind::Created { target, model: None, reason, .. } => {
                 self.target = *target;

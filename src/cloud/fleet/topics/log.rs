@@ -21,12 +21,16 @@ impl RolloutLog {
 
     /// Appends an event, and waits until it has been read back. The inner error says why it had no effect.
     ///
-    /// If the log is empty, [`EventKind::Begun`] is appended first.
+    /// If the log is empty, [`EventKind::Begun`] is appended first, and in a new term [`EventKind::Moved`].
     pub async fn append(&self, event: Event) -> Result<Result<(), EventRejection>, AppendError> {
         if self.replica.with(|state| state.rollouts.index()) == 0 {
             // If two processes race here, the log rejects the second of these events.
             let what = EventKind::Begun { id: random::hex16() };
             self.write(&Event { at_ms: event.at_ms, by: event.by.clone(), what }).await?;
+        }
+        let term = self.replica.cluster.term();
+        if self.replica.with(|state| state.rollouts.moved_in()) != term {
+            self.write(&Event { at_ms: event.at_ms, by: event.by.clone(), what: EventKind::Moved { term } }).await?;
         }
         Ok(self.write(&event).await?.result)
     }

@@ -69,7 +69,7 @@ impl Replica {
     pub(super) fn new(config: &CloudConfig, clock: Clock) -> Result<Self, TopicError> {
         let timeline = Timeline { started_ms: clock.unix_ms_or_zero(), clock_steps: ClockSteps::new(clock.clone()) };
         Ok(Self {
-            cluster: Cluster::of(&config.pulsar)?,
+            cluster: Cluster::of_fleet(config)?,
             tenant: config.pulsar.tenant.clone(),
             clock,
             present_ms: millis(config.control.present_for()),

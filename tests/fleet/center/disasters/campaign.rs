@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{BackedUpSite, QUICK_RETURN, post_next};
+use super::{BackedUpSite, QUICK_RETURN, SetGuard, post_next};
 use crate::support::gateway::Gateway;
 use crate::support::random::Random;
 use crate::support::size;
@@ -100,12 +100,4 @@ fn destroy_under_load(plant: &mut BackedUpSite, random: &mut Random) {
         acknowledged
     });
     plant.acknowledged.extend(acknowledged);
-}
-
-struct SetGuard<'f>(&'f AtomicBool);
-
-impl Drop for SetGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }

@@ -2,12 +2,13 @@
 
 mod backups;
 mod campaign;
+mod regions;
 mod restores;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -124,4 +125,13 @@ fn post_next(url: &str) -> Option<u64> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let event = NEXT.fetch_add(1, Ordering::Relaxed);
     (post(url, "sensor", None, &json!({ "event": event }).to_string()) == Some(202)).then_some(event)
+}
+
+/// Sets the flag when dropped.
+struct SetGuard<'f>(&'f AtomicBool);
+
+impl Drop for SetGuard<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }

@@ -1,9 +1,13 @@
 //! Restores from a backup that lacks the last changes.
 
+use std::time::Duration;
+
 use serde_json::json;
 
-use super::BackedUpSite;
+use super::{BackedUpSite, QUICK_RETURN};
 use crate::cloud::history::now_ms;
+use crate::support::gateway::Gateway;
+use crate::support::running_time::RunningTime;
 
 const NEW_EPOCH: &str = "tidegate keys rotate controller";
 const OF_FLEET: &str = "[http]\nmax_batch = 7\n";
@@ -32,6 +36,61 @@ fn restarted_gateway_sends_the_events_that_an_old_backup_lacks() {
     plant.site.gateways[0].stop();
     plant.restore();
     plant.wait_complete();
+}
+
+#[test]
+fn backup_that_is_three_days_old_loses_no_event() {
+    let mut time = RunningTime::build();
+    let mut plant = BackedUpSite::start(1);
+    plant.site.server.env.extend(time.env());
+    plant.site.gateways[0].env.extend(time.env());
+    plant.post(0, 10);
+    plant.wait_complete();
+    plant.lose_server_with(|plant| {
+        for _day in 0..3 {
+            plant.post(0, 40);
+            plant.wait_complete();
+            plant.site.gateways[0].stop();
+            plant.site.server.stop();
+            time.skip(Duration::from_secs(86_400));
+            plant.site.server.restart();
+            plant.site.gateways[0].start_again();
+        }
+    });
+    plant.wait_complete();
+    assert_eq!(plant.acknowledged.len(), 130);
+    plant.site.ok("audit");
+}
+
+#[test]
+fn audit_names_the_machine_whose_later_events_a_restore_has_lost() {
+    let mut plant = BackedUpSite::start(2);
+    plant.post(0, 5);
+    plant.wait_complete();
+    plant.lose_server_with(|plant| {
+        plant.post(0, 310);
+        plant.wait_complete();
+        plant.site.gateways[0].stop();
+        let token = plant.site.ok("gateways replace gw-0");
+        let builder = Gateway::builder().name("gw-0").hardware("second-board").join(token.trim());
+        plant.site.gateways[0] = builder.sections(QUICK_RETURN).start();
+        plant.site.gateways[0].wait_joined();
+    });
+    let site = &mut plant.site;
+    site.wait_returned("gw-1");
+    site.wait_gateway("gw-0", |gateway| gateway["claimed_by"].is_string());
+    site.ok("gateways approve gw-0");
+    // The replacement knows nothing of those events.
+    site.gateways[0].kill_and_restart();
+    site.wait_returned("gw-0");
+    let said = site.fails("audit", 1, "has not reported since the server was restored");
+    assert!(said.contains("gw-0, after") && !said.contains("gw-1, after"), "{said}");
+
+    site.ok("audit gw-0 --accept --reason replaced");
+    site.gateways[1].stop();
+    site.server.stop();
+    site.server.restart();
+    site.ok("audit");
 }
 
 #[test]

@@ -49,6 +49,8 @@ impl Members {
             | Change::MachineSeen { .. }
             | Change::GenerationBegun { .. }
             | Change::TagSecretTaken { .. }
+            | Change::Restored { .. }
+            | Change::Accounted { .. }
             | Change::CleanedUp(_) => Ok(()),
             Change::TokenCreated(spec) => self.check_token(spec, at_ms),
             Change::Joined(join) => self.check_join(join, at_ms),

@@ -78,8 +78,16 @@ pub struct Members {
     generations: Vec<Generation>,
     /// The number of names that have joined each shard.
     shards: BTreeMap<Shard, usize>,
+    unheard: BTreeMap<GatewayName, UnheardMachine>,
     /// The effects of the record that is being applied.
     effects: Effects,
+}
+
+/// The machine that had a name at the time of a backup, and has not reported since that was restored.
+#[derive(Debug)]
+pub struct UnheardMachine {
+    pub key: PublicKey,
+    pub backup_ms: u64,
 }
 
 /// The names that a record has changed.
@@ -122,12 +130,28 @@ impl Members {
             }
             Change::GenerationBegun { generation, cut } => self.begin_generation(generation, cut),
             Change::TagSecretTaken { key, generation, cut } => self.end_replaced_tag_secrets(&key, &generation, cut),
+            Change::Restored { backup_ms } => {
+                for (name, gateway) in self.gateways.iter().filter(|(_, gateway)| gateway.standing == Standing::Joined)
+                {
+                    let Some(key) = gateway.key().cloned() else { continue };
+                    self.unheard.entry(name.clone()).or_insert(UnheardMachine { key, backup_ms });
+                }
+            }
+            Change::Accounted { gateways } => {
+                for name in &gateways {
+                    self.unheard.remove(name);
+                }
+            }
         }
         Ok(std::mem::take(&mut self.effects))
     }
 
     pub fn get(&self, gateway: &GatewayName) -> Option<&Gateway> {
         self.gateways.get(gateway)
+    }
+
+    pub fn unheard(&self) -> &BTreeMap<GatewayName, UnheardMachine> {
+        &self.unheard
     }
 
     /// Returns the key that is registered under the name.

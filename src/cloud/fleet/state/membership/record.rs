@@ -95,6 +95,15 @@ pub enum Change {
         generation: String,
         cut: Cut,
     },
+    /// The server was restored from a backup of this time, in Unix milliseconds. What each gateway has sent since then
+    /// is unknown until it reports.
+    Restored {
+        backup_ms: u64,
+    },
+    /// These gateways have reported since a restore, or an operator no longer waits for that.
+    Accounted {
+        gateways: Vec<GatewayName>,
+    },
 }
 
 /// The tag secrets that the cloud gives out under one join secret and one key for broker tokens.

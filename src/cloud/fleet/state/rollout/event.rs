@@ -152,6 +152,8 @@ pub struct GatewayVerdict {
 pub enum EventKind {
     /// Starts the log and gives it an ID. Valid only as the first event.
     Begun { id: String },
+    /// The log continues in another cluster, in this term of the control plane. Its numbers jump ahead.
+    Moved { term: u64 },
     /// The cloud process that wrote this event claims leadership.
     Claimed,
     /// Creates a rollout without starting it.
@@ -255,6 +257,53 @@ pub enum InvalidEventError {
 }
 
 impl EventKind {
+    /// Returns the word for this kind in the API and in messages.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Begun { .. } => "begun",
+            Self::Moved { .. } => "moved",
+            Self::Claimed => "claimed",
+            Self::Created { .. } => "created",
+            Self::Enrolled { .. } => "enrolled",
+            Self::Started { .. } => "started",
+            Self::Advanced { .. } => "advanced",
+            Self::Approved { .. } => "approved",
+            Self::Passed { .. } => "passed",
+            Self::Paused { .. } => "paused",
+            Self::Resumed { .. } => "resumed",
+            Self::Retired { .. } => "retired",
+            Self::Soaking { .. } => "soaking",
+            Self::Aborted { .. } => "aborted",
+            Self::Completed { .. } => "completed",
+            Self::Reported { .. } => "reported",
+            Self::Absent { .. } => "absent",
+            Self::Departed { .. } => "departed",
+            Self::Assigned { .. } => "assigned",
+            Self::Labeled { .. } => "labeled",
+            Self::ModelAssigned { .. } => "assigned-model",
+        }
+    }
+
+    /// Returns the rollout that the event concerns, if any.
+    pub fn rollout(&self) -> Option<&RolloutId> {
+        match self {
+            Self::Created { rollout, .. }
+            | Self::Enrolled { rollout, .. }
+            | Self::Started { rollout, .. }
+            | Self::Advanced { rollout, .. }
+            | Self::Approved { rollout, .. }
+            | Self::Passed { rollout, .. }
+            | Self::Paused { rollout, .. }
+            | Self::Resumed { rollout, .. }
+            | Self::Retired { rollout, .. }
+            | Self::Soaking { rollout, .. }
+            | Self::Aborted { rollout, .. }
+            | Self::Completed { rollout, .. }
+            | Self::Absent { rollout, .. } => Some(rollout),
+            _ => None,
+        }
+    }
+
     /// Checks the event against its limits. Every reader rejects an event that fails this check.
     pub fn check(&self) -> Result<(), InvalidEventError> {
         match self {

@@ -14,7 +14,8 @@ use super::gateway::{AssignmentCause, Gateway, GatewayTarget};
 use super::query::TargetSlot;
 use super::waves::{Rollout, RolloutTarget};
 use super::{
-    ACTIVE_MAX, DRAFTS_MAX, GATEWAYS_MAX, MEMBERS_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, STANDING_MAX, Stack, UnixMs,
+    ACTIVE_MAX, DRAFTS_MAX, GATEWAYS_MAX, MEMBERS_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, STANDING_MAX, Stack, TERM_NUMBERS,
+    UnixMs,
 };
 use tidegate_api::rollouts::Stage;
 use tidegate_config::layers::Labels;
@@ -29,6 +30,9 @@ pub struct Rollouts {
     pub(super) index: u64,
     /// The ID recorded in the first event of the rollout log, or `None` if that event is missing.
     pub(super) log: Option<String>,
+    /// The term of the control plane in which the log was last continued.
+    #[serde(default)]
+    moved_in: u64,
     /// Time of the latest event, on its author's clock.
     at_ms: UnixMs,
     /// The term of the current leader, or 0 before the first.
@@ -70,6 +74,7 @@ impl Rollouts {
     fn dispatch(&mut self, event: &Event) -> Result<Vec<GatewayName>, EventRejection> {
         match &event.what {
             EventKind::Begun { id } => self.start_log(id),
+            EventKind::Moved { term } => Ok(self.move_to(*term)),
             EventKind::Claimed => Ok(self.claim(event)),
             EventKind::Created { .. } => self.create(&event.what, event.at_ms),
             EventKind::Enrolled { rollout, gateways } => self.enroll(rollout, gateways),
@@ -110,11 +115,11 @@ impl Rollouts {
     fn check_author(&self, event: &Event) -> Result<(), EventRejection> {
         use EventKind::{
             Aborted, Absent, Advanced, Approved, Assigned, Begun, Claimed, Completed, Created, Departed, Enrolled,
-            Labeled, ModelAssigned, Passed, Paused, Reported, Resumed, Retired, Soaking, Started,
+            Labeled, ModelAssigned, Moved, Passed, Paused, Reported, Resumed, Retired, Soaking, Started,
         };
         match (&event.by, &event.what) {
             // These events are valid from any author, leader or not.
-            (_, Begun { .. } | Reported { .. } | Enrolled { .. } | Labeled { .. } | Departed { .. }) => Ok(()),
+            (_, Begun { .. } | Moved { .. } | Reported { .. } | Enrolled { .. } | Labeled { .. } | Departed { .. }) => Ok(()),
             (Author::Controller { epoch, .. }, Claimed) if *epoch > self.epoch => Ok(()),
             (Author::Controller { epoch, name }, _) if *epoch != self.epoch || *name != self.leader => {
                 Err(EventRejection::Fenced {
@@ -158,6 +163,20 @@ impl Rollouts {
         }
         self.log = Some(id.to_owned());
         Ok(Vec::new())
+    }
+
+    /// Returns the term of the control plane in which the log was last continued.
+    pub fn moved_in(&self) -> u64 {
+        self.moved_in
+    }
+
+    fn move_to(&mut self, term: u64) -> Vec<GatewayName> {
+        if term != self.moved_in {
+            self.moved_in = term;
+            // A log that was restored into new clusters has higher numbers than its term gives it.
+            self.index = term.max(self.index / TERM_NUMBERS + 1).saturating_mul(TERM_NUMBERS);
+        }
+        Vec::new()
     }
 
     fn is_from_leader(&self, event: &Event) -> bool {

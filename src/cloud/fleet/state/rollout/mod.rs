@@ -33,6 +33,9 @@
 //! that event (a trimmed one) is used as it is, with a warning at startup. A new epoch in the trust
 //! bundle makes gateways accept the new numbers (see `AssignmentNumber`).
 //!
+//! **A moved log.** A standby's copy may lack the last events. When it takes over, [`EventKind::Moved`] raises the index
+//! above all numbers of earlier terms. So no number is used twice, and a gateway rejects what the former cluster sends.
+//!
 //! **Fencing.** [`EventKind::Claimed`] takes leadership with a higher term (`epoch`). From then on, decisions of other
 //! controllers are rejected. Reports and operator requests need no leader.
 //!
@@ -145,6 +148,9 @@ pub const GROUPS_MAX: usize = 64;
 
 /// Maximum length of the reason text in an event, in bytes.
 pub const REASON_BYTES_MAX: usize = 720;
+
+/// Number of log indexes that each term of the control plane has. At four events per second, they last eight years.
+pub const TERM_NUMBERS: u64 = 1_000_000_000;
 
 /// Number of failure reasons that each rollout keeps for operators.
 pub const FAILURES_KEPT: usize = 100;

@@ -66,6 +66,20 @@ fn report(state: &mut Rollouts, now: u64, most: usize, verdict: Verdict) {
 }
 
 #[test]
+fn assignment_of_a_new_term_has_a_higher_number_than_any_of_earlier_terms() {
+    let mut state = Rollouts::default();
+    let mut number_after = |term| {
+        operator(&mut state, EventKind::Moved { term }).unwrap();
+        operator(&mut state, EventKind::Assigned { gateways: vec!["press-7".into()], target: Default::default() })
+            .unwrap();
+        state.assignment(&"press-7".into()).unwrap().number
+    };
+    // The last term is that of new clusters, into which the log was restored.
+    let numbers = [0, 1, 1, 3, 0].map(&mut number_after);
+    assert_eq!(numbers, [2, 1_000_000_001, 1_000_000_003, 3_000_000_001, 4_000_000_001]);
+}
+
+#[test]
 fn rollout_advances_after_enough_successes_and_soak_time() {
     let mut state = draft(200, RolloutPlan::default());
     let mut sizes = vec![start(&mut state)];

@@ -1,0 +1,190 @@
+//! Proves that Pulsar replicates from one cluster to another, and finds the messages that wait for that.
+//!
+//! "Connected, backlog 0" proves nothing. Pulsar 4.0.7 deduplicates replicated messages by their position in the source,
+//! for each topic. A cluster that was rebuilt or restored starts low again, and is ignored without a trace. So the
+//! *probes* go through the lanes' own partitions.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Deserialize;
+use tokio::time::sleep;
+
+use super::sites::{Site, admin_path};
+use crate::topics::{self, EntryId, OutgoingMessage, TopicError, TopicRange};
+use tidegate_common::sys::random;
+use tidegate_pulsar::admin::{Change, Verb, encode};
+use tidegate_pulsar::admin_error::AdminError;
+use tidegate_pulsar::names;
+use tidegate_pulsar::provision::observe::Replicator;
+
+/// Number of topics that are probed at the same time. Each takes a connection.
+const CONCURRENT_MAX: usize = 16;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Time after which a probe that has left its cluster, and has not arrived, counts as dropped.
+const DROPPED_AFTER: Duration = Duration::from_secs(4);
+
+/// Time limit for a change of the deduplication to reach all partitions.
+const POLICY_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// What [`prove`] may do.
+#[derive(Clone, Copy)]
+pub struct Proof {
+    /// Time limit for the probes. After an outage, a replicator waits for up to a minute before it connects again.
+    pub wait: Duration,
+    /// Whether a cluster that ignores the other one is cured.
+    pub cures: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicationError {
+    #[error(transparent)]
+    Topic(#[from] TopicError),
+    #[error(transparent)]
+    Admin(#[from] AdminError),
+    #[error("cluster {0} lacks the topics of the lanes; run \"tidegate broker provision\"")]
+    Unprovisioned(String),
+    #[error(
+        "{to} drops the messages of {from} in {topic}, as after {from} was built again or restored; run \"tidegate \
+         broker provision\", and check that the namespace is replicated and has no TTL"
+    )]
+    Dropped { from: String, to: String, topic: String },
+    #[error(
+        "the brokers of {from} cannot connect to {to} for {topic}; their log says why, so check there the service URL \
+         of {to}, brokerClientTrustCertsFilePath and the brokers' own token"
+    )]
+    Disconnected { from: String, to: String, topic: String },
+    #[error("{backlog} messages of {topic} wait in {from} for {to}; try again when replication has caught up")]
+    Behind { from: String, to: String, topic: String, backlog: i64 },
+    #[error("cluster {0} has not applied a change of the deduplication; run \"tidegate broker provision\" again")]
+    PolicyNotApplied(String),
+}
+
+/// The part of a topic's statistics that concerns replication.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct TopicStats {
+    replication: BTreeMap<String, Replicator>,
+    deduplication_status: String,
+}
+
+/// Sends a probe through each partition of each lane, and through the namespaces of reports and inboxes, and waits
+/// until all have arrived in `to`. Returns whether `to` had to be cured.
+pub async fn prove(from: &Site, to: &Site, proof: Proof) -> Result<bool, ReplicationError> {
+    let partitions = partitions_of(from).await?;
+    match probe_all(from, to, &partitions, proof.wait).await {
+        Err(ReplicationError::Dropped { .. }) if proof.cures => {
+            // Gateways may send an event twice meanwhile, which the sinks store once.
+            let switched_off = set_deduplication(to, &partitions, false).await;
+            set_deduplication(to, &partitions, true).await.and(switched_off)?;
+            probe_all(from, to, &partitions, proof.wait).await.map(|()| true)
+        }
+        probed => probed.map(|()| false),
+    }
+}
+
+/// Returns the number of lanes' messages that wait in `from` for a connection to the cluster `to`.
+pub async fn stuck_messages(from: &Site, to: &str) -> Result<i64, ReplicationError> {
+    let mut stuck = 0;
+    for partition in partitions_of(from).await? {
+        let replicator = stats(from, &partition).await?.replication.remove(to).unwrap_or_default();
+        if !replicator.connected {
+            stuck += replicator.backlog;
+        }
+    }
+    Ok(stuck)
+}
+
+async fn partitions_of(site: &Site) -> Result<Vec<String>, ReplicationError> {
+    site.lane_partitions().await?.ok_or_else(|| ReplicationError::Unprovisioned(site.name.clone()))
+}
+
+async fn probe_all(from: &Site, to: &Site, partitions: &[String], wait: Duration) -> Result<(), ReplicationError> {
+    let tenant = &from.pulsar.tenant;
+    let mut topics = partitions.to_vec();
+    topics.extend([names::REPORTS, names::CONTROL].map(|namespace| names::probe_topic(tenant, namespace)));
+    let probes = stream::iter(topics).map(|topic| Box::pin(probe(from, to, topic, wait)));
+    probes.buffer_unordered(CONCURRENT_MAX).try_collect().await
+}
+
+async fn probe(from: &Site, to: &Site, topic: String, wait: Duration) -> Result<(), ReplicationError> {
+    let mut read_through = topics::newest(&to.cluster, &topic).await?.filter(|end| *end != topics::UNNAMED);
+    let id = random::hex16();
+    from.write(&topic, &probe_message(&id, &from.name)).await?;
+    let started = Instant::now();
+    let mut left_at = None;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if has_arrived(to, &topic, &id, &mut read_through).await? {
+            return Ok(());
+        }
+        let replicator = stats(from, &topic).await?.replication.remove(&to.name).unwrap_or_default();
+        left_at = if replicator.backlog == 0 { left_at.or(Some(Instant::now())) } else { None };
+        let is_dropped = left_at.is_some_and(|at| at.elapsed() >= DROPPED_AFTER);
+        if is_dropped || (left_at.is_none() && started.elapsed() >= wait) {
+            let from = from.name.clone();
+            let to = to.name.clone();
+            return Err(if is_dropped {
+                ReplicationError::Dropped { from, to, topic }
+            } else if replicator.connected {
+                ReplicationError::Behind { from, to, topic, backlog: replicator.backlog }
+            } else {
+                ReplicationError::Disconnected { from, to, topic }
+            });
+        }
+    }
+}
+
+/// A probe is a CloudEvent without data, so that other consumers of the lane can read it.
+fn probe_message(id: &str, cluster: &str) -> OutgoingMessage {
+    let properties = vec![
+        (names::PROBE, id.to_owned()),
+        (names::SPECVERSION, "1.0".to_owned()),
+        (names::ID, id.to_owned()),
+        (names::SOURCE, format!("/clusters/{cluster}")),
+        (names::TYPE, "tidegate.probe".to_owned()),
+    ];
+    OutgoingMessage { key: "probe".to_owned(), properties, payload: Bytes::new() }
+}
+
+async fn has_arrived(site: &Site, topic: &str, id: &str, through: &mut Option<EntryId>) -> Result<bool, TopicError> {
+    let mut range = TopicRange::open(&site.cluster, topic, (*through).into()).await?;
+    while let Some((position, entry)) = range.next().await? {
+        *through = Some(position);
+        let Ok(entry) = entry else { continue };
+        // Two names may lead to the same cluster.
+        let is_replicated = entry.metadata.replicated_from.is_some();
+        if is_replicated && entry.metadata.properties.iter().any(|found| found.key == names::PROBE && found.value == id)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Switching it off makes a partition forget the positions that it has seen.
+async fn set_deduplication(site: &Site, partitions: &[String], is_on: bool) -> Result<(), ReplicationError> {
+    let path = format!("namespaces/{}/{}/deduplication", encode(&site.pulsar.tenant), names::TELEMETRY);
+    let change = Change { verb: Verb::Post, path, body: Some(is_on.into()) };
+    site.admin(move |admin| admin.change(&change)).await?;
+    let wanted = if is_on { "Enabled" } else { "Disabled" };
+    let started = Instant::now();
+    for partition in partitions {
+        while stats(site, partition).await?.deduplication_status != wanted {
+            if started.elapsed() >= POLICY_WAIT_MAX {
+                return Err(ReplicationError::PolicyNotApplied(site.name.clone()));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+async fn stats(site: &Site, topic: &str) -> Result<TopicStats, AdminError> {
+    // A lane can have thousands of publishers.
+    let path = format!("{}/stats?excludePublishers=true&excludeConsumers=true", admin_path(topic));
+    Ok(site.admin(move |admin| admin.get(&path)).await?.unwrap_or_default())
+}
