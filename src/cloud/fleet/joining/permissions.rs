@@ -128,7 +128,9 @@ impl Permissions {
     async fn work_until_done(&self, log: &LogThrottle) {
         let mut pause = HEAD_START;
         loop {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(HEAD_START).await;
+            // New work ends the pause, and so does a cluster that has come back.
+            let _ = tokio::time::timeout(pause - HEAD_START, self.keys.cleanups_due.notified()).await;
             if self.keys.require_read().is_err() {
                 return;
             }

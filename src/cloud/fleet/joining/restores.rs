@@ -10,7 +10,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::NO_OPERATOR;
 use crate::fleet::state::membership::record::{Change, Record};
-use crate::fleet::state::rollout::{BATCH_MAX, GatewayName};
 use crate::fleet::state::time;
 use crate::fleet::topics::{AppendError, ControlTopics, KeysTopic, Replica};
 use crate::topics::{Cluster, OutgoingMessage, PipelinedWriter, TopicError};
@@ -53,26 +52,16 @@ impl UnheardGateways {
     /// Stops waiting for the gateways that `selects` returns `true` for, and returns their number.
     pub async fn accept(&self, selects: impl Fn(&str) -> bool, by: &str) -> Result<usize, AppendError> {
         let gateways: Vec<_> = self.list(selects).into_iter().map(|unheard| unheard.gateway.into()).collect();
-        self.account_for(&gateways, by).await?;
+        self.keys.account_for(&gateways, by).await?;
         Ok(gateways.len())
     }
 
     /// Records the gateways that have reported, so that this outlasts their reports. Runs until `stop` is canceled.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         while stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
-            let returned: Vec<GatewayName> = self.replica.with(|state| {
-                state.members.unheard().keys().filter(|name| state.has_returned(name)).cloned().collect()
-            });
-            if let Err(error) = self.account_for(&returned, NO_OPERATOR).await {
+            if let Err(error) = self.keys.record_returned().await {
                 tracing::debug!(%error, "cannot record the gateways that have returned after a restore; retrying");
             }
         }
-    }
-
-    async fn account_for(&self, gateways: &[GatewayName], by: &str) -> Result<(), AppendError> {
-        for batch in gateways.chunks(BATCH_MAX) {
-            self.keys.offer(by, Change::Accounted { gateways: batch.to_vec() }).await?;
-        }
-        Ok(())
     }
 }

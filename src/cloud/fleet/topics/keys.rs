@@ -14,7 +14,7 @@ use super::replica::Replica;
 use crate::fleet::state::ControlState;
 use crate::fleet::state::membership::record::{Change, Generation, Record, RecordError};
 use crate::fleet::state::membership::{Members, Refused};
-use crate::fleet::state::rollout::GatewayName;
+use crate::fleet::state::rollout::{BATCH_MAX, GatewayName};
 use crate::store::senders::Senders;
 use crate::topics::{Cut, Entry, OutgoingMessage, ReadBackWriter, TopicError, Writer};
 use tidegate_config::CloudConfig;
@@ -71,7 +71,26 @@ impl KeysTopic {
     pub async fn change(&self, by: &str, change: Change) -> Result<(), RequestError> {
         let now_ms = self.replica.now_ms();
         self.replica.with(|state| state.members.check(&change, now_ms)).map_err(RequestError::conflict)?;
+        // The change may take a gateway's key, and with that its reports.
+        self.record_returned().await?;
         self.append(by, change).await?.map_err(RequestError::conflict)
+    }
+
+    /// Records the gateways that have reported since a restore, if that is new.
+    pub async fn record_returned(&self) -> Result<(), AppendError> {
+        let returned: Vec<GatewayName> = self
+            .replica
+            .with(|state| state.members.unheard().keys().filter(|name| state.has_returned(name)).cloned().collect());
+        // No operator is the author of this record.
+        self.account_for(&returned, "").await
+    }
+
+    /// Records that nobody waits any longer for `gateways` to report after a restore.
+    pub async fn account_for(&self, gateways: &[GatewayName], by: &str) -> Result<(), AppendError> {
+        for batch in gateways.chunks(BATCH_MAX) {
+            self.offer(by, Change::Accounted { gateways: batch.to_vec() }).await?;
+        }
+        Ok(())
     }
 
     /// Fails unless this process has read the topic once, and understood all of it.

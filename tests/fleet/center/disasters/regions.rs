@@ -88,8 +88,10 @@ impl Regions {
         for gateway in &self.revoked {
             self.plant.site.wait_gateway(&gateway.name, |view| view["standing"] == "revoked");
             for SecuredPulsar { broker, .. } in &self.clusters {
-                let policies = broker.admin("GET", &format!("namespaces/{TENANT}/telemetry"), "");
-                assert!(policies.contains("gw.gw-0."), "{policies}");
+                let read = || broker.admin("GET", &format!("namespaces/{TENANT}/telemetry"), "");
+                // A new cluster gets the permissions of the other gateways.
+                self.plant.site.server.wait_until("/healthz", |_| read().contains("gw.gw-0."));
+                let policies = read();
                 assert!(!policies.contains(&format!("gw.{}.", gateway.name)), "{policies}");
             }
         }
