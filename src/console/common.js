@@ -170,9 +170,21 @@ export function duration(seconds) {
   return minutes ? `${minutes} min` : `${whole} s`;
 }
 
-const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
-const day = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
-const whole = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "long" });
+/** The time zone of every time on every page, which is the browser's: "Europe/Berlin". The header names it. */
+export const timeZone = new Intl.DateTimeFormat().resolvedOptions().timeZone;
+
+/**
+ * Returns a function that formats times in `timeZone`. No other code formats a time.
+ * @param {Intl.DateTimeFormatOptions} options
+ */
+export const timeFormat = (options) => new Intl.DateTimeFormat("en-GB", { ...options, timeZone }).format;
+
+const clock = timeFormat({ hour: "2-digit", minute: "2-digit", second: "2-digit" });
+const day = timeFormat({ day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
+const whole = timeFormat({ dateStyle: "medium", timeStyle: "long" });
+
+/** Names the time zone in #zone. */
+export const showTimeZone = () => show($("zone"), `Times in ${timeZone.replaceAll("_", " ")}`);
 
 /**
  * Formats a time (milliseconds or RFC 3339) as "14:03:22" or "3 Dec, 14:03", with the full date in a tooltip.
@@ -182,7 +194,7 @@ export function moment(at) {
   const date = new Date(at);
   if (at === null || at === undefined || Number.isNaN(date.getTime())) return "unknown";
   const near = Math.abs(serverNow - date.getTime()) < 12 * 3600e3;
-  return h("time", { datetime: date.toISOString(), title: whole.format(date) }, (near ? clock : day).format(date));
+  return h("time", { datetime: date.toISOString(), title: whole(date) }, (near ? clock : day)(date));
 }
 
 /**

@@ -1,4 +1,4 @@
-//! Locates MQTT.js and Dapr's JavaScript SDK.
+//! Locates MQTT.js, Dapr's JavaScript SDK and axe-core.
 
 use std::path::PathBuf;
 

@@ -26,7 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use warp::Filter as _;
-use warp::http::{HeaderMap, Method, StatusCode, header};
+use warp::http::{HeaderMap, Method, StatusCode};
 
 pub(super) use self::access_control::AccessControl;
 use self::body::{Body, BodyBudget};
@@ -307,8 +307,7 @@ async fn respond<B: Buf + Send + 'static>(
     if request.peer.is_on_broker_port && path != tidegate_fleet::join::PATH {
         return Err(Problem::not_found("this port serves only gateways; use the address of http.listen"));
     }
-    if let (&(Method::GET | Method::HEAD), Some(file)) =
-        (&request.method, Page::Cloud.respond(path, request.headers.get(header::IF_NONE_MATCH)))
+    if let (&(Method::GET | Method::HEAD), Some(file)) = (&request.method, Page::Cloud.respond(path, &request.headers))
     {
         return Ok(file.map(Into::into));
     }

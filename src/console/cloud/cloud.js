@@ -3,7 +3,7 @@
 // A page is a function (view, parts, query) that builds the static layout and returns {look, stop, everyMs}. `look` is
 // called periodically with the cloud's status to fetch and render data; `stop` is called when the user leaves the page.
 
-import { $, Freshness, ask, groups, h, moment, repeat, show, state, token } from "./common.js";
+import { $, Freshness, ask, groups, h, moment, repeat, show, showTimeZone, state, token } from "./common.js";
 import { alerts } from "./alerts.js";
 import { device, devices } from "./devices.js";
 import { fleet } from "./fleet.js";
@@ -171,6 +171,7 @@ addEventListener("hashchange", () => {
   if (location.hash.startsWith("#/")) go();
 });
 let again = () => {};
+showTimeZone();
 go();
 again = repeat(
   () => page.everyMs ?? EVERY_MS,

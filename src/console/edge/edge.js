@@ -18,6 +18,7 @@ import {
   repeat,
   serverNow,
   show,
+  showTimeZone,
   state,
   table,
   token,
@@ -465,6 +466,7 @@ async function look() {
 }
 
 const again = repeat(() => EVERY_MS, look);
+showTimeZone();
 tokens(again);
 $("device").addEventListener("input", again);
 addEventListener("resize", charts);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::ports::free_port;
-use crate::support::size;
+use crate::support::{nodejs, size};
 
 /// Page timeout, generous enough for a shared machine.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -68,7 +68,8 @@ impl Browser {
             arguments.push("--no-sandbox".to_owned());
         }
         let options = json!({ "args": arguments, "prefs": { "download.default_directory": browser.downloads() } });
-        let wanted = json!({ "browserName": "chrome", "goog:chromeOptions": options });
+        let timeouts = json!({ "script": PATIENCE.as_secs() * 1000 });
+        let wanted = json!({ "browserName": "chrome", "timeouts": timeouts, "goog:chromeOptions": options });
         let session = browser.call("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.url += &format!("/session/{}", session["sessionId"].as_str().unwrap());
         browser
@@ -177,6 +178,21 @@ impl Browser {
             "/goog/cdp/execute",
             &json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": metrics }),
         );
+    }
+
+    /// Asserts that axe-core finds no serious or critical barrier in the page as it is now.
+    pub fn assert_accessible(&self, page: &str) {
+        if self.run("return 'axe' in window") == false {
+            let path = nodejs::modules().join("node_modules/axe-core/axe.min.js");
+            self.run(&std::fs::read_to_string(path).expect("axe-core (deploy/test.sh --install)"));
+        }
+        // Preloading would only fetch style sheets again, for rules that are not serious.
+        let violations = self.run(
+            "return axe.run({ resultTypes: ['violations'], preload: false }).then(({ violations }) => violations
+                .filter(({ impact }) => impact === 'serious' || impact === 'critical')
+                .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html}: ${node.failureSummary}`)))",
+        );
+        assert!(violations == json!([]), "{page}: {violations:#}");
     }
 
     pub fn downloads(&self) -> PathBuf {

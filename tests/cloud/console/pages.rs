@@ -33,7 +33,7 @@ struct Visit {
 }
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and axe-core"]
 fn operator_signs_in_and_works_in_every_page_at_both_sizes() {
     let server = Server::init();
     let rule = "[[alert]]\nname = \"high-pressure\"\nseries = \"pressure\"\nabove = 3\n";
@@ -85,6 +85,7 @@ impl Visit {
         self.browser.open(&self.server.url());
         self.browser.wait("body", |text| text.contains("The browser keeps it") && !text.contains("authorization"));
         self.browser.illustrate("console-sign-in");
+        self.browser.assert_accessible("the form to sign in");
         self.browser.type_in("#token-text", &format!("wrong{ENTER}"));
         self.browser.wait("#token-error", |text| text == "This token is not valid here.");
         self.browser.run("document.querySelector('#token-text').value = ''");

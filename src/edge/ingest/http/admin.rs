@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use http_body_util::Full;
-use hyper::header::IF_NONE_MATCH;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use serde::Serialize;
 
@@ -86,7 +85,7 @@ impl Page {
 /// Serves a static file of the status page, or 404. The files are public: they hold no data, and users enter their
 /// token on that page.
 pub fn static_file(method: &Method, path: &str, headers: &HeaderMap) -> FullResponse {
-    match tidegate_console::Page::Edge.respond(path, headers.get(IF_NONE_MATCH)) {
+    match tidegate_console::Page::Edge.respond(path, headers) {
         None => not_found(path),
         Some(file) if is_read(method) => file.map(Full::new),
         Some(_) => problem::method_not_allowed("GET, HEAD"),
