@@ -92,6 +92,8 @@ async def main():
         ["", "Without", "With", "Ratio"],
         [[name, round(without), round(kept), f"{kept / without:.2f}"] for name, (without, kept) in rows.items()],
     )
+    for card in cards:
+        rig.run("umount", "--lazy", card.name)
 
 
 if __name__ == "__main__":

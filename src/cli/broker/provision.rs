@@ -81,7 +81,7 @@ pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> R
     let summary = apply(args, config, out)?;
     #[cfg(feature = "cloud")]
     if !args.dry_run {
-        clusters::prepare_failover(config, out)?;
+        clusters::prepare_failover(config, &summary, out)?;
     }
     let seconds = started.elapsed().as_secs_f64();
     let steps = pluralize(summary.steps, "step");

@@ -51,7 +51,8 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let api = LocalCloud::of(&config);
     let dir = config.cloud.data_dir.clone();
     let process_api = api.clone();
-    checks.push(Check::blocking("process", move || process_findings(listen, &process_api, &dir)));
+    let has_standby = config.clusters.len() > 1;
+    checks.push(Check::blocking("process", move || process_findings(listen, &process_api, &dir, has_standby)));
     let settings = config.clone();
     let file = target.file.clone();
     checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
@@ -98,13 +99,18 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
 }
 
 /// Asks the running process about itself. `dir` has its copy of the refusals.
-fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path) -> Vec<Finding> {
+fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standby: bool) -> Vec<Finding> {
     let page = api.token.as_ref().and_then(|_| api.get("/v1/status").ok());
     let status: Option<Status> = page.and_then(|page| serde_json::from_str(&page).ok());
     let mut findings = vec![process(listen, api)];
     if let Some(status) = &status {
         findings.extend(sink_problems(status));
         findings.extend(status.backup.as_ref().map(backup));
+        if has_standby && status.clusters.is_none() {
+            let what = "the running cloud does not know the second cluster";
+            let why = "it copies no change there, and cannot fail over";
+            findings.push(Finding::error("standby", what, why, "sudo systemctl restart tidegate-cloud"));
+        }
         if status.ready {
             findings.extend(history_problems(api));
             findings.extend(receiver_problems(api));

@@ -5,11 +5,8 @@ use std::time::Duration;
 use super::check::Check;
 use super::finding::Finding;
 use crate::shared::clusters::{Direction, prove_all};
-use tidegate_cloud::clusters::{CopyState, Mirror, Proof, Site, Sites, Term};
+use tidegate_cloud::clusters::{CopyState, Cure, Mirror, Site, Sites, Term};
 use tidegate_config::CloudConfig;
-
-/// Leaves time for the rest of a check.
-const PROBE_WAIT: Duration = Duration::from_secs(6);
 
 /// Time that a running cloud gets to copy its latest change.
 const COPY_WAIT: Duration = Duration::from_secs(2);
@@ -31,7 +28,7 @@ async fn replication(sites: Sites) -> Vec<Finding> {
         Ok(_) => Finding::ok("replication", format!("a message in each partition went from {from} to {to}")),
         Err(error) => Finding::from_error("replication", &format!("{from} to {to}: {error}"), why, PROVISION),
     };
-    prove_all(&sites, Proof { wait: PROBE_WAIT, cures: false }).await.into_iter().map(finding).collect()
+    prove_all(&sites, Cure::None).await.into_iter().map(finding).collect()
 }
 
 async fn copies(sites: Sites) -> Vec<Finding> {

@@ -161,12 +161,13 @@ fn restore_data(backup: &OpenBackup, config: &CloudConfig, place: &Place) -> Res
         let args = ProvisionArgs { gateways: (planned > 0).then_some(planned), ..ProvisionArgs::default() };
         // The first term says that the fleet's topics are complete, so `prepare_failover` comes last.
         let provisioned = provision::apply(&args, &config, &mut io::sink());
-        provisioned.map_err(|error| CliError { code: error.exit_code(), message: error.to_string() })?;
+        let provisioned =
+            provisioned.map_err(|error| CliError { code: error.exit_code(), message: error.to_string() })?;
         backup.restore_topics(&config.pulsar, runtime.handle(), &|bytes| progress.add(bytes))?;
         let backup_ms = u64::try_from(backup.snapshot.at_ms).unwrap_or(0);
         let recorded = record_restore(&config.pulsar, backup_ms, Clock::system().unix_ms_or_zero());
         runtime.block_on(Box::pin(recorded)).map_err(CliError::temporary)?;
-        clusters::prepare_failover(&config, &mut io::sink())
+        clusters::prepare_failover(&config, &provisioned, &mut io::sink())
     };
     let restored = restore_topics();
     if let Some(broker) = broker {

@@ -1,16 +1,13 @@
 //! The steps that `provision`, `promote` and `doctor` share if there are several Pulsar clusters.
 
 use std::io::Write;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 
 use super::error::CliError;
-use tidegate_cloud::clusters::{Mirror, MirrorError, Proof, ReplicationError, Sites, Term, prove, sync_patiently};
+use tidegate_cloud::clusters::{Cure, Mirror, MirrorError, ReplicationError, Sites, Term, prove, sync_patiently};
 use tidegate_config::CloudConfig;
-
-/// Time limit for a probe after provisioning. A replicator waits for up to a minute before it connects again.
-const PROBE_WAIT: Duration = Duration::from_secs(90);
+use tidegate_pulsar::provision::Summary;
 
 /// The result of proving the replication from one cluster to another.
 pub struct Direction {
@@ -27,14 +24,15 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, CliError> {
 
 /// Proves the replication between the provisioned clusters of `config`, and brings the standbys up to date. Does
 /// nothing if there is only one cluster.
-pub fn prepare_failover(config: &CloudConfig, out: &mut dyn Write) -> Result<(), CliError> {
+pub fn prepare_failover(config: &CloudConfig, provisioned: &Summary, out: &mut dyn Write) -> Result<(), CliError> {
     let Some(sites) = Sites::of(config).map_err(CliError::usage)? else { return Ok(()) };
     // Output that cannot be written must not stop the work.
     let mut say = |text: &str| drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
     say("sending a message through each partition, which can take a minute …\n");
+    let cure = if provisioned.has_new_tenant { Cure::AfterRebuild } else { Cure::IfNeeded };
     block_on(async {
         let mut failure = None;
-        for Direction { from, to, result } in prove_all(&sites, Proof { wait: PROBE_WAIT, cures: true }).await {
+        for Direction { from, to, result } in prove_all(&sites, cure).await {
             match result {
                 Ok(false) => say(&format!("{from} replicates to {to}\n")),
                 Ok(true) => say(&format!("{to} had ignored the messages of {from}, and takes them again\n")),
@@ -54,17 +52,21 @@ pub fn prepare_failover(config: &CloudConfig, out: &mut dyn Write) -> Result<(),
 }
 
 /// Proves the replication from each cluster to each other one.
-pub async fn prove_all(sites: &Sites, proof: Proof) -> Vec<Direction> {
-    // A cure changes the receiver, so its senders take turns.
-    let to_each = sites.all.iter().map(|to| async move {
-        let mut directions = Vec::new();
-        for from in sites.others(&to.name) {
-            let result = Box::pin(prove(from, to, proof)).await;
-            directions.push(Direction { from: from.name.clone(), to: to.name.clone(), result });
-        }
-        directions
+pub async fn prove_all(sites: &Sites, cure: Cure) -> Vec<Direction> {
+    let pairs = sites.all.iter().flat_map(|from| sites.others(&from.name).map(move |to| (from, to)));
+    let proofs = pairs.map(|(from, to)| async move {
+        let result = Box::pin(prove(from, to, cure)).await;
+        Direction { from: from.name.clone(), to: to.name.clone(), result }
     });
-    join_all(to_each).await.into_iter().flatten().collect()
+    if cure == Cure::None {
+        return join_all(proofs).await;
+    }
+    // A cure disturbs the probes of other directions.
+    let mut directions = Vec::new();
+    for proof in proofs {
+        directions.push(proof.await);
+    }
+    directions
 }
 
 /// Brings each standby's copy of the fleet's state up to date, and returns the lines that say how that went.

@@ -38,6 +38,6 @@ mod term;
 pub use self::mirror::{CopyState, Mirror, MirrorError, Surplus};
 pub use self::monitor::{ClusterMonitor, KeysCopies, place};
 pub use self::promote::{PromoteError, Promotion, promote, sync_patiently};
-pub use self::replication::{Proof, ReplicationError, prove};
+pub use self::replication::{Cure, ReplicationError, prove};
 pub use self::sites::{Site, Sites, Survey};
 pub use self::term::Term;

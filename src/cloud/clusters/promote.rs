@@ -30,7 +30,7 @@ pub enum Promotion {
 pub enum PromoteError {
     #[error("cloud.toml has no [[cluster]] with the name {name:?}; use one of {}", known.join(", "))]
     Unknown { name: String, known: Vec<String> },
-    #[error("cluster {name} cannot be reached: {reason}")]
+    #[error("cluster {name} cannot be used: {reason}")]
     Unreachable { name: String, reason: String },
     #[error(
         "cluster {0} has no complete copy of the fleet's state; promote another one, or run \"tidegate broker \

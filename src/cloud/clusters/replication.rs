@@ -23,6 +23,7 @@ use tidegate_pulsar::provision::observe::Replicator;
 /// Number of topics that are probed at the same time. Each takes a connection.
 const CONCURRENT_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Time after which a probe that has left its cluster, and has not arrived, counts as dropped.
 const DROPPED_AFTER: Duration = Duration::from_secs(4);
@@ -30,13 +31,18 @@ const DROPPED_AFTER: Duration = Duration::from_secs(4);
 /// Time limit for a change of the deduplication to reach all partitions.
 const POLICY_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// What [`prove`] may do.
-#[derive(Clone, Copy)]
-pub struct Proof {
-    /// Time limit for the probes. After an outage, a replicator waits for up to a minute before it connects again.
-    pub wait: Duration,
-    /// Whether a cluster that ignores the other one is cured.
-    pub cures: bool,
+/// Time limit for the probes of a check, and for those that follow a cure.
+const CHECK_WAIT: Duration = Duration::from_secs(6);
+const CURED_WAIT: Duration = Duration::from_secs(90);
+
+/// What [`prove`] may change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Cure {
+    None,
+    /// It cures what a probe shows.
+    IfNeeded,
+    /// It also restarts all replicators first, because a cluster has just got the tenant.
+    AfterRebuild,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -53,8 +59,8 @@ pub enum ReplicationError {
     )]
     Dropped { from: String, to: String, topic: String },
     #[error(
-        "the brokers of {from} cannot connect to {to} for {topic}; their log says why, so check there the service URL \
-         of {to}, brokerClientTrustCertsFilePath and the brokers' own token"
+        "the brokers of {from} are not connected to {to} for {topic}; run \"tidegate broker provision\", and if that \
+         fails, see in their log whether the service URL of {to}, brokerClientTrustCertsFilePath or their token is wrong"
     )]
     Disconnected { from: String, to: String, topic: String },
     #[error("{backlog} messages of {topic} wait in {from} for {to}; try again when replication has caught up")]
@@ -72,17 +78,58 @@ struct TopicStats {
 }
 
 /// Sends a probe through each partition of each lane, and through the namespaces of reports and inboxes, and waits
-/// until all have arrived in `to`. Returns whether `to` had to be cured.
-pub async fn prove(from: &Site, to: &Site, proof: Proof) -> Result<bool, ReplicationError> {
+/// until all have arrived in `to`. Returns whether `to` had ignored `from`.
+pub async fn prove(from: &Site, to: &Site, cure: Cure) -> Result<bool, ReplicationError> {
     let partitions = partitions_of(from).await?;
-    match probe_all(from, to, &partitions, proof.wait).await {
-        Err(ReplicationError::Dropped { .. }) if proof.cures => {
-            // Gateways may send an event twice meanwhile, which the sinks store once.
-            let switched_off = set_deduplication(to, &partitions, false).await;
-            set_deduplication(to, &partitions, true).await.and(switched_off)?;
-            probe_all(from, to, &partitions, proof.wait).await.map(|()| true)
+    let mut probed = match cure {
+        Cure::None => return probe_all(from, to, &partitions, CHECK_WAIT).await.map(|()| false),
+        Cure::IfNeeded => Some(probe_all(from, to, &partitions, CHECK_WAIT).await),
+        Cure::AfterRebuild => None,
+    };
+    if matches!(probed, None | Some(Err(ReplicationError::Disconnected { .. }))) {
+        restart_replicators(from).await?;
+        probed = None;
+    }
+    let probed = match probed {
+        Some(probed @ (Ok(()) | Err(ReplicationError::Dropped { .. }))) => probed,
+        _ => probe_patiently(from, to, &partitions).await,
+    };
+    if !matches!(probed, Err(ReplicationError::Dropped { .. })) {
+        return probed.map(|()| false);
+    }
+    // Gateways may send an event twice meanwhile, which the sinks store once.
+    let switched_off = set_deduplication(to, &partitions, false).await;
+    set_deduplication(to, &partitions, true).await.and(switched_off)?;
+    probe_patiently(from, to, &partitions).await.map(|()| true)
+}
+
+/// Loads the replicated topics of `site` again, which disconnects their clients for a moment.
+///
+/// In Pulsar 4.0.7, a replicator that finds its peer without the namespace never connects again. A probe shows that
+/// only for its own topic, and each gateway has two.
+async fn restart_replicators(site: &Site) -> Result<(), AdminError> {
+    let tenant = encode(&site.pulsar.tenant).to_string();
+    site.admin(move |admin| {
+        let namespaces: Vec<String> = admin.get(&format!("namespaces/{tenant}"))?.unwrap_or_default();
+        // Pulsar replicates nothing of the fleet's topics.
+        for namespace in namespaces.iter().filter(|name| name.rsplit('/').next() != Some(names::ROLLOUTS)) {
+            admin.change(&Change { verb: Verb::Put, path: format!("namespaces/{namespace}/unload"), body: None })?;
         }
-        probed => probed.map(|()| false),
+        Ok(())
+    })
+    .await
+}
+
+/// Like [`probe_all`], but tries again while topics are being loaded.
+async fn probe_patiently(from: &Site, to: &Site, partitions: &[String]) -> Result<(), ReplicationError> {
+    let started = Instant::now();
+    loop {
+        match probe_all(from, to, partitions, CURED_WAIT).await {
+            Err(ReplicationError::Topic(_) | ReplicationError::Admin(_)) if started.elapsed() < CURED_WAIT => {
+                sleep(RETRY_PAUSE).await;
+            }
+            probed => return probed,
+        }
     }
 }
 

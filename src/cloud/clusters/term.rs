@@ -91,6 +91,12 @@ impl Placement {
         }
         let control = &self.term.cluster;
         let state = match views.iter().find(|view| view.name == *control).map(|view| &view.holding) {
+            Some(Holding::Term(held)) if *held < self.term => {
+                return Some(format!(
+                    "the fleet cannot be changed, because the move to cluster {control} is not finished; run \"tidegate \
+                     broker promote {control}\" on the server"
+                ));
+            }
             Some(Holding::Unreachable(_)) => "cannot be reached",
             Some(Holding::Nothing | Holding::Term(_)) => "does not have the fleet's state",
             None => "has no [[cluster]] in cloud.toml",

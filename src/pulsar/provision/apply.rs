@@ -40,6 +40,8 @@ pub struct Summary {
     /// Number of steps applied, or planned in a dry run.
     pub steps: usize,
     pub warnings: usize,
+    /// Whether one cluster lacked the tenant that another had, as after it was built again.
+    pub has_new_tenant: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -101,6 +103,8 @@ pub fn provision(
     let mut clusters = Clusters { admins: connect(&desired.clusters, &config.pulsar)?, desired };
     let mut summary = Summary::default();
     let mut observed = clusters.observe_all(wait, progress)?;
+    let with_tenant = observed.iter().filter(|cluster| cluster.tenant.is_some()).count();
+    summary.has_new_tenant = 0 < with_tenant && with_tenant < observed.len();
     let last = observed.iter().map(|cluster| cluster.last_shard).fold(Shard::last_for(gateways), Shard::max);
     if last != Shard::FIRST {
         clusters.desired.grow_to(last);

@@ -17,6 +17,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::duration::millis;
 use tidegate_config::CloudConfig;
+use tidegate_pulsar::names;
 
 /// The replicated state, and the cluster that it comes from.
 pub struct Replica {
@@ -146,7 +147,16 @@ impl Replica {
 
     /// Fails until `topic` has been read to its end once.
     pub fn require_read(&self, topic: Topic) -> Result<(), RequestError> {
-        self.lock().progress.require_read(topic)
+        let read = self.lock().progress.require_read(topic);
+        read.map_err(|error| self.explain(error))
+    }
+
+    /// Replaces the error of a topic that cannot be read, if the cause is that the control cluster is gone.
+    pub(super) fn explain(&self, error: RequestError) -> RequestError {
+        match self.cluster.check_writable(&names::keys_topic(&self.tenant)) {
+            Ok(()) => error,
+            Err(refusal) => RequestError::unavailable(refusal),
+        }
     }
 
     /// Records that `reader` has reached the end of its topic.

@@ -228,6 +228,11 @@ fn returning_cluster_doubles_nothing_and_its_unreplicated_changes_are_listed() {
     let said = regions.revoke_new("thief");
     assert!(said.contains("cluster west does not have this change yet"), "{said}");
     regions.revoked.clear();
+    regions
+        .plant
+        .site
+        .server
+        .wait_until("/v1/alerts", |alerts| alerts.to_string().contains("cluster west cannot be used"));
 
     // The server is lost together with its region.
     regions.plant.site.wait_backup();
