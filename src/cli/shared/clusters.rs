@@ -53,11 +53,15 @@ pub fn prepare_failover(config: &CloudConfig, provisioned: &Summary, out: &mut d
 
 /// Proves the replication from each cluster to each other one.
 pub async fn prove_all(sites: &Sites, cure: Cure) -> Vec<Direction> {
-    let pairs = sites.all.iter().flat_map(|from| sites.others(&from.name).map(move |to| (from, to)));
-    let proofs = pairs.map(|(from, to)| async move {
-        let result = Box::pin(prove(from, to, cure)).await;
-        Direction { from: from.name.clone(), to: to.name.clone(), result }
-    });
+    let mut proofs = Vec::new();
+    for from in &sites.all {
+        for to in sites.others(&from.name) {
+            proofs.push(async move {
+                let result = Box::pin(prove(from, to, cure)).await;
+                Direction { from: from.name.clone(), to: to.name.clone(), result }
+            });
+        }
+    }
     if cure == Cure::None {
         return join_all(proofs).await;
     }
