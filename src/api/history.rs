@@ -101,11 +101,23 @@ pub struct Chart {
 }
 
 /// Response of `GET /v1/events`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct EventPage {
-    /// Newest first, as in the stored files. Events of more than 16 KiB are left out.
+    /// Newest first, as in the stored files: at most 20 events and 2 MiB.
     pub items: Vec<Box<RawValue>>,
+    /// The events among them that alone exceed that size. An export has them.
+    pub too_large: Vec<LargeEvent>,
+    /// Whether the search has reached its limit, so that events may be missing.
+    pub is_cut_short: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct LargeEvent {
+    /// The event's time, in Unix milliseconds.
+    pub at_ms: i64,
+    pub bytes: usize,
 }
 
 /// How far the history has read the stored events.

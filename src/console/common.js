@@ -182,6 +182,16 @@ export const timeFormat = (options) => new Intl.DateTimeFormat("en-GB", { ...opt
 const clock = timeFormat({ hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const day = timeFormat({ day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
 const whole = timeFormat({ dateStyle: "medium", timeStyle: "long" });
+const dated = timeFormat({ dateStyle: "medium", timeStyle: "medium" });
+
+/**
+ * Rewrites the times in a text of the server or a gateway, which are in UTC, in `timeZone`.
+ * @param {string} text
+ */
+export const localTimes = (text) =>
+  text.replace(/\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g, (time) =>
+    Date.parse(time) ? dated(Date.parse(time)) : time,
+  );
 
 /** Names the time zone in #zone. */
 export const showTimeZone = () => show($("zone"), `Times in ${timeZone.replaceAll("_", " ")}`);
@@ -193,8 +203,9 @@ export const showTimeZone = () => show($("zone"), `Times in ${timeZone.replaceAl
 export function moment(at) {
   const date = new Date(at);
   if (at === null || at === undefined || Number.isNaN(date.getTime())) return "unknown";
-  const near = Math.abs(serverNow - date.getTime()) < 12 * 3600e3;
-  return h("time", { datetime: date.toISOString(), title: whole(date) }, (near ? clock : day)(date));
+  const distance = Math.abs(serverNow - date.getTime());
+  const format = distance < 12 * 3600e3 ? clock : distance < 180 * 86400e3 ? day : dated;
+  return h("time", { datetime: date.toISOString(), title: whole(date) }, format(date));
 }
 
 /**
@@ -233,7 +244,7 @@ export function table(caption, columns, rows, empty) {
     return h(
       at ? "td" : "th",
       { scope: at ? null : "row", class: `${kind ?? ""} ${nil}`.trim() || null, "data-name": name },
-      content,
+      typeof content === "string" && /^\S+-\S+$/.test(content) ? h("span", { class: "name" }, content) : content,
     );
   };
   /** @param {Row & { key?: string, class?: string, cells?: Child[] }} entry */
@@ -307,12 +318,12 @@ export let serverNow = Date.now();
  * @param {string} [method]
  * @returns {Promise<Answer<Url, Body>>}
  */
-export async function ask(path, body, method = body ? "POST" : "GET") {
+export async function ask(path, body, method = body ? "POST" : "GET", patienceMs = PATIENCE_MS) {
   /** @type {Record<string, string>} */
   const headers = { accept: "application/json" };
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
   /** @type {RequestInit} */
-  const request = { method, headers, cache: "no-store", credentials: "omit", signal: AbortSignal.timeout(PATIENCE_MS) };
+  const request = { method, headers, cache: "no-store", credentials: "omit", signal: AbortSignal.timeout(patienceMs) };
   if (body) {
     request.body = JSON.stringify(body);
     headers["content-type"] = "application/json";

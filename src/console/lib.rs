@@ -21,10 +21,10 @@ use hyper::header::{
 use hyper::{Response, StatusCode};
 
 /// Content Security Policy: the pages may only load files from, and send requests to, their own origin. Framing is
-/// forbidden, and Trusted Types prevent strings from becoming markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                      form-action 'none'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
-                      trusted-types 'none'";
+/// forbidden, and Trusted Types prevent strings from becoming markup. `data:` is for the pictures in events.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+                      connect-src 'self'; form-action 'none'; base-uri 'none'; frame-ancestors 'none'; \
+                      require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// URL path prefix of the scripts, style sheets and images.
 const DIR: &str = "/console/";
@@ -56,7 +56,7 @@ const EDGE: [File; 3] = [
     ("edge.js", SCRIPT, gzipped!("edge/edge.js")),
 ];
 
-const CLOUD: [File; 12] = [
+const CLOUD: &[File] = &[
     ("", HTML, gzipped!("cloud/index.html")),
     ("cloud.js", SCRIPT, gzipped!("cloud/cloud.js")),
     ("fleet.js", SCRIPT, gzipped!("cloud/fleet.js")),
@@ -68,7 +68,10 @@ const CLOUD: [File; 12] = [
     ("actions.js", SCRIPT, gzipped!("cloud/actions.js")),
     ("rollouts.js", SCRIPT, gzipped!("cloud/rollouts.js")),
     ("events.js", SCRIPT, gzipped!("cloud/events.js")),
-    ("records.js", SCRIPT, gzipped!("cloud/records.js")),
+    ("audit.js", SCRIPT, gzipped!("cloud/audit.js")),
+    ("changes.js", SCRIPT, gzipped!("cloud/changes.js")),
+    ("rule.js", SCRIPT, gzipped!("cloud/rule.js")),
+    ("stored.js", SCRIPT, gzipped!("cloud/stored.js")),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +86,7 @@ impl Page {
     fn files(self) -> &'static [File] {
         match self {
             Self::Edge => &EDGE,
-            Self::Cloud => &CLOUD,
+            Self::Cloud => CLOUD,
         }
     }
 
@@ -213,7 +216,7 @@ mod tests {
 
     #[test]
     fn console_assets_stay_within_size_limit() {
-        let all = COMMON.iter().chain(&EDGE).chain(&CLOUD).map(|(.., bytes)| bytes.len()).sum::<usize>();
+        let all = COMMON.iter().chain(&EDGE).chain(CLOUD).map(|(.., bytes)| bytes.len()).sum::<usize>();
         assert!(all <= BYTES_MAX, "{all} bytes");
     }
 }

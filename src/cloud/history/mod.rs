@@ -32,6 +32,7 @@ mod chart;
 mod database;
 mod drawing;
 mod erasure;
+mod events;
 pub mod follower;
 mod level;
 mod name_map;

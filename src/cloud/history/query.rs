@@ -1,7 +1,5 @@
 //! Lists devices, and finds the last events of a device.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::io;
 use std::ops::Range;
 
@@ -12,18 +10,14 @@ use super::chart::{self, READ_BYTES_MAX};
 use super::database::Database;
 use super::database::catalog::{DeviceRow, PageRequest};
 use super::drawing::Drawing;
+use super::events::{EventOrder, NewestEvents};
 use super::level::{DAY_MS, MINUTE_MS};
 use super::{History, HistoryError};
-use crate::store::stored::FrameId;
 use crate::store::stored::scan::{self, Scan};
 use tidegate_api::history::{DevicePage, DeviceView, EventPage, SkewedDevice};
-use tidegate_common::event::Timestamp;
 use tidegate_readings::series::{SeriesTable, SeriesTables};
 
 const DEVICES_PER_PAGE: i64 = 50;
-const EVENTS_PER_PAGE: usize = 20;
-/// Larger events are not listed.
-const EVENT_BYTES_MAX: usize = 16 << 10;
 /// The search for a device's last events looks this far back from its last value, and then this many times as far.
 const FIRST_WINDOW_MS: i64 = 60 * MINUTE_MS;
 const WINDOW_GROWTH: i64 = 8;
@@ -52,14 +46,6 @@ pub struct Selection {
     pub step_ms: Option<i64>,
     /// The IANA name of the time zone at whose midnight those steps start.
     pub time_zone: Option<String>,
-}
-
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct FoundEvent {
-    time: Timestamp,
-    stored_in: FrameId,
-    seq: Option<i64>,
-    line: Vec<u8>,
 }
 
 impl History {
@@ -117,28 +103,29 @@ impl History {
         let from_ms = selection.from_ms.unwrap_or(i64::MIN);
         let to_ms = selection.to_ms.unwrap_or(i64::MAX);
 
-        let mut found = BinaryHeap::new();
+        let mut found = NewestEvents::default();
         let mut end_ms = to_ms;
         let mut window_ms = FIRST_WINDOW_MS;
         let mut start_ms = last_ms.min(to_ms);
-        while found.len() < EVENTS_PER_PAGE && end_ms > from_ms {
+        while !found.is_full() && end_ms > from_ms {
             start_ms = start_ms.saturating_sub(window_ms).max(from_ms);
             match self.add_last_events(&mut found, selection, start_ms..end_ms, latest_ms) {
-                Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => break,
+                Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
+                    return Ok(EventPage { is_cut_short: true, ..found.into_page() });
+                }
                 result => result?,
             }
             end_ms = start_ms;
             window_ms = window_ms.saturating_mul(WINDOW_GROWTH);
         }
-        let lines = found.into_sorted_vec().into_iter().map(|Reverse(event)| event.line);
-        Ok(EventPage { items: lines.filter_map(|line| serde_json::from_slice(&line).ok()).collect() })
+        Ok(found.into_page())
     }
 
-    /// Adds the selected device's events in `range_ms` to `found`, of which the last page stays. History knows of none
-    /// after `latest_ms`, so only the logs are searched for those.
+    /// Adds the selected device's events in `range_ms` to `found`. History knows of none after `latest_ms`, so
+    /// only the logs are searched for those.
     fn add_last_events(
         &self,
-        found: &mut BinaryHeap<Reverse<FoundEvent>>,
+        found: &mut NewestEvents,
         selection: &Selection,
         range_ms: Range<i64>,
         latest_ms: i64,
@@ -152,13 +139,11 @@ impl History {
         };
         self.stored.scan(Scan { bytes_max: READ_BYTES_MAX, ..Scan::new(scanned) }, |stored| {
             let time = stored.event.view(stored.time).placed_time();
-            let line = stored.event.line();
-            if range_ms.contains(&time.unix_ms()) && line.len() <= EVENT_BYTES_MAX {
-                let seq = stored.event.seq();
-                found.push(Reverse(FoundEvent { time, stored_in: stored.stored_in, seq, line: line.into_owned() }));
-            }
-            if found.len() > EVENTS_PER_PAGE {
-                found.pop();
+            if range_ms.contains(&time.unix_ms()) {
+                found.add(
+                    EventOrder { time, stored_in: stored.stored_in, seq: stored.event.seq() },
+                    &stored.event.line(),
+                );
             }
             Ok(())
         })

@@ -390,3 +390,17 @@ fn damaged_database_is_quarantined_and_derived_again() {
     assert_eq!(rig.series("d", -DAY..0), before);
     assert_eq!(fs::read(rig.dir.path().join("history.db.quarantined-1")).unwrap(), [7; 8192]);
 }
+
+#[test]
+fn page_of_events_has_large_ones_and_names_those_too_large() {
+    let rig = Rig::new(Settings::default());
+    let third = events::PAGE_BYTES_MAX / 3;
+    // The events are stored out of order. The oldest would fit, but it must not follow one that is left out.
+    let sizes = [(1, 300_000), (3, third), (5, third), (4, third), (2, 4 * third), (6, 1)];
+    rig.store(sizes.map(|(ago, size)| event("g", "camera", rig.start - ago * MINUTE, json!("x".repeat(size)))));
+    let page = rig.history.events(&Selection { device: "camera".into(), ..Selection::default() }).unwrap();
+    let page = serde_json::to_value(page).unwrap();
+    let listed = page["items"].as_array().unwrap().iter().map(|event| event["data"].as_str().unwrap().len());
+    assert_eq!(listed.collect::<Vec<_>>(), [300_000, third, third]);
+    assert_eq!(page["too_large"][0]["at_ms"], rig.start - 2 * MINUTE);
+}

@@ -1,8 +1,15 @@
 // What the pages share to make changes: a dialog that asks first, and requests to a gateway.
 
-import { $, ask, h, hint, show } from "./common.js";
+import { $, ask, h, hint, localTimes, show } from "./common.js";
 
 export const again = () => dispatchEvent(new Event("again"));
+
+/** The style sheet hides an element with these attributes from everybody who lacks the role. */
+export const FOR_OPERATORS = { "data-needs": "operator" };
+export const FOR_ADMINS = { "data-needs": "admin" };
+
+/** Returns whether the user has at least the role operator. */
+export const mayChange = () => ["operator", "admin"].includes(document.body.dataset.role);
 
 /**
  * @param {string} page
@@ -12,7 +19,7 @@ export const again = () => dispatchEvent(new Event("again"));
 export const link = (page, name, query, text = name) =>
   h(
     "a",
-    { href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` },
+    { class: "name", href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` },
     text || "(no name)",
   );
 
@@ -42,7 +49,7 @@ export const notes = (...all) =>
   h(
     "ul",
     { class: "troubles" },
-    all.filter(Boolean).map((text) => h("li", { class: "warn" }, text)),
+    all.filter(Boolean).map((text) => h("li", { class: "warn" }, typeof text === "string" ? localTimes(text) : text)),
   );
 
 /**
@@ -62,35 +69,55 @@ export const explain = (error) =>
 
 /**
  * Asks for confirmation, and calls `send` with the values of `fields`. The dialog stays open to show what that
- * returns.
+ * returns. With a `preview`, values are sent only after its result for them was shown.
  * @param {Confirmation} confirmation
  */
-export function confirm({ title, text, label, danger, fields = [], send }) {
+export function confirm({ title, text, label, danger, fields = [], preview, send }) {
   const [dialog, give, answer] = [$("request-form"), $("request-send"), $("request-answer")];
   const form = dialog.querySelector("form");
   show($("request-title"), title);
   show($("request-text"), text);
   $("request-fields").replaceChildren(...fields);
   answer.replaceChildren();
-  Object.assign(give, { textContent: label, className: danger ? "danger" : "", disabled: false, hidden: !send });
+  Object.assign(give, { className: danger ? "danger" : "", disabled: false, hidden: !send });
   Object.assign($("request-cancel"), { textContent: send ? "Cancel" : "Close", onclick: () => dialog.close() });
-  form.onsubmit = async (event) => {
+  const values = () => Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()]));
+  let previewed = "";
+  const needsPreview = () => preview && previewed !== JSON.stringify(values());
+  const nameButton = () => (give.textContent = needsPreview() ? preview.label : label);
+  nameButton();
+  form.oninput = () => {
+    if (needsPreview() && !give.disabled) answer.replaceChildren();
+    nameButton();
+  };
+  /** @param {SubmitEvent} event */
+  const submit = async (event) => {
     event.preventDefault();
+    const given = values();
+    const isPreview = needsPreview();
     give.disabled = true;
-    show(answer, "Sending…");
+    show(answer, isPreview ? "Trying…" : "Sending…");
+    let result;
+    let isDone = false;
     try {
-      const result = await send(
-        Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()])),
-      );
-      if (!result) dialog.close();
-      show(answer, /** @type {Child} */ (result));
-      [give.hidden, $("request-cancel").textContent] = [true, "Close"];
+      result = await (isPreview ? preview.run : send)(given);
+      previewed = JSON.stringify(given);
+      isDone = !isPreview;
     } catch (error) {
-      show(answer, explain(error));
-      give.disabled = false;
+      result = explain(error);
     }
     again();
+    // The dialog may ask something else by now.
+    if (form.onsubmit !== submit) return;
+    show(answer, /** @type {Child} */ (result));
+    nameButton();
+    give.disabled = isDone;
+    if (!isDone) return;
+    if (!result) dialog.close();
+    give.hidden = true;
+    $("request-cancel").textContent = "Close";
   };
+  form.onsubmit = submit;
   dialog.showModal();
 }
 

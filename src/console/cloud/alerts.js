@@ -1,16 +1,30 @@
 // Alerts with their silences and receivers.
 
-import { ago, ask, h, moment, number, show, state, table } from "./common.js";
-import { again, button, confirm, explain, field, link, onAction } from "./actions.js";
+import { ago, ask, h, localTimes, moment, number, show, state, table } from "./common.js";
+import { FOR_OPERATORS, again, button, confirm, explain, field, link, mayChange, onAction } from "./actions.js";
+import { addRule } from "./rule.js";
+
+/** The severities, the most urgent first, and the mark of each. */
+const SEVERITIES = { critical: "bad", warning: "warn", info: "off" };
+
+/**
+ * Orders alerts by severity. Within one, those that fire come first, and then the newest.
+ * @type {(a: Api["OpenAlert"], b: Api["OpenAlert"]) => number}
+ */
+function byUrgency(a, b) {
+  /** @param {Api["OpenAlert"]} alert */
+  const rank = (alert) => Object.keys(SEVERITIES).indexOf(alert.severity);
+  /** @param {Api["OpenAlert"]} alert */
+  const isQuiet = (alert) => Number(alert.is_silenced || alert.state !== "firing");
+  return rank(a) - rank(b) || isQuiet(a) - isQuiet(b) || b.since_ms - a.since_ms;
+}
 
 /** @param {Api["Alert"] & Partial<Api["OpenAlert"]>} alert */
 function mark(alert) {
   if (alert.state === "resolved") return state("ok", "resolved");
   if (alert.state === "unwatched") return state("off", "no longer watched");
   if (alert.is_silenced) return state("off", "silenced");
-  return alert.state === "pending"
-    ? state("busy", "pending")
-    : state(alert.severity === "critical" ? "bad" : "warn", "firing");
+  return alert.state === "pending" ? state("busy", "pending") : state(SEVERITIES[alert.severity], "firing");
 }
 
 /** @param {Api["Alert"]} alert */
@@ -35,6 +49,12 @@ function silence({ rule, gateway, device }) {
   confirm({ title: `Silence ${rule}`, text: "Nobody is notified of it.", label: "Silence", fields, send });
 }
 
+/**
+ * Returns a list with the cell or the column for actions, which is empty for a viewer.
+ * @type {<T>(part: T) => T[]}
+ */
+const ifMayChange = (part) => (mayChange() ? [part] : []);
+
 function test() {
   const send = async () =>
     (await ask("/v1/alerts/test", {})).items.map(({ name, error }) => h("p", {}, `${name}: ${error ?? "sent"}`));
@@ -52,6 +72,7 @@ export function alerts(view) {
     unsilence: (target) => act(ask(`/v1/alerts/silences/${target.dataset.id}`, null, "DELETE")),
     ack: (target) => act(ask("/v1/alerts/ack", JSON.parse(target.dataset.alert ?? ""))),
     test,
+    rule: () => addRule(),
   });
   /** @param {Status} status */
   const look = async ({ alerts: all }) => {
@@ -79,19 +100,20 @@ export function alerts(view) {
         !alert.is_silenced && button("silence", "Silence…", key),
       ];
     };
-    const open = all.items.map((alert) => ({
+    const open = all.items.toSorted(byUrgency).map((alert) => ({
       key: keyOf(alert) + alert.since_ms,
       cells: [
         alert.rule,
+        h("b", { class: alert.severity }, alert.severity),
         [
           mark(alert),
-          alert.acknowledged_by && `, acknowledged by ${alert.acknowledged_by}`,
+          alert.acknowledged_by && h("div", { class: "soft" }, `acknowledged by ${alert.acknowledged_by}`),
           alert.stale_since_ms !== null && [", last known ", ago(alert.stale_since_ms)],
         ],
         about(alert),
-        alert.summary,
-        ago(alert.since_ms),
-        actions(alert),
+        localTimes(alert.summary),
+        h("span", { class: "name" }, ago(alert.since_ms)),
+        ...ifMayChange(h("div", { class: "actions" }, actions(alert))),
       ],
     }));
     const silences = all.silences.map((entry) => [
@@ -100,7 +122,7 @@ export function alerts(view) {
       entry.device,
       moment(entry.until_ms),
       `${entry.by}${entry.reason && `: ${entry.reason}`}`,
-      button("unsilence", "End", { "data-id": entry.id }),
+      ...ifMayChange(button("unsilence", "End", { "data-id": entry.id })),
     ]);
     const receivers = all.receivers.map((receiver) => [
       receiver.name,
@@ -110,21 +132,26 @@ export function alerts(view) {
     ]);
     const recent = all.recent
       .slice(0, 30)
-      .map((alert) => [moment(alert.until_ms ?? alert.since_ms), alert.rule, mark(alert), alert.summary]);
+      .map((alert) => [moment(alert.until_ms ?? alert.since_ms), alert.rule, mark(alert), localTimes(alert.summary)]);
     const setup = receivers.length
-      ? button("test", "Send a sample…")
-      : h("p", {}, "Nobody is notified. See tidegate alerts --help.");
+      ? button("test", "Send a sample…", FOR_OPERATORS)
+      : h("p", {}, "Nobody is notified. See ", h("code", { class: "name" }, "tidegate alerts --help"), ".");
     show(
       page,
       section(
         "Alerts",
-        [["Rule"], ["State"], ["About"], ["Summary", "wide"], ["Since"], ["Action"]],
+        [["Rule"], ["Severity"], ["State"], ["About"], ["Summary", "wide"], ["Since"], ...ifMayChange(["Action"])],
         open,
         "No alert is firing.",
         all.omitted > 0 && h("p", {}, `${number(all.omitted)} more are not listed.`),
+        button("rule", "Add a rule…", FOR_OPERATORS),
       ),
       silences.length > 0 &&
-        section("Silences", [["Rule"], ["Gateway"], ["Device"], ["Until"], ["By", "wide"], ["Action"]], silences),
+        section(
+          "Silences",
+          [["Rule"], ["Gateway"], ["Device"], ["Until"], ["By", "wide"], ...ifMayChange(["Action"])],
+          silences,
+        ),
       section("Receivers", [["Name"], ["State", "wide"], ["Waiting", "num"], ["Dropped", "num"]], receivers, "", setup),
       section("Recent changes", [["Time"], ["Rule"], ["State"], ["Summary", "wide"]], recent, "None yet."),
     );

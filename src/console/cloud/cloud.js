@@ -3,7 +3,20 @@
 // A page is a function (view, parts, query) that builds the static layout and returns {look, stop, everyMs}. `look` is
 // called periodically with the cloud's status to fetch and render data; `stop` is called when the user leaves the page.
 
-import { $, Freshness, ask, groups, h, moment, repeat, show, showTimeZone, state, token } from "./common.js";
+import {
+  $,
+  Freshness,
+  ask,
+  groups,
+  h,
+  localTimes,
+  moment,
+  repeat,
+  show,
+  showTimeZone,
+  state,
+  token,
+} from "./common.js";
 import { alerts } from "./alerts.js";
 import { device, devices } from "./devices.js";
 import { fleet } from "./fleet.js";
@@ -11,7 +24,8 @@ import { gateway } from "./gateway.js";
 import { models } from "./models.js";
 import { rollout, rollouts } from "./rollouts.js";
 import { events } from "./events.js";
-import { audit, rolloutLog } from "./records.js";
+import { audit } from "./audit.js";
+import { changes } from "./changes.js";
 
 const EVERY_MS = 5000;
 
@@ -36,7 +50,7 @@ const PAGES = {
   rollouts: either(rollouts, rollout),
   events,
   audit,
-  changes: rolloutLog,
+  changes,
 };
 
 /**
@@ -57,7 +71,7 @@ function troubles(status, error) {
     const since = Math.min(...all.map((problem) => problem.since_ms));
     const parts = [...new Set(all.map((problem) => problem.part).filter(Boolean))].join(", ");
     const where = `${[...new Set(all.map((problem) => problem.where))].join(", ")}${parts && ` (${parts})`}`;
-    return h("li", {}, state("bad", `Problem with ${where}`), `: ${text} – since `, moment(since));
+    return h("li", {}, state("bad", `Problem with ${where}`), `: ${localTimes(text)} – since `, moment(since));
   });
   const connecting = status.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
   /** @type {(word: string, text: string) => number} */
@@ -92,11 +106,24 @@ async function status() {
   return (known = answer);
 }
 
+/** Shows who the user is, which also shows the buttons of that role. Returns false if the cloud could not tell. */
+async function identify() {
+  const asked = token.get();
+  /** @type {Partial<Api["Operator"] & Failure>} */
+  const who = await ask("/v1/operator").catch((error) => error);
+  if (asked !== token.get() || (!who.role && who.status !== 401 && who.status !== 403)) return false;
+  document.body.dataset.role = who.role ?? "viewer";
+  const label = who.name === who.role ? who.name : `${who.name} · ${who.role}`;
+  show($("who"), who.role ? label : "Sign in to make changes");
+  return true;
+}
+
 async function look() {
   const mine = page;
   let current = null;
   try {
     current = await status();
+    mine.knowsOperator ||= await identify();
     if (mine === page) await mine.look?.(current);
     if (mine !== page) return;
     troubles(current);
@@ -128,6 +155,8 @@ function leave(next) {
  */
 function signIn(why, canCancel) {
   token.set("");
+  delete document.body.dataset.role;
+  show($("who"));
   leave({ isSignIn: true });
   document.body.classList.add("signed-out");
   document.title = "Sign in – Tidegate";

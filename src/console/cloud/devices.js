@@ -17,8 +17,22 @@ import {
   table,
   token,
 } from "./common.js";
-import { again, askGateway, button, confirm, field, labelText, link, notes, onAction, showAnswer } from "./actions.js";
+import {
+  FOR_OPERATORS,
+  again,
+  askGateway,
+  button,
+  confirm,
+  field,
+  labelText,
+  link,
+  notes,
+  onAction,
+  showAnswer,
+} from "./actions.js";
 import { DAY, HOUR, MINUTE, last, plot, trend } from "./plot.js";
+import { addRule } from "./rule.js";
+import { showEvents } from "./stored.js";
 
 const EXAMPLE =
   `curl -H 'content-type: application/json' -d '{"temperature":21.5}' ` +
@@ -202,7 +216,7 @@ export function device(view, [name], query) {
         { class: "tools" },
         h("h2", { id: "title" }, name),
         button("export", "Export…"),
-        button("alert", "Alert…"),
+        button("alert", "Alert…", FOR_OPERATORS),
       ),
       h(
         "div",
@@ -218,7 +232,7 @@ export function device(view, [name], query) {
     h("section", {}, h("h2", {}, "Events ", h("small", {}, "the last ones in this time")), h("div", { id: "events" })),
     h(
       "section",
-      { id: "commands-part", hidden: true },
+      { ...FOR_OPERATORS, id: "commands-part", hidden: true },
       h(
         "div",
         { class: "tools" },
@@ -254,7 +268,7 @@ export function device(view, [name], query) {
     back: () => turn(offset - chart.page),
     on: () => turn(offset + chart.page),
     export: () => chart && download(chart, $("filter").value.trim()),
-    alert: () => chart && alertHelp(chart),
+    alert: () => chart && addRule(chart),
     command: () => sendCommand(chart.gateway, name, pending),
     pending,
   });
@@ -302,23 +316,8 @@ export function device(view, [name], query) {
     show($("pages"), pager(offset, chart), legend(chart));
     if (performance.now() - listed < 10e3 && listed) return;
     listed = performance.now();
-    const { items } = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
-    /** @param {StoredEvent} event */
-    const row = (event) => [
-      moment(event.time),
-      event.type,
-      h("code", {}, JSON.stringify(event.data ?? event.data_base64 ?? null).slice(0, 300)),
-    ];
-    if (page.isConnected)
-      show(
-        $("events"),
-        table(
-          "Events",
-          [["Time"], ["Type"], ["Data", "wide"]],
-          items.slice(0, 8).map(row),
-          "No stored events were found in this time.",
-        ),
-      );
+    const events = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
+    if (page.isConnected) showEvents($("events"), events);
   };
   return { look, everyMs: 2000 };
 }
@@ -442,14 +441,6 @@ function download(chart, filter) {
     fields: [choice, field("Series", { name: "series", value: `*${filter}${filter && "*"}` })],
     send,
   });
-}
-
-/** @param {Chart} chart */
-function alertHelp({ device, series: [first] }) {
-  const quoted = (name = "pressure") => `'${name.replaceAll("'", "'\\''")}'`;
-  const command = `tidegate alerts set NAME --series ${quoted(first?.name)} --above 3 --device ${quoted(device)}`;
-  const text = "Add a rule like this. It applies only to gateways that have joined.";
-  confirm({ title: `Watch ${device}`, text, fields: [h("pre", {}, command)] });
 }
 
 /**

@@ -1,12 +1,10 @@
 // Shows live events, received as Server-Sent Events. Keeps the newest and redraws at most four times per second.
 
-import { $, count, h, number, rate, show, state, token } from "./common.js";
+import { $, count, h, moment, number, rate, show, state, token } from "./common.js";
+import { dataText, shorten } from "./stored.js";
 
 /** Maximum number of events on the page. */
 const ROWS_MAX = 200;
-
-/** Maximum number of characters shown of an event's data. */
-const DATA_MAX = 300;
 
 const DRAW_EVERY_MS = 250;
 
@@ -215,23 +213,13 @@ function line({ key, event, skipped }) {
         ? "The cloud restarted. Events that arrived in the meantime are stored but not shown here."
         : `${number(skipped)} events were skipped because this page could not keep up.`,
     );
-  const data =
-    event.data === undefined
-      ? event.data_base64 === undefined
-        ? ""
-        : `base64 ${event.data_base64}`
-      : typeof event.data === "string"
-        ? event.data
-        : JSON.stringify(event.data);
-  const text = data.length > DATA_MAX ? `${data.slice(0, DATA_MAX)} …` : data;
-  const time = typeof event.time === "string" ? event.time.slice(11, 19) : "";
   return h(
     "li",
     { "data-key": `k${key}` },
-    h("time", { title: event.time ?? "" }, time),
+    h("span", {}, event.time && moment(event.time)),
     h("b", {}, event.subject ?? event.source ?? ""),
     h("span", {}, `${event.gateway ?? "no gateway"} / ${event.lane}`),
     h("span", {}, event.type ?? ""),
-    h("span", {}, text),
+    h("code", {}, shorten(dataText(event))),
   );
 }

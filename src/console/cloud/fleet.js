@@ -1,7 +1,21 @@
 // The paginated list of gateways.
 
-import { $, ago, ask, duration, figure, h, number, serverNow, show, state, table } from "./common.js";
-import { again, button, confirm, field, link, onAction } from "./actions.js";
+import {
+  $,
+  ago,
+  ask,
+  duration,
+  figure,
+  h,
+  localTimes,
+  moment,
+  number,
+  serverNow,
+  show,
+  state,
+  table,
+} from "./common.js";
+import { FOR_ADMINS, again, button, confirm, field, link, onAction } from "./actions.js";
 
 /** Gateways per page. */
 const PAGE = 100;
@@ -26,7 +40,7 @@ export function presence({ standing, present, last_seen_at, problems, stopped, d
 export const problems = (gateway, withDetail) =>
   (gateway.present ? gateway.problems : (gateway.health?.problems ?? [])).map((problem) => {
     const { severity, summary, lasted_s } = problem;
-    const detail = withDetail && problem.detail ? `: ${problem.detail}` : "";
+    const detail = withDetail && problem.detail ? `: ${localTimes(problem.detail)}` : "";
     if (!gateway.present) return line("off", `When last seen: ${summary}`, detail);
     return line(
       severity === "error" ? "bad" : "warn",
@@ -141,7 +155,7 @@ export function fleet(view, _, query) {
         h("label", { class: "grow" }, "Name contains ", search("name")),
         h("label", {}, "Group ", search("group", 12)),
         h("label", {}, "State ", h("select", { name: "state" }, states.map(option))),
-        button("add", "Add gateway…"),
+        button("add", "Add gateway…", FOR_ADMINS),
       ),
       h("div", { id: "gateways" }),
       h(
@@ -223,11 +237,13 @@ export function fleet(view, _, query) {
       key: gateway.gateway,
       cells: [
         link("gateways", gateway.gateway),
-        [
-          presence(gateway),
-          gateway.last_seen_at && h("div", { class: "soft" }, ago(gateway.last_seen_at)),
-          problems(gateway),
-        ],
+        [presence(gateway), problems(gateway)],
+        gateway.last_seen_at
+          ? [
+              h("span", { class: "name" }, ago(gateway.last_seen_at)),
+              h("div", { class: "soft" }, moment(gateway.last_seen_at)),
+            ]
+          : "never",
         gateway.last_seen_at ? number(waiting(gateway)) : "–",
         configuration(gateway),
         models(gateway).length ? models(gateway) : "–",
@@ -238,6 +254,7 @@ export function fleet(view, _, query) {
     const columns = [
       ["Gateway"],
       ["State"],
+      ["Last seen"],
       ["Events waiting", "num"],
       ["Configuration", "wide"],
       ["Models", "wide"],

@@ -11,6 +11,7 @@ import {
   figure,
   h,
   hint,
+  localTimes,
   moment,
   number,
   section,
@@ -18,10 +19,20 @@ import {
   state,
   table,
 } from "./common.js";
-import { askGateway, button, confirm, labelText, link, onAction, showAnswer } from "./actions.js";
+import {
+  FOR_ADMINS,
+  FOR_OPERATORS,
+  askGateway,
+  button,
+  confirm,
+  labelText,
+  link,
+  onAction,
+  showAnswer,
+} from "./actions.js";
 import { deviceTable } from "./devices.js";
 import { configuration, named, presence, problems } from "./fleet.js";
-import { changes } from "./records.js";
+import { stepTable } from "./changes.js";
 
 /**
  * What can be asked of the gateway, as action: [label, request, function that renders the answer].
@@ -41,7 +52,7 @@ const QUESTIONS = {
       h(
         "pre",
         { class: "lines", tabindex: "0" },
-        text.trimEnd().split("\n").slice(-300).reverse().join("\n") || "Nothing was logged within a day.",
+        localTimes(text).trimEnd().split("\n").slice(-300).reverse().join("\n") || "Nothing was logged within a day.",
       ),
   ],
   settings: [
@@ -61,7 +72,7 @@ const QUESTIONS = {
 const finding = (found) => [
   found.check,
   state({ ok: "ok", warning: "warn" }[found.level] ?? "bad", found.level),
-  [found.what, found.remedy && h("div", { class: "soft" }, found.remedy)],
+  [localTimes(found.what), found.remedy && h("div", { class: "soft" }, found.remedy)],
 ];
 
 /** @type {OpenPage} */
@@ -80,7 +91,7 @@ export function gateway(view, [name]) {
     h("div", { id: "one" }),
     h(
       "section",
-      {},
+      FOR_OPERATORS,
       questions,
       h(
         "div",
@@ -179,7 +190,7 @@ export function gateway(view, [name]) {
             "",
           ),
         ),
-      past.lines.length > 0 && section("Changes", changes(past.lines)),
+      past.lines.length > 0 && section("Changes", stepTable(past.lines)),
     );
   };
   return { look };
@@ -221,9 +232,9 @@ function figures({ health, uptime_s, lanes, clock_offset_ms: offset }) {
 function actions(gateway) {
   const canApprove = gateway.standing === "pending" || gateway.claimed_by;
   return [
-    canApprove && button("approve", "Approve…"),
-    gateway.present && button("restart", "Restart…"),
-    gateway.standing !== "revoked" && button("revoke", "Revoke…", { class: "danger" }),
+    canApprove && button("approve", "Approve…", FOR_ADMINS),
+    gateway.present && button("restart", "Restart…", FOR_OPERATORS),
+    gateway.standing !== "revoked" && button("revoke", "Revoke…", { ...FOR_ADMINS, class: "danger" }),
   ];
 }
 

@@ -16,7 +16,7 @@ import {
   state,
   table,
 } from "./common.js";
-import { confirm, field, link } from "./actions.js";
+import { confirm, field, link, mayChange } from "./actions.js";
 
 /**
  * Operator actions, as action: [label, description, is destructive].
@@ -130,10 +130,10 @@ export function rollout(view, [id]) {
     if (action) requestAction(path, id, action, current);
   });
   const look = async () => {
-    const [rollout, who] = await Promise.all([ask(path), ask("/v1/operator").catch((error) => error)]);
+    const rollout = await ask(path);
     current = rollout;
     show($("progress"), progress(rollout));
-    show($("acts"), acts(rollout, who));
+    show($("acts"), acts(rollout));
     show($("rest"), rest(rollout));
   };
   return { look };
@@ -213,13 +213,11 @@ function progress(rollout) {
 /**
  * Renders the actions that are valid in the current state, or explains why the user cannot perform any.
  * @param {Rollout} rollout
- * @param {Partial<Api["Operator"] & Failure>} who
  */
-function acts(rollout, who) {
+function acts(rollout) {
   if (rollout.stage === "completed" || aborted(rollout))
     return hint("This rollout has ended. No actions are available.");
-  if (who.status === 401) return hint("Sign in to make changes.");
-  if (who instanceof Error) return hint(`You cannot make changes from here: ${who.message}`);
+  if (!mayChange()) return hint("Sign in as an operator to make changes.");
   const paused = rollout.paused !== null && rollout.paused !== undefined;
   const fit = [
     rollout.stage === "draft" && "start",
@@ -236,7 +234,7 @@ function acts(rollout, who) {
       `${label}…`,
     );
   };
-  return [fit.map(button), h("span", { class: "soft" }, `as ${who.name}`)];
+  return fit.map(button);
 }
 
 /**

@@ -31,6 +31,7 @@ interface Page {
   everyMs?: number;
   shown?: boolean;
   isSignIn?: boolean;
+  knowsOperator?: boolean;
 }
 type OpenPage = (view: HTMLElement, parts: string[], query: URLSearchParams) => Page;
 
@@ -43,6 +44,7 @@ interface Confirmation {
   label?: string;
   danger?: boolean;
   fields?: HTMLElement[];
+  preview?: { label: string; run: (values: Values) => Promise<Child> };
   send?: (values: Values) => Promise<Child | void>;
 }
 
@@ -82,6 +84,7 @@ type LogLine = { key?: number; event?: StoredEvent; skipped?: number | null };
 // openapi.json does not describe the next three types.
 
 interface StoredEvent {
+  id?: string;
   time?: string;
   type?: string;
   source?: string;

@@ -27,6 +27,27 @@ const NOT_READY: [&str; 4] =
 pub const ENTER: char = '\u{E007}';
 pub const LEFT: char = '\u{E012}';
 
+/// The name, width and height of each size of a page.
+pub const SIZES: [(&str, u32, u32); 2] = [("phone", 390, 844), ("desk", 1280, 900)];
+
+/// Returns the words that lie on two lines. In a link, a hyphen is part of a word. Code, data and strings that are too
+/// long for a phone may break anywhere.
+const FIND_BROKEN_WORDS: &str = r"
+    const broken = [];
+    const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+    for (let text; (text = texts.nextNode()); ) {
+        if (text.parentElement.closest('code, pre, .id, caption, thead')) continue;
+        const words = text.parentElement.closest('a') ? /[\w-]+/g : /[a-z]+/gi;
+        const checked = text.data.replace(/\S{18,}/g, (long) => ' '.repeat(long.length));
+        for (const word of checked.matchAll(words)) {
+            const range = new Range();
+            range.setStart(text, word.index);
+            range.setEnd(text, word.index + word[0].length);
+            if (new Set([...range.getClientRects()].map((box) => box.top)).size > 1) broken.push(word[0]);
+        }
+    }
+    return broken;";
+
 /// A browser with an empty profile, closed when dropped.
 pub struct Browser {
     driver: Child,
@@ -193,6 +214,29 @@ impl Browser {
                 .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html}: ${node.failureSummary}`)))",
         );
         assert!(violations == json!([]), "{page}: {violations:#}");
+    }
+
+    /// Asserts that the page is accessible, is not wider than the window, and breaks no word or name in the middle.
+    pub fn assert_usable(&self, page: &str) {
+        self.illustrate(page);
+        self.assert_accessible(page);
+        let overflow = "const page = document.documentElement; return page.scrollWidth > page.clientWidth";
+        assert_eq!(self.run(overflow), false, "{page} is wider than the window");
+        assert_eq!(self.run(FIND_BROKEN_WORDS), json!([]), "{page} breaks words");
+    }
+
+    /// Like [`Self::assert_usable`], on a phone and then on a desk.
+    pub fn assert_usable_at_both_sizes(&self, page: &str) {
+        for (size, width, height) in SIZES {
+            self.resize(width, height);
+            self.assert_usable(&format!("{page}-{size}"));
+        }
+    }
+
+    /// Sets the time zone of the pages that are opened later, by its IANA name.
+    pub fn set_time_zone(&self, name: &str) {
+        let command = json!({ "cmd": "Emulation.setTimezoneOverride", "params": { "timezoneId": name } });
+        self.call("POST", "/goog/cdp/execute", &command);
     }
 
     pub fn downloads(&self) -> PathBuf {

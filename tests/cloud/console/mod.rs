@@ -7,6 +7,7 @@ mod browser;
 mod charts;
 mod pages;
 mod site;
+mod work;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -24,7 +25,7 @@ const EVIL: &str = "<img src=x onerror=\"document.title='pwned'\">";
 const REBOUND: &str = "evil.example";
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and axe-core"]
 fn console_shows_live_state_and_ignores_cross_site_requests() {
     let site = site::start_site();
     let browser = Browser::start(REBOUND);
@@ -101,6 +102,7 @@ fn check_rollout_buttons(site: &Site, browser: &Browser) {
         browser.wait("#progress", |text| text.starts_with(state));
     };
     act("start", "running");
+    browser.assert_usable_at_both_sizes("console-rollout");
     act("pause", "paused");
     // The gateway's report may be newer than the pause.
     let is_the_pause = |line: &serde_json::Value| line["what"] == "paused" && line["reason"] == "a test";
@@ -173,10 +175,11 @@ fn check_outages(mut site: Site, browser: &Browser) {
     browser.wait("#troubles", |text| text.contains("No connection to the broker for telemetry"));
     site.post_events("press-1", 2);
     browser.wait("#numbers", |text| text.contains("disconnected") && text.contains("Waiting\n2\n"));
-    browser.illustrate("console-edge-no-broker");
+    browser.assert_usable_at_both_sizes("console-edge-no-broker");
     site.gateways[0].kill9();
     browser.wait("#troubles", |text| text.contains("The gateway is not responding"));
     browser.wait("#fresh", |text| text.contains("stale: last updated") && text.contains("no response"));
+    browser.assert_accessible("the stale page of a gateway");
     browser.open(&site.clouds[0].url());
     browser.wait("#troubles", |text| text.contains("Problem with lane telemetry"));
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use super::browser::{Browser, ENTER, LEFT};
+use super::browser::{Browser, ENTER, LEFT, SIZES};
 use super::{EVIL, REBOUND, stays_text};
 use crate::cloud::history::{eventually, now_ms};
 use crate::support::gateway::Gateway;
@@ -23,7 +23,7 @@ const PAGES: [(&str, &str); 10] = [
     ("rollouts", "Rollouts"),
     ("events", "listening"),
     ("audit", "Stored"),
-    ("changes", "Changed by"),
+    ("changes", "Publish a version of anomaly"),
 ];
 
 struct Visit {
@@ -44,14 +44,12 @@ fn operator_signs_in_and_works_in_every_page_at_both_sizes() {
     let visit = Visit { browser: Browser::start(REBOUND), gateway, server };
     visit.post_a_week();
     visit.sign_in();
-    for (size, width, height) in [("phone", 390, 844), ("desk", 1280, 900)] {
+    for (size, width, height) in SIZES {
         visit.browser.resize(width, height);
         for (page, text) in PAGES {
             visit.open(page, text);
-            visit.browser.illustrate(&format!("console-{}-{size}", page.replace('/', "-")));
+            visit.browser.assert_usable(&format!("console-{}-{size}", page.replace('/', "-")));
             stays_text(&visit.browser);
-            let overflow = "const page = document.documentElement; return page.scrollWidth > page.clientWidth";
-            assert_eq!(visit.browser.run(overflow), false, "{page} is wider than a {size}");
             visit.browser.wait("#troubles", str::is_empty);
         }
     }
@@ -84,8 +82,7 @@ impl Visit {
     fn sign_in(&self) {
         self.browser.open(&self.server.url());
         self.browser.wait("body", |text| text.contains("The browser keeps it") && !text.contains("authorization"));
-        self.browser.illustrate("console-sign-in");
-        self.browser.assert_accessible("the form to sign in");
+        self.browser.assert_usable_at_both_sizes("console-sign-in");
         self.browser.type_in("#token-text", &format!("wrong{ENTER}"));
         self.browser.wait("#token-error", |text| text == "This token is not valid here.");
         self.browser.run("document.querySelector('#token-text').value = ''");

@@ -11,6 +11,7 @@
 //! - An alert is resolved only if its condition was seen to end. Any other end is [`State::Unwatched`].
 //! - Every limit applies to one gateway or one device.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -170,13 +171,15 @@ impl Engine {
     }
 
     /// Returns up to `limit` alerts that fire or are pending, and the number of the others. The gateways take turns, so
-    /// that a flood hides nothing.
+    /// that a flood hides nothing, and each begins with its most severe alert.
     pub fn open_alerts(&self, limit: usize) -> (Vec<OpenAlert>, usize) {
         let mut firing = Vec::new();
         for table in self.saved.tables.values() {
-            firing.extend(table.records().filter(|record| record.is_firing()).enumerate());
+            let mut records: Vec<_> = table.records().filter(|record| record.is_firing()).collect();
+            records.sort_by_key(|record| Reverse(record.alert.severity));
+            firing.extend(records.into_iter().enumerate());
         }
-        firing.sort_by_key(|(turn, _)| *turn);
+        firing.sort_by_key(|(turn, record)| (*turn, Reverse(record.alert.severity)));
         let total = firing.len() + self.pending.len();
         let firing = firing.into_iter().map(|(_, record)| &record.alert);
         let mut items = Vec::new();

@@ -301,6 +301,19 @@ fn rule_that_returns_before_its_gateway_has_heard_fires_again() {
 }
 
 #[test]
+fn critical_alert_is_listed_before_warnings_that_fill_the_list() {
+    let mut rig = Rig::new();
+    rig.start(1);
+    rig.apply("h", rig.episode(2, EpisodeState::Firing));
+    rig.apply(
+        "h",
+        Episode { device: "z".into(), severity: Severity::Critical, ..rig.episode(3, EpisodeState::Firing) },
+    );
+    let (listed, omitted) = rig.engine.open_alerts(1);
+    assert_eq!((listed[0].alert.severity, omitted), (Severity::Critical, 2));
+}
+
+#[test]
 fn status_opens_an_unknown_episode_but_none_that_has_ended() {
     let mut rig = Rig::new();
     rig.report(AlertStatus { open: vec![rig.episode(1, EpisodeState::Firing)], ..AlertStatus::default() });

@@ -1,4 +1,4 @@
-// The audit page and the rollout log.
+// The audit page.
 
 import { $, ask, count, figure, h, hint, moment, number, show, state, table } from "./common.js";
 import { again, link } from "./actions.js";
@@ -95,50 +95,4 @@ export function audit(view) {
   };
   $("of-gateway").addEventListener("input", again);
   return { look };
-}
-
-/**
- * Renders the rollout log.
- * @type {OpenPage}
- */
-export function rolloutLog(view) {
-  show(
-    view,
-    h(
-      "section",
-      { "aria-labelledby": "changes-title" },
-      h("h2", { id: "changes-title" }, "Changes ", h("small", {}, "newest first")),
-      h("div", { id: "lines" }),
-    ),
-  );
-  const look = async () => {
-    const { lines, truncated } = await ask("/v1/rollout-log?limit=200");
-    show($("lines"), changes(lines), truncated ? hint("Older entries are only in the log.") : null);
-  };
-  return { look };
-}
-
-/**
- * Renders entries of the rollout log as a table.
- * @param {Api["RolloutLogEntry"][]} lines
- */
-export function changes(lines) {
-  /** @param {Api["RolloutLogEntry"]} line */
-  const row = (line) => ({
-    key: String(line.number),
-    cells: [
-      moment(line.at),
-      line.by,
-      [
-        line.what,
-        line.wave === null ? "" : ` ${line.wave + 1}`,
-        line.rejected && h("div", { class: "soft" }, `rejected: ${line.rejected}`),
-      ],
-      line.rollout ? link("rollouts", line.rollout) : "–",
-      line.gateways ? count(line.gateways, "gateway") : "–",
-      line.reason || "–",
-    ],
-  });
-  const columns = [["Time"], ["Changed by"], ["Change"], ["Rollout"], ["Gateways"], ["Reason", "wide"]];
-  return table("Changes", columns, lines.map(row), "No changes yet.");
 }
