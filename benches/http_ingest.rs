@@ -36,14 +36,17 @@ use tokio::net::TcpListener;
 use warp::{Filter, Reply};
 
 use tidegate_commands::Commands;
+use tidegate_common::listen::BoundListener;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
+use tidegate_config::edge::Protocol;
 use tidegate_edge::ingest::Router;
-use tidegate_edge::ingest::http::{HttpContext, Listener};
+use tidegate_edge::ingest::http::{HttpContext, HttpServer};
 use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_edge::ingest::port::Port;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore;
@@ -198,36 +201,34 @@ async fn tidegate(dir: PathBuf) {
     let commands =
         Commands::open(&config, &clock, &metrics, journals.of("commands"), Arc::new(router.clone())).unwrap();
     let state = StateStore::open(&config, &clock, &metrics, journals.of("state")).unwrap();
-    let listener = Listener::bind(&config.http).unwrap();
-    println!("{}", listener.local_addr());
+    let socket = BoundListener::bind("HTTP", "http.listen", config.http.listen).unwrap();
+    println!("{}", socket.local_addr());
     let inference = tidegate_edge::inference::Inference::new(&config, &metrics);
     let upstream = EventForwarder::new(&config, &router, clock.clone(), inference.clone());
     let tasks = Tasks::new();
-    listener.start(
-        &tasks,
-        HttpContext {
-            gateway: config.gateway.id.clone(),
-            scoring: tidegate_edge::ingest::scoring::Scoring::new(inference, router.clone()),
-            router,
-            commands,
-            state,
-            upstream,
-            outbox,
-            links: Links::default(),
-            clock,
-            metrics,
-            http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
-            max_event: config.outbox.max_event,
-            bridges: Default::default(),
-            modbus: None,
-            alerts: None,
-            local: None,
-            authenticator: tidegate_identity::Authenticator::open(),
-            tls: None,
-            ready: Arc::new(AtomicBool::new(true)),
-            downlink: Default::default(),
-            vitals: Default::default(),
-        },
-    );
+    let context = HttpContext {
+        gateway: config.gateway.id.clone(),
+        scoring: tidegate_edge::ingest::scoring::Scoring::new(inference, router.clone()),
+        router,
+        commands,
+        state,
+        upstream,
+        outbox,
+        links: Links::default(),
+        clock,
+        metrics,
+        http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
+        max_event: config.outbox.max_event,
+        bridges: Default::default(),
+        modbus: None,
+        alerts: None,
+        local: None,
+        authenticator: tidegate_identity::Authenticator::open(),
+        tls: None,
+        ready: Arc::new(AtomicBool::new(true)),
+        downlink: Default::default(),
+        vitals: Default::default(),
+    };
+    HttpServer::start(&tasks, &config, context, 0).serve(Protocol::Http, socket, &Port::new(&tasks));
     tasks.stopping().cancelled().await;
 }

@@ -49,10 +49,21 @@ deny contains sprintf("modbus.url: %s is not one of our hosts", [host(device.url
 	not in_plant(host(device.url))
 }
 
+deny contains sprintf("%s: %s has no TLS, and other machines can reach it", [key, address]) if {
+	some listener in [["http", "listen"], ["mqtt", "listen"], ["mqtt", "ws_listen"]]
+	address := input[listener[0]][listener[1]]
+	key := concat(".", listener)
+	is_string(address)
+	address != "off"
+	not startswith(address, "127.")
+	not startswith(address, "[::1]")
+}
+
 deny contains "outbox.max_bytes is less than 100 MiB" if input.outbox.max_bytes < least_outbox_bytes
 
 deny contains "outbox.durability must stay \"disk\"" if input.outbox.durability != "disk"
 
+# A document that opens a listener to the network must set identity.mode, so this rule sees every such document.
 deny contains "identity.mode must not be \"open\"" if input.identity.mode == "open"
 
 deny contains "tls.client_certificates must not be \"off\"" if input.tls.client_certificates == "off"

@@ -18,12 +18,13 @@ use crate::alerts::{Alerts, AlertsContext};
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
 use crate::ingest::http::health::{self, Vitals};
-use crate::ingest::http::{HttpContext, Listener};
+use crate::ingest::http::{HttpContext, HttpServer};
 use crate::ingest::http_settings::Settings;
+use crate::ingest::listeners::{Listeners, LocalSockets, Servers};
 use crate::ingest::modbus::ModbusDevices;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
-use crate::ingest::mqtt::{self, MqttContext, SharedBroker};
+use crate::ingest::mqtt::{MqttContext, MqttServer, SharedBroker};
 use crate::ingest::router::Router;
 use crate::ingest::scoring::Scoring;
 use crate::upgrade::programs::Programs;
@@ -101,8 +102,7 @@ pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
 pub struct PreparedGateway {
     source: ConfigInput,
     plan: StartupPlan,
-    http: Listener,
-    mqtt: mqtt::Listener,
+    sockets: LocalSockets,
     logs: Logs,
     own_cloud: Option<Arc<dyn InProcessCloud>>,
 }
@@ -110,12 +110,9 @@ pub struct PreparedGateway {
 impl PreparedGateway {
     pub fn new(mut source: ConfigInput, logs: Logs) -> Result<Self, AppError> {
         // Bind the ports before any slow work, so that a wrong address fails immediately. A port in use may be free a
-        // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a
-        // failure here does not count as a start of a document on trial.
-        let local = source.local.config();
-        let http = Listener::bind(&local.http).map_err(unavailable)?;
-        let mqtt = mqtt::Listener::bind(&local.mqtt, local.http.max_connections).map_err(unavailable)?;
-        let http = http.with_other_connections(mqtt.connections_requested());
+        // moment later, when the previous process has exited. These are the local addresses, so a failure here
+        // does not count as a start of a document on trial.
+        let sockets = LocalSockets::bind(source.local.config()).map_err(unavailable)?;
         // A join token decides the name, which the first event already needs.
         if tidegate_membership::prepare(&source.local) {
             source.local = source.local.refreshed().map_err(unavailable)?;
@@ -128,7 +125,7 @@ impl PreparedGateway {
         if plan.startup.config.log != source.local.config().log {
             logs.set(&plan.startup.config.log.level).map_err(|e| AppError::Setup(e.to_string()))?;
         }
-        Ok(Self { source, plan, http, mqtt, logs, own_cloud: None })
+        Ok(Self { source, plan, sockets, logs, own_cloud: None })
     }
 
     /// Makes the gateway join and renew at `cloud`, whatever addresses its trust bundle has.
@@ -196,7 +193,7 @@ impl Gateway {
 }
 
 async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
-    let PreparedGateway { source, plan, http: listener, mqtt, logs, own_cloud } = prepared;
+    let PreparedGateway { source, plan, sockets, logs, own_cloud } = prepared;
     let config = plan.startup.config.clone();
     let clock = Clock::system();
     plan.log();
@@ -213,7 +210,9 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     refusals::start(&ingest, Side::Edge, &config.gateway.data_dir, &metrics);
     let links = Links::default();
     let uplink = Tasks::new();
+    let http = sockets.http_address().unwrap_or(config.http.listen);
     let mut edge = RunningEdge {
+        listeners: Listeners::open(&ingest, &config, sockets),
         outbox: outbox.clone(),
         router,
         forwarder: forwarder.clone(),
@@ -238,9 +237,9 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     };
     let mqtt_context = mqtt_context(&config, &edge, &commands, tls.clone());
     edge.start().await.map_err(setup)?;
-    let http = listener.local_addr();
     log_started(&config, http);
     let http_context = http_context(&edge, &commands, &state_store, local, tls, &metrics);
+    let serve = edge.listeners.starter();
     // The config agent starts before the listeners, so that a ready gateway shows its committed configuration.
     let context = agent_context(edge, &source, &http_context, own_cloud);
     let membership = context.membership.clone();
@@ -248,9 +247,15 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     watch_routes(&uplink);
     note_good_start(&ingest, &config.gateway.data_dir);
     inference.wait_until_loaded().await;
-    mqtt.start(&ingest, mqtt_context, &metrics);
-    listener.start(&ingest, http_context);
+    serve(start_servers(&ingest, mqtt_context, http_context));
     Ok(Gateway { http, ingest, uplink, spans, links, membership, outbox, commands, state_store, broker, forwarder })
+}
+
+fn start_servers(tasks: &Tasks, mqtt_context: MqttContext<'_>, http_context: HttpContext) -> Servers {
+    let config = mqtt_context.config;
+    let mqtt = MqttServer::start(tasks, mqtt_context, &http_context.metrics, config.http.max_connections);
+    let http = HttpServer::start(tasks, config, http_context, mqtt.connections_requested());
+    Servers { http, mqtt }
 }
 
 fn http_context(
@@ -282,12 +287,13 @@ fn http_context(
         alerts: Some(edge.alerts.clone()),
         ready: Arc::new(AtomicBool::new(true)),
         downlink: Status::default(),
-        vitals: vitals(&edge.config.gateway.data_dir, &edge.inference),
+        vitals: vitals(edge),
     }
 }
 
-fn vitals(data_dir: &Path, inference: &Inference) -> Vitals {
-    Vitals::start(data_dir, inference.clone(), Programs::of(data_dir).fallback())
+fn vitals(edge: &RunningEdge) -> Vitals {
+    let data_dir = &edge.config.gateway.data_dir;
+    Vitals::start(data_dir, edge.inference.clone(), Programs::of(data_dir).fallback(), edge.listeners.faults().clone())
 }
 
 /// Tells the launcher that this start has worked, after a while or at a clean stop.

@@ -220,14 +220,14 @@ fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
     assert!(verify().contains("out is not signed; sign it with `tidegate config sign`"));
 
     // Signed or not, a document cannot set local-only keys, and errors include the line.
-    desk.write("press.toml", "[log]\nlevel = \"warm\"\n[http]\nlisten = \"0.0.0.0:1\"\n[downlink]\nroot_keys = []\n");
+    desk.write("press.toml", "[log]\nlevel = \"warm\"\n[uplink]\ntenant = \"other\"\n[downlink]\nroot_keys = []\n");
     for words in
         [["check", "./press.toml"].as_slice(), &["sign", "./press.toml", "--key", "./anna.key", "--version", "1"]]
     {
         let err = desk.refused(words);
         let lines: Vec<&str> = err.lines().collect();
         assert!(lines[0].starts_with("tidegate: press.toml:2:9: log.level: \"warm\" is not a log level"), "{err}");
-        assert!(lines[1].starts_with("press.toml:4:1: http.listen: is a local setting"), "{err}");
+        assert!(lines[1].starts_with("press.toml:4:1: uplink.tenant: is a local setting"), "{err}");
         assert!(lines[2].starts_with("press.toml:5:2: downlink: is a local setting"), "{err}");
         assert_eq!(lines[3], "press.toml: 3 errors");
     }

@@ -1,6 +1,8 @@
 //! Tests configuration reloads with the real binary and a real broker. Changes apply on SIGHUP where possible,
 //! connections stay open, and no event is lost.
 
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use crate::support::broker::Broker;
@@ -8,7 +10,6 @@ use crate::support::count::count;
 use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options};
-use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use crate::support::provision;
 
@@ -143,21 +144,40 @@ async fn reload_changes_log_level_and_adds_and_removes_bridge() {
     assert!(status["bridges"].get("plc").is_none(), "{status}");
 }
 
-/// The old listen address stays in use until a restart, while the default for the new one would admit everyone.
+/// Without `identity.mode`, the gateway admits everyone, so no other machine may keep a way in.
 #[test]
-fn gateway_still_requires_credentials_after_reload_omits_identity_mode() {
-    let mqtt = format!("[mqtt]\nlisten = \"0.0.0.0:{}\"\n", free_port());
-    let mut edge = Gateway::builder().sections(&format!("{mqtt}{MARK}[identity]\nmode = \"required\"\n")).start();
-    let is_refused = |edge: &Gateway| {
-        let url = format!("{}/v1/devices/d/events", edge.process.url());
-        let sent = ureq::post(&url).header("content-type", "application/json").send("{}");
-        matches!(sent, Err(ureq::Error::StatusCode(401)))
+#[ignore = "needs a network interface"]
+fn reload_that_omits_identity_mode_shuts_out_other_machines() {
+    // This sends nothing. It only asks for an address of this machine that is not loopback.
+    let probe = UdpSocket::bind("0.0.0.0:0").unwrap();
+    probe.connect("203.0.113.1:9").unwrap();
+    let host = probe.local_addr().unwrap().ip();
+    let mut edge = start("");
+    let mqtt = SocketAddr::new(host, edge.mqtt.port());
+    let http = SocketAddr::new(host, edge.url().rsplit(':').next().unwrap().parse().unwrap());
+    edge.edit_config("127.0.0.1", "0.0.0.0");
+    edge.edit_config("[http]\n", "[http]\nheader_timeout = \"1h\"\n");
+    edge.reload_with("[identity]\nmode = \"required\"\n", RELOADED);
+    let post = |mut stream: &TcpStream| {
+        let request = "POST /v1/devices/d/events HTTP/1.1\r\nhost: gateway\r\ncontent-length: 2\r\n\r\n{}";
+        let mut status = [0; 12];
+        stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut status)).ok()?;
+        Some(String::from_utf8_lossy(&status).into_owned())
     };
-    assert!(is_refused(&edge));
-    edge.edit_config("0.0.0.0", "127.0.0.1");
-    edge.reload_with("", "without identity.mode, the current listen addresses would admit every client");
-    assert!(is_refused(&edge));
+    let [early_mqtt, early_http] = [mqtt, http].map(|address| TcpStream::connect(address).unwrap());
+    assert_eq!(post(&TcpStream::connect(http).unwrap()).unwrap(), "HTTP/1.1 401");
+
+    // An empty file is a mistake, and changes nothing.
+    let text = std::fs::read_to_string(edge.config()).unwrap();
     std::fs::write(edge.config(), "").unwrap();
     edge.reload(WRONG);
-    assert!(is_refused(&edge));
+    assert_eq!(post(&TcpStream::connect(http).unwrap()).unwrap(), "HTTP/1.1 401");
+
+    std::fs::write(edge.config(), text.replace("0.0.0.0", "127.0.0.1")).unwrap();
+    edge.reload_with("", RELOADED);
+    assert!(TcpStream::connect(http).is_err() && TcpStream::connect(mqtt).is_err());
+    assert_eq!(post(&early_http), None);
+    let _ = (&early_mqtt).write_all(&Options::new("early").bytes());
+    assert!((&early_mqtt).read_exact(&mut [0]).is_err(), "the client has got a CONNACK");
+    edge.post_typed("d", "reading", 1);
 }

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::{DocumentFile, document_in, fetch, is_within, layers_of, push, sign};
+use super::difference::Difference;
+use super::preview::{Documents, confirm_removals};
+use super::{DocumentFile, is_within, layers_of, push, sign};
 use crate::shared::cloud_client::{CloudArgs, CloudClient};
 use crate::shared::error::CliError;
 use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs};
@@ -15,7 +17,7 @@ use tidegate_api::gateways::GatewayView;
 use tidegate_api::members::Standing;
 use tidegate_config::layers::{Layer, LayerDocument, merge};
 use tidegate_config::overlay::{Header, PushedDocument, check_alone};
-use tidegate_fleet::artifact::{SecretKey, Sha256Digest};
+use tidegate_fleet::artifact::SecretKey;
 
 pub(super) const AFTER: &str = "\
 The directory holds one file per layer, and each is optional:
@@ -25,11 +27,11 @@ The directory holds one file per layer, and each is optional:
   gateways/press-7.toml     for one gateway
 
 The command prints what differs, checks the result for every gateway, and then pushes the changed layers one after the
-other, waiting for each. A layer without a file is removed. Running it again changes nothing, so a pipeline can run it
-on every commit.
+other, waiting for each. A layer without a file is removed. It asks before it removes anything, unless you pass --yes.
+Running it again changes nothing, so a pipeline can run it on every commit.
 
   tidegate config apply fleet/ --dry-run
-  tidegate config apply fleet/ --sign ci.key --reason \"$COMMIT\"
+  tidegate config apply fleet/ --sign ci.key --yes --reason \"$COMMIT\"
 
 Exit codes: 0 the fleet matches; 1 a rollout failed, and later layers were not pushed; 2 some gateways are offline or
 were skipped; 64 invalid files; 75 the cloud is unreachable, or --timeout expired.";
@@ -43,6 +45,9 @@ pub struct Args {
     /// Only print and check what would change
     #[arg(long)]
     dry_run: bool,
+    /// Remove settings and layers without asking
+    #[arg(long)]
+    yes: bool,
     /// File with the secret key to sign with [default: the one from `tidegate init`, while it is on this machine]
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
@@ -110,18 +115,25 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     }
     // A layer comes after those that it needs, and goes before them.
     let mut changed = Vec::new();
+    let mut documents = Documents::new(&cloud);
+    let mut all = Difference::default();
     for place in files.keys().chain(removed.iter().rev()) {
-        let difference = difference(&cloud, &gateways, place, files.get(place))?;
-        if !difference.is_empty() {
-            print(&difference);
+        let targets: Vec<_> = gateways.iter().filter(|gateway| place.includes(gateway)).collect();
+        let difference = documents.preview(&targets, &place.layer, files.get(place).map(|file| &file.document))?;
+        if !difference.text.is_empty() {
+            all.append(&difference);
             changed.push(place);
         }
     }
+    print(&all.text);
     if changed.is_empty() {
         return Ok("the fleet matches the directory\n".to_owned());
     }
     if args.dry_run {
         return Ok(format!("{} would change\n", pluralize(changed.len(), "layer")));
+    }
+    if !args.yes {
+        confirm_removals(&all)?;
     }
     let key = args.at.signing_key(args.sign.as_deref(), ARTIFACT_KEY)?;
     let mut gaps = Vec::new();
@@ -215,52 +227,6 @@ fn check_result(files: &BTreeMap<Place, LayerFile>, gateway: &GatewayView) -> Re
     let text = merge(&documents, name, &gateway.labels).map_err(|error| invalid(&error))?;
     check_alone(PushedDocument { name: "merged layers", text: &text }).map_err(|error| invalid(&error))?;
     Ok(())
-}
-
-/// Describes how `file` differs from what the gateways in `place` have. The text is empty if it does not.
-fn difference(
-    cloud: &CloudClient,
-    gateways: &[GatewayView],
-    place: &Place,
-    file: Option<&LayerFile>,
-) -> Result<String, CliError> {
-    let mut gateways_by_document = BTreeMap::<Option<Sha256Digest>, usize>::new();
-    for gateway in gateways.iter().filter(|gateway| place.includes(gateway)) {
-        *gateways_by_document.entry(document_in(gateway, &place.layer)).or_default() += 1;
-    }
-    let new = file.map(|file| &file.document);
-    let mut out = String::new();
-    for (sha256, count) in gateways_by_document {
-        let old = sha256.map(|sha256| fetch(cloud, sha256)).transpose()?;
-        let change = match (&old, new) {
-            (None, None) => continue,
-            (Some(old), Some(new)) if old.is_equivalent(new) => continue,
-            (None, Some(_)) => "new",
-            (Some(_), None) => "removed",
-            (Some(_), Some(_)) => "changed",
-        };
-        let targets = if place.layer == Layer::Gateway { place.gateway.clone() } else { pluralize(count, "gateway") };
-        out += &format!("{} layer: {change} for {targets}\n", place.layer);
-        out += &changed_keys(old.as_ref(), new);
-    }
-    Ok(out)
-}
-
-/// Lists the old and the new value of each key that differs.
-fn changed_keys(old: Option<&LayerDocument>, new: Option<&LayerDocument>) -> String {
-    let old = old.map(LayerDocument::values).unwrap_or_default();
-    let new = new.map(LayerDocument::values).unwrap_or_default();
-    let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
-    let mut out = String::new();
-    for key in keys.into_iter().filter(|key| old.get(*key) != new.get(*key)) {
-        if let Some(value) = old.get(key) {
-            out += &format!("  - {key} = {value}\n");
-        }
-        if let Some(value) = new.get(key) {
-            out += &format!("  + {key} = {value}\n");
-        }
-    }
-    out
 }
 
 /// Pushes `file`, or without one removes the layer. Returns the ID of the rollout.

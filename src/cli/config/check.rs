@@ -13,10 +13,10 @@ use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
 pub(super) const AFTER: &str = "\
 A document is the part of a gateway's configuration (edge.toml) that can be pushed: everything except the gateway's
-identity ([gateway]), its listen addresses, what documents may do ([downlink]), its tenant and the log format. A key in
-the document replaces the local value; each array of tables, such as [[lane]], is replaced as a whole. Settings that
-need a restart, such as [commands] and [tls], must match the local configuration. Other files, and other addresses for a
-local token or password, need downlink.allowed_files or downlink.allowed_servers on the gateway.
+identity ([gateway]), what documents may do ([downlink]), its tenant and the log format. A key in the document replaces the
+local value; each array of tables, such as [[lane]], is replaced as a whole. Settings that need a restart, such as
+[commands] and [tls], must match the local configuration. Other files, and other addresses for a local token or
+password, need downlink.allowed_files or downlink.allowed_servers on the gateway.
 
 Without --config, the document is validated as in the cloud, which cannot see the gateway's files. With --config, it is
 applied to that local configuration and validated as on the gateway.

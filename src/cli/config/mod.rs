@@ -1,9 +1,13 @@
-//! `tidegate config`: validates, signs, pushes and rolls back configuration documents for gateways.
+//! `tidegate config`: validates, signs, pushes, changes and rolls back configuration documents for gateways.
 
 mod apply;
+mod change;
 mod check;
 mod diff;
-mod log;
+mod difference;
+mod history;
+mod layer_text;
+mod preview;
 mod push;
 mod rollback;
 mod show;
@@ -24,6 +28,9 @@ use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, Sha256Digest};
 
 const AFTER: &str = "\
+To change one key:
+  tidegate config set log.level=debug --gateway press-7 --wait
+
 To push a configuration document to gateways:
   tidegate keys signing anna.key   creates a key and shows how to make gateways trust it
   tidegate config check press.toml --policy config/policy.rego
@@ -32,7 +39,7 @@ To push a configuration document to gateways:
   tidegate gateways list           lists the gateways and what each one runs
   tidegate config push press.signed --group plant-7 --wait
   tidegate config show --gateway press-7
-  tidegate config log --gateway press-7";
+  tidegate config history --gateway press-7";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
@@ -52,6 +59,15 @@ pub enum ConfigCommand {
     /// Sign a configuration document and roll it out
     #[command(after_long_help = push::AFTER)]
     Push(Box<push::Args>),
+    /// Set keys in a layer, keep its others, and roll it out
+    #[command(after_long_help = change::AFTER)]
+    Set(Box<change::SetArgs>),
+    /// Remove keys from a layer, and roll it out
+    #[command(after_long_help = change::AFTER)]
+    Unset(Box<change::UnsetArgs>),
+    /// Change a layer in an editor, and roll it out
+    #[command(after_long_help = change::AFTER)]
+    Edit(Box<change::LayerArgs>),
     /// Make the fleet's configuration match a directory
     #[command(after_long_help = apply::AFTER)]
     Apply(Box<apply::Args>),
@@ -61,9 +77,9 @@ pub enum ConfigCommand {
     /// Return gateways to an earlier configuration
     #[command(after_long_help = rollback::AFTER)]
     Rollback(Box<rollback::Args>),
-    /// Show who changed which configuration, and when
-    #[command(after_long_help = log::AFTER)]
-    Log(log::Args),
+    /// Show who changed which keys, and when
+    #[command(after_long_help = history::AFTER)]
+    History(history::Args),
 }
 
 pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
@@ -73,10 +89,13 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
         ConfigCommand::Sign(args) => sign::run(args)?,
         ConfigCommand::Verify(args) => verify::run(args)?,
         ConfigCommand::Push(args) => push::run(args)?,
+        ConfigCommand::Set(args) => change::set(args)?,
+        ConfigCommand::Unset(args) => change::unset(args)?,
+        ConfigCommand::Edit(args) => change::edit(args)?,
         ConfigCommand::Apply(args) => apply::run(args)?,
         ConfigCommand::Show(args) => show::run(args)?,
         ConfigCommand::Rollback(args) => rollback::run(args)?,
-        ConfigCommand::Log(args) => log::run(args)?,
+        ConfigCommand::History(args) => history::run(args)?,
     };
     print(&out);
     Ok(())

@@ -4,17 +4,21 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::check::invalid_document;
+use super::preview::{Documents, confirm_removals};
 use super::{DocumentFile, is_within, layers_of, sign};
 use crate::shared::cloud_client::{CloudArgs, CloudClient};
 use crate::shared::error::CliError;
 use crate::shared::files::secret_key;
 use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, print_cloud_warnings};
 use crate::shared::server_files::ARTIFACT_KEY;
+use crate::shared::terminal::print_error;
 use tidegate_api::documents::{DocumentPage, StoredDocument};
 use tidegate_api::gateways::GatewayView;
-use tidegate_config::layers::Layer;
+use tidegate_api::members::Standing;
+use tidegate_config::layers::{Layer, LayerDocument};
 use tidegate_config::overlay::{Header, VERSION_MAX};
-use tidegate_fleet::artifact::{Envelope, PayloadKind, Sha256Digest};
+use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey, Sha256Digest};
+use tidegate_fleet::plan::RolloutPlan;
 
 pub(super) const AFTER: &str = "\
 The document is validated and signed on this machine. The cloud validates it again, applies its policy, and stores it.
@@ -27,14 +31,16 @@ reachable, and otherwise reverts on its own.
   tidegate config push press.signed --all         already signed with \"tidegate config sign\"
 
 A gateway runs up to three kinds of layers, each from its own push: the fleet's (--all), its groups' (--group, in the
-order of their names) and its own (--gateway). A later layer replaces single keys of an earlier one, and a push replaces
-only its own layer. \"${NAME}\" in a string is the gateway's label NAME; list its allowed values in
-[document.variables].
+order of their names) and its own (--gateway). A later layer replaces single keys of an earlier one. \"${NAME}\" in a
+string is the gateway's label NAME; list its allowed values in [document.variables].
+
+A push replaces its whole layer; \"tidegate config set\" changes single keys. It shows the difference first, and asks
+before it removes anything. Without a terminal, it then needs --yes.
 
 With --gateway, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%,
-10%, 50% and 100% that soak for ten minutes each. If more than 5% fail, the rollout is aborted and every gateway that
-received the document is reverted, including healthy ones; \"--failures-share 100%\" lets those keep it. Gateways that
-join the group later receive it too.
+10%, 50% and 100% that soak for ten minutes each, unless they have no gateway. If more than 5% fail, the rollout is
+aborted and every gateway that received the document is reverted, including healthy ones; \"--failures-share 100%\" lets
+those keep it. Gateways that join the group later receive it too.
 
 If neither --version nor the document sets a version, it gets the cloud's highest version plus one.
 
@@ -50,49 +56,122 @@ expired; 130 interrupted by Ctrl-C (the rollout continues).";
 pub struct Args {
     /// Document to push, as plain TOML or signed
     file: PathBuf,
+    /// Version of the document [default: the one in the document, or else the next one]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
+    version: Option<u64>,
+    #[command(flatten)]
+    options: PushOptions,
+}
+
+/// The options of every command that pushes one layer.
+#[derive(clap::Args, Clone, Debug)]
+pub(super) struct PushOptions {
     /// File with the secret key to sign the document with [default: the one from `tidegate init`, while it is on this
     /// machine]
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
-    /// Version of the document [default: the one in the document, or else the next one]
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
-    version: Option<u64>,
     /// Time after which gateways reject the document: absolute (2027-01-31T12:00:00Z) or relative (90d)
     #[arg(long, value_name = "TIME")]
-    expires: Option<String>,
+    pub expires: Option<String>,
+    /// Remove settings without asking
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
-    to: TargetArgs,
+    pub to: TargetArgs,
     #[command(flatten)]
     how: RolloutArgs,
     #[command(flatten)]
     at: CloudArgs,
 }
 
+impl PushOptions {
+    pub fn signing_key(&self) -> Result<SecretKey, CliError> {
+        self.at.signing_key(self.sign.as_deref(), ARTIFACT_KEY)
+    }
+}
+
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    // Validate the options before contacting the cloud.
-    let plan = args.how.plan(args.to.is_many())?;
-    let cloud = args.at.client()?;
+    let options = &args.options;
     let name = args.file.display().to_string();
-    let envelope = match DocumentFile::read(&args.file)? {
+    match DocumentFile::read(&args.file)? {
         DocumentFile::Signed(_) => {
-            let envelope = sign::envelope(&args.file, args.version, args.expires.as_deref())?;
-            match &args.sign {
-                Some(file) => envelope.signed_by(&secret_key(file)?),
-                None => envelope,
+            let mut envelope = sign::envelope(&args.file, args.version, options.expires.as_deref())?;
+            if let Some(file) = &options.sign {
+                envelope = envelope.signed_by(&secret_key(file)?);
             }
+            Push::prepare(options)?.send(&envelope)
         }
         DocumentFile::Text(text) => {
-            let key = args.at.signing_key(args.sign.as_deref(), ARTIFACT_KEY);
+            let key = options.signing_key();
             let key = key.map_err(|e| CliError { message: format!("{name} is not signed: {e}"), ..e })?;
-            let expires = args.expires.as_deref().map(sign::parse_expiry).transpose()?;
-            let header = Header { version: args.version, expires, ..scope(&cloud, &args.to)? };
-            complete(&cloud, header, &name, &text)?.signed_by(&key)
+            Push::prepare(options)?.send_text(&name, &text, args.version, &key)
         }
-    };
-    let StoredDocument { version, sha256, .. } = store(&cloud, &envelope)?;
-    let id = args.how.id(&format!("push-{version}"));
-    let rollout = NewRollout { id: &id, to: &args.to, plan: &plan, how: &args.how, rollback: false };
-    rollout.run(&cloud, Change::Document(sha256))
+    }
+}
+
+/// A push whose targets are known.
+pub(super) struct Push<'o> {
+    options: &'o PushOptions,
+    plan: RolloutPlan,
+    pub cloud: CloudClient,
+    /// The targets, with the layers that they have now.
+    pub gateways: Vec<GatewayView>,
+}
+
+impl<'o> Push<'o> {
+    pub fn prepare(options: &'o PushOptions) -> Result<Self, CliError> {
+        // Validate the options before contacting the cloud.
+        let plan = options.how.plan(options.to.is_many())?;
+        let cloud = options.at.client()?;
+        let gateways = targets(&cloud, &options.to)?;
+        Ok(Self { options, plan, cloud, gateways })
+    }
+
+    /// Completes and signs the document `text`, and pushes it. `name` stands for it in errors.
+    pub fn send_text(&self, name: &str, text: &str, version: Option<u64>, key: &SecretKey) -> Result<String, CliError> {
+        let expires = self.options.expires.as_deref().map(sign::parse_expiry).transpose()?;
+        let header = Header { version, expires, ..self.scope()? };
+        self.send(&complete(&self.cloud, header, name, text)?.signed_by(key))
+    }
+
+    fn send(&self, envelope: &Envelope) -> Result<String, CliError> {
+        self.review(envelope)?;
+        let StoredDocument { version, sha256, .. } = store(&self.cloud, envelope)?;
+        let PushOptions { to, how, .. } = self.options;
+        let id = how.id(&format!("push-{version}"));
+        NewRollout { id: &id, to, plan: &self.plan, how, rollback: false }.run(&self.cloud, Change::Document(sha256))
+    }
+
+    /// Shows what the document in `envelope` changes, and asks if it removes anything.
+    fn review(&self, envelope: &Envelope) -> Result<(), CliError> {
+        let text = String::from_utf8_lossy(envelope.unverified_payload());
+        let new = LayerDocument::parse("document", &text).map_err(CliError::usage)?;
+        let gateways: Vec<_> = self.gateways.iter().collect();
+        let difference = match Documents::new(&self.cloud).preview(&gateways, &new.scope.layer, Some(&new)) {
+            Ok(difference) => difference,
+            // A push must be able to replace a document that the cloud has lost.
+            Err(error) if self.options.yes => {
+                print_error(&format!("warning: cannot show what changes: {error}\n"));
+                return Ok(());
+            }
+            Err(error) => {
+                let message = format!("cannot show what changes, so only --yes would push it: {error}");
+                return Err(CliError { message, ..error });
+            }
+        };
+        print_error(if difference.text.is_empty() { "no gateway's settings change\n" } else { &difference.text });
+        if self.options.yes { Ok(()) } else { confirm_removals(&difference) }
+    }
+
+    /// Returns the target of the document. It needs the layers below it that all of its gateways have now.
+    fn scope(&self) -> Result<Header, CliError> {
+        let to = &self.options.to;
+        let layer = to.layer()?;
+        let needed_by_each = self.gateways.iter().map(|gateway| needed_layers(gateway, &layer));
+        let common = needed_by_each.reduce(|common, needed| &common & &needed);
+        let needs = common.iter().flatten().map(Layer::to_string).collect();
+        Ok(Header { group: to.group.first().cloned(), gateways: to.gateway.clone(), needs, ..Header::default() })
+    }
 }
 
 /// Uploads a signed document.
@@ -103,26 +182,24 @@ pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<StoredDo
     Ok(stored)
 }
 
-/// Returns the target of a push to `to`. It needs the layers below it that all of its gateways have now.
-fn scope(cloud: &CloudClient, to: &TargetArgs) -> Result<Header, CliError> {
-    let layer = to.layer()?;
-    let mut gateways = Vec::new();
+/// Returns the gateways that `to` selects. One that is named need not exist yet.
+fn targets(cloud: &CloudClient, to: &TargetArgs) -> Result<Vec<GatewayView>, CliError> {
+    let mut gateways = if to.all { cloud.all_gateways()? } else { Vec::new() };
     for group in &to.group {
         gateways.extend(cloud.gateways_in_group(group)?);
     }
-    for gateway in &to.gateway {
-        gateways.push(cloud.find_gateway(gateway)?.unwrap_or_default());
+    gateways.retain(|gateway| gateway.standing != Standing::Revoked);
+    for name in &to.gateway {
+        let unknown = || GatewayView { gateway: name.clone(), ..GatewayView::default() };
+        gateways.push(cloud.find_gateway(name)?.unwrap_or_else(unknown));
     }
-    let needed_by_each = gateways.iter().map(|gateway| needed_layers(gateway, &layer));
-    let common = needed_by_each.reduce(|common, needed| &common & &needed);
-    let needs = common.iter().flatten().map(Layer::to_string).collect();
-    Ok(Header { group: to.group.first().cloned(), gateways: to.gateway.clone(), needs, ..Header::default() })
+    Ok(gateways)
 }
 
 /// Returns the layers of `gateway` on which a document in the layer `pushed` may rely.
 fn needed_layers(gateway: &GatewayView, pushed: &Layer) -> BTreeSet<Layer> {
     let is_needed = |layer: &Layer| match layer {
-        Layer::Fleet => true,
+        Layer::Fleet => *pushed != Layer::Fleet,
         // A group's future gateways need not be in the other groups of today's.
         Layer::Group(_) => *pushed == Layer::Gateway && is_within(gateway, layer),
         Layer::Gateway => false,
@@ -156,7 +233,7 @@ pub(super) fn complete(cloud: &CloudClient, header: Header, name: &str, text: &s
 
 #[cfg(test)]
 mod tests {
-    use tidegate_fleet::plan::{ALL_PPM, OnFailure, RolloutPlan};
+    use tidegate_fleet::plan::{ALL_PPM, OnFailure};
 
     use clap::Parser;
 
@@ -174,7 +251,7 @@ mod tests {
     fn plan(more: &[&str]) -> Result<RolloutPlan, CliError> {
         let all = [&["push", "press.toml"], more].concat();
         let cli = Cli::try_parse_from(all).map_err(CliError::usage)?;
-        cli.args.how.plan(cli.args.to.is_many())
+        cli.args.options.how.plan(cli.args.options.to.is_many())
     }
 
     #[test]

@@ -131,7 +131,7 @@ fn find_document(cloud: &CloudClient, to: &str) -> Result<Sha256Digest, CliError
     match found.as_slice() {
         [only] => Ok(only.sha256),
         [] => Err(CliError::usage(format!(
-            "--to {to}: no such document; `tidegate config log` lists the pushed versions"
+            "--to {to}: no such document; `tidegate config history` lists the pushed versions"
         ))),
         several => {
             let digests: Vec<String> = several.iter().map(|document| document.sha256.to_string()).collect();

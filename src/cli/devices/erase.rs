@@ -1,6 +1,5 @@
 //! `tidegate devices erase`: erases the stored data of a device or a gateway, and lists the erasures.
 
-use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use clap::ArgGroup;
@@ -9,7 +8,7 @@ use crate::shared::args::Bound;
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::table::table;
-use crate::shared::terminal::{print, print_error};
+use crate::shared::terminal::{confirm, print, print_error};
 use crate::shared::text::{escape_control, json_line, pluralize};
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureProgress, ErasureRequest, ErasureView};
 use tidegate_api::history::DevicePage;
@@ -85,7 +84,7 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
     // No erasure has this ID, so the response only names the places.
     let reach: ErasureList = cloud.get("/v1/erasures?id=none")?;
     print_error(&describe(&request, &reach, &describe_devices(&devices)));
-    if !args.yes && !is_confirmed()? {
+    if !args.yes && !confirm("Erase it?")? {
         return Err(CliError::usage("nothing was erased; confirm it, or pass --yes"));
     }
     if let Some(lead) = devices.ok().and_then(|page| lead_of_clocks(&page)) {
@@ -169,15 +168,6 @@ fn describe_devices(devices: &Result<DevicePage, CliError>) -> String {
     } else {
         names.join(", ")
     }
-}
-
-fn is_confirmed() -> Result<bool, CliError> {
-    let mut answer = String::new();
-    if io::stdin().is_terminal() {
-        print_error("Erase it? [y/N] ");
-        io::stdin().read_line(&mut answer).map_err(CliError::usage)?;
-    }
-    Ok(matches!(answer.trim(), "y" | "yes"))
 }
 
 /// Prints each change of the progress, until the erasure is done in every place.

@@ -10,6 +10,7 @@ use crate::shared::local_process::{self, NoResponseError};
 use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::EdgeConfig;
+use tidegate_config::edge::Listener;
 use tidegate_fleet::release::Version;
 
 const NAME: &str = "gateway";
@@ -154,24 +155,14 @@ fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Fin
 
 /// Checks that the listen addresses are free by binding each one briefly.
 fn ports(config: &EdgeConfig) -> Vec<Finding> {
-    let http = &config.http;
-    let mqtt = &config.mqtt;
-    let listeners = [
-        ("HTTP", "http.listen", Some(http.listen)),
-        ("HTTPS", "http.tls_listen", http.tls_listen),
-        ("MQTT", "mqtt.listen", mqtt.listen),
-        ("MQTT over TLS", "mqtt.tls_listen", mqtt.tls_listen),
-        ("MQTT over WebSocket", "mqtt.ws_listen", mqtt.ws_listen),
-        ("MQTT over WebSocket and TLS", "mqtt.wss_listen", mqtt.wss_listen),
-    ];
-    let listeners = listeners.into_iter().filter_map(|(protocol, key, address)| Some((protocol, key, address?)));
-    let taken: Vec<Finding> = listeners.filter_map(|(protocol, key, address)| port(protocol, key, address)).collect();
+    let check = |Listener { protocol, address }| port(protocol.name(), &protocol.key(), address);
+    let taken: Vec<Finding> = config.listeners().into_iter().filter_map(check).collect();
     let stopped = Finding::ok(NAME, "not running; its addresses are free");
     if taken.is_empty() { vec![stopped] } else { taken }
 }
 
 /// Returns an error finding if `address`, the value of `key`, cannot be bound.
-pub fn port(protocol: &'static str, key: &'static str, address: SocketAddr) -> Option<Finding> {
+pub fn port(protocol: &'static str, key: &str, address: SocketAddr) -> Option<Finding> {
     let BindError { reason, remedy, .. } = BoundListener::bind(protocol, key, address).err()?;
     let what = format!("{key} {address}: {reason}");
     let way_out = match reason.kind() {

@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Write};
 
+use super::error::CliError;
 use tidegate_common::sys::text::escape_lines;
 use tidegate_config::Warning;
 
@@ -15,6 +16,16 @@ pub fn print(text: &str) {
 pub fn print_error(text: &str) {
     // A failed write to standard error cannot be reported anywhere.
     let _ = io::stderr().write_all(escape_lines(text).as_bytes());
+}
+
+/// Asks `question`, and returns whether the answer is yes. Without a terminal, the answer is no.
+pub fn confirm(question: &str) -> Result<bool, CliError> {
+    let mut answer = String::new();
+    if io::stdin().is_terminal() {
+        print_error(&format!("{question} [y/N] "));
+        io::stdin().read_line(&mut answer).map_err(CliError::usage)?;
+    }
+    Ok(matches!(answer.trim(), "y" | "yes"))
 }
 
 /// Returns standard output for event data. A file or a pipe gets the exact bytes, and a terminal gets them escaped.

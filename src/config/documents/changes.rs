@@ -19,6 +19,7 @@ pub struct Changes {
     /// An `[[alert]]` or a `[[series]]` table changed.
     pub alerts: bool,
     pub uplink: bool,
+    pub listeners: bool,
     /// Whether an HTTP or MQTT limit changed that can be applied without a restart.
     ///
     /// Limits that are announced to clients require a restart and are not included.
@@ -55,10 +56,11 @@ impl Changes {
         collect_restart_changes(&live.trace, &new.trace, &mut needs_restart);
         collect_restart_changes(&live.log, &new.log, &mut needs_restart);
 
-        // `running` and `live` differ only in live keys. Of those in `[mqtt]`, `unmapped` counts as a mapping, and all
+        // `moved` and `live` differ only in live keys. Of those in `[mqtt]`, `unmapped` counts as a mapping, and all
         // others count as limits.
+        let moved = running.clone().with_listeners_of(new);
         let has_other_unmapped_policy = running.mqtt.unmapped != live.mqtt.unmapped;
-        let has_other_mqtt_limits = running.mqtt != Mqtt { unmapped: running.mqtt.unmapped, ..live.mqtt.clone() };
+        let has_other_mqtt_limits = moved.mqtt != Mqtt { unmapped: running.mqtt.unmapped, ..live.mqtt.clone() };
         // Bridges connect through the uplink's proxy.
         let has_other_bridge_proxy = !new.bridges.is_empty() && running.uplink.proxy_rule() != new.uplink.proxy_rule();
         Self {
@@ -69,7 +71,8 @@ impl Changes {
             inferences: running.inferences != new.inferences,
             alerts: running.alerts != new.alerts || running.series != new.series,
             uplink: running.uplink != new.uplink || running.joined != new.joined,
-            limits: running.http != live.http || has_other_mqtt_limits,
+            listeners: running.listeners() != new.listeners(),
+            limits: moved.http != live.http || has_other_mqtt_limits,
             identity: running.identity != live.identity,
             budget: running.outbox != live.outbox,
             downlink: running.downlink != new.downlink,
@@ -90,6 +93,7 @@ impl Changes {
             inferences: true,
             alerts: true,
             uplink: true,
+            listeners: true,
             limits: true,
             identity: self.identity,
             budget: true,
@@ -109,6 +113,7 @@ impl Changes {
             (self.inferences, "inference"),
             (self.alerts, "alert"),
             (self.uplink, "uplink"),
+            (self.listeners, "listeners"),
             (self.limits, "limits"),
             (self.identity, "identity"),
             (self.budget, "outbox.max_bytes"),
@@ -122,7 +127,8 @@ impl Changes {
 impl EdgeConfig {
     /// Returns this configuration updated with the settings from `new` that can change without a restart.
     #[must_use]
-    pub fn with_changes_of(self, new: Self) -> Self {
+    pub fn with_changes_of(mut self, new: Self) -> Self {
+        self = self.with_listeners_of(&new);
         let mqtt = Mqtt {
             unmapped: new.mqtt.unmapped,
             sparkplug_host: new.mqtt.sparkplug_host,
@@ -177,6 +183,17 @@ impl EdgeConfig {
             ..self
         }
     }
+
+    fn with_listeners_of(mut self, new: &Self) -> Self {
+        self.http.listen = new.http.listen;
+        self.http.tls_listen = new.http.tls_listen;
+        self.mqtt.listen = new.mqtt.listen;
+        self.mqtt.tls_listen = new.mqtt.tls_listen;
+        self.mqtt.ws_listen = new.mqtt.ws_listen;
+        self.mqtt.wss_listen = new.mqtt.wss_listen;
+        self.kept_listeners.clone_from(&new.kept_listeners);
+        self
+    }
 }
 
 /// Adds one line to `lines` for each key in which `new` differs from `running`.
@@ -220,6 +237,12 @@ mod tests {
         let changes = Changes::between(&now, &new);
         assert_eq!(changes.applied_live(), ["mapping", "limits"]);
         assert_eq!(changes.needs_restart, ["http.max_connections = 5", "mqtt.receive_max = 7"]);
+
+        let mut new = now.clone();
+        new.mqtt.listen = None;
+        let changes = Changes::between(&now, &new);
+        assert_eq!(changes.applied_live(), ["listeners"]);
+        assert!(changes.needs_restart.is_empty());
 
         let mut new = now.clone();
         new.identity.max_events_per_second = 5;

@@ -198,7 +198,6 @@ pub struct LayerDocument {
     pub header: Header,
     pub scope: Scope,
     text: String,
-    /// Everything but `[document]`.
     settings: Table,
 }
 
@@ -229,7 +228,7 @@ impl LayerDocument {
 
     /// Validates the settings as far as that is possible without a gateway, and returns the warnings.
     ///
-    /// A key with a variable, or with a lane from a needed layer, is left to [`merge`] and the check of its result.
+    /// A key with a variable, or one that relies on a needed layer, is left to [`merge`] and the check of its result.
     pub fn check(&self, name: &str) -> Result<Vec<Warning>, ConfigErrors> {
         let errors = match check_alone(PushedDocument { name, text: &self.text }) {
             Ok(checked) => return Ok(checked.warnings),
@@ -244,7 +243,9 @@ impl LayerDocument {
     fn may_resolve(&self, problem: &Problem) -> bool {
         // A key such as `mapping.lane` may name a lane that a needed layer defines.
         let names_a_lane = problem.key.ends_with("lane") && problem.key != "lane";
-        if names_a_lane && !self.scope.needs.is_empty() {
+        // A listener may rely on the `identity.mode` of a needed layer.
+        let is_listener = problem.key.ends_with("listen");
+        if (names_a_lane || is_listener) && !self.scope.needs.is_empty() {
             return true;
         }
         let SourceLocation::At { line, .. } = problem.location else { return false };
@@ -257,13 +258,17 @@ impl LayerDocument {
         self.scope == other.scope && self.settings == other.settings && self.header.expires == other.header.expires
     }
 
+    /// Returns everything but `[document]`.
+    pub fn settings(&self) -> &Table {
+        &self.settings
+    }
+
     /// Returns each setting as a key, such as `log.level` or `bridge[1].url`, and its value in TOML.
     pub fn values(&self) -> BTreeMap<String, SettingValue> {
         let mut values = BTreeMap::new();
         let mut add = |prefix: String, table: &Value| {
             for (key, value) in table.as_table().into_iter().flatten() {
-                let is_secret = ["token", "password"].contains(&key.as_str());
-                values.insert(format!("{prefix}.{key}"), SettingValue { text: value.to_string(), is_secret });
+                values.insert(format!("{prefix}.{key}"), SettingValue::new(key, value));
             }
         };
         for (section, value) in &self.settings {
@@ -331,16 +336,29 @@ fn layer_of(header: &Header) -> Result<Layer, ValueError> {
     }
 }
 
-/// A value in TOML syntax. `Display` hides a secret.
-#[derive(Clone, PartialEq, Eq)]
+/// The value of a key. `Display` writes it in TOML syntax, and hides a secret.
+#[derive(Clone, PartialEq)]
 pub struct SettingValue {
-    text: String,
+    value: Value,
     is_secret: bool,
+}
+
+impl SettingValue {
+    /// `key` is the name within its table, such as `password`.
+    pub fn new(key: &str, value: &Value) -> Self {
+        Self { value: value.clone(), is_secret: ["token", "password"].contains(&key) }
+    }
+
+    /// Returns whether both values are lists, and `other` lacks an item of this one.
+    pub fn has_items_missing_in(&self, other: &Self) -> bool {
+        let (Value::Array(items), Value::Array(others)) = (&self.value, &other.value) else { return false };
+        items.iter().any(|item| !others.contains(item))
+    }
 }
 
 impl fmt::Display for SettingValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_secret { "(hidden)" } else { &self.text })
+        if self.is_secret { f.write_str("(hidden)") } else { write!(f, "{}", self.value) }
     }
 }
 

@@ -4,8 +4,8 @@
 //! replaced as a whole. All other keys keep the values from the local file and environment.
 //!
 //! A document must never cut the gateway off from further configuration. A [`Rule`] per section therefore protects the
-//! gateway's identity, listeners, trusted keys and data directory, and an uplink without addresses is rejected.
-//! `confinement` limits the files and servers that a document may name.
+//! gateway's identity, trusted keys and data directory, and an uplink without addresses is rejected. `confinement`
+//! limits the files and servers that a document may name, and `edge::listeners` the listeners that it may open.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::confinement::Violation;
 use super::layers::{LAYERS_MAX, VARIABLES};
-use crate::edge::EdgeConfig;
+use crate::edge::{EdgeConfig, IdentityMode, listeners};
 use crate::load::EdgeSource;
 use crate::syntax::document::Document;
 use crate::syntax::env::Env;
@@ -71,9 +71,8 @@ const RULES: [(&str, Rule); 21] = [
     // The cloud must not be able to run programs on a gateway or fill its disk.
     ("models", Rule::Never),
     ("model", Rule::Never),
-    // Devices and local tools depend on these addresses.
-    ("http", Rule::Except(&["listen", "tls_listen"])),
-    ("mqtt", Rule::Except(&["listen", "tls_listen", "ws_listen", "wss_listen"])),
+    ("http", Rule::All),
+    ("mqtt", Rule::All),
     ("tls", Rule::All),
     ("identity", Rule::All),
     ("mapping", Rule::All),
@@ -189,7 +188,12 @@ pub(crate) fn read(
     let mut local_reader = source.reader(&local_root, env);
     let local = EdgeConfig::read_keys(&mut local_reader, source.joined());
     let mut reader = source.reader(&root, env).with_problems(problems, warnings);
-    let config = EdgeConfig::read_keys(&mut reader, source.joined());
+    let mut config = EdgeConfig::read_keys(&mut reader, source.joined());
+    let is_opened_by_variable =
+        env.get(&variable("identity", "mode")).is_some() && config.identity.mode == Some(IdentityMode::Open);
+    let has_pushed_mode = sets.contains("identity.mode") && !is_opened_by_variable;
+    listeners::check_pushed(&config, &local, has_pushed_mode, &mut reader);
+    config.kept_listeners = listeners::kept(&config, &local, &mut reader);
     let violations = confinement::violations(reader.references(), local_reader.references(), &local.downlink);
     let has_violations = !violations.is_empty();
     for Violation { key, text } in violations {

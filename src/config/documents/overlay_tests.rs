@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::edge;
-use crate::edge::{Downlink, Http, Mqtt};
+use crate::edge::{Downlink, Protocol};
 
 /// Returns a local configuration with every setting that a document must not change.
 fn local_text() -> String {
@@ -69,15 +69,54 @@ fn local_only_key_in_pushed_document_is_rejected_with_location() {
         ("[[gateway]]", "pushed.toml:1:3: gateway"),
         ("downlink = 1", "pushed.toml:1:1: downlink"),
         ("[downlink]\nroot_keys = []", "pushed.toml:1:2: downlink"),
-        ("[http]\nmax_batch = 1\nlisten = \"0.0.0.0:1\"", "pushed.toml:3:1: http.listen"),
-        ("[http]\n\"listen\" = \"0.0.0.0:1\"", "pushed.toml:2:1: http.listen"),
-        ("[http]\ntls_listen = \"0.0.0.0:1\"", "pushed.toml:2:1: http.tls_listen"),
-        ("[mqtt]\nlisten = \"off\"", "pushed.toml:2:1: mqtt.listen"),
-        ("mqtt = { wss_listen = \"off\" }", "pushed.toml:1:10: mqtt.wss_listen"),
+        ("[uplink]\nbatch_events = 1\n\"proxy\" = \"x\"", "pushed.toml:3:1: uplink.proxy"),
+        ("outbox = { key_file = \"/k\" }", "pushed.toml:1:12: outbox.key_file"),
         ("[uplink]\ntenant = \"x\"", "pushed.toml:2:1: uplink.tenant"),
         ("[log]\nformat = \"human\"", "pushed.toml:2:1: log.format"),
     ] {
         assert_eq!(over(text).unwrap_err().messages(), [format!("{place}: {local_only}")], "{text}");
+    }
+}
+
+#[test]
+fn document_opens_a_listener_to_the_network_only_with_its_own_identity_mode() {
+    let exposed = "mqtt.listen = \"0.0.0.0:8002\"\n";
+    let required = format!("{exposed}identity.mode = \"required\"");
+    let refusal = "pushed.toml:1:15: mqtt.listen: 0.0.0.0:8002 can be reached by other machines; also push \
+                   identity.mode = \"required\", or \"open\" on a closed network";
+    assert_eq!(over(exposed).unwrap_err().messages(), [refusal]);
+    assert!(check_alone(PushedDocument { name: "p", text: exposed }).is_err());
+    assert!(over(&required).is_ok());
+    assert!(over(&format!("{exposed}identity.mode = \"open\"")).is_ok());
+
+    let open = EdgeSource::new(Document::new("edge.toml", local_text() + "[identity]\nmode = \"open\"\n"));
+    let errors = read(open, PushedDocument { name: "pushed.toml", text: exposed }, &Env::empty(), FileChecks::Remote);
+    assert_eq!(errors.unwrap_err().messages(), [refusal]);
+    let errors = over_in(&required, &Env::of([("TIDEGATE_IDENTITY_MODE", "open")]));
+    assert_eq!(errors.unwrap_err().messages(), [refusal]);
+}
+
+#[test]
+fn local_address_stays_open_when_a_document_moves_its_listener() {
+    let mqtt_addresses = |local: &str, pushed: &str| {
+        let file = |address: &str| format!("mqtt.listen = {address:?}\nidentity.mode = \"required\"\n");
+        let source = EdgeSource::new(Document::new("edge.toml", file(local)));
+        let document = PushedDocument { name: "p", text: &file(pushed) };
+        let mut listeners = read(source, document, &Env::empty(), FileChecks::Remote).ok()?.config.listeners();
+        listeners.retain(|listener| listener.protocol == Protocol::Mqtt);
+        Some(listeners.iter().map(|listener| listener.address.to_string()).collect::<Vec<_>>().join(" "))
+    };
+    for (local, pushed, open) in [
+        ("127.0.0.1:1", "0.0.0.0:1", Some("0.0.0.0:1")),
+        ("127.0.0.1:1", "[::]:1", Some("[::]:1")),
+        ("127.0.0.1:1", "10.0.0.5:1", Some("127.0.0.1:1 10.0.0.5:1")),
+        ("127.0.0.1:1", "0.0.0.0:2", Some("127.0.0.1:1 0.0.0.0:2")),
+        ("0.0.0.0:1", "off", Some("127.0.0.1:1")),
+        ("[::]:1", "0.0.0.0:1", Some("[::1]:1 0.0.0.0:1")),
+        ("10.0.0.5:1", "0.0.0.0:1", Some("0.0.0.0:1")),
+        ("10.0.0.5:1", "off", None),
+    ] {
+        assert_eq!(mqtt_addresses(local, pushed).as_deref(), open, "{pushed} over {local}");
     }
 }
 
@@ -193,13 +232,9 @@ fn every_config_section_has_a_rule_for_what_pushed_documents_may_override() {
         RULES.iter().map(|(section, _)| *section).collect::<BTreeSet<_>>(),
         edge::SECTIONS.into_iter().collect()
     );
-    let keys =
-        [("http", Http::keys()), ("mqtt", Mqtt::keys()), ("uplink", edge::Uplink::keys()), ("log", edge::Log::keys())];
+    let keys = [("outbox", edge::Outbox::keys()), ("uplink", edge::Uplink::keys()), ("log", edge::Log::keys())];
     for (section, keys) in &keys {
         let (_, rule) = RULES.iter().find(|(of, _)| of == section).unwrap();
-        for key in keys.iter().filter(|key| key.name.ends_with("listen")) {
-            assert!(!rule.allows(key.name), "{section}.{}", key.name);
-        }
         let Rule::Except(named) = rule else { panic!("{section}") };
         assert!(named.iter().all(|name| keys.iter().any(|key| key.name == *name)), "{section} {named:?}");
     }
@@ -226,16 +261,16 @@ fn said() -> impl Strategy<Value = String> {
         "identity.mode = \"required\"",
         "commands.max_waiting = 5",
         "document.version = 3",
-    ]);
-    let forbidden = prop::sample::select(vec![
-        "gateway.id = \"evil\"",
-        "gateway = []",
-        "gateway.data_dir = \"/evil\"",
         "http.listen = \"1.2.3.4:5\"",
         "http.tls_listen = \"off\"",
         "\"http\".'listen' = \"1.2.3.4:5\"",
         "mqtt.listen = \"off\"",
         "mqtt.ws_listen = \"off\"",
+    ]);
+    let forbidden = prop::sample::select(vec![
+        "gateway.id = \"evil\"",
+        "gateway = []",
+        "gateway.data_dir = \"/evil\"",
         "downlink.root_keys = []",
         "downlink.upgrades = true",
         "downlink = {}",
@@ -249,10 +284,10 @@ fn said() -> impl Strategy<Value = String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(800))]
 
-    /// Any document is either rejected with errors at its own lines, or leaves the gateway's identity, listeners and
-    /// trusted keys unchanged.
+    /// Any document is either rejected with errors at its own lines, or leaves the gateway's identity and trusted
+    /// keys unchanged, and its local addresses open. It lets nobody in from the network without saying so.
     #[test]
-    fn pushed_document_never_changes_identity_listeners_or_trusted_keys(lines in prop::collection::vec(said(), 0..8)) {
+    fn pushed_document_keeps_identity_local_addresses_and_trusted_keys(lines in prop::collection::vec(said(), 0..8)) {
         let text = lines.join("\n");
         match over(&text) {
             Err(errors) => {
@@ -263,14 +298,14 @@ proptest! {
                 let (local, _) = EdgeConfig::read(&Document::new("edge.toml", local_text()), &Env::empty()).unwrap();
                 prop_assert_eq!(config.gateway.values(), local.gateway.values());
                 prop_assert_eq!(Downlink::values(&config.downlink), local.downlink.values());
-                let listen = |config: &EdgeConfig| {
-                    let (http, mqtt) = (&config.http, &config.mqtt);
-                    (http.listen, http.tls_listen, mqtt.listen, mqtt.tls_listen, mqtt.ws_listen, mqtt.wss_listen)
-                };
-                prop_assert_eq!(listen(&config), listen(&local));
+                let listeners = config.listeners();
+                let mut needed = local.listeners().into_iter().filter(|listener| listener.protocol != Protocol::Ws);
+                prop_assert!(needed.all(|listener| listeners.contains(&listener)));
+                let is_exposed = listeners.iter().any(|listener| !listener.address.ip().is_loopback());
+                prop_assert!(!is_exposed || config.identity.mode == Some(IdentityMode::Required));
                 prop_assert!(!config.uplink.pulsar.is_empty() && config.uplink.tenant == "own");
                 let forbidden = |word: &&str| text.contains(*word);
-                prop_assert!(!["evil", "listen", "downlink", "gateway"].iter().any(forbidden), "{}", text);
+                prop_assert!(!["evil", "downlink", "gateway"].iter().any(forbidden), "{}", text);
             }
         }
     }

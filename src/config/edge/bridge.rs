@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::Mqtt;
+use super::{Listener, Protocol};
 use crate::shared::rules::check_unique_names;
 use crate::syntax::names::{LANE_NAME, TopicFilter};
 use crate::syntax::reader::{ConfigReader, KeyPath};
@@ -71,7 +71,7 @@ impl Bridge {
     }
 }
 
-pub(super) fn check(bridges: &[Bridge], mqtt: &Mqtt, reader: &mut ConfigReader<'_>) {
+pub(super) fn check(bridges: &[Bridge], listeners: &[Listener], reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Bridge>() {
         return;
     }
@@ -79,8 +79,9 @@ pub(super) fn check(bridges: &[Bridge], mqtt: &Mqtt, reader: &mut ConfigReader<'
     for (index, bridge) in bridges.iter().enumerate() {
         let key = |name| KeyPath::in_table::<Bridge>(index, name);
         check_credentials(bridge, index, reader);
-        for (listener, address) in [("mqtt.listen", mqtt.listen), ("mqtt.tls_listen", mqtt.tls_listen)] {
-            if address.is_some_and(|address| is_own_listener(&bridge.url, address)) {
+        for Listener { protocol, address } in listeners {
+            if matches!(protocol, Protocol::Mqtt | Protocol::Mqtts) && is_own_listener(&bridge.url, *address) {
+                let listener = protocol.key();
                 let text =
                     format!("is this gateway's own {listener}: messages would loop forever; name another broker");
                 reader.error(key("url"), text);

@@ -10,7 +10,7 @@ mod identity;
 pub mod inference;
 pub mod joined;
 mod lane;
-mod listeners;
+pub(crate) mod listeners;
 pub(crate) mod mapping;
 pub mod modbus;
 mod models;
@@ -31,6 +31,7 @@ pub use self::inference::Inference;
 use self::joined::Joined;
 pub(crate) use self::lane::MATCHES_NOTHING;
 pub use self::lane::{Lane, OnFull};
+pub use self::listeners::{Listener, Protocol};
 pub use self::mapping::{Mapping, Payload, Precision, RetainedPolicy};
 pub use self::modbus::Modbus;
 pub use self::models::{Model, Models};
@@ -105,6 +106,8 @@ pub struct EdgeConfig {
     pub log: Log,
     /// `None` unless the gateway has joined a fleet, or is about to.
     pub joined: Option<Joined>,
+    /// The loopback addresses of the local configuration that stay open beside those of a pushed document.
+    pub kept_listeners: Vec<Listener>,
 }
 
 impl Default for EdgeConfig {
@@ -132,6 +135,7 @@ impl Default for EdgeConfig {
             trace: Trace::default(),
             log: Log::default(),
             joined: None,
+            kept_listeners: Vec::new(),
         }
     }
 }
@@ -162,6 +166,7 @@ impl EdgeConfig {
             trace: reader.section(),
             log: reader.section(),
             joined: joined.cloned(),
+            kept_listeners: Vec::new(),
         }
     }
 
@@ -200,7 +205,7 @@ impl EdgeConfig {
     fn check(&self, reader: &mut ConfigReader<'_>) {
         listeners::check(self, reader);
         mapping::rules::check(self, reader);
-        bridge::check(&self.bridges, &self.mqtt, reader);
+        bridge::check(&self.bridges, &self.listeners(), reader);
         modbus::check(&self.modbus, reader);
         commands::check(&self.commands, reader);
         lane::check(&self.lanes, &self.mappings, reader);
@@ -216,9 +221,9 @@ impl EdgeConfig {
         trace::check(&self.trace, reader);
     }
 
-    /// Returns whether any listener is reachable from other machines.
-    pub fn is_exposed(&self) -> bool {
-        listeners::first_exposed(self).is_some()
+    /// Returns all listeners that the gateway opens.
+    pub fn listeners(&self) -> Vec<Listener> {
+        [self.kept_listeners.clone(), listeners::listeners(self)].concat()
     }
 
     /// Returns the topic filters whose messages no subscriber receives.

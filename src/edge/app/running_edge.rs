@@ -20,6 +20,7 @@ use crate::alerts::Alerts;
 use crate::inference::Inference;
 use crate::ingest::bridge::{BridgeManager, BridgeStatuses};
 use crate::ingest::http_settings::Settings;
+use crate::ingest::listeners::{ListenError, Listeners};
 use crate::ingest::modbus::ModbusDevices;
 use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
@@ -59,10 +60,13 @@ pub enum ReconfigureError {
     Router(#[from] RouterError),
     #[error(transparent)]
     LogLevel(#[from] LogsError),
+    #[error("{0}")]
+    Listener(Arc<ListenError>),
 }
 
 /// The reconfigurable components of the edge, and the configuration in effect.
 pub struct RunningEdge {
+    pub listeners: Listeners,
     pub outbox: Outbox,
     pub router: Router,
     pub forwarder: EventForwarder,
@@ -130,6 +134,21 @@ impl RunningEdge {
         Ok(())
     }
 
+    /// Applies the listeners and `[identity]`. No listener is ever open under the `[identity]` of a configuration that
+    /// does not have it.
+    async fn set_access(&mut self, changes: &Changes, new: &EdgeConfig) -> Result<(), ReconfigureError> {
+        let listeners = new.listeners();
+        self.listeners.close_others(&listeners).await;
+        if changes.identity
+            && let Err(error) = self.set_identity(new).await
+        {
+            self.listeners.reopen();
+            return Err(error);
+        }
+        self.listeners.set(listeners);
+        Ok(())
+    }
+
     fn set_limits(&self, changes: &Changes, new: &EdgeConfig) {
         let new = self.config.clone().with_changes_of(new.clone());
         if changes.limits {
@@ -171,9 +190,7 @@ impl RunningEdge {
         if changes.lanes {
             self.open_lanes(&new).await?;
         }
-        if changes.identity {
-            self.set_identity(&new).await?;
-        }
+        self.set_access(&changes, &new).await?;
         self.partly_applied = true;
         self.set_limits(&changes, &new);
         self.outbox.set_policies(&new.lanes);
@@ -287,15 +304,22 @@ impl Reconfigurable for RunningEdge {
     ///
     /// The larger of the old and the new disk budget applies. So do the larger data limits, without which the
     /// control link may be unable to connect, or a lane to deliver.
+    ///
+    /// Fails if a listener that `new` adds cannot be opened.
     async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, ReconfigureError> {
         let changes = Changes::between(&self.config, &new);
+        let earlier_listeners = self.config.listeners();
         Uplink::check(&new.uplink)?;
         self.open_lanes(&new).await?;
         self.reconfigure(provisional_config(&self.config, &new), self.allowlist.clone()).await?;
         // That has retired the lanes of an earlier trial.
         self.open_lanes(&new).await?;
         self.on_trial = Some(new);
-        Ok(changes)
+        let mut faults = self.listeners.faults().snapshot().into_iter();
+        match faults.find(|(listener, _)| !earlier_listeners.contains(listener)) {
+            Some((_, error)) => Err(ReconfigureError::Listener(error)),
+            None => Ok(changes),
+        }
     }
 
     /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`

@@ -17,7 +17,7 @@ impl Settings {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces the settings. Listen addresses, the connection limit and the memory budget keep their startup values.
+    /// Replaces the settings. The connection limit and the memory budget keep their startup values.
     pub fn set(&self, http: &edge::Http) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(http.clone());
     }

@@ -8,7 +8,7 @@
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net;
 use std::process::{Command, ExitStatus, Stdio};
@@ -27,7 +27,7 @@ use super::programs::Programs;
 use super::state::{Program, Stage, UpgradeState};
 use tidegate_common::sys::run::{EXIT_RESTART, SUPERVISED_VARIABLE, listen_for_reloads};
 use tidegate_common::sys::{random, sd_notify};
-use tidegate_config::edge::EdgeConfig;
+use tidegate_config::edge::{EdgeConfig, Protocol};
 
 const TICK: Duration = Duration::from_millis(500);
 /// The time limit for a start is `downlink.upgrade_trial`, within these bounds.
@@ -322,11 +322,14 @@ impl Supervisor<'_> {
 
 /// Connects to the plain HTTP and MQTT ports as a device would. HTTP must also answer.
 async fn check_listeners(config: &EdgeConfig) -> Result<(), Fault> {
-    if let Some(address) = address_for_clients(config.http.listen) {
-        check_listener(address, request_health(address)).await?;
-    }
-    if let Some(address) = config.mqtt.listen.and_then(address_for_clients) {
-        check_listener(address, TcpStream::connect(address)).await?;
+    // With port 0, the system has chosen the port.
+    for listener in config.listeners().iter().filter(|listener| listener.address.port() != 0) {
+        let address = listener.local_address();
+        match listener.protocol {
+            Protocol::Http => check_listener(address, request_health(address)).await?,
+            Protocol::Mqtt => check_listener(address, TcpStream::connect(address)).await?,
+            Protocol::Https | Protocol::Mqtts | Protocol::Ws | Protocol::Wss => {}
+        }
     }
     Ok(())
 }
@@ -338,17 +341,6 @@ async fn check_listener<T>(address: SocketAddr, attempt: impl Future<Output = io
         Err(_) => io::ErrorKind::TimedOut.into(),
     };
     Err(Fault::NotServing { address, source })
-}
-
-/// Returns where a client on this machine reaches a listener, or `None` if the system has chosen its port.
-fn address_for_clients(mut listen: SocketAddr) -> Option<SocketAddr> {
-    if listen.port() == 0 {
-        return None;
-    }
-    if listen.ip().is_unspecified() {
-        listen.set_ip(if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
-    }
-    Some(listen)
 }
 
 /// Sends a request, and waits for the start of any response.

@@ -10,7 +10,7 @@ const BY_LABEL: &str = "[log]\nlevel = \"${level}\"\n[document.variables]\nlevel
 
 impl Site {
     /// Returns the value and the source of `key`, as `config show` prints them.
-    fn setting(&self, gateway: &str, key: &str) -> String {
+    pub(super) fn setting(&self, gateway: &str, key: &str) -> String {
         let all = self.ok(&format!("config show --gateway {gateway} --defaults --json"));
         let row = all.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).find(|row| row["key"] == key);
         let row = row.unwrap_or_else(|| panic!("no {key} in\n{all}"));
@@ -109,7 +109,8 @@ fn apply_makes_the_fleet_match_a_directory_once() {
 
     std::fs::remove_file(group).unwrap();
     site.file("git/fleet.toml", "[http]\nmax_batch = 101\n");
-    let said = site.ok(&apply);
+    site.fails(&apply, 64, "  - log.level = \"warn\"  (removed)\n");
+    let said = site.ok(&format!("{apply} --yes"));
     assert!(said.contains("  - http.max_batch = 100\n  + http.max_batch = 101\n"), "{said}");
     site.wait_layers("gw-0", &["fleet"]);
     site.wait_layers("gw-1", &["fleet", "gateway"]);

@@ -1,10 +1,12 @@
 //! Works on joined gateways only through the cloud, as operators do who can never log in.
 
+mod changes;
 mod devices;
 mod diagnosis;
 mod disasters;
 mod interruptions;
 mod layers;
+mod listeners;
 mod modbus;
 mod recovery;
 mod rotation;
@@ -76,7 +78,7 @@ impl Site {
     }
 
     fn push_line(&self, document: &str, to: &str) -> String {
-        format!("config push {} {to} --wait {WAVES}", self.file("document.toml", document))
+        format!("config push {} {to} --yes --wait {WAVES}", self.file("document.toml", document))
     }
 
     fn wait_gateway(&mut self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {

@@ -47,7 +47,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(&done, 0, &["stored as version 2", "completed: 2 of 2"]);
     assert_eq!((fleet.running(Some(1)), fleet.running(Some(2))), (1, 2));
 
-    let done = push(&path("bad.toml", &document(3, BAD)), &["--gateway", "press-2"]);
+    let done = push(&path("bad.toml", &document(3, BAD)), &["--gateway", "press-2", "--yes"]);
     told(&done, 1, &["aborted", "1 failed", "failed: press-2: not-connected"]);
     site.wait(0, "/v1/gateways/press-2", |gateway| gateway["assignment"]["outstanding"] == false);
     let gateways = site.cli(0, &["gateways", "list", "--group", "plant-7"]);
@@ -55,9 +55,9 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     assert_eq!(gateways.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", gateways.1);
     told(&site.cli(0, &["gateways", "show", "press-9"]), 64, &["press-9", "never reported"]);
 
-    let done = site.cli(0, &["config", "log"]);
+    let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["first", "created version 1", "aborted", "(unverified)", "controller"]);
-    let done = site.cli(0, &["config", "log", "--gateway", "press-2"]);
+    let done = site.cli(0, &["config", "history", "--gateway", "press-2"]);
     told(&done, 0, &["failure", "not-connected", "version 3", "success"]);
 
     let done = site.cli(0, &["config", "rollback", "--gateway", "press-3", "--wait"]);
@@ -146,7 +146,7 @@ async fn operator_log_names_operator_identified_by_token() {
     let with_token = [&push[..], &["--token-file", &token]].concat();
     told(&site.cli(0, &with_token), 0, &["one", "never reported"]);
     told(&site.cli(0, &with_token), 0, &["one"]);
-    let done = site.cli(0, &["config", "log"]);
+    let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["anna"]);
     assert!(!done.1.contains("unverified"), "{}", done.1);
     let operator_log = site.cli(0, &["operators", "log"]);

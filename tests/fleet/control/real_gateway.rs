@@ -16,7 +16,7 @@ async fn config_push_commits_good_document_and_reverts_bad_one_on_gateway_proces
             0,
             &[
                 "config", "push", &file, "--sign", &sign, "--group", "plant-7", "--waves", "100%", "--soak", "0s",
-                "--wait",
+                "--yes", "--wait",
             ],
         )
     };

@@ -15,7 +15,7 @@ impl Site {
     fn push_of(&self, version: u64, text: &str, more: &[&str]) -> (i32, String) {
         let file = self.file(&format!("v{version}.toml"), format!("[http]\n{text}\n")).display().to_string();
         let (sign, version) = (self.dir.path().join("anna.key").display().to_string(), version.to_string());
-        let args = ["config", "push", &file, "--sign", &sign, "--version", &version, "--wait"];
+        let args = ["config", "push", &file, "--sign", &sign, "--version", &version, "--yes", "--wait"];
         let (code, out, err) = self.cli(0, &[&args[..], more].concat());
         (code, out + &err)
     }

@@ -434,8 +434,10 @@ fn local_only_keys() -> Vec<Entry> {
         document("no-keys-at-all", |_| "[downlink]\ncontroller_keys = []\n".into(), REFUSED_KEY),
         document("confirm-for-ever", |_| "[downlink]\ntrial_timeout = \"1h\"\n".into(), REFUSED_KEY),
         document("health-command", |_| "[downlink]\nhealth_command = [\"/bin/sh\"]\n".into(), REFUSED_KEY),
-        document("port-in-use", |p| format!("[http]\nlisten = \"{}\"\n", p.taken), REFUSED_KEY),
-        document("mqtt-off", |_| "[mqtt]\nlisten = \"off\"\n".into(), REFUSED_KEY),
+        document("port-in-use", |p| format!("[http]\nlisten = \"{}\"\n", p.taken), Becomes::Tried(&["not-applied"])),
+        // The devices use the local address, which stays open.
+        document("mqtt-off", |_| "[mqtt]\nlisten = \"off\"\n".into(), COMMITTED),
+        document("open-to-all", |_| "[mqtt]\nlisten = \"0.0.0.0:0\"\n".into(), Becomes::Rejected("identity.mode")),
     ]
 }
 

@@ -125,7 +125,7 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
         ("model list", "anomaly"),
         ("keys bundle", "Signed trust bundle"),
         ("rollout list", ""),
-        ("config log", ""),
+        ("config history", ""),
         ("operators log", "POST /v1/join-tokens"),
         (&format!("doctor support-bundle --out {archive}"), "metrics.txt"),
     ] {

@@ -15,14 +15,17 @@ use tokio::time::timeout;
 use crate::support::outbox::events;
 use tidegate_commands::Commands;
 use tidegate_common::event::Event;
+use tidegate_common::listen::BoundListener;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
+use tidegate_config::edge::Protocol;
 use tidegate_edge::ingest::Router;
-use tidegate_edge::ingest::http::{HttpContext, Listener};
+use tidegate_edge::ingest::http::{self, HttpContext};
 use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_edge::ingest::port::Port;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore;
@@ -55,8 +58,8 @@ impl HttpServer {
         let metrics = Metrics::default();
         let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
         let (tasks, links, ready) = (Tasks::new(), Links::default(), Arc::new(AtomicBool::new(true)));
-        let listener = Listener::bind(&config.http).unwrap();
-        let address = listener.local_addr();
+        let socket = BoundListener::bind("HTTP", "http.listen", config.http.listen).unwrap();
+        let address = socket.local_addr();
         let router = Router::new(&config.lanes, &outbox).unwrap();
         let journals = JournalMetricsFamily::new(&metrics);
         let commands =
@@ -87,7 +90,7 @@ impl HttpServer {
             downlink: Default::default(),
             vitals: Default::default(),
         };
-        listener.start(&tasks, gateway);
+        http::HttpServer::start(&tasks, &config, gateway, 0).serve(Protocol::Http, socket, &Port::new(&tasks));
         Self { address, tasks, links, ready, outbox, _dir: dir }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use tidegate_commands::Commands;
 use tidegate_common::event::Event;
+use tidegate_common::listen::BoundListener;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
@@ -15,7 +16,8 @@ use tidegate_edge::inference::Inference;
 use tidegate_edge::ingest::Router;
 use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
 use tidegate_edge::ingest::mqtt::transport::TransportKind;
-use tidegate_edge::ingest::mqtt::{Listener, MqttContext, SharedBroker};
+use tidegate_edge::ingest::mqtt::{self, MqttContext, SharedBroker};
+use tidegate_edge::ingest::port::Port;
 use tidegate_identity::Authenticator as Identities;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
@@ -43,7 +45,6 @@ impl MqttServer {
         (config.mqtt.listen, config.mqtt.ws_listen) = (Some(free), Some(free));
         change(&mut config);
         let (clock, metrics, links, tasks) = (Clock::system(), Metrics::default(), Links::default(), Tasks::new());
-        let listener = Listener::bind(&config.mqtt, 0).unwrap();
         let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
         let (journals, router) = (JournalMetricsFamily::new(&metrics), Router::new(&config.lanes, &outbox).unwrap());
         let authenticator = Identities::open();
@@ -51,7 +52,6 @@ impl MqttServer {
         let results = Arc::new(router.clone());
         let commands = Commands::open(&config, &clock, &metrics, journals.of("commands"), results).unwrap();
         commands.publish_to(&tasks, Arc::new(hub.clone()));
-        let addresses = listener.local_addrs().collect();
         let around = MqttContext {
             config: &config,
             broker: hub.clone(),
@@ -63,7 +63,14 @@ impl MqttServer {
             tls: None,
             http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
         };
-        listener.start(&tasks, around, &metrics);
+        let server = mqtt::MqttServer::start(&tasks, around, &metrics, 0);
+        let mut addresses = Vec::new();
+        for (kind, address) in [(TransportKind::Tcp, config.mqtt.listen), (TransportKind::Ws, config.mqtt.ws_listen)] {
+            let Some(address) = address else { continue };
+            let socket = BoundListener::bind("MQTT", "its address", address).unwrap();
+            addresses.push((kind, socket.local_addr()));
+            server.serve(kind, socket, &Port::new(&tasks));
+        }
         Self { tasks, hub, outbox, metrics, addresses, _dir: dir }
     }
 

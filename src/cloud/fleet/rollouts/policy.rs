@@ -169,6 +169,8 @@ mod tests {
             "",
             "[log]\nlevel = \"debug\"\n",
             "[uplink]\npulsar = [\"pulsar+ssl://broker.example.com\", \"pulsar+ssl://eu.example.com:7\"]\n",
+            "http.listen = \"127.0.0.1:80\"\nmqtt.listen = \"off\"\n",
+            "mqtt.tls_listen = \"0.0.0.0:8883\"\nidentity.mode = \"required\"\n",
             "[outbox]\nmax_bytes = \"100MiB\"\ndurability = \"disk\"\n",
             "[[bridge]]\nname = \"b\"\nurl = \"mqtts://b.example.com\"\nuser_name = \"u\"\npassword_file = \"/p\"\n",
         ] {
@@ -188,6 +190,7 @@ mod tests {
             ),
             ("[[bridge]]\nname = \"b\"\nurl = \"mqtt://b.example.com\"", "has no TLS; write mqtts://"),
             ("[trace]\notlp = \"http://example.com\"", "has no TLS; write https://"),
+            ("mqtt.listen = \"0.0.0.0:1883\"\nidentity.mode = \"required\"", "mqtt.listen: 0.0.0.0:1883 has no TLS"),
             ("[outbox]\nmax_bytes = 104857599", "outbox.max_bytes is less than 100 MiB"),
             ("[outbox]\ndurability = \"os\"", "outbox.durability must stay \"disk\""),
             ("[identity]\nmode = \"open\"", "identity.mode must not be \"open\""),

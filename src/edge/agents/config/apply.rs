@@ -216,7 +216,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     pub(super) async fn reload_local_config(&mut self) {
         // The operator may have replaced a token or a certificate, which changes no key.
         tidegate_common::net::announce_change();
-        if let Some(new) = self.local.read_for_reload(self.edge.desired_config()) {
+        if let Some(new) = self.local.read_for_reload() {
             self.apply_local(new).await;
         }
     }

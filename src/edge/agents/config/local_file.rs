@@ -55,8 +55,8 @@ impl LocalFile {
         (self.reload)()
     }
 
-    /// Reads the file for a reload. Logs why, and returns `None`, if it must not replace the `running` configuration.
-    pub fn read_for_reload(&self, running: &EdgeConfig) -> Option<LocalConfig> {
+    /// Reads the file for a reload. Logs why, and returns `None`, if it is invalid.
+    pub fn read_for_reload(&self) -> Option<LocalConfig> {
         let new = match self.read() {
             Ok(new) => new,
             Err(errors) => {
@@ -67,14 +67,6 @@ impl LocalFile {
                 return None;
             }
         };
-        // The new file is valid for its own listen addresses, but the current ones stay in use until a restart.
-        if new.config().identity.mode.is_none() && running.is_exposed() {
-            tracing::error!(
-                "reload failed: without identity.mode, the current listen addresses would admit every client; set \
-                 identity.mode or restart. The previous configuration stays in effect"
-            );
-            return None;
-        }
         for warning in new.warnings() {
             tracing::warn!("{warning}");
         }

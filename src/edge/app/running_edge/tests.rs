@@ -6,6 +6,7 @@ use super::RunningEdge;
 use crate::agents::config::gateway::Reconfigurable as _;
 use crate::app::Components;
 use crate::ingest::http_settings::Settings;
+use crate::ingest::listeners::{Listeners, LocalSockets};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::logs::Logs;
@@ -30,6 +31,7 @@ fn running(config: &EdgeConfig) -> RunningEdge {
     let Components { outbox, router, broker, forwarder, bridges, modbus, inference, alerts, .. } =
         Components::open(config, &clock, &metrics, &tasks, &Authenticator::open()).unwrap();
     RunningEdge {
+        listeners: Listeners::open(&tasks, config, LocalSockets::default()),
         outbox,
         router,
         forwarder,
@@ -73,6 +75,8 @@ async fn overfill(live: &RunningEdge) -> (u64, u64) {
 #[tokio::test]
 async fn eviction_policy_of_pushed_document_takes_effect_only_after_commit() {
     let (_dir, mut refuses) = testing::config(&["a"]);
+    refuses.http.listen.set_port(0);
+    refuses.mqtt.listen = None;
     refuses.outbox.max_bytes = 16 * MIB;
     let mut drops = refuses.clone();
     drops.outbox.max_bytes = 8 * MIB;

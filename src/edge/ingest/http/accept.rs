@@ -1,79 +1,73 @@
-//! Binds the HTTP ports early during startup, and later accepts connections on them.
+//! Accepts connections on the HTTP ports, up to the connection limit.
 
-use std::net::SocketAddr;
+use std::sync::Arc;
 
 use super::{HttpContext, ServerState, connection};
-use tidegate_common::listen::{BindError, BoundListener, connections_max};
+use crate::ingest::port::Port;
+use tidegate_common::listen::{BoundListener, connections_max};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::security::connection_limit::ConnectionLimit;
+use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::edge::Http;
+use tidegate_config::EdgeConfig;
+use tidegate_config::edge::Protocol;
 
-/// The bound HTTP and HTTPS sockets. Clients can already connect, but are served only after [`Listener::start`].
-#[derive(Debug)]
-pub struct Listener {
-    socket: BoundListener,
-    tls_socket: Option<BoundListener>,
-    connections_requested: usize,
-    other_connections: usize,
+/// The server behind all HTTP and HTTPS listeners.
+pub struct HttpServer {
+    tasks: Tasks,
+    shared: Arc<ServerState>,
+    server: connection::Server,
+    tls: Option<ServerTls>,
+    connections_max: usize,
+    limit: Arc<ConnectionLimit>,
 }
 
-impl Listener {
-    /// Binds `http.listen` and `http.tls_listen`. Needs no async runtime, so a port conflict is reported before the
-    /// slow part of startup.
-    pub fn bind(http: &Http) -> Result<Self, BindError> {
-        let socket = BoundListener::bind("HTTP", "http.listen", http.listen)?;
-        let tls = |address| BoundListener::bind("HTTPS", "http.tls_listen", address);
-        let tls_socket = http.tls_listen.map(tls).transpose()?;
-        Ok(Self { socket, tls_socket, connections_requested: http.max_connections, other_connections: 0 })
-    }
-
-    /// Reserves file descriptors for `other_connections` connections of other ingest protocols, such as MQTT.
-    #[must_use]
-    pub fn with_other_connections(self, other_connections: usize) -> Self {
-        Self { other_connections, ..self }
-    }
-
-    /// Returns the bound address, including the port that the OS chose if port 0 was configured.
-    pub fn local_addr(&self) -> SocketAddr {
-        self.socket.local_addr()
-    }
-
-    /// Serves connections until `tasks` stops. Each connection then has [`connection::SHUTDOWN_GRACE`] to finish its
-    /// request.
-    pub fn start(self, tasks: &Tasks, gateway: HttpContext) {
-        let connections_max =
-            connections_max("http.max_connections", self.connections_requested, self.other_connections);
+impl HttpServer {
+    /// Serves until `tasks` stops. Each connection then has [`connection::SHUTDOWN_GRACE`] to finish its request.
+    ///
+    /// `other_connections` is the number of file descriptors to leave for other ingest protocols.
+    pub fn start(tasks: &Tasks, config: &EdgeConfig, gateway: HttpContext, other_connections: usize) -> Self {
+        let connections_max = connections_max("http.max_connections", config.http.max_connections, other_connections);
         let tls = gateway.tls.as_ref().map(|tls| tls.with_alpn(&[b"http/1.1"]));
         let shared = ServerState::new(gateway, tasks.stopping().clone());
         shared.history.clone().start(tasks, shared.gateway.clone());
         let server = connection::Server::new(shared.clone());
-        let sockets = [Some((self.socket, None)), self.tls_socket.map(|socket| (socket, tls))];
-        let sockets: Vec<_> = sockets.into_iter().flatten().collect();
         // Each port holds a connection permit while it waits for the next client, so add one permit per extra port.
-        let limit = ConnectionLimit::new(connections_max + sockets.len() - 1);
-        for (socket, tls) in sockets {
-            tracing::info!(
-                address = %socket.local_addr(),
-                tls = tls.is_some(),
-                connections_max,
-                "listening for HTTP connections"
-            );
-            let group = tasks.clone();
-            let shared = shared.clone();
-            let server = server.clone();
-            let limit = limit.clone();
-            tasks.spawn("http accept", async move {
-                let errors = &shared.counters.accept_errors;
-                let connection = |stream, peer, permit| {
-                    let connection = server.connection(stream, peer, tls.clone());
-                    group.spawn_contained("http connection", async move {
-                        let _permit = permit;
-                        connection.await;
-                    });
-                };
-                socket.accept(limit, Limit::HttpConnections, &shared.stopping, errors, connection).await
-            });
-        }
+        // A port that is added later takes a client's slot until the next start.
+        let ports = config.listeners().iter().filter(|listener| listener.protocol.is_http()).count();
+        let limit = ConnectionLimit::new(connections_max + ports - 1);
+        Self { tasks: tasks.clone(), shared, server, tls, connections_max, limit }
+    }
+
+    /// Accepts connections on `socket` until `port` is closed. That also ends its connections from other machines.
+    pub fn serve(&self, protocol: Protocol, socket: BoundListener, port: &Port) {
+        let tls = self.tls.clone().filter(|_| protocol.has_tls());
+        tracing::info!(
+            address = %socket.local_addr(),
+            tls = tls.is_some(),
+            connections_max = self.connections_max,
+            "listening for HTTP connections"
+        );
+        let group = self.tasks.clone();
+        let shared = self.shared.clone();
+        let server = self.server.clone();
+        let limit = self.limit.clone();
+        let accepting = port.clone();
+        port.tasks.spawn("http accept", async move {
+            let errors = &shared.counters.accept_errors;
+            let connection = |stream, peer, permit| {
+                let connection = server.connection(stream, peer, tls.clone());
+                let closed = accepting.closed_for(peer);
+                group.spawn_contained("http connection", async move {
+                    let _permit = permit;
+                    tokio::select! {
+                        biased;
+                        () = closed => {}
+                        () = connection => {}
+                    }
+                });
+            };
+            socket.accept(limit, Limit::HttpConnections, accepting.tasks.stopping(), errors, connection).await
+        });
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use super::{HttpContext, admin};
 use crate::alerts::Alerts;
 use crate::inference::Inference;
+use crate::ingest::listeners::ListenerFaults;
 use crate::ingest::modbus::ModbusDevices;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_common::sys::clock::{Clock, ClockFault, DRIFT_MS_MAX, describe_offset};
@@ -49,6 +50,7 @@ pub struct Vitals {
     inference: Option<Inference>,
     /// Why another release runs than the committed one.
     fallback: Option<String>,
+    listener_faults: ListenerFaults,
     /// The value of each watched counter, and when it last changed.
     changes: Arc<Mutex<BTreeMap<String, (u64, Instant)>>>,
     onsets: Arc<Mutex<Onsets>>,
@@ -63,7 +65,12 @@ struct Onsets {
 
 impl Vitals {
     /// Counts this start. Blocks on disk I/O.
-    pub fn start(data_dir: &Path, inference: Inference, fallback: Option<String>) -> Self {
+    pub fn start(
+        data_dir: &Path,
+        inference: Inference,
+        fallback: Option<String>,
+        listener_faults: ListenerFaults,
+    ) -> Self {
         let path = data_dir.join(STARTS);
         let restarts: u64 = STARTS_FORMAT.load(&path).unwrap_or(0);
         if let Err(error) = STARTS_FORMAT.write_in_place(&path, &restarts.saturating_add(1)) {
@@ -75,6 +82,7 @@ impl Vitals {
             restarts,
             inference: Some(inference),
             fallback,
+            listener_faults,
             ..Self::default()
         }
     }
@@ -147,6 +155,7 @@ pub fn check(gateway: &HttpContext) -> Health {
     }
     problems.extend(clock_problem(&gateway.clock).or_else(|| disputed_clock_problem(&gateway.clock)));
     problems.extend(disk_problems(gateway, &samples, free_bytes));
+    problems.extend(listener_problems(&vitals.listener_faults));
     problems.extend(device_problems(gateway, &samples));
     problems.extend(gateway.alerts.iter().flat_map(Alerts::problems));
     problems.extend(vitals.data_dir.as_deref().and_then(quarantine_problem));
@@ -312,6 +321,15 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
             count(lane.dead_letters, "event")
         );
         found.push(Problem::warning("dead-letters", about("has dead letters"), detail));
+    }
+    found
+}
+
+fn listener_problems(faults: &ListenerFaults) -> Vec<Problem> {
+    let mut found = Vec::new();
+    for (listener, error) in faults.snapshot() {
+        let summary = format!("Devices cannot connect to {}", listener.address);
+        found.push(Problem::error("listener-down", summary, error.to_string()));
     }
     found
 }

@@ -57,7 +57,7 @@ use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore;
 
-pub use accept::Listener;
+pub use accept::HttpServer;
 
 /// Handles to the parts of the gateway that the HTTP server uses.
 #[derive(Clone)]

@@ -36,6 +36,7 @@ use super::shared_broker::ConnectionHandle;
 use super::signal::PendingSignals;
 use super::transport::{Transport, TransportKind};
 use crate::ingest::memory_budget::MemoryReservation;
+use crate::ingest::port::Port;
 use appends::{AppendOutcome, InFlightAppends};
 use closing::ClosingState;
 use command_results::{CommandResultStored, InFlightResults};
@@ -49,10 +50,10 @@ use tidegate_mqtt::packet::{Decoder, Disconnect, Packet, PacketError, PacketId, 
 use tidegate_storage::journal::{JournalError, Position};
 
 /// Serves one MQTT client until either side closes the connection.
-pub async fn serve(shared: Arc<MqttServerState>, kind: TransportKind, stream: TcpStream, peer: SocketAddr) {
+pub async fn serve(shared: Arc<MqttServerState>, kind: TransportKind, stream: TcpStream, peer: SocketAddr, port: Port) {
     let _open = shared.counters.open(kind);
     // Boxed, so that the handshake's state is freed instead of living as long as the connection.
-    if let Some(connection) = Box::pin(opening::open(shared, kind, stream, peer)).await {
+    if let Some(connection) = Box::pin(opening::open(shared, kind, stream, peer, port)).await {
         connection.run().await;
     }
 }

@@ -1,92 +1,81 @@
-//! Binds the MQTT ports early during startup, and later accepts connections up to the connection limit.
+//! Accepts connections on the MQTT ports, up to the connection limit.
 
-use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 
 use super::transport::TransportKind;
 use super::{MqttContext, MqttServerState, connection};
-use tidegate_common::listen::{BindError, BoundListener, connections_max};
+use crate::ingest::port::Port;
+use tidegate_common::listen::{BoundListener, connections_max};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::edge::Mqtt;
 use tidegate_mqtt::packet::ReasonCode;
 
-/// The bound MQTT sockets. Clients can already connect, but are served only after [`Listener::start`].
-#[derive(Debug)]
-pub struct Listener {
-    sockets: Vec<(TransportKind, BoundListener)>,
-    connections_requested: usize,
+/// The server behind all MQTT listeners.
+pub struct MqttServer {
+    shared: Arc<MqttServerState>,
+    ports_at_start: usize,
     other_connections: usize,
+    /// Set for the first port. A gateway without one needs no file descriptors for MQTT.
+    slots: OnceLock<ConnectionSlots>,
 }
 
-impl Listener {
-    /// Binds the ports configured in `[mqtt]`. Needs no async runtime, so a port conflict is reported before the slow
-    /// part of startup.
+struct ConnectionSlots {
+    connections_max: usize,
+    limit: Arc<ConnectionLimit>,
+}
+
+impl MqttServer {
+    /// Serves until `tasks` stops. Each connection then finishes its in-flight work, and MQTT 5.0 clients get a
+    /// DISCONNECT.
     ///
     /// `other_connections` is the number of file descriptors to leave for other ingest protocols.
-    pub fn bind(mqtt: &Mqtt, other_connections: usize) -> Result<Self, BindError> {
-        let endpoints = [
-            (TransportKind::Tcp, "MQTT", "mqtt.listen", mqtt.listen),
-            (TransportKind::Tls, "MQTT over TLS", "mqtt.tls_listen", mqtt.tls_listen),
-            (TransportKind::Ws, "MQTT over WebSocket", "mqtt.ws_listen", mqtt.ws_listen),
-            (TransportKind::Wss, "MQTT over WebSocket and TLS", "mqtt.wss_listen", mqtt.wss_listen),
-        ];
-        let mut sockets = Vec::new();
-        for (kind, protocol, key, address) in endpoints {
-            if let Some(address) = address {
-                sockets.push((kind, BoundListener::bind(protocol, key, address)?));
-            }
-        }
-        Ok(Self { sockets, connections_requested: mqtt.max_connections, other_connections })
-    }
-
-    /// Returns `mqtt.max_connections`, or 0 if MQTT has no port.
-    pub fn connections_requested(&self) -> usize {
-        if self.sockets.is_empty() { 0 } else { self.connections_requested }
-    }
-
-    /// Returns the bound addresses, including the ports that the OS chose where port 0 was configured.
-    pub fn local_addrs(&self) -> impl Iterator<Item = (TransportKind, SocketAddr)> {
-        self.sockets.iter().map(|(kind, socket)| (*kind, socket.local_addr()))
-    }
-
-    /// Serves clients until `tasks` stops. Each connection then finishes its in-flight work, and MQTT 5.0 clients get a
-    /// DISCONNECT.
-    pub fn start(self, tasks: &Tasks, context: MqttContext<'_>, metrics: &Metrics) {
+    pub fn start(tasks: &Tasks, context: MqttContext<'_>, metrics: &Metrics, other_connections: usize) -> Self {
+        let ports_at_start = context.config.listeners().iter().filter(|listener| !listener.protocol.is_http()).count();
         let shared = MqttServerState::new(context, tasks, metrics);
-        if self.sockets.is_empty() {
-            return;
-        }
-        let requested = self.connections_requested;
-        let connections_max = connections_max("mqtt.max_connections", requested, self.other_connections);
-        // Each port holds a permit while it waits for the next client, so add one per extra port. Otherwise an unused
-        // port would take a client's slot. As a result there can be up to three more connections than configured.
-        let limit = ConnectionLimit::new(connections_max + self.sockets.len() - 1);
-        for (kind, socket) in self.sockets {
-            let address = socket.local_addr();
-            tracing::info!(%address, kind = kind.name(), connections_max, "listening for MQTT connections");
-            let group = tasks.clone();
-            let shared = shared.clone();
-            let limit = limit.clone();
-            tasks.spawn("mqtt accept", async move {
-                let serve = |stream, peer, permit| {
-                    let connection = connection::serve(shared.clone(), kind, stream, peer);
-                    group.spawn_contained("mqtt connection", async move {
-                        let _permit = permit;
-                        connection.await;
-                    });
-                };
-                socket
-                    .accept(limit, Limit::MqttConnections, group.stopping(), shared.counters.accept_errors(), serve)
-                    .await
-            });
-        }
+        let broker = shared.broker.clone();
         let stopping = tasks.stopping().clone();
         tasks.spawn("mqtt stop", async move {
             stopping.cancelled().await;
-            shared.broker.disconnect_all(ReasonCode::SERVER_SHUTTING_DOWN);
+            broker.disconnect_all(ReasonCode::SERVER_SHUTTING_DOWN);
             Ok::<(), std::convert::Infallible>(())
         });
+        Self { shared, ports_at_start, other_connections, slots: OnceLock::new() }
+    }
+
+    /// Returns `mqtt.max_connections`, or 0 if MQTT has started without a port.
+    pub fn connections_requested(&self) -> usize {
+        if self.ports_at_start == 0 { 0 } else { self.shared.mqtt.max_connections }
+    }
+
+    /// Accepts connections on `socket` until `port` is closed. Clients that have a session by then stay connected.
+    pub fn serve(&self, kind: TransportKind, socket: BoundListener, port: &Port) {
+        let ConnectionSlots { connections_max, limit } = self.slots.get_or_init(|| self.reserve_slots());
+        let address = socket.local_addr();
+        tracing::info!(%address, kind = kind.name(), connections_max, "listening for MQTT connections");
+        let shared = self.shared.clone();
+        let limit = limit.clone();
+        let accepting = port.clone();
+        port.tasks.spawn("mqtt accept", async move {
+            let serve = |stream, peer, permit| {
+                let connection = connection::serve(shared.clone(), kind, stream, peer, accepting.clone());
+                shared.tasks.spawn_contained("mqtt connection", async move {
+                    let _permit = permit;
+                    connection.await;
+                });
+            };
+            let errors = shared.counters.accept_errors();
+            socket.accept(limit, Limit::MqttConnections, accepting.tasks.stopping(), errors, serve).await
+        });
+    }
+
+    fn reserve_slots(&self) -> ConnectionSlots {
+        let requested = self.shared.mqtt.max_connections;
+        let connections_max = connections_max("mqtt.max_connections", requested, self.other_connections);
+        // Each port holds a permit while it waits for the next client, so add one per extra port. As a result there can
+        // be a few more connections than configured. A port that is added later takes a client's slot.
+        let limit = ConnectionLimit::new(connections_max + self.ports_at_start.saturating_sub(1));
+        ConnectionSlots { connections_max, limit }
     }
 }

@@ -45,7 +45,7 @@ use tidegate_config::{EdgeConfig, edge};
 use tidegate_identity::Authenticator;
 use tidegate_storage::outbox::Outbox;
 
-pub use listener::Listener;
+pub use listener::MqttServer;
 pub use shared_broker::SharedBroker;
 
 /// Memory budget for messages that are waiting to be written to the outbox, in bytes across all connections.

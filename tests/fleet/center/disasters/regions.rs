@@ -166,7 +166,9 @@ fn cluster_that_is_destroyed_in_a_rollout_and_built_again_loses_nothing() {
         let document = site.file("document.toml", format!("[http]\nmax_batch = {}\n", 7 + round));
         let rollout = format!("round-{round}");
         let page = format!("/v1/rollouts/{rollout}");
-        site.ok(&format!("config push {document} --all --id {rollout} --waves 1%,100% --soak 0s --require-approval"));
+        site.ok(&format!(
+            "config push {document} --all --yes --id {rollout} --waves 1%,100% --soak 0s --require-approval"
+        ));
         site.server.wait_until(&page, |rollout| rollout["waits_for_approval"] == true);
         assert!(regions.promote(control).contains("has a complete copy"));
         regions.under_load(|regions| {

@@ -123,7 +123,7 @@ fn rollout_finishes_after_a_restore_from_its_middle() {
     let mut plant = BackedUpSite::start(3);
     let document = plant.site.file("document.toml", OF_FLEET);
     let site = &mut plant.site;
-    site.ok(&format!("config push {document} --all --id fleet --waves 1%,100% --soak 0s --require-approval"));
+    site.ok(&format!("config push {document} --all --yes --id fleet --waves 1%,100% --soak 0s --require-approval"));
     site.server.wait_until("/v1/rollouts/fleet", |rollout| rollout["waits_for_approval"] == true);
     plant.lose_server_with(|plant| {
         plant.site.ok("rollout approve fleet");

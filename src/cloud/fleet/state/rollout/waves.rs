@@ -2,7 +2,8 @@
 //!
 //! A *member* is a gateway in the rollout. It waits until a wave *exposes* it, which assigns it the rollout's target.
 //! An exposed member is pending, succeeded, failed or *absent* (offline, so that the rollout does not wait for it).
-//! The *soak* is the time for which enough members must stay successful before the next wave starts.
+//! The *soak* is the time for which enough members must stay successful before the next wave starts. A wave that
+//! exposes nobody has nothing to watch, and does not soak.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -129,6 +130,9 @@ pub(super) struct Rollout {
     pub paused: Option<String>,
     /// Index of the current wave in the plan.
     pub wave: usize,
+    /// Whether the current wave has exposed no member so far.
+    #[serde(default)]
+    is_wave_empty: bool,
     /// The waves whose start an operator has approved.
     approved: BTreeSet<usize>,
     /// The last wave that an operator has let pass without its successes and its soak.
@@ -169,6 +173,7 @@ impl Rollout {
             stage: Stage::Draft,
             paused: None,
             wave: 0,
+            is_wave_empty: false,
             approved: BTreeSet::new(),
             passed: None,
             members: BTreeMap::new(),
@@ -231,6 +236,7 @@ impl Rollout {
             if let Some(member) = self.members.get_mut(&position) {
                 member.number = number;
                 self.exposed += 1;
+                self.is_wave_empty = false;
                 gateways.push(position.1);
             }
         }
@@ -357,6 +363,7 @@ impl Rollout {
     pub fn start_wave(&mut self, wave: usize) {
         self.stage = Stage::Running;
         self.wave = wave;
+        self.is_wave_empty = true;
         self.soak = Soak::default();
     }
 
@@ -436,7 +443,7 @@ impl Rollout {
         if !self.soak.enough {
             return None;
         }
-        if left_ms == 0 {
+        if left_ms == 0 || self.is_wave_empty {
             return Some(ALREADY_SOAKED_MS);
         }
         Some(self.soak.since_ms?.saturating_add(left_ms))

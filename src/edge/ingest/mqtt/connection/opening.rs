@@ -22,6 +22,7 @@ use crate::ingest::mqtt::MqttServerState;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use crate::ingest::mqtt::transport::{Transport, TransportKind};
 use crate::ingest::mqtt::websocket;
+use crate::ingest::port::Port;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_common::security::cross_site::{CrossSiteError, RequestSource};
@@ -62,6 +63,8 @@ enum OpenError {
     Timeout,
     #[error("the gateway is shutting down")]
     ShuttingDown,
+    #[error("the listener is closed")]
+    PortClosed,
     #[error("the first packet is not CONNECT")]
     NotConnect,
     #[error("{0}")]
@@ -85,13 +88,16 @@ pub async fn open(
     kind: TransportKind,
     stream: TcpStream,
     peer: SocketAddr,
+    port: Port,
 ) -> Option<Box<Connection>> {
     let until = Instant::now() + shared.mqtt.connect_timeout;
     let opened = tokio::select! {
+        biased;
+        () = port.closed_for(peer) => Err(OpenError::PortClosed),
+        () = shared.tasks.stopping().cancelled() => Err(OpenError::ShuttingDown),
         opened = timeout_at(until, handshake(shared.clone(), kind, stream, peer)) => {
             opened.unwrap_or(Err(OpenError::Timeout))
         }
-        () = shared.tasks.stopping().cancelled() => Err(OpenError::ShuttingDown),
     };
     match opened {
         Ok(connection) => Some(connection),

@@ -99,6 +99,27 @@ fn rollout_advances_after_enough_successes_and_soak_time() {
 }
 
 #[test]
+fn only_waves_with_a_gateway_soak() {
+    // With a soak for each of the four waves, every one of these took 40 minutes.
+    for (gateways, minutes) in [(1, 10), (2, 20), (3, 30), (11, 40)] {
+        let mut state = draft(gateways, RolloutPlan::default());
+        start(&mut state);
+        let mut now = 0;
+        while progress(&state).stage == Stage::Running {
+            if state.outstanding().next().is_some() {
+                report(&mut state, now, usize::MAX, Verdict::Success);
+            }
+            match state.decide(now).pop() {
+                Some(step) => assert!(lead(&mut state, now, step).is_ok()),
+                None => now += MINUTE,
+            }
+        }
+        assert_eq!(progress(&state).succeeded, usize::from(gateways));
+        assert_eq!(now, minutes * MINUTE, "{gateways} gateways");
+    }
+}
+
+#[test]
 fn gateway_order_is_deterministic_and_differs_per_rollout() {
     let first = |n: u8| {
         let mut state = Rollouts::default();

@@ -48,6 +48,8 @@ pub struct World {
     /// The true time since which each wave has continuously had enough successes.
     enough: BTreeMap<RolloutId, u64>,
     passed: BTreeMap<RolloutId, usize>,
+    /// The last wave of each rollout that has exposed a gateway.
+    exposing: BTreeMap<RolloutId, usize>,
 }
 
 /// Offset added to every clock so that no skew makes it negative.
@@ -103,8 +105,11 @@ impl World {
         let ends = self.ends(&event.what);
         let result = self.truth.apply(&event);
         self.model.check(&event, &result, &self.truth);
-        if result.is_ok() {
+        if let Ok(changed) = &result {
             self.check_soak(&event.what, ends);
+            if !changed.is_empty() {
+                self.note_exposure(&event.what);
+            }
         }
         self.log.push(event);
     }
@@ -120,10 +125,22 @@ impl World {
         Some((rollout.clone(), wave, self.truth.plan_of(rollout).waves[wave].soak_ms))
     }
 
-    /// Asserts that no wave ends before its soak has elapsed in true time, regardless of clock skew.
+    fn note_exposure(&mut self, what: &EventKind) {
+        let (EventKind::Started { rollout }
+        | EventKind::Advanced { rollout, .. }
+        | EventKind::Resumed { rollout }
+        | EventKind::Enrolled { rollout, .. }) = what
+        else {
+            return;
+        };
+        self.exposing.insert(rollout.clone(), self.truth.progress(rollout).unwrap().wave);
+    }
+
+    /// Asserts that no wave with a gateway ends before its soak has elapsed in true time, regardless of clock skew.
     fn check_soak(&mut self, what: &EventKind, ends: Option<(RolloutId, usize, u64)>) {
         if let Some((rollout, wave, soak_ms)) = ends {
             let is_passed = self.passed.get(&rollout) == Some(&wave);
+            let soak_ms = if self.exposing.get(&rollout) == Some(&wave) { soak_ms } else { 0 };
             let soaked = self.enough.remove(&rollout).map(|since| self.now - since);
             assert!(is_passed || soaked >= Some(soak_ms), "{rollout}: {soaked:?} of {soak_ms} ms");
         }

@@ -1,0 +1,114 @@
+//! Compares the settings of two documents as they are written. [pure]
+//!
+//! Keys have the form that `config set` takes: `log.level`, or `modbus.freezer.url` in an array of tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use toml::{Table, Value};
+
+use tidegate_config::layers::SettingValue;
+
+/// The changes from one state to another.
+#[derive(Default)]
+pub(super) struct Difference {
+    /// Human-readable lines. Empty if nothing changes.
+    pub text: String,
+    /// Whether a key, a table or an item of a list goes away.
+    pub has_removals: bool,
+}
+
+impl Difference {
+    /// Lists the old and the new value of each key that differs. Secrets are hidden.
+    pub fn between(old: &Table, new: &Table) -> Self {
+        let old = values(old);
+        let new = values(new);
+        let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+        let mut difference = Self::default();
+        for key in keys.into_iter().filter(|key| old.get(*key) != new.get(*key)) {
+            if let Some(value) = old.get(key) {
+                let note = match new.get(key) {
+                    None => "  (removed)",
+                    Some(next) if value.has_items_missing_in(next) => "  (items removed)",
+                    Some(_) => "",
+                };
+                difference.has_removals |= !note.is_empty();
+                difference.text += &format!("  - {key} = {value}{note}\n");
+            }
+            if let Some(value) = new.get(key) {
+                difference.text += &format!("  + {key} = {value}\n");
+            }
+        }
+        difference
+    }
+
+    pub fn append(&mut self, other: &Self) {
+        self.text += &other.text;
+        self.has_removals |= other.has_removals;
+    }
+}
+
+/// Returns a unique name for each of `tables`: its `name`, `topic`, `preset` or `model`, or else its number.
+pub(super) fn table_names(tables: &[Value]) -> Vec<String> {
+    let mut names = Vec::new();
+    for (index, table) in tables.iter().enumerate() {
+        let given = ["name", "topic", "preset", "model"].into_iter().find_map(|key| table.get(key)?.as_str());
+        let mut name = given.map_or_else(|| (index + 1).to_string(), str::to_owned);
+        while names.contains(&name) {
+            name += &format!("-{}", index + 1);
+        }
+        names.push(name);
+    }
+    names
+}
+
+fn values(settings: &Table) -> BTreeMap<String, SettingValue> {
+    let mut values = BTreeMap::new();
+    for (section, value) in settings {
+        match value {
+            Value::Array(tables) if !tables.is_empty() => {
+                for (name, table) in table_names(tables).into_iter().zip(tables) {
+                    values.extend(values_of_table(&format!("{section}.{name}"), table));
+                }
+            }
+            Value::Table(_) => values.extend(values_of_table(section, value)),
+            // An empty array has an effect: it replaces the tables of the local configuration.
+            _ => {
+                values.insert(section.clone(), SettingValue::new(section, value));
+            }
+        }
+    }
+    values
+}
+
+fn values_of_table(prefix: &str, table: &Value) -> Vec<(String, SettingValue)> {
+    let entries = table.as_table().into_iter().flatten();
+    entries.map(|(key, value)| (format!("{prefix}.{key}"), SettingValue::new(key, value))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn compare(old: &str, new: &str) -> (String, bool) {
+        let difference = Difference::between(&old.parse().unwrap(), &new.parse().unwrap());
+        (difference.text, difference.has_removals)
+    }
+
+    #[test]
+    fn changed_value_is_no_removal_and_secrets_stay_hidden() {
+        let (text, has_removals) = compare("uplink.token = 'a'", "uplink.token = 'b'\nlog.level = 'warn'");
+        assert_eq!(text, "  + log.level = \"warn\"\n  - uplink.token = (hidden)\n  + uplink.token = (hidden)\n");
+        assert!(!has_removals);
+        assert!(!compare("lane = [{ name = 'a', types = ['x'] }]", "lane = [{ name = 'a', types = ['y', 'x'] }]").1);
+    }
+
+    #[test]
+    fn lost_key_table_or_item_is_a_removal() {
+        assert_eq!(compare("http.max_batch = 5", ""), ("  - http.max_batch = 5  (removed)\n".to_owned(), true));
+        let (text, has_removals) = compare("modbus = [{ name = 'a' }]", "modbus = [{ name = 'b' }]");
+        assert_eq!(text, "  - modbus.a.name = \"a\"  (removed)\n  + modbus.b.name = \"b\"\n");
+        assert!(has_removals);
+        assert!(compare("lane = [{ name = 'a', types = ['x', 'y'] }]", "lane = [{ name = 'a', types = ['y'] }]").1);
+        assert!(compare("inference = [{ model = 'm' }, { model = 'm' }]", "inference = [{ model = 'm' }]").1);
+    }
+}
