@@ -117,7 +117,7 @@ impl Gateway {
             }
             let (lane, last, confirmed) =
                 (self.fleet.settings.lane.clone(), self.accepted.load(Relaxed), self.confirmed.load(Relaxed));
-            let lanes = vec![LaneBacklog { name: lane.clone(), events: last - confirmed, bytes: 0 }];
+            let lanes = vec![LaneBacklog { name: lane.clone(), events: last - confirmed, bytes: 0, lingering: 0 }];
             let runs = vec![RunProgress { id: RUN.to_owned(), first: 1, last, after: None, closed: false }];
             let (uptime_s, next_s) = (started.elapsed().as_secs(), PERIOD.as_secs());
             let report = GatewayReport {

@@ -39,6 +39,9 @@ pub struct GatewayView {
     /// The version of Tidegate that it runs.
     pub software: Option<String>,
     pub incarnation: Option<String>,
+    /// Time of the last heartbeat, from which `uptime_s`, `lanes` and `health` are. Other reports can be later.
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub heartbeat_at: Option<String>,
     /// Time since its start, in seconds, as of its last heartbeat.
     pub uptime_s: Option<u64>,
     /// Maximum time between the gateway's heartbeats, in seconds. It counts as online for at least twice as long.
@@ -48,7 +51,8 @@ pub struct GatewayView {
     pub problems: Vec<Problem>,
     /// The gateway's own figures and problems, as of its last heartbeat.
     pub health: Option<Box<Health>>,
-    /// The gateway's clock minus the cloud's, in milliseconds. Null while the gateway does not trust its clock.
+    /// The gateway's clock minus the cloud's, in milliseconds. Null if its clock is not set, or if this process has
+    /// not seen the last heartbeat arrive.
     pub clock_offset_ms: Option<i64>,
     /// Whether the gateway has not confirmed the newest device lists yet.
     pub lacks_device_lists: bool,
@@ -58,7 +62,7 @@ pub struct GatewayView {
     pub lacks_trust_bundle: bool,
     /// The configuration that the gateway has adopted permanently, as opposed to one that it is still testing.
     pub committed: Option<RunningView>,
-    /// The configuration that it is testing.
+    /// The configuration that it is testing, or will test again if `health.trial_waits` is set.
     pub trial: Option<RunningView>,
     /// The gateway's desired state.
     pub assignment: Option<AssignmentView>,

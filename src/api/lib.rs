@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 pub mod alerts;
 pub mod audit;
 pub mod descriptions;
+pub mod device_configs;
 pub mod documents;
 pub mod erasures;
 pub mod exports;

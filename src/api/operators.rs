@@ -1,16 +1,55 @@
-//! Operators, their roles and the log of their requests: `/v1/operator` and `/v1/operator-log`. [pure]
+//! Operators, their roles and the log of their requests: `/v1/operator`, `/v1/operators` and `/v1/operator-log`. [pure]
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// Response of `GET /v1/operator`.
+/// Maximum length of an operator's name, in bytes.
+const NAME_BYTES_MAX: usize = 64;
+
+/// Returns whether `name` is a valid operator name: one ASCII word that renders the same everywhere.
+pub fn is_name(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.@+".contains(c);
+    // Clients drop `.` and `..` from a path.
+    name.len() <= NAME_BYTES_MAX && name.chars().all(plain) && !matches!(name, "" | "." | "..")
+}
+
+/// Response of `GET /v1/operator`, and request of `POST /v1/operators`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Operator {
     /// Name under which the operator's changes appear in the operator log.
     pub name: String,
     pub role: Role,
+}
+
+/// One operator in the response of `GET /v1/operators`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ListedOperator"))]
+pub struct OperatorView {
+    pub name: String,
+    pub role: Role,
+    /// Null for an entry of `control.operators_file`.
+    pub added_by: Option<String>,
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub added_at: Option<String>,
+    /// False if the token has ended with the join secret, as in `tidegate keys recover`.
+    pub is_valid: bool,
+}
+
+/// Response of `POST /v1/operators`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct OperatorToken {
+    /// For `tidegate operators login`, and as a bearer token. The cloud keeps only its hash.
+    pub token: String,
+}
+
+/// Response of `DELETE /v1/operators/{name}`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct OperatorRemoval {
+    pub warnings: Vec<String>,
 }
 
 /// An API client's access level. From lowest to highest: guest, viewer, operator and admin.

@@ -141,7 +141,7 @@ enum Command {
     /// List, admit, restart, revoke or replace gateways
     #[command(subcommand)]
     Gateways(gateways::GatewaysCommand),
-    /// Add operators, log in, read their log
+    /// Manage operators, log in, read their log
     #[command(subcommand)]
     Operators(operators::OperatorsCommand),
     /// Run, provision, replay or migrate the broker
@@ -235,8 +235,6 @@ mod tests {
         "broker provision",
         "broker migrate",
         "broker access",
-        "operators add",
-        "operators remove",
         "operators login",
         "doctor config",
         "devices add",

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::alerts::AlertStatus;
 use crate::artifact::device_list::{ListOwner, ListVersion};
+use crate::device_configs::SetStatus;
 use tidegate_common::sys::text::shorten;
 
-/// Maximum number of problems in a heartbeat. The most severe ones are kept.
+/// Maximum number of problems in a heartbeat. The most severe ones are kept, and the last counts the others.
 pub const PROBLEMS_MAX: usize = 12;
 
 /// Maximum length of a text in a heartbeat, in bytes.
@@ -103,7 +104,13 @@ pub struct Health {
     /// The version of the trust bundle in effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bundle: Option<String>,
-    /// Left out while it has not changed.
+    /// How far the devices' configurations from the center have come.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub device_configs: Option<SetStatus>,
+    /// Whether the trial waits for another attempt, while the committed configuration runs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub trial_waits: bool,
+    /// A heartbeat leaves this out while it has not changed. The cloud shows the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<AlertStatus>,
 }
@@ -113,7 +120,12 @@ impl Health {
     #[must_use]
     pub fn bounded(mut self) -> Self {
         let bound = |text: &mut String, max| *text = shorten(text, max).replace(char::is_control, " ");
-        self.problems.truncate(PROBLEMS_MAX);
+        if self.problems.len() > PROBLEMS_MAX {
+            let omitted = self.problems.split_off(PROBLEMS_MAX - 1);
+            let summary = format!("{} more problems", omitted.len());
+            let rest = Problem::warning("more-problems", summary, "\"tidegate doctor --gateway NAME\" lists them");
+            self.problems.push(Problem { severity: omitted[0].severity, ..rest });
+        }
         for Problem { code, summary, detail, .. } in &mut self.problems {
             *code = code.chars().filter(|c| c.is_ascii_lowercase() || *c == '-').take(32).collect();
             bound(summary, TEXT_BYTES_MAX / 4);
@@ -124,6 +136,7 @@ impl Health {
         }
         self.device_lists = self.device_lists.into_iter().take(DEVICE_LISTS_MAX).collect();
         self.alerts = self.alerts.map(AlertStatus::bounded);
+        self.device_configs = self.device_configs.map(SetStatus::bounded);
         self
     }
 
@@ -133,6 +146,21 @@ impl Health {
         problems
             + 128 * (2 + self.problems.len())
             + self.alerts.as_ref().map_or(0, AlertStatus::bytes)
+            + self.device_configs.as_ref().map_or(0, SetStatus::bytes)
             + 192 * self.device_lists.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeat_counts_the_problems_that_it_leaves_out() {
+        let problems = vec![Problem::error("bridge-down", "Bridge is not connected", ""); 20];
+        let sent = Health { problems, ..Health::default() }.bounded();
+        let last = &sent.problems[PROBLEMS_MAX - 1];
+        assert_eq!((last.summary.as_str(), last.severity), ("9 more problems", Severity::Error));
+        assert_eq!(sent.clone().bounded(), sent);
     }
 }

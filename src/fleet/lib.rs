@@ -6,6 +6,7 @@ pub mod artifact;
 pub mod assignment_number;
 pub mod chunks;
 pub mod delta;
+pub mod device_configs;
 pub mod gates;
 pub mod hash;
 pub mod health;

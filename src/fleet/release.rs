@@ -167,7 +167,9 @@ impl Program {
 }
 
 /// Compresses `program`, with the earlier program `base` as the dictionary unless that is empty.
-pub fn pack(program: &[u8], base: &[u8]) -> io::Result<Vec<u8>> {
+///
+/// `on_progress` gets the number of bytes that are done, after each tenth.
+pub fn pack(program: &[u8], base: &[u8], mut on_progress: impl FnMut(usize)) -> io::Result<Vec<u8>> {
     /// Above this size, which only unoptimized programs reach, the best level would take minutes.
     const LARGE_BYTES: usize = 64 << 20;
     let mut encoder =
@@ -175,7 +177,12 @@ pub fn pack(program: &[u8], base: &[u8]) -> io::Result<Vec<u8>> {
     encoder.set_pledged_src_size(Some(program.len() as u64))?;
     encoder.window_log(((program.len() + base.len()).max(1 << 10).ilog2() + 1).min(WINDOW_LOG_MAX))?;
     encoder.long_distance_matching(true)?;
-    encoder.write_all(program)?;
+    let mut done = 0;
+    for part in program.chunks(program.len().div_ceil(10).max(1)) {
+        encoder.write_all(part)?;
+        done += part.len();
+        on_progress(done);
+    }
     encoder.finish()
 }
 
@@ -203,7 +210,7 @@ mod tests {
         let old: Vec<u8> = (0..2000_u32).flat_map(|n| Hash::of(&n.to_le_bytes()).bytes().to_vec()).collect();
         let new = [&old[..30_000], b"one changed line", &old[30_000..]].concat();
         let program = Program { processor: "x".into(), size: new.len() as u64, blake3: Hash::of(&new), files: vec![] };
-        let (whole, patch) = (pack(&new, &[]).unwrap(), pack(&new, &old).unwrap());
+        let (whole, patch) = (pack(&new, &[], drop).unwrap(), pack(&new, &old, drop).unwrap());
         assert!(patch.len() * 100 < whole.len(), "{} of {}", patch.len(), whole.len());
         assert!(program.unpack(&whole, &[]).unwrap() == new && program.unpack(&patch, &old).unwrap() == new);
         assert!(program.unpack(&patch, &new).is_err() && program.unpack(&whole[..100], &[]).is_err());

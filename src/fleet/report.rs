@@ -44,7 +44,7 @@ pub struct GatewayReport {
     /// Random ID of the sending process. It is never saved, so it differs between copies of a disk.
     #[serde(default)]
     pub process: String,
-    /// Time of the report in Unix milliseconds, or `None` while the gateway's clock is not trusted.
+    /// Time of the report in Unix milliseconds, or `None` while the gateway's clock is not set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_ms: Option<u64>,
     /// The tidegate version that the gateway runs.
@@ -204,6 +204,16 @@ pub struct LaneBacklog {
     pub events: u64,
     /// Size of the backlog on disk, in bytes.
     pub bytes: u64,
+    /// Number of those events that only wait to be sent together (`linger`).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub lingering: u64,
+}
+
+impl LaneBacklog {
+    /// Returns the number of events that should have been delivered. Only these are a sign of trouble.
+    pub fn overdue_events(&self) -> u64 {
+        self.events.saturating_sub(self.lingering)
+    }
 }
 
 /// The sequence numbers that one lane of a gateway has assigned, delivered and lost.

@@ -158,6 +158,8 @@ async fn cloud_api_rejects_requests_from_users_with_insufficient_permissions() {
         ("POST", "/v1/gateways/press-7/replace", vec![401, 403, 403]),
         ("POST", "/v1/gateways/press-7/set", vec![401, 403]),
         ("GET", "/v1/join-tokens", vec![401, 403, 403]),
+        ("POST", "/v1/device-configs", vec![401, 403]),
+        ("GET", "/v1/device-configs/press-7/pump", vec![401, 403]),
         ("POST", "/v1/join-tokens", vec![401, 403, 403]),
         ("DELETE", "/v1/join-tokens/00", vec![401, 403, 403]),
     ] {

@@ -240,7 +240,7 @@ impl Reconfigurable for Devices {
     }
 
     fn backlog(&self) -> Vec<LaneBacklog> {
-        vec![LaneBacklog { name: "telemetry".to_owned(), events: 0, bytes: 0 }]
+        vec![LaneBacklog { name: "telemetry".to_owned(), events: 0, bytes: 0, lingering: 0 }]
     }
 
     fn progress(&self) -> Vec<LaneProgress> {

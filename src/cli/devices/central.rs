@@ -141,11 +141,18 @@ impl CentralList {
             gateway.present && !self.is_unknown_on(gateway) && !self.version_on(gateway).is_some_and(has_it)
         };
         let started = Instant::now();
+        let mut is_announced = false;
         let (gateways, late) = loop {
             let gateways = self.gateways()?;
             let late = names(&gateways, is_late);
             if late.is_empty() || !self.args.wait || started.elapsed() > WAIT_MAX {
                 break (gateways, late);
+            }
+            if !std::mem::replace(&mut is_announced, true) {
+                print_note(&format!(
+                    "waiting up to {} s for these gateways to confirm the list: {late}",
+                    WAIT_MAX.as_secs()
+                ));
             }
             std::thread::sleep(POLL_INTERVAL);
         };

@@ -179,6 +179,9 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
         let id = args.id.get_or_insert_with(random::uuid_v7).clone();
         let path = format!("/v1/gateways/{}/devices/{}/commands", encode(name), encode(device));
         cloud.post::<SentCommand>(&path, &request_of(&args)?)?;
+        if wait.is_some() {
+            remote::note_if_offline(&cloud.gateway(name)?);
+        }
         return await_result(&args, &id, wait, |left| {
             let wait_s = left.as_secs().min(WAIT_S_MAX.into()) as u32;
             let action = Remote::CommandState { device: device.clone(), id: id.clone(), wait_s: wait_s.max(1) };

@@ -4,6 +4,7 @@
 
 mod central;
 mod command;
+mod config;
 mod edit;
 mod erase;
 mod labels;
@@ -72,6 +73,9 @@ pub enum DevicesCommand {
     /// Send, list or cancel commands for devices
     #[command(subcommand)]
     Command(command::Action),
+    /// Set the configuration that devices fetch, and see who has it
+    #[command(subcommand, after_long_help = config::AFTER)]
+    Config(config::ConfigCommand),
     /// Read the registers of a Modbus device
     #[command(subcommand)]
     Modbus(modbus::ModbusCommand),
@@ -188,6 +192,7 @@ pub fn run(command: &DevicesCommand) -> ExitCode {
         DevicesCommand::Series(command) => exit_code(series::run(command)),
         DevicesCommand::Erase(args) => exit_code(erase::run(args)),
         DevicesCommand::Command(action) => command::run(action),
+        DevicesCommand::Config(command) => exit_code(config::run(command)),
         DevicesCommand::Modbus(command) => exit_code(modbus::run(command)),
     }
 }

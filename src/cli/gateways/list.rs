@@ -5,10 +5,10 @@ use serde_json::Value;
 
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
-use crate::shared::gateway_state::{labels, last_known_problems, state};
+use crate::shared::gateway_state::{labels, last_known_problems, running, state};
 use crate::shared::table::table;
 use crate::shared::text::{ago, document_label, json_line, lasted, or_dash};
-use tidegate_api::gateways::GatewayView;
+use tidegate_api::gateways::{GatewayView, RejectionView};
 use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::health::Problem;
@@ -31,7 +31,7 @@ pub struct ListArgs {
     /// Show only the gateways in this group
     #[arg(long)]
     group: Option<String>,
-    /// Show disk, flash wear, link usage, certificates, clock and restarts
+    /// Show backlog, disk, flash wear, link usage, certificates, clock and restarts
     #[arg(long)]
     health: bool,
     /// Print one JSON object per line
@@ -109,8 +109,17 @@ fn unknown_keys(UnknownKeyList { items: keys, dropped }: &UnknownKeyList) -> Str
 
 /// Returns a table with the figures of the last heartbeats, and then each problem with its cause.
 fn health(gateways: &[GatewayView]) -> String {
-    let head =
-        ["GATEWAY", "FREE DISK", "FLASH PER DAY", "LINK SINCE START", "CERTIFICATE", "CLOCK", "RESTARTS", "AS OF"];
+    let head = [
+        "GATEWAY",
+        "EVENTS WAITING",
+        "FREE DISK",
+        "FLASH PER DAY",
+        "LINK SINCE START",
+        "CERTIFICATE",
+        "CLOCK",
+        "RESTARTS",
+        "AS OF",
+    ];
     let mut out = table(&head, &gateways.iter().map(health_row).collect::<Vec<_>>());
     for gateway in gateways {
         let name = &gateway.gateway;
@@ -119,6 +128,9 @@ fn health(gateways: &[GatewayView]) -> String {
         }
         for Problem { severity, summary, detail, .. } in last_known_problems(gateway) {
             out += &format!("\n{name}, {}: {}: {summary}: {detail}\n", last_seen(gateway), severity.text());
+        }
+        if let Some(RejectionView { reason, at }) = &gateway.refused {
+            out += &format!("\n{name}, {}: rejected a message from the cloud: {reason}\n", ago(Some(at)));
         }
     }
     out
@@ -136,13 +148,14 @@ fn health_row(gateway: &GatewayView) -> Vec<String> {
     };
     vec![
         gateway.gateway.clone(),
+        or_dash(health.map(|_| gateway.lanes.iter().fold(0_u64, |sum, lane| sum.saturating_add(lane.events)))),
         or_dash(health.and_then(|health| health.free_bytes).map(size)),
         or_dash(health.and_then(|health| health.flash_bytes_per_day).map(size)),
         or_dash(health.map(|health| size(health.link_bytes))),
         or_dash(health.and_then(|health| health.certificate_expiry_s).map(date)),
         or_dash(gateway.clock_offset_ms.map(clock_offset)),
         or_dash(health.map(|health| health.restarts)),
-        last_seen(gateway),
+        ago(gateway.heartbeat_at.as_deref()),
     ]
 }
 
@@ -154,7 +167,13 @@ fn clock_offset(ms: i64) -> String {
 
 fn size(bytes: u64) -> String {
     let bytes = bytes as f64;
-    if bytes < 1e9 { format!("{:.1} MB", bytes / 1e6) } else { format!("{:.1} GB", bytes / 1e9) }
+    if bytes < 1e6 {
+        format!("{:.1} kB", bytes / 1e3)
+    } else if bytes < 1e9 {
+        format!("{:.1} MB", bytes / 1e6)
+    } else {
+        format!("{:.1} GB", bytes / 1e9)
+    }
 }
 
 /// Returns the gateway's row, and one row per machine if it has clones.
@@ -167,7 +186,7 @@ fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
         or_dash(gateway.join_token.as_ref()),
         or_dash(gateway.software.as_ref()),
         last_seen(gateway),
-        or_dash(gateway.committed.as_ref().map(|running| document_label(&running.document))),
+        or_dash(running(gateway).map(|running| document_label(&running.document))),
         or_dash(gateway.assignment.as_ref().map(|assigned| document_label(&assigned.document))),
         state(gateway),
     ]];

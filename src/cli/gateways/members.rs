@@ -20,7 +20,7 @@ pub enum MemberCommand {
         #[arg(long, value_name = "ID")]
         machine: Option<String>,
         /// Give that machine this name and a key of its own
-        #[arg(long = "as", value_name = "NAME", value_parser = gateway_name)]
+        #[arg(long = "as", value_name = "NAME", value_parser = gateway_name, requires = "machine")]
         new_name: Option<String>,
         /// Give the name to this unknown or revoked key, which must have asked, and revoke the name's former key
         #[arg(long, value_name = "ID", conflicts_with_all = ["machine", "new_name"])]

@@ -3,6 +3,7 @@
 mod list;
 mod logs;
 mod members;
+mod rename;
 mod restart;
 mod token;
 
@@ -16,6 +17,7 @@ const AFTER: &str = "\
   tidegate gateways list
   tidegate gateways show press-7
   tidegate gateways set press-7 --group plant-7 --label line=2
+  tidegate gateways rename press-7 press-8
   tidegate gateways replace press-7
 
 Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";
@@ -35,6 +37,9 @@ pub enum GatewaysCommand {
     /// Restart the program on gateways
     #[command(after_long_help = restart::AFTER)]
     Restart(restart::RestartArgs),
+    /// Give a gateway another name
+    #[command(after_long_help = rename::AFTER)]
+    Rename(rename::RenameArgs),
     #[command(flatten)]
     Change(members::MemberCommand),
     /// Create, list or revoke the tokens with which gateways join
@@ -48,6 +53,7 @@ pub fn run(command: &GatewaysCommand) -> Result<(), CliError> {
         GatewaysCommand::Show(args) => list::show(args)?,
         GatewaysCommand::Logs(args) => return logs::run(args),
         GatewaysCommand::Restart(args) => return restart::run(args),
+        GatewaysCommand::Rename(args) => rename::run(args)?,
         GatewaysCommand::Change(command) => members::change(command)?,
         GatewaysCommand::Token(command) => token::run(command)?,
     };

@@ -15,6 +15,7 @@ use crate::shared::operators;
 use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::ADMIN_TOKEN;
 use crate::shared::service::act_as_service;
+use tidegate_cloud::fleet::saved_operator_names;
 use tidegate_common::security::local_token;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
@@ -49,7 +50,8 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     let plan = format!("This replaces the server's secrets, and signs this trust bundle{ca}:\n{}", describe(&new));
     signer.confirm(&plan, &["controller keys", "revoked keys"], &new)?;
 
-    let former_operators = end_operator_tokens(&config)?;
+    let mut former_operators = end_operator_tokens(&config)?;
+    former_operators.extend(added_operators(&config)?);
     let broker_secret = config.broker.secret_file.as_ref().filter(|_| config.is_embedded);
     for file in broker_secret.into_iter().chain([join_secret]) {
         replace(file, &random::bytes::<32>(), 0o600)?;
@@ -82,6 +84,12 @@ fn end_operator_tokens(config: &CloudConfig) -> Result<Vec<String>, CliError> {
     Ok(names.filter(|name| name != "admin").collect())
 }
 
+/// Returns the operators of the fleet's state, as far as this machine has seen them. The join secret seals them.
+fn added_operators(config: &CloudConfig) -> Result<Vec<String>, CliError> {
+    let _service = act_as_service(&config.cloud.data_dir)?;
+    Ok(saved_operator_names(config))
+}
+
 fn add_admin(config: &CloudConfig, file: &Path) -> Result<(), CliError> {
     let secret = SharedSecret::new(random::bytes());
     let token = bundle::load(config)?
@@ -111,7 +119,9 @@ fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[S
             .to_owned(),
     );
     steps.push("If an artifact key was on the old server, run \"tidegate keys rotate artifact\".".to_owned());
-    if !former_operators.is_empty() {
+    if former_operators.is_empty() {
+        steps.push("Check \"tidegate operators list\" for operators who need a new token.".to_owned());
+    } else {
         let names = former_operators.join(", ");
         steps.push(format!("Give these operators new tokens with \"tidegate operators add\": {names}."));
     }

@@ -4,6 +4,8 @@
 mod file;
 mod log;
 mod login;
+#[cfg(feature = "cloud")]
+mod roster;
 
 use clap::Subcommand;
 
@@ -14,7 +16,7 @@ use crate::shared::terminal::print;
 pub enum OperatorsCommand {
     #[cfg(feature = "cloud")]
     #[command(flatten)]
-    Edit(file::EditCommand),
+    Roster(roster::RosterCommand),
     /// Save an operator's address and token on this machine
     #[command(after_long_help = login::AFTER)]
     Login(login::LoginArgs),
@@ -26,7 +28,7 @@ pub enum OperatorsCommand {
 pub fn run(command: &OperatorsCommand) -> Result<(), CliError> {
     match command {
         #[cfg(feature = "cloud")]
-        OperatorsCommand::Edit(command) => file::run(command),
+        OperatorsCommand::Roster(command) => roster::run(command).map(|text| print(&text)),
         OperatorsCommand::Login(args) => login::run(args),
         OperatorsCommand::Log(args) => log::run(args).map(|text| print(&text)),
     }

@@ -26,6 +26,9 @@ A published program cannot be replaced. Repeating the command adds the processor
 
 Exit codes: 0 published; 64 rejected; 75 the cloud is unreachable (repeat the command to resume).";
 
+/// Size from which compressing a program takes long enough to show its progress.
+const PROGRESS_BYTES_MIN: usize = 256 << 10;
+
 /// The values of `e_machine` in an ELF header (System V ABI), and their names in releases.
 const PROCESSORS: [(u16, &str); 4] = [(62, "x86_64"), (183, "aarch64"), (40, "armv7"), (243, "riscv64")];
 
@@ -77,8 +80,14 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
                 continue;
             }
             let label = format!("{} for {}", if base.is_some() { "patch" } else { "program" }, program.processor);
-            eprintln!("compressing the {label}");
-            let frame = release::pack(bytes, dictionary).map_err(CliError::internal)?;
+            eprintln!("compressing the {label} ({})", megabytes(program.size));
+            let show_progress = |done: usize| {
+                if bytes.len() >= PROGRESS_BYTES_MIN {
+                    eprintln!("  {}%", done as u64 * 100 / program.size);
+                }
+            };
+            let frame = release::pack(bytes, dictionary, show_progress).map_err(CliError::internal)?;
+            eprintln!("uploading {}", megabytes(frame.len() as u64));
             catalog.add_file(version, program, base, &frame, &key)?;
             out += &format!("{label}: {}\n", megabytes(frame.len() as u64));
         }

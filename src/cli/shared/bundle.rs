@@ -250,7 +250,7 @@ fn first_filled<T: Clone, const N: usize>(lists: [&[T]; N]) -> Vec<T> {
     lists.into_iter().find(|list| !list.is_empty()).unwrap_or_default().to_vec()
 }
 
-pub fn port_of(address: &str) -> Option<u16> {
+fn port_of(address: &str) -> Option<u16> {
     split_address(address).map(|(_, port)| port)
 }
 

@@ -1,9 +1,10 @@
 //! Describes a gateway's reported state in words. [pure]
 
 use super::text::lasted;
-use tidegate_api::gateways::{GatewayView, ModelsView};
+use tidegate_api::gateways::{GatewayView, ModelsView, RunningView};
 use tidegate_api::members::Standing;
 use tidegate_config::layers::Labels;
+use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::assignment_number::{NEW_EPOCH, REPLACE_UNKNOWN};
 use tidegate_fleet::health::Problem;
@@ -26,7 +27,7 @@ pub fn state(gateway: &GatewayView) -> String {
     parts.extend(gateway.problems.iter().map(|problem| format!("{}{}", problem.summary, lasted(problem.lasted_s))));
     parts.extend(last_known_problems(gateway).iter().map(|problem| format!("when last seen: {}", problem.summary)));
     parts.extend(model_failures(&gateway.models));
-    parts.extend(upgrade_progress(&gateway.models).map(str::to_owned));
+    parts.extend(gateway.models.assigned.iter().filter_map(|model| model_progress(&gateway.models, model)));
     if gateway.lacks_trust_bundle {
         parts.push("lacks the newest trust bundle".to_owned());
     }
@@ -39,6 +40,15 @@ pub fn state(gateway: &GatewayView) -> String {
         parts.push(format!("has a document or a device list that this cloud does not know ({REPLACE_UNKNOWN})"));
     }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
+}
+
+/// Returns the configuration that the gateway runs. During a trial, that is not the committed one.
+pub fn running(gateway: &GatewayView) -> Option<&RunningView> {
+    gateway.trial.as_ref().filter(|_| !trial_waits(gateway)).or(gateway.committed.as_ref())
+}
+
+fn trial_waits(gateway: &GatewayView) -> bool {
+    gateway.health.as_ref().is_some_and(|health| health.trial_waits)
 }
 
 /// Returns the problems that a gateway had before it went offline. They may have ended since.
@@ -115,11 +125,13 @@ fn assignment_state(gateway: &GatewayView) -> Option<String> {
     {
         return Some(format!("{}: {}", result.outcome.text(), result.reason));
     }
-    if !assignment.outstanding {
-        return None;
-    }
     if gateway.trial.is_some() {
-        return Some("on trial".to_owned());
+        return Some(if trial_waits(gateway) { "waits for another trial" } else { "on trial" }.to_owned());
+    }
+    if !assignment.outstanding {
+        // It has committed the assignment once, but may since have lost it, or been started with --ignore-pushed.
+        let runs_another = gateway.committed.as_ref()?.document.sha256 != assignment.document.sha256;
+        return (runs_another && !gateway.ahead).then(|| "does not run its assigned configuration".to_owned());
     }
     Some(match &gateway.refused {
         Some(rejection) => format!("pending (rejected a message: {})", rejection.reason),
@@ -127,17 +139,31 @@ fn assignment_state(gateway: &GatewayView) -> Option<String> {
     })
 }
 
-fn upgrade_progress(models: &ModelsView) -> Option<&'static str> {
-    let assigned = models.assigned.iter().find(|model| model.name.as_str() == release::NAME)?;
-    if assigned.mode == Mode::Off {
-        return None;
-    }
-    let reported = models.reported.iter().find(|result| result.name == assigned.name);
-    match reported.filter(|result| result.version == assigned.version) {
-        None => Some("downloading an upgrade"),
-        Some(result) if result.outcome == ModelOutcome::Fetched => Some("upgrade on trial"),
-        Some(_) => None,
-    }
+/// Describes an assigned model or release that the gateway neither runs nor has rejected.
+fn model_progress(models: &ModelsView, assigned: &ModelAssignment) -> Option<String> {
+    let ModelAssignment { name, version, mode, .. } = assigned;
+    let status = models.present.iter().find(|status| status.name == *name);
+    let is_running = match mode {
+        Mode::Off => true,
+        Mode::Active => status.is_some_and(|status| status.version == Some(*version)),
+        Mode::Shadow => status.is_some_and(|status| status.shadow == Some(*version)),
+    };
+    let is_upgrade = name.as_str() == release::NAME;
+    let is_fetching = status.and_then(|status| status.fetching).is_some_and(|fetch| fetch.version == *version);
+    let result = models.reported.iter().find(|result| result.name == *name && result.version == *version);
+    let progress = match result.map(|result| result.outcome) {
+        Some(ModelOutcome::Fetched) if is_upgrade && *mode != Mode::Off => "on trial",
+        _ if is_running => return None,
+        Some(ModelOutcome::Fetched) => "downloaded",
+        Some(_) => return None,
+        None if is_fetching => "downloading",
+        None => "pending",
+    };
+    Some(format!("{} {progress}", model_label(name, *version)))
+}
+
+fn model_label(name: &ModelName, version: u64) -> String {
+    if name.as_str() == release::NAME { "upgrade".to_owned() } else { format!("model {name} {version}") }
 }
 
 /// Describes each assigned model that the gateway rejected or reverted, with the reason.
@@ -149,11 +175,7 @@ fn model_failures(models: &ModelsView) -> Vec<String> {
         if !has_failed || !models.assigned.iter().any(is_same) {
             continue;
         }
-        let subject = if result.name.as_str() == release::NAME {
-            "upgrade".to_owned()
-        } else {
-            format!("model {} {}", result.name, result.version)
-        };
+        let subject = model_label(&result.name, result.version);
         failures.push(format!("{subject} {}: {}", result.outcome.text(), result.reason));
     }
     failures
@@ -164,7 +186,6 @@ mod tests {
     use super::*;
     use tidegate_api::gateways::ModelResultView;
     use tidegate_fleet::artifact::Sha256Digest;
-    use tidegate_fleet::artifact::model::ModelName;
 
     #[test]
     fn gateway_status_shows_rejected_model_until_another_version_is_assigned() {
@@ -184,6 +205,6 @@ mod tests {
             GatewayView { present: true, models, ..GatewayView::default() }
         };
         assert_eq!(state(&gateway(4)), "model anomaly 4 refused: too-large: 9 MB");
-        assert_eq!(state(&gateway(5)), "ok");
+        assert_eq!(state(&gateway(5)), "model anomaly 5 pending");
     }
 }

@@ -1,8 +1,8 @@
 //! Creates operators' tokens, and edits the text of the operators file. [pure]
 
-use super::bundle::{SignedBundle, port_of};
+use super::bundle::SignedBundle;
 use tidegate_fleet::artifact::Sha256Digest;
-use tidegate_fleet::join::{Fingerprint, JoinToken, SharedSecret, TokenKind};
+use tidegate_fleet::join::{Fingerprint, JoinToken, SharedSecret};
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum EditError {
@@ -23,18 +23,7 @@ pub fn login_token(
     api_port: u16,
     secret: SharedSecret,
 ) -> Option<String> {
-    let of_api = bundle.addresses.iter().find(|address| port_of(address) == Some(api_port));
-    let address = match (of_api, bundle.addresses.first()?) {
-        (Some(address), _) => address.clone(),
-        // The embedded broker's port serves only joining.
-        (None, first) if bundle.broker.pulsar.contains(&format!("pulsar+ssl://{first}")) => {
-            format!("{}:{api_port}", first.rsplit_once(':')?.0)
-        }
-        (None, first) => first.clone(),
-    };
-    let ca = bundle.cas.first()?.fingerprint();
-    let root = Fingerprint::of_key(signer);
-    Some(JoinToken { kind: TokenKind::Operator, address, ca, root, secret, gateway: None }.reveal())
+    JoinToken::for_operator(bundle, Fingerprint::of_key(signer), api_port, secret).map(|token| token.reveal())
 }
 
 /// Returns `text` with one more operator.

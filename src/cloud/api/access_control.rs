@@ -13,6 +13,7 @@ use super::Request;
 use super::operators::{self, AuthError, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role};
 use super::response::Problem;
 use super::routes::{METRICS, Route, STREAM};
+use crate::fleet::joining::operators::FleetOperators;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
@@ -43,6 +44,7 @@ pub struct AccessControl(Arc<Inner>);
 
 struct Inner {
     operators: Operators,
+    added: Arc<FleetOperators>,
     anonymous_view: Option<bool>,
     allowed_hosts: Vec<String>,
     is_encrypted: bool,
@@ -58,10 +60,11 @@ struct Inner {
 
 impl AccessControl {
     /// Reads the access settings from `config`, with blocking file I/O.
-    pub fn new(config: &CloudConfig) -> Self {
+    pub fn new(config: &CloudConfig, added: Arc<FleetOperators>) -> Self {
         let full = TokenBucket::new(config.http.max_requests.into(), Duration::ZERO);
         Self(Arc::new(Inner {
             operators: Operators::of(config),
+            added,
             anonymous_view: config.http.anonymous_view,
             allowed_hosts: config.http.allowed_hosts.clone(),
             is_encrypted: config.tls.certificate_file.is_some(),
@@ -102,6 +105,11 @@ impl AccessControl {
         })
     }
 
+    /// Returns the path of `control.operators_file`.
+    pub(super) fn operators_file(&self) -> Option<&Path> {
+        self.0.operators.file()
+    }
+
     /// Fails unless the operator has `role`. This is for a request whose body asks for more than its route allows.
     pub(super) fn require(&self, role: Role, request: &Request) -> Result<(), Problem> {
         require_role(self.operator(request)?, role).map(drop)
@@ -139,7 +147,7 @@ impl AccessControl {
             // The caller may not have rate-limited this request, and each attempt reads the operators file.
             self.check_rate_limit(request)?;
         }
-        let operator = authenticate_request(&self.0.operators, request).map_err(|denied| {
+        let operator = authenticate_request(&self.0, request).map_err(|denied| {
             if matches!(denied, AuthError::UnknownToken | AuthError::UnknownCertificate) {
                 self.remember(request, false);
                 if let Some(wait) = wait {
@@ -166,7 +174,7 @@ impl AccessControl {
         if let AuthError::File { path, error } = denied {
             let reason = format!("{}: {error}", path.display());
             if self.0.file_log.should_log(&reason) {
-                tracing::error!(reason, "cannot use control.operators_file, so no operator can log in");
+                tracing::error!(reason, "cannot use control.operators_file, so its operators cannot log in");
             }
         }
         let is_stranger = !self.source(request).is_local() || self.is_foreign_page(request);
@@ -189,16 +197,21 @@ impl AccessControl {
         // Always read the file on the first call, because it may have changed since the request was authorized.
         let mut watched = FileWatcher::new(access.operators.file().map(Path::to_owned));
         let mut is_first = true;
+        let mut roster = access.added.subscribe();
+        let was_admitted = authenticate_request(&access, request).is_ok();
         move || {
-            if !watched.changed() && !std::mem::take(&mut is_first) {
+            let has_new_roster = roster.has_changed().unwrap_or(false);
+            roster.mark_unchanged();
+            if !watched.changed() && !has_new_roster && !std::mem::take(&mut is_first) {
                 return true;
             }
             let shown = PresentedCredentials { authorization: authorization.as_deref(), certificate, claimed: None };
             // An unreadable operators file does not revoke anyone.
-            !matches!(
-                operators::authenticate(&access.operators, shown),
-                Err(AuthError::UnknownToken | AuthError::UnknownCertificate)
-            )
+            match access.authenticate(shown) {
+                Err(AuthError::UnknownToken | AuthError::UnknownCertificate) => false,
+                Err(AuthError::NotLocal { .. }) => !was_admitted,
+                _ => true,
+            }
         }
     }
 
@@ -248,11 +261,17 @@ impl AccessControl {
     }
 }
 
-fn authenticate_request(operators: &Operators, request: &Request) -> Result<Operator, AuthError> {
+impl Inner {
+    fn authenticate(&self, shown: PresentedCredentials<'_>) -> Result<Operator, AuthError> {
+        operators::authenticate(&self.operators, &self.added.roster(), |sealed| self.added.is_valid(sealed), shown)
+    }
+}
+
+fn authenticate_request(access: &Inner, request: &Request) -> Result<Operator, AuthError> {
     let text = |name| request.headers.get(name).and_then(|value| value.to_str().ok());
     let authorization = text(header::AUTHORIZATION.as_str());
     let shown = PresentedCredentials { authorization, certificate: request.peer.certificate, claimed: text(AUTHOR) };
-    operators::authenticate(operators, shown)
+    access.authenticate(shown)
 }
 
 /// Returns the operator's name if they have at least the role `required`.
@@ -260,11 +279,8 @@ fn require_role(Operator { name, role }: Operator, required: Role) -> Result<Str
     if role >= required {
         return Ok(name);
     }
-    let text = format!(
-        "operator {name} has the role {:?} in control.operators_file, but this request requires {:?}",
-        role.text(),
-        required.text()
-    );
+    let text =
+        format!("operator {name} has the role {:?}, but this request requires {:?}", role.text(), required.text());
     Err(Problem::new(StatusCode::FORBIDDEN, text))
 }
 

@@ -62,6 +62,7 @@ mod access_control;
 mod audit;
 mod body;
 mod descriptions;
+mod device_configs;
 mod erasures;
 mod fleet;
 mod forecast;
@@ -74,6 +75,7 @@ mod operator_log;
 pub mod operators;
 mod replays;
 mod response;
+mod roster;
 mod routes;
 mod rules;
 mod stream;
@@ -360,6 +362,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
         ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             shared.control.replica.is_starting()
         }
+        ["device-configs" | "operators", ..] => shared.control.replica.is_starting(),
         ["descriptions" | "erasures" | "export"] | ["alerts", "rules" | "receivers" | "dry-run"] => {
             shared.control.replica.is_starting()
         }
@@ -408,6 +411,8 @@ async fn dispatch<B: Buf>(
         }
         ["forecast"] => Box::pin(forecast::handle(&shared.keeper)).await,
         ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, &body.bytes)).await,
+        ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, &body.bytes)).await,
+        ["operators", ..] => Box::pin(roster::handle(shared, authorized, &body.bytes)).await,
         ["erasures"] => Box::pin(erasures::handle(shared, authorized, &body.bytes)).await,
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {

@@ -13,8 +13,8 @@ use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use tidegate_api::operators::Role;
 use tidegate_api::{
-    List, Page, ProblemDocument, alerts, audit, descriptions, documents, erasures, exports, gateways, history, in_use,
-    members, models, operators, replays, requests, rollouts, rules, status,
+    List, Page, ProblemDocument, alerts, audit, descriptions, device_configs, documents, erasures, exports, gateways,
+    history, in_use, members, models, operators, replays, requests, rollouts, rules, status,
 };
 use tidegate_common::openapi::{self, AddSchema, reference};
 use tidegate_fleet::artifact::envelope::WireEnvelope;
@@ -22,7 +22,7 @@ use tidegate_fleet::join::{Greeting, JoinReply};
 
 /// Returns the description of every route.
 fn operations() -> Vec<Operation> {
-    [event_operations(), operator_operations(), gateway_operations(), rollout_operations()]
+    [event_operations(), operator_operations(), gateway_operations(), device_config_operations(), rollout_operations()]
         .into_iter()
         .flatten()
         .collect()
@@ -121,6 +121,13 @@ fn operator_operations() -> Vec<Operation> {
             .returns::<rules::DryRun>(200),
         Operation::new("GET /v1/operator", "Returns the operator who owns this request's token or certificate")
             .returns::<operators::Operator>(200),
+        Operation::new("GET /v1/operators", "Lists the operators, ordered by name")
+            .returns::<List<operators::OperatorView>>(200),
+        Operation::new("POST /v1/operators", "Adds an operator, and returns the token")
+            .takes::<operators::Operator>()
+            .returns::<operators::OperatorToken>(201),
+        Operation::new("DELETE /v1/operators/{name}", "Removes an operator, also one of the operators file")
+            .returns::<operators::OperatorRemoval>(200),
         Operation::new("GET /v1/operator-log", "Lists who requested which change and its result, newest first")
             .returns::<operators::OperatorLogView>(200),
         Operation::new("GET /v1/rollout-log", "Lists the events of the rollout log, newest first")
@@ -192,6 +199,24 @@ fn gateway_operations() -> Vec<Operation> {
         Operation::new("POST /v1/device-lists", "Stores a signed device list, and sends it to its gateways")
             .takes::<WireEnvelope>()
             .returns::<documents::StoredDeviceList>(201),
+    ]
+}
+
+fn device_config_operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "GET /v1/device-configs",
+            "Lists the devices' configurations by gateway, and who has fetched them",
+        )
+        .returns::<Page<device_configs::GatewayConfigsView>>(200),
+        Operation::new("GET /v1/device-configs/{gateway}/{device}", "Returns a device's configuration")
+            .returns::<tidegate_fleet::device_configs::Content>(200),
+        Operation::new("POST /v1/device-configs", "Gives devices a configuration, also while they are offline")
+            .takes::<device_configs::SetConfigRequest>()
+            .returns::<device_configs::ChangedConfigs>(200),
+        Operation::new("POST /v1/device-configs/unset", "Removes the configurations of devices")
+            .takes::<device_configs::UnsetConfigRequest>()
+            .returns::<device_configs::ChangedConfigs>(200),
     ]
 }
 

@@ -1,5 +1,5 @@
 //! Authenticates operators by a token or certificate listed in the operators file, or by the local token if there is no
-//! such file.
+//! such file. Operators that were added through the API come on top, and removals there apply to the file too.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use subtle::ConstantTimeEq as _;
 
+use crate::fleet::state::operators::{Roster, SealedOperator, credential_id};
+use tidegate_api::operators::is_name;
 pub use tidegate_api::operators::{Operator, Role};
 use tidegate_common::security::local_token::LocalToken;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::files;
 use tidegate_common::sys::hex::parse_hex;
 use tidegate_config::CloudConfig;
+use tidegate_fleet::artifact::Sha256Digest;
 
 /// Maximum size of the operators file, in bytes. An entry is only a name and a hash.
 const FILE_BYTES_MAX: u64 = 256 << 10;
-
-/// Maximum length of an operator's name, in bytes.
-const NAME_BYTES_MAX: usize = 64;
 
 /// Maximum length of a bearer token, in bytes. Longer tokens are ignored without being hashed.
 const TOKEN_BYTES_MAX: usize = 1024;
@@ -60,10 +60,10 @@ pub struct PresentedCredentials<'r> {
 pub enum AuthError {
     #[error(
         "this request needs a token; send the header \"authorization: Bearer …\" with a token from \
-         control.operators_file"
+         \"tidegate operators add\""
     )]
     NoToken,
-    #[error("the token matches no operator in control.operators_file; ask your administrator for access")]
+    #[error("the token matches no operator; ask your administrator for access")]
     UnknownToken,
     #[error("the client certificate matches no operator in control.operators_file; ask your administrator for access")]
     UnknownCertificate,
@@ -73,7 +73,7 @@ pub enum AuthError {
     File { path: PathBuf, error: FileError },
 }
 
-pub const FILE_CONSEQUENCE: &str = "no operator can log in until the file is fixed";
+pub const FILE_CONSEQUENCE: &str = "its operators cannot log in until it is fixed";
 
 /// What is wrong with the operators file. Each text continues a sentence about the file.
 #[derive(Debug, thiserror::Error)]
@@ -103,11 +103,24 @@ pub enum FileError {
 ///
 /// The local token file belongs to no operator. With that token, the client's claimed name is used and marked as
 /// unverified.
-pub fn authenticate(operators: &Operators, credentials: PresentedCredentials<'_>) -> Result<Operator, AuthError> {
+///
+/// `is_valid` checks the seal of an operator in `roster`.
+pub fn authenticate(
+    operators: &Operators,
+    roster: &Roster,
+    is_valid: impl Fn(&SealedOperator) -> bool,
+    credentials: PresentedCredentials<'_>,
+) -> Result<Operator, AuthError> {
     // The scheme is case-insensitive (RFC 9110 §11.1).
     let bearer = credentials.authorization.and_then(|text| text.split_once(' '));
     let token = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
     let token = token.filter(|token| !token.is_empty() && token.len() <= TOKEN_BYTES_MAX);
+    if let Some(hash) = token.map(|token| sha256(token.as_bytes())) {
+        let has_token = |sealed: &&SealedOperator| bool::from(sealed.operator.token.bytes().ct_eq(&hash));
+        if let Some(SealedOperator { operator, .. }) = roster.added.iter().filter(has_token).find(|it| is_valid(it)) {
+            return Ok(Operator { name: operator.name.clone(), role: operator.role });
+        }
+    }
     let path = match operators {
         Operators::File(path) => path,
         Operators::Local(local) if token.is_some_and(|token| local.matches(token.as_bytes())) => {
@@ -131,13 +144,22 @@ pub fn authenticate(operators: &Operators, credentials: PresentedCredentials<'_>
             found = Some(entry.operator);
         }
     }
-    found.ok_or(unknown)
+    let hash = Sha256Digest::from_bytes(hash);
+    found.filter(|operator| !roster.removed.contains(&credential_id(&operator.name, hash))).ok_or(unknown)
 }
 
-/// Returns whether `name` is a valid operator name: one ASCII word that renders the same everywhere.
-pub fn is_name(name: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.@+".contains(c);
-    !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.chars().all(plain)
+/// Returns the entries of the operators file that have a credential which was not removed, with the IDs of those.
+pub fn listed(path: &Path, roster: &Roster) -> Result<Vec<(Operator, Vec<Sha256Digest>)>, AuthError> {
+    let mut listed = Vec::new();
+    for entry in read(path).map_err(|error| AuthError::File { path: path.to_owned(), error })? {
+        let hashes = entry.token.into_iter().chain(entry.certificate).map(Sha256Digest::from_bytes);
+        let ids = hashes.map(|hash| credential_id(&entry.operator.name, hash));
+        let ids: Vec<_> = ids.filter(|id| !roster.removed.contains(id)).collect();
+        if !ids.is_empty() {
+            listed.push((entry.operator, ids));
+        }
+    }
+    Ok(listed)
 }
 
 /// An entry of the operators file: `anna = "…"` or `ben = { role = "viewer", token = "…" }`.
@@ -196,6 +218,31 @@ fn parse_entry(name: String, entry: OperatorEntry) -> Result<KnownOperator, File
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fleet::state::operators::{AddedOperator, OperatorRecord};
+
+    fn authenticate(operators: &Operators, shown: PresentedCredentials<'_>) -> Result<Operator, AuthError> {
+        super::authenticate(operators, &Roster::default(), |_| true, shown)
+    }
+
+    #[test]
+    fn added_operator_needs_a_valid_seal_and_stays_removed_in_any_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let operators = Operators::Local(LocalToken::load(dir.path()));
+        let token = Sha256Digest::of(b"t");
+        let operator = AddedOperator { name: "anna".into(), role: Role::Viewer, token, by: "ben".into(), at_ms: 1 };
+        let removed = OperatorRecord::Removed(operator.credential_id());
+        let added = OperatorRecord::Added(SealedOperator { operator, seal: token });
+        let is_admitted = |records: &[&OperatorRecord], is_valid: bool| {
+            let mut roster = Roster::default();
+            for record in records {
+                roster.apply(record);
+            }
+            let shown = PresentedCredentials { authorization: Some("Bearer t"), ..Default::default() };
+            super::authenticate(&operators, &roster, |_| is_valid, shown).is_ok()
+        };
+        assert!(is_admitted(&[&added], true) && !is_admitted(&[&added], false));
+        assert!(!is_admitted(&[&added, &removed], true) && !is_admitted(&[&removed, &added], true));
+    }
 
     #[test]
     fn cloud_api_grants_admin_to_local_token_if_no_operators_are_configured() {

@@ -100,6 +100,9 @@ pub static ROUTES: &[Route] = &[
     post("/v1/alerts/silences", ACTION_BYTES_MAX),
     change(Operator, "DELETE", "/v1/alerts/silences/{silence}", BodyKind::Nothing),
     open(OPERATOR),
+    Route { role: Admin, ..view("/v1/operators", &[]) },
+    change(Admin, "POST", "/v1/operators", BodyKind::Json(ACTION_BYTES_MAX)),
+    change(Admin, "DELETE", "/v1/operators/{name}", BodyKind::Nothing),
     view("/v1/operator-log", &["limit"]),
     view("/v1/rollout-log", &["gateway", "limit"]),
     // A gateway's request proves itself, with a signature.
@@ -124,6 +127,11 @@ pub static ROUTES: &[Route] = &[
     // A list has the hashes of passwords.
     Route { role: Operator, ..view("/v1/device-lists/{owner}", &[]) },
     post("/v1/device-lists", ENVELOPE_BYTES_MAX),
+    view("/v1/device-configs", &["gateway", "after", "limit"]),
+    // A configuration may contain credentials.
+    Route { role: Operator, ..view("/v1/device-configs/{gateway}/{device}", &[]) },
+    post("/v1/device-configs", DESCRIPTIONS_BYTES_MAX),
+    post("/v1/device-configs/unset", DESCRIPTIONS_BYTES_MAX),
     view("/v1/documents", &["after", "limit"]),
     // A document may contain credentials.
     Route { role: Operator, ..view("/v1/documents/{sha256}", &[]) },

@@ -25,7 +25,7 @@ pub fn describe(tenant: &str, topic: &str, entry: &Entry) -> Option<String> {
     } else if topic == names::documents_topic(tenant) {
         format!("{by} uploaded a document or a device list ({key})")
     } else if topic == names::descriptions_topic(tenant) {
-        format!("{by} changed alert rules, series or labels, or erased data ({key})")
+        format!("{by} changed alert rules, series, labels, operators or devices, or erased data ({key})")
     } else if topic == names::catalog_topic(tenant) {
         format!("{by} published a model or a release ({key})")
     } else {

@@ -16,9 +16,9 @@
 //! |---|---|
 //! | `state` | Folds the messages of the topics into members, reports, documents, descriptions and rollouts. Pure. |
 //! | `topics` | Reads and writes the topics, saves snapshots, and follows the trust bundle. |
-//! | `joining` | Gives gateways their names, credentials and permissions, and takes them away. |
+//! | `joining` | Gives gateways and operators their names, credentials and permissions, and takes them away. |
 //! | `rollouts` | Accepts documents and rollouts, and runs the rollouts in the leader. |
-//! | `requests` | Sends commands, requests, device lists, alert rules and trust bundles to single gateways. |
+//! | `requests` | Sends gateways commands, requests, alert rules, trust bundles, and what concerns their devices. |
 //! | `models` | Publishes models, and assigns them. |
 //! | `views` | Builds the API's responses and the gauges. |
 //!
@@ -47,6 +47,7 @@ use std::sync::Arc;
 
 use self::joining::approval::KeyApprovals;
 use self::joining::gateway_changes::GatewayChanges;
+use self::joining::operators::FleetOperators;
 use self::joining::permissions::Permissions;
 use self::joining::restores::UnheardGateways;
 use self::joining::tokens::JoinTokens;
@@ -55,6 +56,7 @@ use self::models::Models;
 use self::requests::alert_rules::RuleSender;
 use self::requests::bundles::BundleSender;
 use self::requests::commands::GatewayRequests;
+use self::requests::device_configs::ConfigSender;
 use self::requests::device_lists::DeviceLists;
 use self::requests::missing_events::MissingEvents;
 use self::rollouts::controller::Controller;
@@ -63,8 +65,8 @@ use self::rollouts::election::Election;
 use self::rollouts::operator_requests::RolloutRequests;
 use self::rollouts::sender::Sender;
 use self::rollouts::uploads::DocumentUploads;
-use self::topics::{ControlTopics, ErasuresTopic, Replica, TopicInputs};
-pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, TopicState};
+use self::topics::{ControlTopics, DeviceConfigsTopic, ErasuresTopic, Replica, TopicInputs};
+pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, TopicState, saved_operator_names};
 use self::views::Views;
 use self::views::metrics::FleetGauges;
 use self::views::models::ModelViews;
@@ -94,6 +96,8 @@ pub struct Control {
     pub(crate) device_lists: Arc<DeviceLists>,
     pub(crate) descriptions: Arc<DescriptionsTopic>,
     pub(crate) erasures: Arc<ErasuresTopic>,
+    pub(crate) device_configs: Arc<DeviceConfigsTopic>,
+    pub(crate) operators: Arc<FleetOperators>,
     pub(crate) models: Models,
     pub(crate) views: Arc<Views>,
     pub(crate) model_views: Arc<ModelViews>,
@@ -134,11 +138,7 @@ impl Control {
             let leases = election.clone().start(tasks, &topics.replica);
             tasks.spawn_contained("controller", Controller::new(&topics, config).run(leases, stop.clone()));
             tasks.spawn_contained("control device lists", device_lists.clone().run(stop.clone()));
-            tasks.spawn_contained("control alert rules", RuleSender::new(&topics, requests.clone()).run(stop.clone()));
-            for monitor in lanes.iter() {
-                let missing = MissingEvents::new(&topics, requests.clone(), monitor.clone());
-                tasks.spawn_contained("control missing events", missing.run(stop.clone()));
-            }
+            start_senders(tasks, &topics, &requests, secrets.clone(), &lanes);
             let snapshots = topics::save_log_snapshots(topics.replica.clone(), config.pulsar.clone(), tasks.clone());
             tasks.spawn_contained("control log snapshots", snapshots);
             tasks.spawn_contained("control sender", sender.run(stop.clone()));
@@ -150,6 +150,7 @@ impl Control {
         }
         tasks.spawn_contained("control trust bundle", BundleSender::new(&topics, requests.clone()).run(stop.clone()));
         tasks.spawn_contained("control erasures", topics.erasures.clone().maintain(stop.clone()));
+        tasks.spawn_contained("control operators", topics.operators.clone().maintain(stop.clone()));
         let gauges = FleetGauges::register(topics.replica.clone(), metrics);
         tasks.spawn_contained("control permissions", permissions.clone().run(stop.clone()));
         tasks.spawn_contained("control tag secrets", tag_secrets::run(topics.keys.clone(), stop.clone()));
@@ -166,6 +167,7 @@ impl Control {
             senders: topics.keys.senders.clone(),
             joining: Arc::new(Joining::new(&topics, secrets.clone(), permissions.clone(), approvals.clone(), metrics)),
             tokens: Arc::new(JoinTokens::new(&topics, secrets.clone(), permissions.clone())),
+            operators: Arc::new(FleetOperators::new(&topics, secrets.clone(), config.http.listen.port())),
             gateways: Arc::new(GatewayChanges::new(&topics, secrets, permissions, approvals.clone(), lanes)),
             approvals,
             unheard,
@@ -176,6 +178,7 @@ impl Control {
             device_lists,
             descriptions: topics.descriptions.clone(),
             erasures: topics.erasures.clone(),
+            device_configs: topics.device_configs.clone(),
             views,
             model_views: Arc::new(ModelViews::new(&topics, &models)),
             models,
@@ -192,6 +195,26 @@ impl Control {
     pub fn connection_observer(&self) -> impl Fn(&str, bool) + Send + Sync + use<> {
         let replica = self.replica.clone();
         move |topic, is_connected| replica.record_connection(topic, is_connected)
+    }
+}
+
+/// Starts the tasks that send gateways their alert rules and their devices' configurations, and ask for missing events.
+fn start_senders(
+    tasks: &Tasks,
+    topics: &ControlTopics,
+    requests: &Arc<GatewayRequests>,
+    secrets: Option<Arc<JoinSecrets>>,
+    lanes: &[LaneMonitor],
+) {
+    let stop = tasks.stopping();
+    tasks.spawn_contained("control alert rules", RuleSender::new(topics, requests.clone()).run(stop.clone()));
+    if let Some(secrets) = secrets {
+        let sender = ConfigSender::new(topics, requests.clone(), secrets);
+        tasks.spawn_contained("control device configurations", sender.run(stop.clone()));
+    }
+    for monitor in lanes {
+        let missing = MissingEvents::new(topics, requests.clone(), monitor.clone());
+        tasks.spawn_contained("control missing events", missing.run(stop.clone()));
     }
 }
 

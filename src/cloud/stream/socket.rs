@@ -126,7 +126,7 @@ pub(super) fn close_frame(feed: &Subscription) -> Bytes {
     let frame = if feed.is_closed() {
         FrameBuf::close_with(CloseCode::GoingAway, "the server is shutting down; reconnect with the last id")
     } else if is_revoked {
-        FrameBuf::close_with(CloseCode::Policy, "access was revoked by a change of control.operators_file")
+        FrameBuf::close_with(CloseCode::Policy, "the operator was removed")
     } else {
         FrameBuf::close_with(CloseCode::Policy, "the subscriber is too slow; use a filter")
     };

@@ -64,6 +64,7 @@ use self::witness::Checks;
 use super::models::Models;
 use super::startup::{AgentContext, ConfigInput, StartupPlan};
 use crate::alerts::{Alerts, AlertsChange};
+use tidegate_commands::FleetConfigs;
 use tidegate_common::event::Event;
 use tidegate_common::sys::clock::{Clock, EARLIEST_S, agree};
 use tidegate_common::sys::sd_notify;
@@ -71,7 +72,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::metrics::ConfigMetrics;
 use tidegate_downlink::agent::{Inbox, StartupConfig, Status, status};
 use tidegate_downlink::link::LinkEvent;
-use tidegate_downlink::trial::{Action, AssignmentNumber, ConfigSource, Input};
+use tidegate_downlink::trial::{Action, AssignmentNumber, ConfigSource, Input, Stage};
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::report::ReportBody;
 
@@ -92,6 +93,7 @@ pub struct ConfigAgent<G: Reconfigurable> {
     addresses: VerifiedAddresses,
     reader: InboxReader,
     commands: CommandQueue,
+    device_configs: FleetConfigs,
     requests: Requests,
     models: ModelReports,
     reporter: Reporter,
@@ -159,6 +161,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let gateway = &input.local.config().gateway.id;
         let (commands, returned) = CommandQueue::start(&context, gateway, model_agent.trust.subscribe());
         let requests = Requests::new(&context, input.diagnostics);
+        let device_configs = context.commands.fleet_configs();
         let AgentContext { edge, tasks, link, link_events, status, clock, membership, health, .. } = context;
         let (reporter, sent_reports) = Reporter::start(&tasks, link.clone(), health, metrics.clone());
         status.set_link(link.clone());
@@ -182,6 +185,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             addresses,
             reader: InboxReader::new(inbox, model_agent.trust),
             commands,
+            device_configs,
             requests,
             models: ModelReports::from_receiver(model_agent.started),
             reporter,
@@ -202,6 +206,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let mut cluster = self.edge.cluster();
         let links = self.edge.links();
         let alerts = self.edge.alerts().cloned();
+        let device_configs = self.device_configs.clone();
         let applied = self.start_running_config().await;
         self.finish_startup(inputs.startup, applied).await;
         loop {
@@ -227,6 +232,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     self.report_models();
                 }
                 change = alerts_changed(alerts.as_ref()) => self.follow_alerts(change).await,
+                change = device_configs.changed() => self.reporter.follow_device_configs(change),
                 () = cluster_changed(&mut cluster) => self.follow_cluster().await,
                 () = links.duplicate_identity_found() => self.reporter.request_presence(),
                 () = membership.changed() => self.handle_joined_change().await,
@@ -376,6 +382,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             models: self.models.statuses(),
             bundle: self.reader.trust().bundle_version().map(str::to_owned),
             alerts: self.edge.alerts().map(Alerts::status).unwrap_or_default(),
+            device_configs: self.device_configs.status(),
+            trial_waits: self.trial.record().candidate.as_ref().is_some_and(|new| matches!(new.stage, Stage::Waiting)),
         };
         self.reporter.send_heartbeat_if_due(&self.report_header(), &self.edge, facts);
         self.report_models();

@@ -244,9 +244,8 @@ impl Reconfigurable for RunningEdge {
     fn backlog(&self) -> Vec<report::LaneBacklog> {
         let links = self.uplink.links().snapshot();
         let of_lane = |lane: LaneStatus| {
-            // Events that linger are no sign of trouble, and must not fail a rollout's gate.
-            let events = lane.backlog_events.saturating_sub(links.get(&lane.lane).map_or(0, |link| link.lingering));
-            report::LaneBacklog { name: lane.lane, events, bytes: if events == 0 { 0 } else { lane.backlog_bytes } }
+            let lingering = links.get(&lane.lane).map_or(0, |link| link.lingering).min(lane.backlog_events);
+            report::LaneBacklog { name: lane.lane, events: lane.backlog_events, bytes: lane.backlog_bytes, lingering }
         };
         self.outbox.status().into_iter().map(of_lane).collect()
     }

@@ -145,6 +145,8 @@ struct Device {
     senders: BTreeMap<u64, Arc<str>>,
     /// Whether the current configuration has been published over MQTT.
     config_published: bool,
+    /// Whether the device has fetched the current configuration.
+    config_fetched: bool,
 }
 
 impl Device {
@@ -445,6 +447,7 @@ impl CommandQueue {
             CommandRecord::Time(reading) => self.time.add_sample(reading),
             CommandRecord::Published { device, id } => drop(self.mark_published(&device, &id)),
             CommandRecord::ConfigPublished { device, version } => drop(self.mark_config_published(&device, version)),
+            CommandRecord::ConfigFetched { device, version } => drop(self.mark_config_fetched(&device, version)),
             CommandRecord::Sender { device, id, sender } => drop(self.set_sender(&device, &id, &sender)),
         }
     }
@@ -554,6 +557,7 @@ impl CommandQueue {
         let entry = self.devices.get_mut(device)?;
         let config = entry.config.take()?;
         entry.config_published = false;
+        entry.config_fetched = false;
         if entry.is_empty() {
             self.devices.remove(device);
         }

@@ -17,6 +17,7 @@
 
 pub mod command;
 pub mod core;
+mod fleet_configs;
 mod maintenance;
 pub mod metrics;
 mod mqtt_mirror;
@@ -52,6 +53,7 @@ use tidegate_storage::journal::{
 use tidegate_storage::persisted::{self, ChangeOutcome, PersistentState};
 
 pub use core::{AddResult, CommandRejection, CommandState, Counts};
+pub use fleet_configs::{FleetConfigs, FleetConfigsChange};
 pub use metrics::Transport;
 pub use mqtt_mirror::{Publisher, Retained};
 pub use topics::{TopicOwner, Topics};
@@ -111,6 +113,10 @@ pub enum CommandError {
          retrying"
     )]
     Changed { device: String },
+    #[error(
+        "the center has set the configuration of device {device:?}; change or unset it with \"tidegate devices config\""
+    )]
+    SetByCenter { device: String },
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -163,6 +169,7 @@ struct Inner {
     topics: Topics,
     watchers: watch::Watchers,
     mirror: mqtt_mirror::Changes,
+    fleet: fleet_configs::FleetState,
     metrics: metrics::CommandMetrics,
     /// The newest commands that ended before they were queued, oldest first.
     unqueued: Mutex<VecDeque<(CommandRef, Outcome)>>,
@@ -211,17 +218,23 @@ impl Commands {
             topics: Topics::new(config),
             watchers: watch::Watchers::default(),
             mirror: mqtt_mirror::Changes::default(),
+            fleet: fleet_configs::FleetState::open(&config.gateway.data_dir),
             metrics: command_metrics,
             unqueued: Mutex::default(),
         })))
     }
 
-    /// Spawns the maintenance task, which expires commands, reports their results and compacts the journal.
+    /// Spawns the maintenance task, which expires commands, reports their results, compacts the journal, and stores
+    /// the configurations from the center.
     pub fn start(&self, tasks: &Tasks) {
         let commands = self.clone();
         let stopping = tasks.stopping().clone();
         tasks.spawn("commands", async move {
-            maintenance::run(&commands, &stopping).await;
+            let fleet_configs = commands.fleet_configs();
+            tokio::select! {
+                () = maintenance::run(&commands, &stopping) => {}
+                () = fleet_configs.maintain() => {}
+            }
             Ok::<(), std::convert::Infallible>(())
         });
     }
@@ -388,6 +401,7 @@ impl Commands {
         payload: Bytes,
         expects: impl FnOnce(Option<&Config>) -> bool,
     ) -> Result<(Arc<Config>, bool), CommandError> {
+        self.0.fleet.check_local_change(device)?;
         let configure = |core: &mut CommandQueue, now: Millis| {
             if !expects(core.config(device).as_deref()) {
                 return Err(CommandError::Changed { device: device.to_owned() });
@@ -409,6 +423,7 @@ impl Commands {
         device: &str,
         expects: impl FnOnce(&Config) -> bool,
     ) -> Result<bool, CommandError> {
+        self.0.fleet.check_local_change(device)?;
         let remove = |core: &mut CommandQueue, _: Millis| {
             if core.config(device).is_some_and(|config| !expects(&config)) {
                 return Err(CommandError::Changed { device: device.to_owned() });
@@ -417,6 +432,30 @@ impl Commands {
             Ok((record.is_some(), record.into_iter().collect()))
         };
         self.0.change_durably(remove).await
+    }
+
+    pub fn fleet_configs(&self) -> FleetConfigs {
+        FleetConfigs(self.0.clone())
+    }
+
+    /// Records that `device` has the configuration `payload`, if that is still its own.
+    ///
+    /// Does not wait for the disk. If a power cut loses the record, the device counts again at its next request.
+    pub fn note_fetch(&self, device: &str, payload: &[u8]) {
+        let core = self.0.lock();
+        let config = core.config(device).filter(|config| !core.is_config_fetched(device) && config.payload == payload);
+        drop(core);
+        let Some(config) = config else { return };
+        let mark = |core: &mut CommandQueue| core.mark_config_fetched(&config.device, config.version);
+        if let (_, Err(reason)) = self.0.change(|core, _| ((), mark(core).into_iter().collect())) {
+            tracing::debug!(%reason, "cannot record in the journal that a device has fetched its configuration");
+        }
+        self.0.fleet.note_fetch(device);
+    }
+
+    /// Returns the device if `topic` is the topic of a configuration.
+    pub fn config_topic<'t>(&self, topic: &'t str) -> Option<&'t str> {
+        self.0.topics.configured_device(topic)
     }
 
     /// Returns the device and command ID if `topic` is a command result topic.
@@ -512,6 +551,7 @@ impl Inner {
             | CommandRecord::Time(_)
             | CommandRecord::Published { .. }
             | CommandRecord::Sender { .. }
+            | CommandRecord::ConfigFetched { .. }
             | CommandRecord::ConfigPublished { .. } => {}
         }
     }

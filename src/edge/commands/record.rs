@@ -56,6 +56,11 @@ pub enum CommandRecord {
         device: Arc<str>,
         version: u64,
     },
+    /// A device has fetched a version of its configuration.
+    ConfigFetched {
+        device: Arc<str>,
+        version: u64,
+    },
     /// The sender of a waiting command, written after its `Added` record. Absent for commands from the cloud.
     Sender {
         device: Arc<str>,
@@ -83,6 +88,7 @@ const TIME: u8 = 7;
 const PUBLISHED: u8 = 8;
 const CONFIG_PUBLISHED: u8 = 9;
 const SENDER: u8 = 10;
+const CONFIG_FETCHED: u8 = 11;
 
 impl CommandRecord {
     pub fn encode(&self) -> Vec<u8> {
@@ -132,6 +138,11 @@ impl CommandRecord {
             Self::Sender { device, id, sender } => {
                 out.u8(SENDER);
                 texts(&mut out, &[device, id, sender]);
+            }
+            Self::ConfigFetched { device, version } => {
+                out.u8(CONFIG_FETCHED);
+                texts(&mut out, &[device]);
+                u64s(&mut out, &[*version]);
             }
             Self::ConfigPublished { device, version } => {
                 out.u8(CONFIG_PUBLISHED);
@@ -207,6 +218,7 @@ fn read(from: &mut FieldReader<'_>) -> Option<CommandRecord> {
             CommandRecord::Sender { device: from.text()?.into(), id: from.text()?.into(), sender: from.text()?.into() }
         }
         CONFIG_PUBLISHED => CommandRecord::ConfigPublished { device: from.text()?.into(), version: from.u64()? },
+        CONFIG_FETCHED => CommandRecord::ConfigFetched { device: from.text()?.into(), version: from.u64()? },
         _ => return None,
     })
 }
@@ -294,7 +306,8 @@ mod tests {
             CommandRecord::Time(TimeSample { line_ms: 9, wall_ms: -1 }),
             CommandRecord::Published { device: device.clone(), id: id.clone() },
             CommandRecord::ConfigPublished { device: device.clone(), version: 4 },
-            CommandRecord::Sender { device, id, sender: "boss".into() },
+            CommandRecord::Sender { device: device.clone(), id, sender: "boss".into() },
+            CommandRecord::ConfigFetched { device, version: 4 },
         ]
     }
 
@@ -329,6 +342,7 @@ mod tests {
             "01080500646576 2d3102006331",
             "01090500646576 2d31 0400000000000000",
             "010a0500646576 2d310200 6331 0400 626f7373",
+            "010b0500646576 2d31 0400000000000000",
         ];
         for (record, text) in every().into_iter().zip(golden) {
             let hex: Vec<u8> = text.bytes().filter(|b| *b != b' ').collect();

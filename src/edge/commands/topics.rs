@@ -50,6 +50,12 @@ impl Topics {
         fill(&self.config, device)
     }
 
+    /// Returns the device if `topic` is the topic of a configuration.
+    pub fn configured_device<'t>(&self, topic: &'t str) -> Option<&'t str> {
+        let (device, rest) = match_template(&self.config, topic)?;
+        rest.is_none().then_some(device)
+    }
+
     /// Returns the device and command ID if `topic` is a command result topic.
     pub fn result(&self, topic: &str) -> Option<(String, String)> {
         let (device, rest) = match_template(&self.commands, topic)?;

@@ -280,6 +280,13 @@ impl Identity {
         self.0.permissions.may_use_subject(&self.0.name, subject)
     }
 
+    /// Returns `true` if the client has authenticated as `device`, or as a program that acts for it. An operator only
+    /// looks on.
+    pub fn stands_for(&self, device: &str) -> bool {
+        let is_operator = self.is_operator() && !self.0.policy.everyone_is_operator();
+        self.name() == device || !self.is_anonymous() && !is_operator && self.may_speak_for(device)
+    }
+
     /// Returns the token that is cancelled when the credentials or permissions change or expire. The connection must
     /// then be closed.
     pub fn revoked(&self) -> &CancellationToken {

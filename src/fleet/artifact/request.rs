@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::device_list::ListOwner;
 use super::{Envelope, PayloadKind, Rejection, VerifiedPayload, json};
 use crate::alerts::RulesVersion;
+use crate::device_configs::{ConfigError, ConfigSet, SetVersion};
 use crate::names::{check_device, check_id, check_text};
 use tidegate_common::event::Timestamp;
 use tidegate_config::modbus::Span;
@@ -91,6 +92,12 @@ pub enum Action {
     /// Replaces the fleet's alert rules on the gateway. Answered by the next heartbeat.
     #[cfg_attr(feature = "testing", schemars(skip))]
     AlertRules { version: RulesVersion, rules: RuleSet },
+    /// Replaces the devices' configurations from the center, if the gateway has the version `replaces`. So a cloud
+    /// never replaces what it has not seen. Answered by the next heartbeat.
+    #[cfg_attr(feature = "testing", schemars(skip))]
+    SetDeviceConfigs { replaces: SetVersion, set: ConfigSet },
+    /// Answered with the JSON of the devices' configurations from the center, or with `null`.
+    DeviceConfigs,
     /// Closes the episodes of a device that was removed. Answered with nothing.
     ForgetDevice { device: String },
     /// Asks for delivered events that a sink lacks, and replaces the lane's earlier such request. The events are the
@@ -127,6 +134,8 @@ pub enum ActionError {
     RangeCount { count: usize },
     #[error("a rule's {} {}", .0.key(), .0)]
     Rule(#[from] RuleError),
+    #[error(transparent)]
+    DeviceConfig(#[from] ConfigError),
 }
 
 impl Action {
@@ -144,6 +153,7 @@ impl Action {
             Self::ModbusRead { device, span, .. } => format!("modbus read {device}: {span}"),
             Self::DeviceLists { .. } => "device lists".to_owned(),
             Self::AlertRules { .. } => "alert rules".to_owned(),
+            Self::SetDeviceConfigs { .. } | Self::DeviceConfigs => "device configurations".to_owned(),
             Self::ForgetDevice { device } => format!("devices remove {device}"),
             Self::Resend { lane, .. } => format!("missing events of lane {lane}"),
         }
@@ -170,6 +180,7 @@ impl Action {
                 Err(ActionError::RuleCount { count: rules.rules.len() })
             }
             Self::AlertRules { rules, .. } => Ok(rules.rules.iter().try_for_each(Rule::check)?),
+            Self::SetDeviceConfigs { set, .. } => Ok(set.check()?),
             Self::Resend { ranges, .. } if ranges.len() > RANGES_MAX => {
                 Err(ActionError::RangeCount { count: ranges.len() })
             }

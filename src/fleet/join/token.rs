@@ -56,6 +56,21 @@ pub enum TokenError {
 }
 
 impl JoinToken {
+    /// Returns a token for `tidegate operators login` at the API on `api_port`, or `None` if `bundle` has no CA.
+    pub fn for_operator(bundle: &TrustBundle, root: Fingerprint, api_port: u16, secret: SharedSecret) -> Option<Self> {
+        let has_api_port = |address: &&String| split_address(address).is_some_and(|(_, port)| port == api_port);
+        let address = match (bundle.addresses.iter().find(has_api_port), bundle.addresses.first()?) {
+            (Some(address), _) => address.clone(),
+            // The embedded broker's port serves only joining.
+            (None, first) if bundle.broker.pulsar.contains(&format!("pulsar+ssl://{first}")) => {
+                format!("{}:{api_port}", first.rsplit_once(':')?.0)
+            }
+            (None, first) => first.clone(),
+        };
+        let ca = bundle.cas.first()?.fingerprint();
+        Some(Self { kind: TokenKind::Operator, address, ca, root, secret, gateway: None })
+    }
+
     /// Parses a token of the given kind, ignoring white space around it.
     pub fn parse(text: &str, kind: TokenKind) -> Result<Self, TokenError> {
         let text = text.trim();

@@ -40,6 +40,8 @@ pub struct BrokerEffects {
     pub withheld: Vec<WithheldWill>,
     /// Conditions to log for the operator.
     pub notices: Vec<Notice>,
+    /// Devices' configurations that this client has acknowledged, or that were sent to it with QoS 0.
+    pub received_configs: Vec<Arc<AppMessage>>,
     /// Size in bytes of the next outgoing message, if it was too large for the limit passed to
     /// [`Broker::next_packets`](super::Broker::next_packets).
     pub needed_bytes: Option<usize>,

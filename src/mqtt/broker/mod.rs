@@ -231,6 +231,12 @@ impl Broker {
         session.map_or(0, |session| session.inbound.unanswered())
     }
 
+    /// Returns the filters to which this connection's session has subscribed.
+    pub fn filters(&self, connection: ConnectionId) -> impl Iterator<Item = &str> {
+        let session = self.sessions.slot_of(connection).and_then(|slot| self.sessions.table.get(slot));
+        session.into_iter().flat_map(|session| &session.subscriptions).map(|(filter, _)| &**filter)
+    }
+
     pub fn has_persistent_session(&self, client_id: &str, owner: &str) -> bool {
         let session = self.sessions.slot_of_client(owner, client_id).and_then(|slot| self.sessions.table.get(slot));
         session.is_some_and(|session| session.persistent)

@@ -115,6 +115,7 @@ impl Sender<'_> {
                 self.sessions.counts.sent += 1;
                 self.sessions.counts.sent_bytes += delivery.message.payload.len() as u64;
                 effects.replies.push(packet);
+                self.note_if_config(&delivery.message, effects);
             }
             None => self.sessions.counts.dropped.too_large += 1,
         }
@@ -197,6 +198,15 @@ impl Sender<'_> {
             && self.retained.messages.get(&message.topic).is_none()
     }
 
+    /// Reports a received message if it is a device's configuration. Unlike a command, that never expires.
+    fn note_if_config(&self, message: &Arc<AppMessage>, effects: &mut BrokerEffects) {
+        let is_from_gateway = message.retain && message.publisher.is_none();
+        if is_from_gateway && message.expires_at.is_none() && self.sessions.authority.is_operator_topic(&message.topic)
+        {
+            effects.received_configs.push(message.clone());
+        }
+    }
+
     fn discard_first(&mut self, slot: Slot, effects: &mut BrokerEffects) {
         if let Some(delivery) = self.sessions.table.get_mut(slot).and_then(|s| s.outgoing.pop()) {
             self.sessions.finish_delivery(slot, &delivery, effects);
@@ -211,6 +221,10 @@ impl Sender<'_> {
         if known.qos != qos || (qos == QoS::ExactlyOnce && !known.received) {
             self.sessions.close(slot, ReasonCode::PROTOCOL_ERROR, "an acknowledgement of the wrong kind", effects);
             return;
+        }
+        if known.message.retain && !ack.reason.is_error() {
+            let message = known.message.clone();
+            self.note_if_config(&message, effects);
         }
         self.finish(slot, ack.packet_id, effects);
     }

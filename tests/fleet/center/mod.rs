@@ -1,6 +1,7 @@
 //! Works on joined gateways only through the cloud, as operators do who can never log in.
 
 mod changes;
+mod device_configs;
 mod devices;
 mod diagnosis;
 mod disasters;
@@ -8,11 +9,13 @@ mod interruptions;
 mod layers;
 mod listeners;
 mod modbus;
+mod operators;
 mod recovery;
 mod rotation;
 mod trust;
 mod upgrades;
 mod versions;
+mod views;
 
 use std::fs;
 use std::time::Duration;

@@ -27,6 +27,9 @@ fn recovery_replaces_every_secret_of_the_server_and_keeps_its_gateways() {
         let request = site.server.agent().get(format!("{}/v1/gateways", site.server.url()));
         assert_eq!(request.header("authorization", format!("Bearer {token}")).call().unwrap().status(), 401);
     }
+    assert!(site.ok("operators list").contains("the token has ended"));
+    site.ok("operators add anna");
+    assert!(!site.ok("operators list").contains("the token has ended"));
     let late = Gateway::builder().name("late").start();
     let (code, out, err) = late.cli(&["join", &join_token]);
     assert!(code != 0 && err.contains("was revoked"), "{out}{err}");

@@ -145,7 +145,7 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
     tasks.spawn_contained("talkers", work);
     let name = |n: usize| format!("{n:03}{}", "\"".repeat(80));
     let lanes: Vec<LaneBacklog> =
-        (0..40).map(|n| LaneBacklog { name: name(n), events: u64::MAX, bytes: u64::MAX }).collect();
+        (0..40).map(|n| LaneBacklog { name: name(n), events: u64::MAX, bytes: u64::MAX, lingering: 0 }).collect();
     for n in 0..TALKERS {
         let gateway = format!("talker-{n}");
         let what =

@@ -384,7 +384,7 @@ fn card_restored_from_before_a_rename_takes_the_new_name_again() {
     let mut gateway = start(machine("a").name("spare").join(&server.join_token(&[])));
     gateway.stop();
     copy(&gateway.data_dir(), &gateway.path("backup"));
-    server.succeed(&["gateways", "approve", "spare", "--as", "press-7"]);
+    server.succeed(&["gateways", "rename", "spare", "press-7"]);
     for round in 1..=2 {
         copy(&gateway.path("backup"), &gateway.data_dir());
         gateway.start_again();

@@ -29,7 +29,7 @@ fn gateways_name_their_token_and_one_command_revokes_them_all() {
     let listed = server.succeed(&["gateways", "list"]);
     let names = listed.lines().filter(|row| row.contains(&id_of(&leaked))).filter_map(|row| row.split(' ').next());
     assert_eq!(names.collect::<Vec<_>>(), ["first", "second"], "{listed}");
-    server.succeed(&["gateways", "approve", "second", "--as", "renamed"]);
+    server.succeed(&["gateways", "rename", "second", "renamed"]);
     wait_membership(&mut second, "renamed", "joined");
 
     assert!(server.succeed(&["gateways", "token", "revoke", &id_of(&leaked)]).contains("--gateways"));
@@ -75,7 +75,7 @@ fn gateway_that_a_stolen_server_renamed_returns_by_itself() {
     let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
     steal_and_recover(&mut server, &mut gateway, |server, gateway| {
         for (from, to) in [("press-7", "loot-1"), ("loot-1", "loot-2")] {
-            server.succeed(&["gateways", "approve", from, "--as", to]);
+            server.succeed(&["gateways", "rename", from, to]);
             gateway.signal("HUP");
             wait_membership(gateway, to, "joined");
         }

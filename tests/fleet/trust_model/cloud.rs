@@ -151,7 +151,7 @@ impl Server {
         self.record(Change::Excluded(Box::new(Exclusion { gateway: gateway.clone(), kind, cut: Cut::default() })));
     }
 
-    /// `tidegate gateways approve FROM --as TO`. Returns the secret with which the machine takes its new name.
+    /// `tidegate gateways rename FROM TO`. Returns the secret with which the machine takes its new name.
     pub fn rename(&mut self, from: &GatewayName, to: &str) -> Option<SharedSecret> {
         let key = self.members().key(from)?.clone();
         let mover = Mover { gateway: from.clone(), key, hardware: None, nonce: to.to_owned() };

@@ -147,8 +147,11 @@ pub fn describe_pending(rollout: &RolloutView, gateway: &WaitingView) -> String 
             (Some(outcome @ (ModelOutcome::Active | ModelOutcome::Shadowing)), Some(scored)) => {
                 format!("{}, {scored} events scored", outcome.text())
             }
+            (Some(ModelOutcome::Fetched), _) if is_upgrade(&rollout.progress) => {
+                "online; it restarts, and the new program's trial takes 10 min by default".to_owned()
+            }
             (Some(outcome), _) => format!("online, {}", outcome.text()),
-            (None, _) => "online".to_owned(),
+            (None, _) => "online; it has not finished the download".to_owned(),
         }
     };
     format!("waiting for {}: {state}", gateway.gateway)

@@ -8,8 +8,10 @@ use crate::shared::cloud_client::{CloudClient, encode};
 use crate::shared::error::{CliError, EXIT_TEMPORARY};
 use crate::shared::gateway_state::state as gateway_state;
 use crate::shared::interrupt::{self, Outcome};
+use crate::shared::text::{pluralize, rough_duration};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::rollouts::{Progress, RolloutView};
+use tidegate_common::sys::clock::Clock;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
@@ -81,6 +83,8 @@ struct RolloutWatcher {
 struct PrintedProgress {
     line: String,
     problems: usize,
+    /// The wave whose soak was announced.
+    soaking_wave: Option<usize>,
     gateways: BTreeMap<String, PendingGateway>,
 }
 
@@ -151,7 +155,10 @@ impl RolloutWatcher {
     fn print_progress(&mut self, id: &str, rollout: &RolloutView) {
         let Some(printed) = self.open.get_mut(id) else { return };
         let prefix = if self.ids.len() > 1 { format!("{id}: ") } else { String::new() };
-        for line in printed.new_lines(rollout, self.started) {
+        if printed.line.is_empty() {
+            eprintln!("{prefix}{}", goal(rollout));
+        }
+        for line in printed.new_lines(rollout, self.started).into_iter().chain(printed.new_soak(rollout)) {
             eprintln!("{prefix}{line}");
         }
     }
@@ -185,6 +192,16 @@ fn runs_target(gateway: &GatewayView, rollout: &RolloutView) -> bool {
     results.any(|result| result.name == model.name && result.version == model.version && result.outcome == wanted)
 }
 
+/// Says when the waiting will end.
+fn goal(rollout: &RolloutView) -> String {
+    let Progress { members, waves, .. } = rollout.progress;
+    format!(
+        "waiting for the result from {} in {}; Ctrl-C stops only the waiting",
+        pluralize(members, "gateway"),
+        pluralize(waves, "wave")
+    )
+}
+
 /// Returns `None` while the rollout goes on.
 fn ending(progress: &Progress) -> Option<Ending> {
     match Phase::of(progress) {
@@ -196,6 +213,17 @@ fn ending(progress: &Progress) -> Option<Ending> {
 }
 
 impl PrintedProgress {
+    /// Returns a line about the current wave's soak, once.
+    fn new_soak(&mut self, rollout: &RolloutView) -> Option<String> {
+        let wave = rollout.progress.wave;
+        let left_ms = rollout.progress.soaks_until_ms?.checked_sub(Clock::system().unix_ms_or_zero())?;
+        if self.soaking_wave.replace(wave) == Some(wave) {
+            return None;
+        }
+        let left = rough_duration(left_ms.div_ceil(1000));
+        Some(format!("  waiting for the soak: wave {} must stay healthy for about {left} more (--soak)", wave + 1))
+    }
+
     /// Returns the progress lines that have changed since the previous call.
     fn new_lines(&mut self, rollout: &RolloutView, started: Instant) -> Vec<String> {
         let mut lines = Vec::new();

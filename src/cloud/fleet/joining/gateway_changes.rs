@@ -15,11 +15,15 @@ use super::permissions::Permissions;
 use super::tokens::{EXPIRES_IN, name_token};
 use super::{JoinError, JoinSecrets};
 use crate::audit::AuditAction;
+use crate::fleet::state::device_configs::ConfigsChange;
 use crate::fleet::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, TokenSpec};
 use crate::fleet::state::membership::{Registration, Standing};
 use crate::fleet::state::rollout::{EventKind, GatewayName};
-use crate::fleet::topics::{ControlTopics, KeysTopic, Replica, RequestError, RolloutLog};
+use crate::fleet::topics::{
+    ControlTopics, DescriptionsTopic, DeviceConfigsTopic, KeysTopic, Replica, RequestError, RolloutLog,
+};
 use crate::store::lane_monitor::{GatewayPattern, LaneMonitor};
+use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
@@ -35,6 +39,8 @@ pub struct GatewayChanges {
     replica: Arc<Replica>,
     log: Arc<RolloutLog>,
     keys: Arc<KeysTopic>,
+    descriptions: Arc<DescriptionsTopic>,
+    device_configs: Arc<DeviceConfigsTopic>,
     secrets: Option<Arc<JoinSecrets>>,
     permissions: Arc<Permissions>,
     approvals: Arc<KeyApprovals>,
@@ -53,6 +59,8 @@ impl GatewayChanges {
             replica: topics.replica.clone(),
             log: topics.log.clone(),
             keys: topics.keys.clone(),
+            descriptions: topics.descriptions.clone(),
+            device_configs: topics.device_configs.clone(),
             secrets,
             permissions,
             approvals,
@@ -170,10 +178,46 @@ impl GatewayChanges {
                  \"tidegate gateways replace {name}\" once it has its new name"
             ));
         }
+        let is_whole_gateway = hardware.is_none();
         if let Some(token) = self.move_token(name, registration, hardware, new_name)? {
             self.keys.change(by, Change::Renamed(token)).await?;
         }
+        if is_whole_gateway {
+            warnings.extend(self.hand_over(name, new_name, by).await?);
+        }
         warnings.extend(self.permissions.wait_for_cleanup().await);
+        Ok(warnings)
+    }
+
+    /// Gives the name `to` the documents and models of `from`, and the labels and configurations of its devices. What
+    /// operators have prepared for `to` stays. Returns warnings.
+    async fn hand_over(&self, from: &GatewayName, to: &GatewayName, by: &str) -> Result<Vec<String>, RequestError> {
+        let copy = ConfigsChange::Copy { from: from.to_string(), to: to.to_string() };
+        let mut warnings = Vec::from_iter(self.device_configs.follow_gateway(from, copy, by).await);
+        let (events, labels) = self.replica.with(|state| {
+            let mut events = Vec::new();
+            if let Some(assigned) = state.rollouts.assignment(from).filter(|_| state.rollouts.assignment(to).is_none())
+            {
+                let target = state.rollouts.kept_document(from, None).unwrap_or(assigned.stack);
+                events.push(EventKind::Assigned { gateways: vec![to.clone()], target });
+                for model in assigned.models {
+                    events.push(EventKind::ModelAssigned { gateways: vec![to.clone()], model, reason: String::new() });
+                }
+            }
+            let labels = &state.descriptions.labels;
+            (events, labels.get(from.as_str()).filter(|_| !labels.contains_key(to.as_str())).cloned())
+        });
+        for event in events {
+            if let Err(rejection) = self.log.append_as_operator(by, event).await? {
+                warnings.push(format!("{to} does not get all that was assigned to {from}: {rejection}"));
+            }
+        }
+        if let Some(labels) = labels {
+            let change = DescriptionsChange { labels: [(to.to_string(), labels)].into(), ..Default::default() };
+            if let Err(error) = self.descriptions.change(&change, by).await {
+                warnings.push(format!("the labels of its devices stay with {from}: {error}"));
+            }
+        }
         Ok(warnings)
     }
 
@@ -184,7 +228,9 @@ impl GatewayChanges {
 
     pub async fn remove(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
         self.keys.catch_up().await?;
-        let change = self.exclude(gateway, ExclusionKind::Remove, by).await?;
+        let mut change = self.exclude(gateway, ExclusionKind::Remove, by).await?;
+        let forget = ConfigsChange::Forget { gateway: gateway.to_string() };
+        change.warnings.extend(self.device_configs.follow_gateway(gateway, forget, by).await);
         // A stream that stays open shows in the audit, where the operator can close it.
         let lanes = self.lanes.iter().filter(|lane| !lane.is_standby() && lane.unavailable_reason().is_none());
         let closed = lanes.map(|lane| lane.request(AuditAction::CloseIfComplete, GatewayPattern(gateway.to_string())));

@@ -13,6 +13,7 @@ pub(crate) mod approval;
 mod broker_tokens;
 pub(crate) mod gateway_changes;
 mod metrics;
+pub(crate) mod operators;
 pub(super) mod permissions;
 mod rate_limits;
 pub mod restores;

@@ -9,8 +9,10 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 use crate::fleet::state::membership::record::{Generation, Profile};
+use crate::fleet::state::operators::AddedOperator;
 use crate::fleet::state::rollout::GatewayName;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
+use tidegate_fleet::device_configs::{ConfigGroup, SetVersion};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
 
 /// Time for which a challenge is valid, in milliseconds. It also covers the difference between two servers' clocks.
@@ -21,6 +23,8 @@ const CHALLENGE: &str = "challenge1";
 const RECEIPT: &str = "receipt1";
 const RENAME: &str = "rename1";
 const GENERATION: &str = "generation1";
+const OPERATOR: &str = "operator1";
+const DEVICE_CONFIGS: &str = "device-configs1";
 
 pub struct Seal(hmac::Key);
 
@@ -75,6 +79,21 @@ impl Seal {
         let join_secret = Fingerprint::of(self.secret(GENERATION, "fingerprint").reveal().as_bytes());
         let seed = self.secret(GENERATION, &token_key.map(String::from).unwrap_or_default());
         Generation { join_secret, token_key, seed }
+    }
+
+    /// Returns the proof that this cloud has added `operator`.
+    pub fn of_operator(&self, operator: &AddedOperator) -> Sha256Digest {
+        self.proof(OPERATOR, operator)
+    }
+
+    /// Returns the proof that this cloud has made a set of configurations for the devices of `gateway`.
+    pub fn of_device_configs(&self, gateway: &str, version: SetVersion, groups: &[ConfigGroup]) -> Sha256Digest {
+        self.proof(DEVICE_CONFIGS, &(gateway, version, groups))
+    }
+
+    fn proof(&self, purpose: &str, content: &impl Serialize) -> Sha256Digest {
+        // Serializing strings and numbers cannot fail.
+        self.secret(purpose, &serde_json::to_string(content).unwrap_or_default()).digest()
     }
 
     fn secret(&self, purpose: &str, label: &str) -> SharedSecret {

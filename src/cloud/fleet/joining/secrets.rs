@@ -16,7 +16,7 @@ use tidegate_pulsar::token;
 pub struct JoinSecrets {
     pub bundle_file: Arc<BundleFile>,
     pub generation: Generation,
-    pub(super) seal: Seal,
+    pub(in crate::fleet) seal: Seal,
     pub(super) broker_tokens: Option<BrokerTokens>,
     pub(super) token_lifetime: Duration,
 }

@@ -1,9 +1,10 @@
-//! Sends commands, requests, device lists, alert rules and trust bundles to single gateways, and asks them for missing
-//! events.
+//! Sends commands, requests, device lists, devices' configurations, alert rules and trust bundles to single gateways,
+//! and asks them for missing events.
 
 pub(super) mod alert_rules;
 pub(super) mod bundles;
 pub(crate) mod commands;
+pub(super) mod device_configs;
 pub(super) mod device_lists;
 pub(super) mod missing_events;
 mod resender;

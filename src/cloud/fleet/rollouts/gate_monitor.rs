@@ -68,7 +68,8 @@ impl GateMonitor {
         if baseline.number != number {
             *baseline = new;
         }
-        let backlog: u64 = reported.lanes.iter().fold(0, |sum, lane| sum.saturating_add(lane.bytes));
+        let overdue = reported.lanes.iter().filter(|lane| lane.overdue_events() > 0);
+        let backlog: u64 = overdue.fold(0, |sum, lane| sum.saturating_add(lane.bytes));
         let has_new_heartbeat = reported.present_ms != baseline.before_ms;
         if baseline.backlog.is_none() && has_new_heartbeat {
             baseline.backlog = Some(backlog);
@@ -170,7 +171,7 @@ mod tests {
     }
 
     fn present(fleet: &mut Fleet, heard_ms: u64, backlog: u64, run: VersionScores) {
-        let lanes = vec![LaneBacklog { name: "telemetry".into(), events: 1, bytes: backlog }];
+        let lanes = vec![LaneBacklog { name: "telemetry".into(), events: 1, bytes: backlog, lingering: 0 }];
         let scores = Some(ModelScores { active: Some(run), ..ModelScores::default() });
         let name = ModelName::parse("press").unwrap();
         let model = ModelStatus { name, version: Some(7), previous: None, shadow: None, fetching: None, scores };

@@ -7,10 +7,12 @@
 mod ahead;
 pub mod alert_rules;
 pub mod descriptions;
+pub mod device_configs;
 pub mod device_lists;
 pub mod documents;
 pub mod layers;
 pub mod membership;
+pub mod operators;
 pub mod recent_changes;
 pub mod reports;
 pub mod rollout;
@@ -24,6 +26,7 @@ use serde::de::IgnoredAny;
 use self::ahead::AheadCheck;
 use self::alert_rules::{AlertRuleCheck, SelectionCache};
 use self::descriptions::{ChangeOrigin, Descriptions, DescriptionsError};
+use self::device_configs::DeviceConfigs;
 use self::device_lists::DeviceListCheck;
 use self::documents::{DocumentUpdate, Documents, UploadInfo};
 use self::layers::Layers;
@@ -51,6 +54,7 @@ pub struct ControlState {
     pub recent: RecentChanges,
     pub documents: Documents,
     pub descriptions: Descriptions,
+    pub device_configs: DeviceConfigs,
     pub fleet: Fleet,
     pub members: Members,
     pub keys: Keys,
@@ -63,6 +67,8 @@ pub struct ControlState {
     pub lists_to_check: BTreeSet<GatewayName>,
     /// The same for alert rules.
     pub rules_to_check: BTreeSet<GatewayName>,
+    /// The same for the devices' configurations.
+    pub configs_to_check: BTreeSet<GatewayName>,
     selections: SelectionCache,
     /// Set if the keys topic has a record that only a newer Tidegate version can read.
     pub newer_record: Option<String>,
@@ -293,6 +299,8 @@ impl ControlState {
         }
         self.keys.check(&self.members, &gateway, &signed.key, received_ms)?;
         if let ReportBody::Answer { id, part } = report.what {
+            // It may be the answer with which a restored cloud recovers the devices' configurations.
+            self.configs_to_check.insert(gateway.clone());
             self.answers.add(gateway, id, part);
             return Ok(());
         }

@@ -59,6 +59,12 @@ impl BundleFile {
 }
 
 impl SignedBundle {
+    /// Returns the bearer token of a new operator. It is only the secret if the bundle has no CA.
+    pub fn login_token(&self, api_port: u16, secret: SharedSecret) -> String {
+        let token = JoinToken::for_operator(&self.bundle, self.root, api_port, secret.clone());
+        token.map_or_else(|| secret.reveal(), |token| token.reveal())
+    }
+
     pub fn token(&self, secret: SharedSecret, gateway: Option<String>) -> JoinToken {
         JoinToken {
             kind: TokenKind::Gateway,

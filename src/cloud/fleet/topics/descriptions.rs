@@ -15,7 +15,7 @@ use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::rules::GatewayNames;
 
 /// Message property with the name of the operator who made the change.
-const BY: &str = "tg_by";
+pub(super) const BY: &str = "tg_by";
 /// Message property with the version of the payload's format. A Tidegate that adds a key must raise it.
 const FORMAT: &str = "tg_format";
 const FORMAT_VERSION: &str = "2";

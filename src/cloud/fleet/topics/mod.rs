@@ -5,12 +5,14 @@
 
 mod bundle_file;
 mod descriptions;
+mod device_configs;
 mod documents;
 mod erasures;
 mod error;
 mod keys;
 mod log;
 mod log_snapshot;
+mod operators;
 mod progress;
 mod readers;
 mod replica;
@@ -22,12 +24,14 @@ use std::sync::Arc;
 
 pub use self::bundle_file::{BundleFile, SignedBundle};
 pub use self::descriptions::DescriptionsTopic;
+pub use self::device_configs::DeviceConfigsTopic;
 pub use self::documents::{DocumentsTopic, FetchError};
 pub use self::erasures::ErasuresTopic;
 pub use self::error::{AppendError, RequestError, SetupError};
 pub use self::keys::KeysTopic;
 pub use self::log::RolloutLog;
 pub use self::log_snapshot::save_log_snapshots;
+pub use self::operators::{OperatorsTopic, saved_operator_names};
 #[cfg(test)]
 pub use self::progress::ReaderId;
 pub use self::progress::{Topic, TopicProgress, TopicState};
@@ -55,6 +59,8 @@ pub struct ControlTopics {
     pub keys: Arc<KeysTopic>,
     pub descriptions: Arc<DescriptionsTopic>,
     pub erasures: Arc<ErasuresTopic>,
+    pub device_configs: Arc<DeviceConfigsTopic>,
+    pub operators: Arc<OperatorsTopic>,
     pub reports: Arc<ReportsTopic>,
 }
 
@@ -95,6 +101,8 @@ impl ControlTopics {
             documents: Arc::new(DocumentsTopic::new(replica.clone(), documents)),
             keys: Arc::new(KeysTopic::new(replica.clone(), keys, config, inputs.generation)?),
             erasures: Arc::new(ErasuresTopic::open(replica.clone(), descriptions.clone(), config)),
+            device_configs: Arc::new(DeviceConfigsTopic::new(replica.clone(), descriptions.clone())),
+            operators: Arc::new(OperatorsTopic::open(replica.clone(), descriptions.clone(), config)),
             descriptions: Arc::new(DescriptionsTopic::new(replica.clone(), descriptions)),
             reports: Arc::new(ReportsTopic::new(replica.clone(), config, inputs.lanes, metrics)),
             replica,

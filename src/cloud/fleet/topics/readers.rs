@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::progress::ReaderId;
 use super::report_snapshot::Snapshot;
-use super::{ControlTopics, erasures, log_snapshot};
+use super::{ControlTopics, device_configs, erasures, log_snapshot, operators};
 use crate::topics::{self, Bookmark, Entry, EntryId, TopicEvent};
 use tidegate_pulsar::{names, shard};
 
@@ -92,8 +92,12 @@ impl Session {
 
     async fn read_descriptions(&self) {
         let apply = |entry: Option<Entry>| match entry {
-            Some(entry) if entry.key.as_deref() == Some(erasures::KEY) => self.topics.erasures.apply(&entry),
-            Some(entry) => self.topics.descriptions.apply(&entry),
+            Some(entry) => match entry.key.as_deref() {
+                Some(erasures::KEY) => self.topics.erasures.apply(&entry),
+                Some(device_configs::KEY) => self.topics.device_configs.apply(&entry),
+                Some(operators::KEY) => self.topics.operators.apply(&entry),
+                _ => self.topics.descriptions.apply(&entry),
+            },
             None => self.topics.erasures.erasures.set_known(),
         };
         self.follow(ReaderId::Descriptions, None, apply).await;

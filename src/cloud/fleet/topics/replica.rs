@@ -10,6 +10,7 @@ use super::log_snapshot::UnsavedEvents;
 use super::progress::{ReadProgress, ReaderId, Topic, TopicProgress, TopicState};
 use super::report_snapshot::UnsavedReports;
 use crate::fleet::state::ControlState;
+use crate::fleet::state::operators::Roster;
 use crate::fleet::state::rollout::GatewayName;
 use crate::topics::{Cluster, LeaderLease, TopicError};
 use tidegate_common::event::Timestamp;
@@ -55,6 +56,8 @@ pub struct SharedState {
     pub(super) unsaved_reports: BTreeMap<usize, UnsavedReports>,
     pub(super) unsaved_events: UnsavedEvents,
     pub(super) appended_erasures: AppendedErasures,
+    /// The operators as the topic alone has them.
+    pub(super) appended_operators: Roster,
 }
 
 /// One term of this process as the leader, the one cloud process that drives rollouts.

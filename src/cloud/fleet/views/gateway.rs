@@ -11,6 +11,7 @@ use tidegate_api::gateways::{
     AssignmentResultView, AssignmentView, GatewayView, KeyConflictView, MachineView, ModelResultView, ModelsView,
     RejectionView, RunningView,
 };
+use tidegate_fleet::health::Health;
 use tidegate_fleet::report::RunningConfig;
 
 fn machine_views(state: &ControlState, gateway: Option<&Gateway>, now_ms: u64) -> Vec<MachineView> {
@@ -41,6 +42,13 @@ fn models_view(assigned: Option<&Assignment>, reported: Option<&ReportedState>) 
     }
 }
 
+/// Returns the last heartbeat's health, with the status of the alerts that heartbeats leave out while it is unchanged.
+fn health_view(reported: &ReportedState) -> Option<Box<Health>> {
+    let mut health = reported.health.clone()?;
+    health.alerts = reported.alerts.as_ref().map(|alerts| alerts.status.clone());
+    Some(health)
+}
+
 fn running_view(state: &ControlState, gateway: &GatewayName, running: &RunningConfig) -> RunningView {
     let digest = running.sha256.map(target);
     // A gateway reports one digest for all its layers. Its recent assignments tell which documents that stands for.
@@ -52,6 +60,12 @@ fn running_view(state: &ControlState, gateway: &GatewayName, running: &RunningCo
     RunningView { number: running.number, document }
 }
 
+fn key_conflict_view(state: &ControlState, gateway: &GatewayName) -> Option<KeyConflictView> {
+    let conflict = state.keys.conflict(gateway)?;
+    let key = conflict.key.id().to_string();
+    Some(KeyConflictView { key, reports: conflict.reports, at: time(conflict.last_seen_ms) })
+}
+
 pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> GatewayView {
     let reported = state.fleet.get(name);
     let gateway = state.members.get(name);
@@ -61,13 +75,9 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
     let is_of_earlier_epoch = accepted.is_some_and(|accepted| accepted.epoch < state.documents.trust().epoch());
 
     let last_seen_at = reported.map(|reported| time(reported.last_seen_ms));
+    let with_heartbeat = reported.filter(|reported| reported.present_ms > 0);
     let stopped = reported.is_some_and(|reported| reported.stopped);
     let duplicate_identity = reported.is_some_and(|reported| reported.has_duplicate_identity(now_ms));
-    let key_conflict = state.keys.conflict(name).map(|conflict| KeyConflictView {
-        key: conflict.key.id().to_string(),
-        reports: conflict.reports,
-        at: time(conflict.last_seen_ms),
-    });
     GatewayView {
         gateway: name.as_str().to_owned(),
         present: reported.is_some_and(|reported| reported.is_online(now_ms, present_ms)),
@@ -79,11 +89,12 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
         claimed_by: gateway.and_then(|gateway| Some(gateway.claim.as_ref()?.join.key.id().to_string())),
         software: reported.map(|reported| reported.software.clone()),
         incarnation: reported.map(|reported| reported.incarnation.clone()),
-        uptime_s: reported.map(|reported| reported.uptime_s),
+        heartbeat_at: with_heartbeat.map(|reported| time(reported.present_ms)),
+        uptime_s: with_heartbeat.map(|reported| reported.uptime_s),
         heartbeat_interval_s: reported.map(|reported| reported.next_s).filter(|seconds| *seconds > 0),
         lanes: reported.map(|reported| reported.lanes.clone()).unwrap_or_default(),
         problems: problems(state, name, now_ms, present_ms),
-        health: reported.and_then(|reported| reported.health.clone()),
+        health: reported.and_then(health_view),
         clock_offset_ms: reported.and_then(|reported| reported.clock_offset_ms),
         lacks_device_lists: state.device_lists().differ(name),
         unknown_device_lists: state.device_lists().unknown(name).iter().map(ToString::to_string).collect(),
@@ -115,7 +126,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
         stopped,
         disconnected_at: reported.and_then(|reported| reported.disconnected_ms).map(time),
         duplicate_identity,
-        key_conflict,
+        key_conflict: key_conflict_view(state, name),
         accepted,
         ahead: state.ahead().is_ahead(name, now_ms),
         needs_epoch: state.ahead().needs_epoch(name, now_ms),

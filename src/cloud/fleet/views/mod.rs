@@ -1,5 +1,6 @@
 //! Builds the API's responses and the gauges from the state. Nothing here writes to a topic.
 
+mod device_configs;
 mod documents;
 mod gateway;
 pub(crate) mod gateway_filter;
@@ -26,6 +27,7 @@ use super::state::reports::ReportedState;
 use super::state::rollout::{GatewayName, RolloutId};
 use super::topics::{ControlTopics, Replica, Trust};
 use tidegate_api::Page;
+use tidegate_api::device_configs::GatewayConfigsView;
 use tidegate_api::documents::DocumentPage;
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::rollouts::{RolloutLogView, RolloutView};
@@ -102,6 +104,16 @@ impl Views {
         let now_ms = self.replica.now_ms();
         self.replica
             .with(|state| state.is_known(&name).then(|| gateway_view(state, &name, now_ms, self.replica.present_ms)))
+    }
+
+    /// Returns a page of the gateways whose devices have configurations, or of just the gateway `only`.
+    pub fn device_configs(&self, only: Option<&str>, after: Option<&str>, limit: usize) -> Page<GatewayConfigsView> {
+        let now_ms = self.replica.now_ms();
+        self.replica.with(|state| {
+            let all = state.device_configs.gateways_after(after);
+            let gateways = all.filter(|gateway| only.is_none_or(|only| only == *gateway));
+            device_configs::page(state, gateways, limit, now_ms, self.replica.present_ms)
+        })
     }
 
     /// Returns the condition of each gateway that has joined, or `None` while this process does not get all reports.

@@ -280,6 +280,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
             return;
         }
+        if let Action::SetDeviceConfigs { replaces, set } = request.action {
+            self.device_configs.replace(replaces, set);
+            return;
+        }
         let Action::DeviceLists { owners, list } = &request.action else {
             let context = RequestContext {
                 edge: &self.edge,

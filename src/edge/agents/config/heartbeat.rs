@@ -7,6 +7,7 @@ use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_config::edge::Uplink;
 use tidegate_fleet::alerts::{AlertStatus, RulesVersion};
 use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
+use tidegate_fleet::device_configs::SetStatus;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{FetchProgress, LaneBacklog, LaneProgress, ModelStatus};
 
@@ -42,6 +43,8 @@ struct Condition {
     downloads: Vec<FetchProgress>,
     problems: Vec<String>,
     device_lists: BTreeMap<ListOwner, ListVersion>,
+    device_configs: Option<SetStatus>,
+    trial_waits: bool,
     /// Set only while the lane for episodes lags behind, because the cloud otherwise knows them already.
     undelivered_alerts: Option<AlertOutline>,
 }
@@ -80,8 +83,8 @@ impl Summary {
         let backlog = |lane: &LaneBacklog| {
             let is_up = links.get(&lane.name).is_some_and(|link| link.state == LinkState::Up);
             BacklogLevel {
-                waits_for_link: lane.events > 0 && !is_up,
-                doublings: (lane.events / BACKLOG_EVENTS_MIN).checked_ilog2(),
+                waits_for_link: lane.overdue_events() > 0 && !is_up,
+                doublings: (lane.overdue_events() / BACKLOG_EVENTS_MIN).checked_ilog2(),
             }
         };
         let condition = Condition {
@@ -91,6 +94,8 @@ impl Summary {
             lost_events: progress.iter().flat_map(|lane| &lane.losses).map(|loss| loss.events).sum(),
             problems: Vec::new(),
             device_lists: BTreeMap::new(),
+            device_configs: None,
+            trial_waits: false,
             undelivered_alerts: None,
             downloads: models.iter().filter_map(|model| model.fetching).collect(),
         };
@@ -110,6 +115,8 @@ impl Summary {
     pub fn with_health(mut self, health: &Health) -> Self {
         self.condition.problems = health.problems.iter().map(|problem| problem.summary.clone()).collect();
         self.condition.device_lists.clone_from(&health.device_lists);
+        self.condition.device_configs.clone_from(&health.device_configs);
+        self.condition.trial_waits = health.trial_waits;
         self.condition.undelivered_alerts = health.alerts.as_ref().map(AlertOutline::of).filter(|it| !it.is_delivered);
         self
     }
@@ -219,7 +226,7 @@ mod tests {
             gateway.now += CHECK_INTERVAL;
             change(*minute, &mut gateway);
             let links = [("a".to_owned(), LinkStatus { state: gateway.link, ..LinkStatus::default() })].into();
-            let backlog = LaneBacklog { name: "a".into(), events: gateway.backlog, bytes: 0 };
+            let backlog = LaneBacklog { name: "a".into(), events: gateway.backlog, bytes: 0, lingering: 0 };
             let losses = vec![LostEvents { first: 1, last: 9, events: gateway.lost, reason: "full".into() }];
             let progress = LaneProgress { lane: "a".into(), confirmed: gateway.confirmed, runs: Vec::new(), losses };
             let summary = Summary::new(&gateway.uplink, &links, &[backlog], &[progress], &[], true);

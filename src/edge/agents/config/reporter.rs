@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 use super::gateway::Reconfigurable;
 use super::heartbeat::{AlertStatusSchedule, CHECK_INTERVAL, Heartbeats, Summary};
 use crate::upgrade;
+use tidegate_commands::FleetConfigsChange;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::metrics::ConfigMetrics;
@@ -17,6 +18,7 @@ use tidegate_downlink::agent::status::RejectionStatus;
 use tidegate_downlink::link::{Link, ReportError};
 use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::alerts::AlertStatus;
+use tidegate_fleet::device_configs::SetStatus;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, ModelStatus, ReportBody, RunningConfig};
 
@@ -33,6 +35,9 @@ const WHOLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Time after a connect in which changes are looked for more often, because lanes and bridges are connecting too.
 const SETTLING_TIME: Duration = Duration::from_secs(20);
+
+/// Delay of the first report on a fetched configuration. It doubles with each, so many devices cost few heartbeats.
+const FETCH_DELAY_MIN: Duration = Duration::from_millis(500);
 
 /// Time limit for telling the cloud that the gateway is shutting down.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
@@ -89,6 +94,8 @@ pub struct HeartbeatFacts {
     /// The version of the trust bundle.
     pub bundle: Option<String>,
     pub alerts: AlertStatus,
+    pub device_configs: Option<SetStatus>,
+    pub trial_waits: bool,
 }
 
 pub struct SentReport {
@@ -112,6 +119,8 @@ pub struct Reporter {
     heartbeats: Heartbeats,
     known_progress: Option<KnownProgress>,
     alert_status: AlertStatusSchedule,
+    /// See [`FETCH_DELAY_MIN`].
+    fetch_delay: Duration,
     health: HealthFn,
     metrics: ConfigMetrics,
 }
@@ -144,6 +153,7 @@ impl Reporter {
             heartbeats: Heartbeats::default(),
             known_progress: None,
             alert_status: AlertStatusSchedule::default(),
+            fetch_delay: FETCH_DELAY_MIN,
             health,
             metrics,
         };
@@ -247,6 +257,23 @@ impl Reporter {
         self.request_presence();
     }
 
+    /// Schedules a heartbeat for new configurations of devices, or an earlier check for a fetched one.
+    pub fn follow_device_configs(&mut self, change: FleetConfigsChange) {
+        match change {
+            FleetConfigsChange::Set => {
+                self.fetch_delay = FETCH_DELAY_MIN;
+                self.request_presence();
+            }
+            FleetConfigsChange::Fetched => {
+                let soon = Instant::now() + self.fetch_delay;
+                if self.presence_due.is_some_and(|due| soon < due) {
+                    self.presence_due = Some(soon);
+                    self.fetch_delay = (self.fetch_delay * 2).min(CHECK_INTERVAL);
+                }
+            }
+        }
+    }
+
     /// Schedules the next check whether a heartbeat is due. `interval` replaces [`CHECK_INTERVAL`].
     pub fn schedule_presence(&mut self, interval: Option<Duration>) {
         let mut interval = interval.unwrap_or(CHECK_INTERVAL);
@@ -265,12 +292,13 @@ impl Reporter {
 
     /// Sends a heartbeat if one is due. A duplicate identity is reported in any case.
     pub fn send_heartbeat_if_due(&mut self, header: &ReportHeader, edge: &impl Reconfigurable, facts: HeartbeatFacts) {
-        let HeartbeatFacts { uptime, models, bundle, alerts } = facts;
+        let HeartbeatFacts { uptime, models, bundle, alerts, device_configs, trial_waits } = facts;
         let uplink = &edge.desired_config().uplink;
         let links = edge.links().snapshot();
         let lanes = edge.backlog();
         let summary = Summary::new(uplink, &links, &lanes, &edge.progress(), &models, self.link.has_signing_key());
-        let mut health = Health { bundle, alerts: Some(alerts), ..(self.health)() }.bounded();
+        let mut health =
+            Health { bundle, alerts: Some(alerts), device_configs, trial_waits, ..(self.health)() }.bounded();
         let now = Instant::now().into_std();
         if self.heartbeats.check(summary.with_health(&health), now) {
             // The cloud ignores unsigned reports.

@@ -123,7 +123,7 @@ impl Requests {
         }
     }
 
-    /// Carries out any request but one with device lists or alert rules. Slow work and the answer continue in the background.
+    /// Carries out any request but one that a heartbeat answers. Slow work and the answer continue in the background.
     pub async fn handle<G: Reconfigurable>(&self, request: GatewayRequest, context: RequestContext<'_, G>) {
         let GatewayRequest { id, action, by, .. } = request;
         let RequestContext { edge, local, store, source, header } = context;
@@ -203,6 +203,7 @@ impl Requests {
             Action::CommandState { device, id, wait_s } => {
                 self.command_state(device, id, Duration::from_secs(wait_s.into())).await
             }
+            Action::DeviceConfigs => serde_json::to_vec(&self.commands.fleet_configs().current()).map_err(Into::into),
             Action::CancelCommand { device, id } => self.cancel_command(device, id).await,
             _ => return None,
         };

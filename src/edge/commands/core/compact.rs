@@ -67,7 +67,14 @@ impl JournaledState for CommandQueue {
                     }
                     _ => None,
                 };
+                let fetched = match &record {
+                    CommandRecord::Config(c) if device.config_fetched => {
+                        Some(CommandRecord::ConfigFetched { device: c.device.clone(), version: c.version })
+                    }
+                    _ => None,
+                };
                 records.push(record);
+                records.extend(fetched);
                 records.extend(published);
                 records.extend(sender);
                 bytes += cost;

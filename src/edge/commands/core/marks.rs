@@ -1,4 +1,4 @@
-//! Keeps three marks beside the commands: what was published, who sent it, and which devices are read-only. [pure]
+//! Keeps marks beside the commands: what was published or fetched, who sent it, and which devices are read-only. [pure]
 //!
 //! - Publishing a command over MQTT again at every start would queue another copy for each offline session.
 //! - A device must not execute the commands of a former operator.
@@ -41,6 +41,19 @@ impl CommandQueue {
         entry.config.as_ref().filter(|config| config.version == version)?;
         let before = std::mem::replace(&mut entry.config_published, true);
         (!before).then(|| CommandRecord::ConfigPublished { device: device.clone(), version })
+    }
+
+    /// Returns whether the device has fetched its current configuration.
+    pub fn is_config_fetched(&self, device: &str) -> bool {
+        self.devices.get(device).is_some_and(|entry| entry.config_fetched)
+    }
+
+    /// Like [`Self::mark_config_published`], for a version that the device has fetched.
+    pub fn mark_config_fetched(&mut self, device: &Arc<str>, version: u64) -> Option<CommandRecord> {
+        let entry = self.devices.get_mut(device)?;
+        entry.config.as_ref().filter(|config| config.version == version)?;
+        let before = std::mem::replace(&mut entry.config_fetched, true);
+        (!before).then(|| CommandRecord::ConfigFetched { device: device.clone(), version })
     }
 
     /// Records the sender of a waiting command. Returns `None` if the command is not waiting.

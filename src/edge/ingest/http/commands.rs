@@ -330,6 +330,7 @@ fn rejection(e: &CommandError) -> Rejection {
         | CommandError::NotDurable(_)
         | CommandError::NotStored(EventStoreError::Disk(_)) => RejectionKind::DiskFailed,
         CommandError::Unknown { .. } => RejectionKind::NotFound,
+        CommandError::SetByCenter { .. } => RejectionKind::Forbidden,
         CommandError::Changed { .. } => RejectionKind::PreconditionFailed,
     };
     Rejection::new(kind, e.to_string())

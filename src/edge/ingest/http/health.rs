@@ -203,10 +203,9 @@ pub fn check(gateway: &HttpContext) -> Health {
         certificate_expiry_s: certificates.iter().map(|(_, expires_s)| *expires_s).min(),
         restarts: vitals.restarts,
         is_open: gateway.authenticator.status().mode == "open",
-        // The config agent knows which one it has applied.
-        bundle: None,
-        alerts: None,
         device_lists: lists.collect(),
+        // The config agent adds the rest.
+        ..Health::default()
     }
 }
 

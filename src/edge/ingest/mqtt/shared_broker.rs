@@ -91,6 +91,8 @@ pub struct ConnectionEffects {
     pub denied: Vec<DeniedOperation>,
     /// Messages of this connection that were dropped because of their topic.
     pub refused: Vec<RefusedPublish>,
+    /// Devices' configurations that the client has received.
+    pub received_configs: Vec<Arc<AppMessage>>,
     /// Reason strings for negative acknowledgments, by packet ID.
     pub reason_strings: Vec<(PacketId, &'static str)>,
     /// Size in bytes of the next outgoing message, if it did not fit into the connection's output buffer.
@@ -277,13 +279,8 @@ impl SharedBroker {
     ) -> (T, ConnectionEffects) {
         let mut state = self.lock();
         let now = self.0.session_store.now();
-        let mut guard = BrokerGuard {
-            broker: &mut state.broker,
-            now,
-            connection,
-            effects: BrokerEffects::default(),
-            connects: false,
-        };
+        let effects = BrokerEffects::default();
+        let mut guard = BrokerGuard { broker: &mut state.broker, now, connection, effects, connects: false };
         let result = work(&mut guard);
         let BrokerGuard { effects: all, connects, .. } = guard;
         let BrokerEffects {
@@ -301,6 +298,7 @@ impl SharedBroker {
             needed_bytes,
             poll_later,
             close,
+            received_configs,
         } = all;
         let mut effects = ConnectionEffects {
             replies,
@@ -310,6 +308,7 @@ impl SharedBroker {
             reason_strings,
             needed_bytes,
             poll_later,
+            received_configs,
             ..ConnectionEffects::default()
         };
         effects.unanswered = state.broker.unanswered(connection);

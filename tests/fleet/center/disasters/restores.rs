@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::{BackedUpSite, QUICK_RETURN};
 use crate::cloud::history::now_ms;
+use crate::fleet::center::device_configs::fetch;
 use crate::support::gateway::Gateway;
 use crate::support::running_time::RunningTime;
 
@@ -162,4 +163,24 @@ fn finished_erasure_covers_a_fast_clock_and_survives_a_restore() {
     plant.restore();
     plant.site.server.wait_delivered(1);
     assert_eq!(plant.site.ok("export --device meter --from 1h --to 2100-01-01 --format ndjson"), "");
+}
+
+#[test]
+fn restored_server_keeps_its_operators_and_recovers_device_configurations_from_the_gateway() {
+    let mut plant = BackedUpSite::start(1);
+    let token = plant.site.ok("operators add anna");
+    plant.site.ok("devices config set a b --gateway gw-0 --data 1");
+    plant.site.wait_config_states("gw-0", &["waits-for-device"; 2]);
+    plant.lose_server_with(|plant| {
+        plant.site.ok("devices config set a c --gateway gw-0 --data 2");
+        plant.site.wait_config_states("gw-0", &["waits-for-device"; 3]);
+        plant.site.gateways[0].stop();
+    });
+    let site = &mut plant.site;
+    site.ok("devices config set b --gateway gw-0 --data 3");
+    site.ok(&format!("gateways list --token-file {}", site.file("anna.token", token)));
+    site.gateways[0].start_again();
+    site.wait_config_states("gw-0", &["waits-for-device"; 3]);
+    assert_eq!(["a", "b", "c"].map(|device| fetch(&site.gateways[0], device).unwrap()), ["2", "3", "2"]);
+    assert_eq!(site.ok("devices config show c"), "2\n");
 }

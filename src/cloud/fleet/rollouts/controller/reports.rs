@@ -98,6 +98,7 @@ impl ReportProcessor {
             let Some(reported) = state.fleet.get(&gateway) else { continue };
             state.lists_to_check.insert(gateway.clone());
             state.rules_to_check.insert(gateway.clone());
+            state.configs_to_check.insert(gateway.clone());
             verdicts.extend(document_verdicts(state, &gateway, reported));
             verdicts.extend(self.model_verdicts(state, &gateway, reported));
             let has_right_layers = self.follow_layers(state, &gateway, reported, &mut missing);

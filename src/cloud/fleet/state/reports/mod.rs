@@ -334,7 +334,7 @@ impl ReportedState {
     }
 
     pub fn has_backlog(&self) -> bool {
-        self.lanes.iter().any(|lane| lane.events >= BACKLOG_MIN)
+        self.lanes.iter().any(|lane| lane.overdue_events() >= BACKLOG_MIN)
     }
 
     fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {

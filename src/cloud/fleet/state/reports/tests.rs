@@ -91,7 +91,8 @@ fn gateway_is_present_until_its_report_timeout_expires() {
 #[test]
 fn fleet_memory_is_bounded_without_forgetting_a_gateway() {
     let mut fleet = Fleet::default();
-    let lane = |n: usize| LaneBacklog { name: format!("{n}{}", "\n".repeat(60_000)), events: 1, bytes: 1 };
+    let lane =
+        |n: usize| LaneBacklog { name: format!("{n}{}", "\n".repeat(60_000)), events: 1, bytes: 1, lingering: 0 };
     let ghost = |n: usize, lanes: usize| {
         let what = ReportBody::Present {
             uptime_s: 1,

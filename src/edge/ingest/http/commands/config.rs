@@ -28,8 +28,15 @@ pub async fn get(shared: &ServerState, who: &Identity, device: &str, head: &Part
     let wait = parse_wait(shared, wait.as_deref())?;
     let commands = &shared.gateway.commands;
     let known = &tags(&head.headers, IF_NONE_MATCH);
+    let is_device = who.is_anonymous() || who.stands_for(device);
     let found = long_poll(shared, who, device, wait, || async move {
-        Ok(commands.config(device).await?.filter(|config| !matches_any_tag(config, known)))
+        let Some(config) = commands.config(device).await? else { return Ok(None) };
+        let is_known = matches_any_tag(&config, known);
+        // The device gets the configuration now, or has named its tag.
+        if is_device && (!is_known || known.contains(&config.tag())) {
+            commands.note_fetch(device, &config.payload);
+        }
+        Ok((!is_known).then_some(config))
     });
     if let Some(config) = found.await? {
         let content_type = config.content_type.as_deref().unwrap_or(CONTENT_TYPE_DEFAULT);

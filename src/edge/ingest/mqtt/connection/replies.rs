@@ -7,6 +7,7 @@ use crate::ingest::mqtt::event_forwarder::{ForwardError as Refusal, ForwardError
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use tidegate_identity::{Authenticator, DeniedAction, Identity};
+use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{DeniedOperation, RefusedPublish, StoreFailure};
 use tidegate_mqtt::packet::{Packet, PacketId, QoS, ReasonCode, Version};
 
@@ -43,6 +44,7 @@ impl Connection {
             mut replies,
             denied,
             refused,
+            received_configs,
             reason_strings,
             needed_bytes: _,
             poll_later: _,
@@ -58,6 +60,7 @@ impl Connection {
         self.may_have_output |= wake;
         audit_denied(&self.shared.authenticator, &self.identity, &denied);
         refused.iter().for_each(|message| self.count_refused_topic(message));
+        received_configs.iter().for_each(|message| self.note_fetch(message));
         if let Some(e) = journal_error {
             // Close without replying, so that the client retries the request.
             return self.end(ReasonCode::IMPLEMENTATION_SPECIFIC, &e.to_string());
@@ -88,6 +91,15 @@ impl Connection {
         if let Some((reason, why)) = close {
             audit_closed(&self.shared.authenticator, &self.identity, self.origin.client(), why);
             self.end(reason, why);
+        }
+    }
+
+    /// Counts a configuration as fetched if this client is its device. A dashboard that subscribes to `#` is not.
+    fn note_fetch(&self, message: &AppMessage) {
+        let commands = &self.shared.commands;
+        let Some(device) = commands.config_topic(&message.topic) else { return };
+        if self.identity.stands_for(device) || self.identity.is_anonymous() && self.handle.subscribes_by_name(device) {
+            commands.note_fetch(device, &message.payload);
         }
     }
 

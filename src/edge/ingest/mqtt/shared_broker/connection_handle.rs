@@ -63,6 +63,12 @@ impl ConnectionHandle {
         self.signal.caught_up();
     }
 
+    /// Returns whether one of the client's filters has `level`, and not just a wildcard in its place.
+    pub fn subscribes_by_name(&self, level: &str) -> bool {
+        let state = self.broker.lock();
+        state.broker.filters(self.connection).any(|filter| filter.split('/').any(|part| part == level))
+    }
+
     /// Returns the signal through which other tasks notify this connection.
     pub fn signal(&self) -> &Signal {
         &self.signal
@@ -149,6 +155,7 @@ impl BrokerGuard<'_> {
             refused,
             withheld,
             notices,
+            received_configs,
             reason_strings,
             needed_bytes,
             poll_later,
@@ -164,6 +171,7 @@ impl BrokerGuard<'_> {
         append(&mut self.effects.refused, refused);
         append(&mut self.effects.withheld, withheld);
         append(&mut self.effects.notices, notices);
+        append(&mut self.effects.received_configs, received_configs);
         append(&mut self.effects.reason_strings, reason_strings);
         self.effects.poll_later |= poll_later;
         self.effects.needed_bytes = self.effects.needed_bytes.or(needed_bytes);

@@ -1,0 +1,64 @@
+//! Appends changes of the devices' configurations to the descriptions topic, and applies those that are read.
+
+use std::sync::Arc;
+
+use super::descriptions::BY;
+use super::error::{AppendError, RequestError};
+use super::progress::Topic;
+use super::replica::Replica;
+use crate::fleet::state::device_configs::{ConfigsChange, ConfigsError, ConfigsRecord};
+use crate::fleet::state::rollout::GatewayName;
+use crate::topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
+
+/// The key of these messages in the descriptions topic.
+pub(super) const KEY: &str = "device-configs";
+
+pub struct DeviceConfigsTopic {
+    replica: Arc<Replica>,
+    writer: ReadBackWriter<Result<usize, ConfigsError>>,
+}
+
+impl DeviceConfigsTopic {
+    pub(super) fn new(replica: Arc<Replica>, writer: Writer) -> Self {
+        Self { replica, writer: ReadBackWriter::new(writer) }
+    }
+
+    /// Appends `change` unless it has no effect, and waits until this process has read it back. Returns the number of
+    /// devices that it has changed.
+    pub async fn change(&self, change: ConfigsChange, by: &str) -> Result<usize, RequestError> {
+        self.replica.require_read(Topic::Descriptions)?;
+        let record = ConfigsRecord { by: by.to_owned(), at_ms: self.replica.clock.unix_ms(), change };
+        // The topic must also tell of a recovery that changes nothing.
+        if !matches!(record.change, ConfigsChange::Recover { .. }) {
+            let effect = self.replica.with(|state| state.device_configs.effect_of(&record));
+            if effect.map_err(RequestError::invalid)?.changed == 0 {
+                return Ok(0);
+            }
+        }
+        let payload = serde_json::to_vec(&record).map_err(RequestError::invalid)?.into();
+        let message = OutgoingMessage { key: KEY.to_owned(), properties: vec![(BY, record.by)], payload };
+        self.writer.write(message, AppendError::NotReadBack).await?.map_err(RequestError::invalid)
+    }
+
+    /// Like [`Self::change`], for a change that matters only if `gateway` has configurations. Returns a warning if it
+    /// fails.
+    pub async fn follow_gateway(&self, gateway: &GatewayName, change: ConfigsChange, by: &str) -> Option<String> {
+        if self.replica.with(|state| state.device_configs.of(gateway.as_str()).devices.is_empty()) {
+            return None;
+        }
+        let error = self.change(change, by).await.err()?;
+        Some(format!("the configurations of its devices are still listed only for {gateway}: {error}"))
+    }
+
+    pub(super) fn apply(&self, entry: &Entry) {
+        let Ok(record) = serde_json::from_slice::<ConfigsRecord>(entry.payload.as_deref().unwrap_or_default()) else {
+            return tracing::warn!("skipping an invalid change of device configurations in the descriptions topic");
+        };
+        let state = &mut self.replica.lock().state;
+        let applied = state.device_configs.apply(&record);
+        let changed = applied.iter().flat_map(|(gateways, _)| gateways);
+        let recovered = if let ConfigsChange::Recover { gateway, .. } = &record.change { Some(gateway) } else { None };
+        state.configs_to_check.extend(changed.chain(recovered).map(|gateway| GatewayName::from(gateway.as_str())));
+        self.writer.notify(entry, applied.map(|(_, changed)| changed));
+    }
+}
