@@ -26,6 +26,8 @@ jobs:
             run: for variant in "" --inference --full; do deploy/check-static.sh $variant armv7; done
           - name: systemd in a virtual machine
             run: deploy/demo.sh --exit; deploy/check-systemd.sh target/debug/tidegate
+          - name: Spreadsheets in LibreOffice
+            run: deploy/demo.sh --exit; tests/clients/libreoffice.sh
           - name: Anomaly example
             run: deploy/examples/anomaly/run.sh --quick
           - name: End-to-end tests on Pulsar

@@ -324,8 +324,8 @@ impl SinkStarter<'_> {
 }
 
 fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {
-    let Sink::Files(sink) = sink else { return Ok(()) };
-    files::create_dir_durable(&sink.dir).map_err(|source| StartError::Directory { dir: sink.dir.clone(), source })
+    let Some(dir) = sink.dir() else { return Ok(()) };
+    files::create_dir_durable(dir).map_err(|source| StartError::Directory { dir: dir.to_owned(), source })
 }
 
 /// Returns the settings for exporting traces. The process is identified by host and API `port`, like a Prometheus

@@ -64,6 +64,7 @@ pub fn cloud() -> String {
     keys::<cloud::FilesSink>(&mut out, Header::Array, &cloud::sinks::files_keys());
     keys::<cloud::PostgresSink>(&mut out, Header::ArrayInComment, &cloud::sinks::postgres_keys());
     keys::<cloud::ClickHouseSink>(&mut out, Header::ArrayInComment, &cloud::sinks::clickhouse_keys());
+    keys::<cloud::MqttSink>(&mut out, Header::ArrayInComment, &cloud::sinks::mqtt_keys());
     section::<History>(&mut out, Header::Table);
     section::<cloud::Backup>(&mut out, Header::Table);
     section::<cloud::Control>(&mut out, Header::Table);

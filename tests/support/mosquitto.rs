@@ -1,8 +1,9 @@
 //! Runs a real mosquitto with its own port and directory until dropped.
 //!
-//! mosquitto persists only periodically and never syncs, so kill -9 leaves stale state. Tests therefore stop it with
-//! SIGTERM, which saves everything, and only kill Tidegate.
+//! mosquitto persists only periodically and never syncs, so kill -9 leaves stale state. Tests that need its state
+//! therefore stop it with SIGTERM, which saves everything.
 
+use std::fs::File;
 use std::io::Write;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -10,10 +11,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::ports::free_port;
-use super::process::output_file;
 
 /// Timeout for a start, a stop or a publisher.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+const LOG: &str = "mosquitto.log";
 
 /// A mosquitto broker that keeps its data across restarts.
 pub struct Mosquitto {
@@ -72,7 +74,7 @@ impl Mosquitto {
     /// Starts it (again) and waits until it listens.
     pub fn restart(&mut self) {
         assert!(self.child.is_none(), "mosquitto still runs");
-        let log = output_file(&self.dir.path().join(format!("mosquitto-{}.log", free_port())));
+        let log = File::options().create(true).append(true).open(self.dir.path().join(LOG)).unwrap();
         let child = Command::new(program())
             .arg("-c")
             .arg(self.dir.path().join("mosquitto.conf"))
@@ -102,6 +104,13 @@ impl Mosquitto {
         }
     }
 
+    pub fn kill9(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
     /// Pauses (SIGSTOP) or resumes the process. Its connections stay open but silent.
     pub fn freeze(&self, frozen: bool) {
         let Some(child) = &self.child else { return };
@@ -111,9 +120,13 @@ impl Mosquitto {
 
     /// Returns the logs of all runs.
     pub fn log(&self) -> String {
-        let files = std::fs::read_dir(self.dir.path()).unwrap().flatten();
-        let logs = files.filter(|f| f.path().extension().is_some_and(|e| e == "log"));
-        logs.map(|f| std::fs::read_to_string(f.path()).unwrap_or_default()).collect()
+        String::from_utf8_lossy(&std::fs::read(self.dir.path().join(LOG)).unwrap()).into_owned()
+    }
+
+    /// Returns the topics of the messages that all runs have accepted, in their order.
+    pub fn received_topics(&self) -> Vec<String> {
+        let topic = |line: &str| Some(line.split_once("Received PUBLISH")?.1.split('\'').nth(1)?.to_owned());
+        self.log().lines().filter_map(topic).collect()
     }
 
     /// Runs `mosquitto_pub` against this broker and asserts success, so QoS 1 and 2 messages have been accepted.
@@ -142,9 +155,6 @@ pub fn publish(port: u16, arguments: &[&str], lines: &str) {
 
 impl Drop for Mosquitto {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.kill9();
     }
 }

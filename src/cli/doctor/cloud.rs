@@ -20,10 +20,10 @@ use tidegate_api::history::DevicePage;
 use tidegate_api::status::{BackupStatus, Health, HealthStatus, Prediction, PredictionSubject, Status};
 use tidegate_api::{List, ProblemDocument};
 use tidegate_cloud::store::forecast::Forecast;
-use tidegate_cloud::store::sinks::{clickhouse, postgres};
+use tidegate_cloud::store::sinks::{clickhouse, mqtt, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{PostgresSink, Sink};
+use tidegate_config::cloud::{MqttSink, PostgresSink, Sink};
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
@@ -72,6 +72,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
             Check::blocking("disk", move || disk::check(&store))
         }
         Sink::Postgres(table) => database(table.clone()),
+        Sink::Mqtt(sink) => mqtt_broker(sink.clone(), clock.clone()),
         Sink::ClickHouse(table) => {
             let table = table.clone();
             Check::blocking("database", move || database_findings(&table.url.to_string(), clickhouse::check(&table)))
@@ -227,6 +228,20 @@ fn database_findings<E: std::error::Error>(url: &str, result: Result<(), E>) -> 
     }]
 }
 
+fn mqtt_broker(sink: MqttSink, clock: Clock) -> Check {
+    Check::new("sink", async move {
+        let why = "events are not published, and wait meanwhile";
+        let mut findings = vec![match mqtt::check(&sink).await {
+            Ok(()) => Finding::ok("sink", format!("{} is reachable, and gets each event at least once", sink.url)),
+            Err(error) => Finding::from_error("sink", &error, why, "check the url of the [[sink]]"),
+        }];
+        for (key, file) in [("sink.ca_file", &sink.ca_file), ("sink.certificate_file", &sink.certificate_file)] {
+            findings.extend(file.iter().flat_map(|file| certificates::certificate(key, file, &clock)));
+        }
+        findings
+    })
+}
+
 fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
     let pulsar = &config.pulsar;
     let credentials = Credentials::from(pulsar);
@@ -292,8 +307,13 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
         Sink::Postgres(table) => ConfiguredFile::of("sink.password_file", table.password_file.as_ref(), true),
         Sink::ClickHouse(table) => ConfiguredFile::of("sink.password_file", table.password_file.as_ref(), true),
         Sink::Files(files) => ConfiguredFile::of("sink.secret_key_file", files.secret_key_file.as_ref(), true),
+        Sink::Mqtt(mqtt) => ConfiguredFile::of("sink.password_file", mqtt.password_file.as_ref(), true),
     });
-    named.into_iter().flatten().chain(tables).collect()
+    let keys = config.sinks.iter().filter_map(|sink| match sink {
+        Sink::Mqtt(mqtt) => ConfiguredFile::of("sink.key_file", mqtt.key_file.as_ref(), true),
+        _ => None,
+    });
+    named.into_iter().flatten().chain(tables).chain(keys).collect()
 }
 
 /// Reports the topics that a client has locked. If the admin API fails, [`provisioned`] reports why.

@@ -217,6 +217,7 @@ fn cloud_summary(config: &CloudConfig) -> String {
         Sink::Files(files) => format!("files in {}", files.dir.display()),
         Sink::Postgres(table) => format!("PostgreSQL table {}", table.table),
         Sink::ClickHouse(table) => format!("ClickHouse table {}", table.table),
+        Sink::Mqtt(mqtt) => format!("the MQTT broker {}", mqtt.url),
     };
     let sinks: Vec<String> = config.sinks.iter().map(place).collect();
     format!(

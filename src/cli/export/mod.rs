@@ -1,10 +1,16 @@
-//! `tidegate export`: writes stored events to a file, as CSV, Parquet or NDJSON.
+//! `tidegate export`: writes stored events to a file, as CSV, a spreadsheet, Parquet or NDJSON.
 
 #[cfg(feature = "cloud")]
+mod readings;
+#[cfg(feature = "cloud")]
+mod spreadsheet;
+#[cfg(feature = "cloud")]
 mod steps;
+#[cfg(feature = "cloud")]
+mod zone;
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, IsTerminal as _, Write};
+use std::io::{self, BufReader, IsTerminal as _, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -15,6 +21,7 @@ use crate::shared::error::CliError;
 use crate::shared::terminal::{data_output, print_error};
 use crate::shared::text::pluralize;
 use tidegate_api::exports::Progress;
+use tidegate_common::event::Timestamp;
 use tidegate_config::units::parse_duration;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,23 +29,25 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const BUFFER_BYTES: usize = 128 << 10;
 
 pub const AFTER: &str = "\
-Events are selected by their own time. CSV and Parquet have one row per value, with the columns time (in UTC), gateway,
-device, series, value, text, unit and time_quality. NDJSON has the whole events.
+Events are selected by their own time. A spreadsheet (.xlsx) has local times, and one column per series. CSV and Parquet
+have one row per value, with the columns time (in UTC), gateway, device, series, value, text, unit and time_quality.
+NDJSON has the whole events.
 
+  tidegate export --device 'freezer-*' --from 30d --step 1h --out freezers.xlsx
   tidegate export --device press-7 --from 24h --out press.csv
   tidegate export --series pressure --from 2026-12-22 --to 2026-12-22 --out tuesday.csv
   tidegate export --from 30d --where '$.temperature>=70' --out hot.parquet
   tidegate export --device meter --step 1d --time-zone Europe/Berlin
   tidegate export --from 1h --format ndjson | jq .data
 
-Dates and times without a zone are in this machine's, and --to DATE includes that day. The console's page Devices has
-the names of the series.
+Dates and times without a zone are in that of --time-zone, and --to DATE includes that day. The console's page Devices
+has the names of the series.
 
 Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable, or the export broke off.";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct ExportArgs {
-    /// Only this device
+    /// Only these devices, such as press-7 or 'freezer-*'
     #[arg(long)]
     device: Option<String>,
     /// Only these series, such as pressure or 'motor.*'
@@ -50,12 +59,12 @@ pub struct ExportArgs {
     /// End, in the same forms [default: the newest event]
     #[arg(long, value_name = "TIME", value_parser = Bound::end)]
     to: Option<Bound>,
-    /// One CSV row per series and step, such as 15min, 1h or 1d, with minimum, mean, maximum and a counter's increase
+    /// Steps in place of single readings, such as 15min, 1h or 1d, with minimum, mean, maximum and a counter's increase
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    #[arg(requires = "device", conflicts_with_all = ["ty", "conditions"])]
+    #[arg(conflicts_with_all = ["ty", "conditions"])]
     step: Option<Duration>,
-    /// With --step: time zone of the steps, and of --from and --to, such as Europe/Berlin [default: this machine's]
-    #[arg(long, value_name = "ZONE", requires = "step")]
+    /// Time zone of --from, --to, steps and spreadsheets, such as Europe/Berlin [default: this machine's]
+    #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
     /// Only events from this gateway
     #[arg(long)]
@@ -76,22 +85,66 @@ pub struct ExportArgs {
     at: CloudArgs,
 }
 
-const FORMATS: [&str; 3] = ["csv", "parquet", "ndjson"];
+const FORMATS: [&str; 4] = ["csv", "xlsx", "parquet", "ndjson"];
+
+/// An end that is not set is open.
+#[derive(Clone, Copy)]
+struct TimeRange {
+    from: Option<Timestamp>,
+    to: Option<Timestamp>,
+}
 
 pub fn run(args: &ExportArgs) -> Result<(), CliError> {
     let format = args.format.as_deref().map_or_else(|| format_of(args.out.as_deref()), Ok)?;
-    if let Some(step) = args.step {
-        if format != "csv" {
-            return Err(CliError::usage(format!("--step cannot write {format}; use csv")));
-        }
-        return export_steps(args, step);
+    if matches!(format, "parquet" | "xlsx") && args.out.is_none() && io::stdout().is_terminal() {
+        return Err(CliError::usage(format!("{format} is not text; pass --out FILE")));
     }
-    if format == "parquet" && args.out.is_none() && io::stdout().is_terminal() {
-        return Err(CliError::usage("Parquet is not text; pass --out FILE"));
+    if format == "xlsx" || args.step.is_some() || args.time_zone.is_some() {
+        return run_in_zone(args, format);
     }
-    let in_rfc_3339 = |bound: Bound| bound.in_local_zone().map(|time| time.to_string()).map_err(CliError::usage);
-    let from = args.from.map(in_rfc_3339).transpose()?;
-    let to = args.to.map(in_rfc_3339).transpose()?;
+    copy_to_output(args, format, args.range(|bound| bound.in_local_zone().map_err(CliError::usage))?)
+}
+
+#[cfg(feature = "cloud")]
+fn run_in_zone(args: &ExportArgs, format: &str) -> Result<(), CliError> {
+    let zone = zone::Zone::named(args.time_zone.as_deref())?;
+    let range = args.range(|bound| zone.resolve(bound))?;
+    match args.step {
+        Some(step) => steps::run(args, format, tidegate_common::sys::duration::signed_millis(step), range, &zone),
+        None if format == "xlsx" => readings::run(args, range, &zone),
+        None => copy_to_output(args, format, range),
+    }
+}
+
+/// The time zones and the libraries would make the program for gateways larger.
+#[cfg(not(feature = "cloud"))]
+fn run_in_zone(_args: &ExportArgs, _format: &str) -> Result<(), CliError> {
+    Err(CliError::usage("the program for gateways lacks xlsx, --step and --time-zone; use the full program"))
+}
+
+impl ExportArgs {
+    fn range(&self, resolve: impl Fn(Bound) -> Result<Timestamp, CliError>) -> Result<TimeRange, CliError> {
+        Ok(TimeRange { from: self.from.map(&resolve).transpose()?, to: self.to.map(&resolve).transpose()? })
+    }
+}
+
+fn copy_to_output(args: &ExportArgs, format: &str, range: TimeRange) -> Result<(), CliError> {
+    let copy = |bytes: &mut dyn Read| save(args.out.as_deref(), |out| io::copy(bytes, out).map(drop));
+    if let Some(rows) = download(args, format, range, copy)? {
+        print_rows(args, rows);
+    }
+    Ok(())
+}
+
+/// Passes the cloud's export to `store`, and prints its progress. Returns the number of rows, if the cloud tells it.
+fn download(
+    args: &ExportArgs,
+    format: &str,
+    range: TimeRange,
+    store: impl FnOnce(&mut dyn Read) -> io::Result<()> + Send,
+) -> Result<Option<u64>, CliError> {
+    let from = range.from.map(|time| time.to_string());
+    let to = range.to.map(|time| time.to_string());
     let named = [
         ("device", &args.device),
         ("series", &args.series),
@@ -111,7 +164,7 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
         let (running, ended) = mpsc::channel::<()>();
         let copy = scope.spawn(move || {
             let _running = running;
-            save(args.out.as_deref(), |out| io::copy(&mut bytes, out).map(drop))
+            store(&mut bytes)
         });
         while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             progress(&cloud, &location).iter().for_each(print_progress);
@@ -121,7 +174,7 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
     let end = progress(&cloud, &location);
     match copied {
         // The reader closed the pipe (`| head`).
-        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(None),
         Err(e) if is_local(&e) => return Err(CliError::usage(e)),
         Err(e) => {
             let reason = end.and_then(|end| end.error).unwrap_or_else(|| e.to_string());
@@ -129,48 +182,40 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
         }
         Ok(()) => {}
     }
-    let Some(end) = end else { return Ok(()) };
+    let Some(end) = end else { return Ok(None) };
     if let Some(note) = &end.note {
         print_error(&format!("tidegate: warning: {note}\n"));
     }
-    if end.rows == 0 {
+    Ok(Some(end.rows))
+}
+
+fn print_rows(args: &ExportArgs, rows: u64) {
+    if rows == 0 {
         print_error(
             "tidegate: nothing matches; check the time range, the names in the console, the paths in its events, and \
              whether a limit of the sink has deleted them\n",
         );
     } else if let Some(out) = &args.out {
-        print_error(&format!("wrote {} to {}\n", pluralize(end.rows as usize, "row"), out.display()));
+        print_error(&format!("wrote {} to {}\n", pluralize(rows as usize, "row"), out.display()));
     }
-    Ok(())
-}
-
-#[cfg(feature = "cloud")]
-fn export_steps(args: &ExportArgs, step: Duration) -> Result<(), CliError> {
-    steps::run(args, step)
-}
-
-/// The time zones would make the program for gateways larger.
-#[cfg(not(feature = "cloud"))]
-fn export_steps(args: &ExportArgs, _step: Duration) -> Result<(), CliError> {
-    let option = if args.time_zone.is_some() { "--time-zone" } else { "--step" };
-    Err(CliError::usage(format!("the program for gateways has no time zones for {option}; use the full program")))
 }
 
 fn format_of(out: Option<&Path>) -> Result<&'static str, CliError> {
     match out.and_then(Path::extension).map(|end| end.to_string_lossy().to_lowercase()).as_deref() {
         None | Some("csv") => Ok("csv"),
+        Some("xlsx") => Ok("xlsx"),
         Some("parquet") => Ok("parquet"),
         Some("ndjson" | "jsonl") => Ok("ndjson"),
         Some(other) => Err(CliError::usage(format!(
-            "cannot write .{other} files; use .csv, which spreadsheets open, .parquet or .ndjson, or pass --format"
+            "cannot write .{other} files; use .xlsx, .csv, .parquet or .ndjson, or pass --format"
         ))),
     }
 }
 
 /// Returns whether `error` is about the output file. The cloud then only sees a client that has gone.
 fn is_local(error: &io::Error) -> bool {
-    use io::ErrorKind::{IsADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem, StorageFull};
-    matches!(error.kind(), NotFound | PermissionDenied | StorageFull | ReadOnlyFilesystem | IsADirectory)
+    use io::ErrorKind::{FileTooLarge, IsADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem, StorageFull};
+    matches!(error.kind(), NotFound | PermissionDenied | StorageFull | ReadOnlyFilesystem | IsADirectory | FileTooLarge)
 }
 
 fn save(out: Option<&Path>, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {

@@ -1,25 +1,22 @@
-//! `tidegate export --step`: writes one CSV row per series and step, from the cloud's history.
+//! `tidegate export --step`: writes the steps of each series from the cloud's history, as CSV or as a spreadsheet.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::ops::Range;
-use std::time::Duration;
 
-use jiff::civil::{Date, DateTime};
-use jiff::tz::TimeZone;
-use jiff::{ToSpan as _, ZonedDateTime};
+use rusqlite::types::Value;
 
-use super::{ExportArgs, save};
-use crate::shared::args::Bound;
+use super::spreadsheet::{Cell, Column, Sheet, Spreadsheet};
+use super::zone::Zone;
+use super::{ExportArgs, TimeRange, save};
 use crate::shared::cloud_client::{CloudClient, encode};
-use crate::shared::devices::gateway_of;
 use crate::shared::error::CliError;
 use crate::shared::terminal::print_error;
 use crate::shared::text::pluralize;
 use tidegate_api::exports::spreadsheet_text;
-use tidegate_api::history::{Chart, SeriesView};
+use tidegate_api::history::{Chart, DevicePage, SeriesView};
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::pattern::matches;
-use tidegate_common::sys::duration::signed_millis;
 
 const COLUMNS: [&str; 12] = [
     "start",
@@ -45,26 +42,48 @@ const DIGITS: i32 = 13;
 
 struct StepExport<'a> {
     cloud: CloudClient,
-    gateway: String,
-    device: &'a str,
+    devices: BTreeSet<Device>,
     /// The pattern that selects the series.
     series: &'a str,
     step_ms: i64,
-    zone_name: String,
-    zone: TimeZone,
+    zone: &'a Zone,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Device {
+    gateway: String,
+    name: String,
+}
+
+/// One step of one series. Its numbers are rounded.
+struct Step {
+    start_ms: i64,
+    min: f64,
+    mean: f64,
+    max: f64,
+    count: i64,
+    increase: Option<f64>,
+    is_approximate: bool,
+    has_uncertain_time: bool,
 }
 
 #[derive(Default)]
 struct Totals {
     rows: usize,
-    approximate_rows: usize,
+    approximate_steps: usize,
 }
 
-pub fn run(args: &ExportArgs, step: Duration) -> Result<(), CliError> {
-    let export = StepExport::new(args, signed_millis(step))?;
-    let range_ms = export.choose_range(args)?;
+pub fn run(args: &ExportArgs, format: &str, step_ms: i64, range: TimeRange, zone: &Zone) -> Result<(), CliError> {
+    if !matches!(format, "csv" | "xlsx") {
+        return Err(CliError::usage(format!("--step cannot write {format}; use xlsx or csv")));
+    }
+    let export = StepExport::new(args, step_ms, zone)?;
+    let range_ms = export.choose_range(range)?;
     let mut totals = Totals::default();
-    if let Err(error) = save(args.out.as_deref(), |out| export.write(&range_ms, out, &mut totals)) {
+    if format == "xlsx" {
+        let spreadsheet = export.to_spreadsheet(&range_ms, &mut totals)?;
+        totals.rows = spreadsheet.save(args.out.as_deref()).map_err(CliError::usage)? as usize;
+    } else if let Err(error) = save(args.out.as_deref(), |out| export.write_csv(&range_ms, out, &mut totals)) {
         return match error.downcast::<CliError>() {
             Ok(error) => Err(error),
             // The reader closed the pipe (`| head`).
@@ -72,11 +91,11 @@ pub fn run(args: &ExportArgs, step: Duration) -> Result<(), CliError> {
             Err(error) => Err(CliError::usage(error)),
         };
     }
-    if totals.approximate_rows > 0 {
+    if totals.approximate_steps > 0 {
         print_error(&format!(
-            "tidegate: warning: the column approximate marks {}, whose events are too many to read or no longer \
+            "tidegate: warning: the file marks {} as approximate, whose events are too many to read or no longer \
              stored; a longer step may be exact\n",
-            pluralize(totals.approximate_rows, "row")
+            pluralize(totals.approximate_steps, "step")
         ));
     }
     if totals.rows == 0 {
@@ -88,94 +107,121 @@ pub fn run(args: &ExportArgs, step: Duration) -> Result<(), CliError> {
 }
 
 impl<'a> StepExport<'a> {
-    fn new(args: &'a ExportArgs, step_ms: i64) -> Result<Self, CliError> {
+    fn new(args: &'a ExportArgs, step_ms: i64, zone: &'a Zone) -> Result<Self, CliError> {
         if !(MINUTE_MS..=STEP_MS_MAX).contains(&step_ms) || (DAY_MS % step_ms != 0 && step_ms % DAY_MS != 0) {
             return Err(CliError::usage(
                 "--step is neither an even part of a day from 1min, nor whole days up to 366d; use 15min, 1h or 1d",
             ));
         }
-        let zone_name = args.time_zone.clone().unwrap_or_else(machine_zone);
-        let zone = TimeZone::get(&zone_name).map_err(|_| {
-            CliError::usage(format!("unknown time zone {zone_name:?}; pass one such as --time-zone Europe/Berlin"))
-        })?;
         let cloud = args.at.client()?;
-        let device = args.device.as_deref().unwrap_or_default();
-        let gateway = match &args.gateway {
-            Some(gateway) => gateway.clone(),
-            None => gateway_of(&cloud, device)?,
-        };
-        Ok(Self { cloud, gateway, device, series: args.series.as_deref().unwrap_or("*"), step_ms, zone_name, zone })
+        let devices = find_devices(&cloud, args.gateway.as_deref(), args.device.as_deref().unwrap_or("*"))?;
+        Ok(Self { cloud, devices, series: args.series.as_deref().unwrap_or("*"), step_ms, zone })
     }
 
     /// An open range starts with the day of the first reading, and ends with the day of the last one.
-    fn choose_range(&self, args: &ExportArgs) -> Result<Range<i64>, CliError> {
-        let from_ms = args.from.map(|bound| self.resolve(bound)).transpose()?;
-        let to_ms = args.to.map(|bound| self.resolve(bound)).transpose()?;
-        if from_ms.zip(to_ms).is_some_and(|(from_ms, to_ms)| from_ms >= to_ms) {
+    fn choose_range(&self, TimeRange { from, to }: TimeRange) -> Result<Range<i64>, CliError> {
+        if from.zip(to).is_some_and(|(from, to)| from >= to) {
             return Err(CliError::usage("the time range is empty; let it start before its end"));
         }
-        let known = self.fetch(&(0..MINUTE_MS))?;
-        let Some(first_ms) = known.iter().map(|series| series.first_ms).min() else { return Ok(0..0) };
-        let last_ms = known.iter().map(|series| series.at_ms).max().unwrap_or(first_ms);
-        let from_ms = from_ms.map_or_else(|| self.midnight_ms(first_ms, 0), Ok)?;
-        let to_ms = to_ms.map_or_else(|| self.midnight_ms(last_ms, 1), Ok)?;
+        let mut first_ms = i64::MAX;
+        let mut last_ms = i64::MIN;
+        for device in &self.devices {
+            for series in self.fetch(device, &(0..MINUTE_MS))? {
+                first_ms = first_ms.min(series.first_ms);
+                last_ms = last_ms.max(series.at_ms);
+            }
+        }
+        if first_ms == i64::MAX {
+            return Ok(0..0);
+        }
+        let from_ms = from.map_or_else(|| self.zone.midnight_ms(first_ms, 0), |from| Ok(from.unix_ms()))?;
+        let to_ms = to.map_or_else(|| self.zone.midnight_ms(last_ms, 1), |to| Ok(to.unix_ms()))?;
         Ok(from_ms..to_ms)
     }
 
-    fn resolve(&self, bound: Bound) -> Result<i64, CliError> {
-        match bound {
-            Bound::Exact(time) => Ok(time.unix_ms()),
-            Bound::Civil(time) => {
-                let time: DateTime = time.to_string().parse().map_err(CliError::usage)?;
-                Ok(self.zone.to_timestamp(time).map_err(CliError::usage)?.as_millisecond())
-            }
+    /// Divides `range_ms` among requests. Each ends at a midnight at which a step ends too.
+    fn divide(&self, range_ms: &Range<i64>) -> Result<Vec<Range<i64>>, CliError> {
+        let days_per_request = STEPS_PER_REQUEST * self.step_ms / DAY_MS;
+        let mut parts = Vec::new();
+        let mut from_ms = range_ms.start;
+        while from_ms < range_ms.end {
+            let to_ms = self.zone.midnight_ms(from_ms, days_per_request)?.min(range_ms.end);
+            parts.push(from_ms..to_ms);
+            from_ms = to_ms;
         }
-    }
-
-    /// Returns the start of the local day that is `days_later` days after that of `at_ms`.
-    fn midnight_ms(&self, at_ms: i64, days_later: i64) -> Result<i64, CliError> {
-        let day: Date = self.local(at_ms)?.date().checked_add(days_later.days()).map_err(CliError::usage)?;
-        Ok(self.zone.to_timestamp(day.into()).map_err(CliError::usage)?.as_millisecond())
-    }
-
-    fn local(&self, at_ms: i64) -> Result<ZonedDateTime, CliError> {
-        Ok(jiff::Timestamp::from_millisecond(at_ms).map_err(CliError::usage)?.to_zoned_datetime(self.zone.clone()))
+        Ok(parts)
     }
 
     /// A [`CliError`] is wrapped in the error.
-    fn write(&self, range_ms: &Range<i64>, out: &mut dyn Write, totals: &mut Totals) -> io::Result<()> {
+    fn write_csv(&self, range_ms: &Range<i64>, out: &mut dyn Write, totals: &mut Totals) -> io::Result<()> {
         out.write_all(format!("{}\n", COLUMNS.join(",")).as_bytes())?;
-        // Each request ends at a midnight at which a step ends too.
-        let days_per_request = STEPS_PER_REQUEST * self.step_ms / DAY_MS;
-        let mut from_ms = range_ms.start;
-        while from_ms < range_ms.end {
-            let to_ms = self.midnight_ms(from_ms, days_per_request).map_err(io::Error::other)?.min(range_ms.end);
-            let mut csv = csv::Writer::from_writer(Vec::new());
-            for series in self.fetch(&(from_ms..to_ms)).map_err(io::Error::other)? {
-                for row in self.rows(&series, totals).map_err(io::Error::other)? {
-                    csv.write_record(row)?;
+        for part_ms in self.divide(range_ms).map_err(io::Error::other)? {
+            for device in &self.devices {
+                let mut csv = csv::Writer::from_writer(Vec::new());
+                for series in self.fetch(device, &part_ms).map_err(io::Error::other)? {
+                    for step in steps_of(&series) {
+                        csv.write_record(self.csv_row(device, &series, &step).map_err(io::Error::other)?)?;
+                        totals.rows += 1;
+                        totals.approximate_steps += usize::from(step.is_approximate);
+                    }
                 }
+                csv.flush()?;
+                out.write_all(csv.get_ref())?;
             }
-            csv.flush()?;
-            out.write_all(csv.get_ref())?;
-            from_ms = to_ms;
         }
         Ok(())
     }
 
+    fn csv_row(&self, device: &Device, series: &SeriesView, step: &Step) -> Result<[String; COLUMNS.len()], CliError> {
+        // `{:?}` writes 21 as 21.0, as the other exports do.
+        Ok([
+            self.zone.local(step.start_ms)?.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
+            spreadsheet_text(&device.gateway).into_owned(),
+            spreadsheet_text(&device.name).into_owned(),
+            spreadsheet_text(&series.name).into_owned(),
+            format!("{:?}", step.min),
+            format!("{:?}", step.mean),
+            format!("{:?}", step.max),
+            step.count.to_string(),
+            step.increase.map(|increase| format!("{increase:?}")).unwrap_or_default(),
+            spreadsheet_text(series.unit.as_deref().unwrap_or_default()).into_owned(),
+            step.is_approximate.to_string(),
+            step.has_uncertain_time.to_string(),
+        ])
+    }
+
+    fn to_spreadsheet(&self, range_ms: &Range<i64>, totals: &mut Totals) -> Result<Spreadsheet<'a>, CliError> {
+        let mut spreadsheet = Spreadsheet::new(self.zone, Sheet::Mean).map_err(CliError::usage)?;
+        for part_ms in self.divide(range_ms)? {
+            for device in &self.devices {
+                for series in self.fetch(device, &part_ms)? {
+                    let column = Column {
+                        gateway: device.gateway.clone(),
+                        device: device.name.clone(),
+                        series: series.name.clone(),
+                        unit: series.unit.clone().unwrap_or_default(),
+                    };
+                    for step in steps_of(&series) {
+                        step.add_to(&mut spreadsheet, &column)?;
+                        totals.approximate_steps += usize::from(step.is_approximate);
+                    }
+                }
+            }
+        }
+        Ok(spreadsheet)
+    }
+
     /// Returns the selected series from all pages.
-    fn fetch(&self, range_ms: &Range<i64>) -> Result<Vec<SeriesView>, CliError> {
-        // The cloud searches for a text, not for a pattern.
-        let longest_text = self.series.split('*').max_by_key(|text| text.len()).unwrap_or_default();
+    fn fetch(&self, device: &Device, range_ms: &Range<i64>) -> Result<Vec<SeriesView>, CliError> {
         let query = format!(
             "gateway={}&device={}&name={}&from={}&to={}&step={}ms&time_zone={}",
-            encode(&self.gateway),
-            encode(self.device),
-            encode(longest_text),
+            encode(&device.gateway),
+            encode(&device.name),
+            encode(longest_text(self.series)),
             Timestamp::from_unix_ms(range_ms.start),
             Timestamp::from_unix_ms(range_ms.end),
             self.step_ms,
-            encode(&self.zone_name),
+            encode(&self.zone.name),
         );
         let mut all = Vec::new();
         let mut offset = 0;
@@ -188,51 +234,79 @@ impl<'a> StepExport<'a> {
             }
         }
     }
+}
 
-    fn rows(&self, series: &SeriesView, totals: &mut Totals) -> Result<Vec<[String; COLUMNS.len()]>, CliError> {
-        let mut rows = Vec::new();
-        for (index, &(start_ms, min, mean, max, count)) in series.points.iter().enumerate() {
-            let is_approximate = series.approximate.binary_search(&start_ms).is_ok();
-            // A sum or a difference has the rounding error of the numbers in it, however small it is itself.
-            let size = min.abs().max(max.abs());
-            let increase = series.increases.get(index).map(|(_, increase)| format_number(*increase, size));
-            rows.push([
-                self.local(start_ms)?.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
-                spreadsheet_text(&self.gateway).into_owned(),
-                spreadsheet_text(self.device).into_owned(),
-                spreadsheet_text(&series.name).into_owned(),
-                format_number(min, min),
-                format_number(mean, size),
-                format_number(max, max),
-                count.to_string(),
-                increase.unwrap_or_default(),
-                spreadsheet_text(series.unit.as_deref().unwrap_or_default()).into_owned(),
-                is_approximate.to_string(),
-                series.uncertain.binary_search(&start_ms).is_ok().to_string(),
-            ]);
-            totals.rows += 1;
-            totals.approximate_rows += usize::from(is_approximate);
+impl Step {
+    fn add_to(&self, spreadsheet: &mut Spreadsheet<'_>, column: &Column) -> Result<(), CliError> {
+        let mut remarks = Vec::new();
+        if self.is_approximate {
+            remarks.push("approximate");
         }
-        Ok(rows)
+        if self.has_uncertain_time {
+            remarks.push("time uncertain");
+        }
+        let numbers = [(Sheet::Mean, self.mean), (Sheet::Minimum, self.min), (Sheet::Maximum, self.max)];
+        for (sheet, number) in numbers.into_iter().chain(self.increase.map(|increase| (Sheet::Increase, increase))) {
+            let cell = Cell { time_ms: self.start_ms, value: Value::Real(number), remarks: &remarks };
+            spreadsheet.add(sheet, column, &cell).map_err(CliError::usage)?;
+        }
+        Ok(())
     }
 }
 
-/// Returns the name in `TZ`, or else that of the system's zone. A machine without one has UTC.
-fn machine_zone() -> String {
-    match std::env::var("TZ") {
-        Ok(name) if !name.is_empty() && !name.ends_with("/localtime") => name.trim_start_matches(':').to_owned(),
-        _ => iana_time_zone::get_timezone().unwrap_or_else(|_| "UTC".to_owned()),
+/// Returns the devices in history whose names match `pattern`. Fails if there is none.
+fn find_devices(cloud: &CloudClient, gateway: Option<&str>, pattern: &str) -> Result<BTreeSet<Device>, CliError> {
+    let of_gateway = gateway.map(|gateway| format!("&gateway={}", encode(gateway))).unwrap_or_default();
+    let path = format!("/v1/devices?name={}{of_gateway}", encode(longest_text(pattern)));
+    let mut devices = BTreeSet::new();
+    let mut offset = 0;
+    loop {
+        let page: DevicePage = cloud.get(&format!("{path}&offset={offset}"))?;
+        let matching = page.items.into_iter().filter(|found| matches(pattern, &found.device));
+        devices.extend(matching.map(|found| Device { gateway: found.gateway, name: found.device }));
+        offset += page.page;
+        if offset >= page.total {
+            break;
+        }
     }
+    if devices.is_empty() {
+        return Err(CliError::usage(format!("history has no device {pattern:?}; check the names in the console")));
+    }
+    Ok(devices)
+}
+
+/// Returns what the cloud is asked for, because it searches for a text and not for a pattern.
+fn longest_text(pattern: &str) -> &str {
+    pattern.split('*').max_by_key(|text| text.len()).unwrap_or_default()
+}
+
+fn steps_of(series: &SeriesView) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for (index, &(start_ms, min, mean, max, count)) in series.points.iter().enumerate() {
+        // A sum or a difference has the rounding error of the numbers in it, however small it is itself.
+        let size = min.abs().max(max.abs());
+        steps.push(Step {
+            start_ms,
+            min: round(min, min),
+            mean: round(mean, size),
+            max: round(max, max),
+            count,
+            increase: series.increases.get(index).map(|(_, increase)| round(*increase, size)),
+            is_approximate: series.approximate.binary_search(&start_ms).is_ok(),
+            has_uncertain_time: series.uncertain.binary_search(&start_ms).is_ok(),
+        });
+    }
+    steps
 }
 
 /// Rounds `number` to the decimal places that leave a number of `size` its [`DIGITS`].
-fn format_number(number: f64, size: f64) -> String {
+fn round(number: f64, size: f64) -> f64 {
     let size = size.abs().max(number.abs());
     let whole_digits = if size > 0.0 { size.log10().floor() as i32 + 1 } else { 0 };
     let places = (DIGITS - whole_digits).max(0) as usize;
     let rounded: f64 = format!("{number:.places$}").parse().unwrap_or(number);
-    // Adding zero turns -0 into 0. `{:?}` writes 21 as 21.0, as the other exports do.
-    format!("{:?}", rounded + 0.0)
+    // Adding zero turns -0 into 0.
+    rounded + 0.0
 }
 
 #[cfg(test)]
@@ -241,6 +315,7 @@ mod tests {
 
     #[test]
     fn numbers_of_steps_have_no_rounding_noise() {
+        let format_number = |number, size| format!("{:?}", round(number, size));
         assert_eq!(format_number(0.1 + 0.2, 0.3), "0.3");
         assert_eq!(format_number(1_234_567.891 - 1_234_567.89, 1_234_567.891), "0.001");
         assert_eq!(format_number(0.3 - 0.1 - 0.2, 0.3), "0.0");

@@ -121,10 +121,7 @@ fn load(pending: &Path, main: &Path, backup: &OpenBackup, is_resumed: bool) -> R
 }
 
 fn restore_data(backup: &OpenBackup, config: &CloudConfig, place: &Place) -> Result<(), CliError> {
-    let sink_dirs = config.sinks.iter().filter_map(|sink| match sink {
-        Sink::Files(files) => Some(files.dir.clone()),
-        _ => None,
-    });
+    let sink_dirs = config.sinks.iter().filter_map(Sink::dir).map(ToOwned::to_owned);
     let broker_dir = config.is_embedded.then(|| config.broker.dir.clone());
     for dir in
         [config.cloud.data_dir.clone()].into_iter().chain(config.history_dir()).chain(broker_dir).chain(sink_dirs)
@@ -213,7 +210,11 @@ fn summary(backup: &OpenBackup, config: &CloudConfig, place: &Place, has_service
     for section in backup.snapshot.content.unfinished.keys() {
         out += &format!("  - the newer events of {section}, which were not all copied yet\n");
     }
-    if config.sinks.iter().any(|sink| !matches!(sink, Sink::Files(files) if files.bucket.is_none())) {
+    if config
+        .sinks
+        .iter()
+        .any(|sink| sink.dir().is_none() || matches!(sink, Sink::Files(files) if files.bucket.is_some()))
+    {
         out += "  - databases and buckets; the server continues from what they have\n";
     }
     out + &describe_left_out(backup)

@@ -51,7 +51,11 @@ async fn list(shared: &ApiContext, id: Option<&str>) -> Result<ErasureList, Prob
     let set = shared.control.erasures.current()?;
     let selected: Vec<_> = set.all().iter().filter(|erasure| id.is_none_or(|id| id == erasure.id)).collect();
 
-    let is_reached = |sink: &&Sink| !matches!(sink, Sink::Files(files) if files.shared);
+    let is_reached = |sink: &&Sink| match sink {
+        Sink::Files(files) => !files.shared,
+        Sink::Postgres(_) | Sink::ClickHouse(_) => true,
+        Sink::Mqtt(_) => false,
+    };
     let mut places: Vec<_> = config.sinks.iter().filter(is_reached).map(|sink| place_of_sink(sink.name())).collect();
     let here = shared.keeper.erasures();
     let mut progress: BTreeMap<_, _> = places.iter().map(|place| (place.clone(), here.progress(place))).collect();
@@ -103,6 +107,7 @@ fn out_of_reach(config: &CloudConfig) -> Vec<String> {
             Sink::ClickHouse(_) => {
                 copies.push(format!("the replaced and detached parts of sink {name}, until ClickHouse removes them"));
             }
+            Sink::Mqtt(_) => copies.push(format!("the MQTT broker of sink {name} and its subscribers; erase there")),
         }
     }
     copies.extend(

@@ -151,12 +151,13 @@ fn export(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
     let [from, to] = time_range(query)?;
     let from = from.unwrap_or(Timestamp::from_unix_ms(EARLIEST_MS));
     let to = to.unwrap_or(Timestamp::from_unix_ms(LATEST_MS));
-    let filter = stream::filter(query)?;
+    let mut filter = stream::filter(query)?;
+    let devices = filter.device.take_if(|device| device.contains('*'));
     // Whole events need no tables, so they can be exported while the broker is down.
     let tables = if format == Format::Ndjson { Arc::default() } else { shared.control.descriptions.current()?.tables };
     let Export { id, body } = shared
         .exports
-        .start(Plan { filter, series, from, to, format, tables })
+        .start(Plan { filter, devices, series, from, to, format, tables })
         .map_err(|error| Problem::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

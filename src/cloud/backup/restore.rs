@@ -199,10 +199,8 @@ fn dir_of(section: &str, config: &CloudConfig) -> Result<Option<PathBuf>, Backup
             _ => None,
         });
     };
-    match config.sinks.iter().find(|sink| sink.name() == name) {
-        Some(Sink::Files(files)) => path_in(&files.dir, lane).map(Some),
-        _ => Ok(None),
-    }
+    let sink_dir = config.sinks.iter().find(|sink| sink.name() == name).and_then(Sink::dir);
+    sink_dir.map(|dir| path_in(dir, lane)).transpose()
 }
 
 /// A stolen server may have written the backup, and root restores it.

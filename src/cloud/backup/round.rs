@@ -20,7 +20,6 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{random, retention_clock};
 use tidegate_config::CloudConfig;
-use tidegate_config::cloud::Sink;
 
 const STATE_FILE: &str = "backup";
 const STATE_FORMAT: StateFormat = StateFormat::new("backup", 1, 1 << 30);
@@ -183,10 +182,10 @@ impl Rounds {
             round.copy_section(snapshot::ALERTS, capture::small_files(&dir, &["alerts.json"])?)?;
         }
         for sink in &config.sinks {
-            let Sink::Files(files) = sink else { continue };
-            for dir in listing::lanes(&files.dir)? {
+            let Some(sink_dir) = sink.dir() else { continue };
+            for dir in listing::lanes(sink_dir)? {
                 let lane = dir.file_name().unwrap_or_default().display();
-                round.copy_lane(&format!("{}{}/{lane}", snapshot::SINKS, files.name), &dir)?;
+                round.copy_lane(&format!("{}{}/{lane}", snapshot::SINKS, sink.name()), &dir)?;
             }
         }
         Ok(content)

@@ -19,7 +19,7 @@ use crate::store::stored::scan::{Prefilter, Scan, Selection, StoredEvents};
 use crate::store::stored::{StoredEvent, StoredFile};
 use crate::stream::FilterInput;
 use tidegate_api::exports::Progress;
-use tidegate_common::event::Timestamp;
+use tidegate_common::event::{Timestamp, pattern};
 use tidegate_config::cloud::FilesSink;
 use tidegate_readings::series::{self, SeriesKey, Wanted};
 
@@ -171,6 +171,9 @@ impl Job {
     }
 
     fn matches(&self, event: &StoredEvent<'_>) -> bool {
+        if self.plan.devices.as_ref().is_some_and(|devices| !pattern::matches(devices, event.device())) {
+            return false;
+        }
         let filter = &self.plan.filter;
         // Only a condition on the data needs the line, which takes time to write.
         let line = if filter.data.is_empty() { Cow::default() } else { event.line() };

@@ -35,7 +35,7 @@ const LISTED_MAX: usize = 32;
 const QUEUED_CHUNKS_MAX: usize = 4;
 const ONLY_COPY_NOTE: &str = "this cloud can read only the last days again; query its sink for older events";
 const EVENT_TIME_NOTE: &str = "readings whose event has a time outside the range are missing, as in a SenML pack that \
-                               arrived later; name a device to get them from PostgreSQL too";
+                               arrived later; name one device to get them from PostgreSQL too";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -46,6 +46,8 @@ pub enum Format {
 
 pub struct Plan {
     pub filter: Filter,
+    /// A pattern for the names of the devices. A single name is in `filter`, which narrows the search.
+    pub devices: Option<Box<str>>,
     /// A pattern for the names of the series.
     pub series: Option<String>,
     pub from: Timestamp,

@@ -263,7 +263,7 @@ impl LaneWriter {
     }
 
     fn handle_reports(&mut self) {
-        if self.monitor.apply_reports(&mut self.checkpoint.audit, !self.sink.is_local()) {
+        if self.monitor.apply_reports(&mut self.checkpoint.audit, self.sink.is_shared()) {
             self.dirty_since.get_or_insert_with(Instant::now);
         }
     }

@@ -83,7 +83,7 @@ async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Arc<RetentionClock>,
     let (keep_for, max_bytes) = match &sink {
         Sink::Files(files) => (files.keep_for, files.max_bytes),
         Sink::Postgres(table) => (table.keep_for, None),
-        Sink::ClickHouse(_) => (None, None),
+        Sink::ClickHouse(_) | Sink::Mqtt(_) => (None, None),
     };
     let for_size = max_bytes.map(|max| INTERVAL_PER_MIB.saturating_mul(u32::try_from(max >> 20).unwrap_or(u32::MAX)));
     let Some(interval) = keep_for.map(|time| time / STEPS).into_iter().chain(for_size).min() else { return };
@@ -123,7 +123,7 @@ fn delete(
             delete_files(files, clock).map_err(|source| RetentionError::Files { dir: files.dir.clone(), source })
         }
         Sink::Postgres(table) => Ok(postgres::expire(table, &clock.ages(), runtime, stopping)?),
-        Sink::ClickHouse(_) => Ok(()),
+        Sink::ClickHouse(_) | Sink::Mqtt(_) => Ok(()),
     }
 }
 

@@ -25,6 +25,10 @@ impl Cloud {
     pub(super) fn events_dir(&self) -> PathBuf {
         self.data_dir.join("events")
     }
+
+    pub(super) fn checkpoint_dir(&self, sink: &str) -> PathBuf {
+        self.data_dir.join(format!("sink-{sink}"))
+    }
 }
 
 /// Gives the directories that are not set their default place in the data directory.
@@ -43,11 +47,16 @@ pub(super) fn resolve(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) {
     }
     for (index, sink) in config.sinks.iter_mut().enumerate() {
         let sink_key = KeyPath::in_table::<FilesSink>(index, "dir");
-        if let Sink::Files(files) = sink
-            && !reader.is_set(sink_key)
-        {
-            files.dir = config.cloud.events_dir();
-            check_not_left_behind(sink_key, Path::new("./tidegate-events"), &files.dir, reader);
+        if reader.is_set(sink_key) {
+            continue;
+        }
+        match sink {
+            Sink::Files(files) => {
+                files.dir = config.cloud.events_dir();
+                check_not_left_behind(sink_key, Path::new("./tidegate-events"), &files.dir, reader);
+            }
+            Sink::Mqtt(mqtt) => mqtt.dir = config.cloud.checkpoint_dir(&mqtt.name),
+            Sink::Postgres(_) | Sink::ClickHouse(_) => {}
         }
     }
 }

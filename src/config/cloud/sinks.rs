@@ -1,9 +1,10 @@
-//! The `[[sink]]` tables: files, PostgreSQL and ClickHouse, and their rules.
+//! The `[[sink]]` tables: files, PostgreSQL, ClickHouse and MQTT, and their rules.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Cloud;
+use super::mqtt_sink::{self, MqttSink};
 use crate::shared::rules::{check_readable, check_unique_names};
 use crate::syntax::names::{ACCESS_KEY, LANE_NAME, REGION, TABLE_NAME};
 use crate::syntax::reader::{ConfigReader, KeyPath, TableReader};
@@ -24,6 +25,8 @@ pub enum Sink {
     Postgres(PostgresSink),
     /// `kind = "clickhouse"`: a ClickHouse table.
     ClickHouse(ClickHouseSink),
+    /// `kind = "mqtt"`: the topics of an MQTT broker, which keeps no events.
+    Mqtt(MqttSink),
 }
 
 impl Sink {
@@ -32,6 +35,16 @@ impl Sink {
             Self::Files(sink) => &sink.name,
             Self::Postgres(sink) => &sink.name,
             Self::ClickHouse(sink) => &sink.name,
+            Self::Mqtt(sink) => &sink.name,
+        }
+    }
+
+    /// Returns the directory that has one for each lane, with its checkpoint.
+    pub fn dir(&self) -> Option<&Path> {
+        match self {
+            Self::Files(sink) => Some(&sink.dir),
+            Self::Mqtt(sink) => Some(&sink.dir),
+            Self::Postgres(_) | Self::ClickHouse(_) => None,
         }
     }
 
@@ -54,6 +67,12 @@ impl Sink {
                     ClickHouseSink { name, url: url.clone(), table: table.clone(), ..ClickHouseSink::default() };
                 (format!("table {table} at {url}"), changes(sink, &defaults))
             }
+            Self::Mqtt(sink @ MqttSink { url, topic, dir, .. }) => {
+                let defaults =
+                    MqttSink { name, url: url.clone(), topic: topic.clone(), dir: dir.clone(), ..MqttSink::default() };
+                let place = format!("{topic} at {url}, at least once, with its checkpoint in {}", dir.display());
+                (place, changes(sink, &defaults))
+            }
         };
         let mut lines = vec![format!("sink {}: {place}", self.name())];
         lines.extend(settings);
@@ -63,10 +82,9 @@ impl Sink {
     /// Returns whether both sinks write to the same directory or table.
     fn shares_place_with(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Files(a), Self::Files(b)) => a.dir == b.dir,
             (Self::Postgres(a), Self::Postgres(b)) => a.url == b.url && a.table == b.table,
             (Self::ClickHouse(a), Self::ClickHouse(b)) => a.url == b.url && a.table == b.table,
-            _ => false,
+            _ => self.dir().is_some() && self.dir() == other.dir(),
         }
     }
 }
@@ -171,14 +189,19 @@ section! {
 /// This sink's name is not appended to the Pulsar subscription name.
 pub(super) const FILES: &str = "files";
 
-const SINK_KINDS: OneOf<SinkKind> =
-    OneOf(&[(FILES, SinkKind::Files), ("postgres", SinkKind::Postgres), ("clickhouse", SinkKind::ClickHouse)]);
+const SINK_KINDS: OneOf<SinkKind> = OneOf(&[
+    (FILES, SinkKind::Files),
+    ("postgres", SinkKind::Postgres),
+    ("clickhouse", SinkKind::ClickHouse),
+    (mqtt_sink::NAME, SinkKind::Mqtt),
+]);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SinkKind {
     Files,
     Postgres,
     ClickHouse,
+    Mqtt,
 }
 
 /// Reads one `[[sink]]` table. Returns `None`, without checking the other keys, if `kind` is missing or invalid.
@@ -187,6 +210,7 @@ pub(super) fn read(fields: &mut TableReader<'_, '_>) -> Option<Sink> {
         SinkKind::Files => Sink::Files(FilesSink::read(fields)),
         SinkKind::Postgres => Sink::Postgres(PostgresSink::read(fields)),
         SinkKind::ClickHouse => Sink::ClickHouse(ClickHouseSink::read(fields)),
+        SinkKind::Mqtt => Sink::Mqtt(MqttSink::read(fields)),
     })
 }
 
@@ -206,6 +230,10 @@ pub(crate) fn clickhouse_keys() -> Vec<Key> {
     sink_keys::<ClickHouseSink>(SinkKind::ClickHouse, vec![" Type of the sink."])
 }
 
+pub(crate) fn mqtt_keys() -> Vec<Key> {
+    sink_keys::<MqttSink>(SinkKind::Mqtt, vec![" Type of the sink."])
+}
+
 /// Returns the keys of `S` after the key `kind`, which no `section!` declares. `doc` is the comment of `kind`.
 fn sink_keys<S: Section>(kind: SinkKind, doc: Vec<&'static str>) -> Vec<Key> {
     let kind = Key::new("kind", doc, &key(SINK_KINDS).required(), Some(&kind));
@@ -221,15 +249,15 @@ pub(super) fn check(sinks: &[Sink], reader: &mut ConfigReader<'_>) {
     for (index, sink) in sinks.iter().enumerate() {
         let key = |name| KeyPath::in_table::<FilesSink>(index, name);
         let is_place_taken = sinks[..index].iter().any(|earlier| earlier.shares_place_with(sink));
+        if is_place_taken && let Some(dir) = sink.dir() {
+            reader.error(
+                key("dir"),
+                format!("{} is the directory of an earlier [[sink]]; choose another", dir.display()),
+            );
+        }
         match sink {
-            Sink::Files(files) => {
-                if is_place_taken {
-                    let text =
-                        format!("{} is the directory of an earlier [[sink]]; choose another", files.dir.display());
-                    reader.error(key("dir"), text);
-                }
-                check_bucket(files, index, reader);
-            }
+            Sink::Files(files) => check_bucket(files, index, reader),
+            Sink::Mqtt(mqtt) => mqtt_sink::check(mqtt, index, reader),
             Sink::Postgres(PostgresSink { table, password_file, ca_file, .. })
             | Sink::ClickHouse(ClickHouseSink { table, password_file, ca_file, .. }) => {
                 if is_place_taken {

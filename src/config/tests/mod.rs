@@ -219,7 +219,7 @@ const BAD_CLOUD: &[(&str, &[&str])] = &[
     ("[[sink]]\nkind = \"file\"", &["cloud.toml:2:8: sink.kind: \"file\" is unknown; did you mean \"files\"?"]),
     (
         "[[sink]]\ndir = \"a\"",
-        &["cloud.toml:1:1: sink.kind: is missing; write \"files\" or \"postgres\" or \"clickhouse\""],
+        &["cloud.toml:1:1: sink.kind: is missing; write \"files\" or \"postgres\" or \"clickhouse\" or \"mqtt\""],
     ),
     (
         "[[sink]]\nkind = \"files\"\ndir = \"a\"\n[[sink]]\nkind = \"files\"\ndir = \"a\"",

@@ -22,6 +22,7 @@ fn url_with_credentials_is_rejected_naming_the_proper_keys() {
     assert_eq!(keys_named::<cloud::FilesSink>(&BucketUrl, http), ["access_key", "secret_key_file"]);
     assert_eq!(keys_named::<edge::Uplink>(&ProxyUrl, http), ["proxy_password_file"]);
     assert_eq!(keys_named::<edge::Bridge>(&MQTT_URL, mqtt), ["user_name", "password_file"]);
+    assert_eq!(keys_named::<cloud::MqttSink>(&MQTT_URL, mqtt), ["user_name", "password_file"]);
 }
 
 #[test]

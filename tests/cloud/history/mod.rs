@@ -8,6 +8,7 @@ mod random_series;
 mod retention;
 mod room;
 mod senml;
+mod spreadsheets;
 mod step_exports;
 mod unreadable_state;
 mod values;

@@ -160,6 +160,7 @@ fn cloud(config: &CloudConfig) -> ProcessInfo {
                 secrets.extend(secret(None, files.secret_key_file.as_deref()));
             }
             Sink::Postgres(table) => secrets.extend(secret(None, table.password_file.as_deref())),
+            Sink::Mqtt(mqtt) => secrets.extend(secret(None, mqtt.password_file.as_deref())),
             Sink::ClickHouse(table) => secrets.extend(secret(None, table.password_file.as_deref())),
         }
     }

@@ -131,6 +131,7 @@ impl Eraser {
                 self.erase_from(postgres::Erasing::open(config, &self.runtime, &self.stopping)?, set)
             }
             Sink::ClickHouse(config) => self.erase_from(clickhouse::Erasing::open(config)?, set),
+            Sink::Mqtt(_) => Ok(()),
         }
     }
 

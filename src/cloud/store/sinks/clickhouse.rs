@@ -207,6 +207,9 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str, clock: &Clo
         config.table
     );
     let partition_key = server.query(&select, b"").map_err(server.failed("cannot read the partition key"))?;
+    if let Err(ServerError { reason, .. }) = create_view(&server) {
+        tracing::warn!(table = config.table, reason, "cannot create the view of readings; storing events without it");
+    }
     let mut words = partition_key.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let mut table = Table {
         server,
@@ -223,6 +226,16 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str, clock: &Clo
     let mut checkpoint = Checkpoint::default();
     table.refresh(&mut checkpoint)?;
     Ok(OpenOutcome::Owned(Box::new(table), checkpoint))
+}
+
+fn create_view(server: &Server) -> Result<(), ServerError> {
+    let table = &server.config.table;
+    // The server takes a second to check the view's query, even if the view exists.
+    if server.query(&format!("exists {table}_readings"), b"")?.trim() == "1" {
+        return Ok(());
+    }
+    let select = include_str!("clickhouse/readings.sql").replace("{table}", table);
+    server.query(&format!("create view if not exists {table}_readings as"), select.as_bytes()).map(drop)
 }
 
 impl Table {

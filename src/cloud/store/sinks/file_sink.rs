@@ -69,18 +69,25 @@ impl LaneLock {
 /// Opens the output directory of `lane` and loads the checkpoint from which to resume writing.
 pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
     let dir = &config.dir.join(lane);
-    files::create_dir_durable(dir).map_err(failed("cannot create directory", dir))?;
-    if !lane_lock.try_acquire(dir).map_err(failed("cannot lock", dir))? {
-        // The owner may replace its log between the two reads of one attempt.
-        let read = || recovery::read_state(&dir.join(state::FILE));
-        let theirs = read().or_else(|_| read())?.unwrap_or_default();
-        return Ok(OpenOutcome::OwnedByOther(theirs.1));
+    if let Some(theirs) = lock_or_read(dir, lane_lock)? {
+        return Ok(OpenOutcome::OwnedByOther(theirs));
     }
     let mut is_recovered = lane_lock.is_recovered();
     *is_recovered = false;
     let (files, checkpoint) = LaneFiles::open(config, lane, clock)?;
     *is_recovered = true;
     Ok(OpenOutcome::Owned(Box::new(FileSink { files, buffer: Vec::with_capacity(2 * BUFFER_BYTES) }), checkpoint))
+}
+
+/// Creates and locks the directory of a lane. If another process has locked it, returns that one's checkpoint.
+pub(super) fn lock_or_read(dir: &Path, lane_lock: &LaneLock) -> Result<Option<Checkpoint>, FilesError> {
+    files::create_dir_durable(dir).map_err(failed("cannot create directory", dir))?;
+    if lane_lock.try_acquire(dir).map_err(failed("cannot lock", dir))? {
+        return Ok(None);
+    }
+    // The owner may replace its log between the two reads of one attempt.
+    let read = || recovery::read_state(&dir.join(state::FILE));
+    Ok(Some(read().or_else(|_| read())?.unwrap_or_default().1))
 }
 
 impl FileSink {

@@ -1,4 +1,4 @@
-//! Stores events permanently in files, PostgreSQL or ClickHouse.
+//! Stores events permanently in files, PostgreSQL or ClickHouse, or publishes them to an MQTT broker.
 //!
 //! Each `[[sink]]` has its own Pulsar subscription and, per lane, its own thread, checkpoint and position. A sink that
 //! is down, slow or full therefore does not delay the others.
@@ -11,6 +11,7 @@ mod converted;
 mod file_sink;
 pub mod files;
 pub(crate) mod http;
+pub mod mqtt;
 pub mod postgres;
 mod recovery;
 pub(crate) mod s3;
@@ -28,6 +29,7 @@ use self::bucket::BucketError;
 use self::clickhouse::ClickHouseError;
 pub use self::file_sink::{LaneLock, open as open_files};
 use self::files::FilesError;
+use self::mqtt::MqttError;
 use self::postgres::PostgresError;
 use super::checkpoint::{Checkpoint, Position};
 use super::ndjson::{self, Attributes, EventOrigin};
@@ -106,6 +108,8 @@ pub enum SinkError {
     Postgres(#[from] PostgresError),
     #[error(transparent)]
     ClickHouse(#[from] ClickHouseError),
+    #[error(transparent)]
+    Mqtt(#[from] MqttError),
 }
 
 impl SinkError {
@@ -136,13 +140,17 @@ pub trait LaneSink {
     /// Returns whether the sink needs [`Event::line`] to be filled in.
     fn needs_lines(&self) -> bool;
 
-    /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault. Any other
-    /// sink is shared: processes divide the lane's partitions among themselves.
+    /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault.
     fn is_local(&self) -> bool;
+
+    /// Returns whether processes divide the lane's partitions among themselves.
+    fn is_shared(&self) -> bool {
+        !self.is_local()
+    }
 
     /// Returns whether an event that is written again replaces its earlier copy.
     fn has_keys(&self) -> bool {
-        !self.is_local()
+        self.is_shared()
     }
 
     /// Adds an event to the next commit and returns its size in bytes.
@@ -192,7 +200,7 @@ pub trait LaneSink {
 /// Opens a writer that stores the events of `lane` in `sink`, and loads the checkpoint from which
 /// `pulsar.subscription` resumes.
 ///
-/// Only the file sink uses `lane_lock`. Waiting for a server ends when `stopping` is canceled.
+/// Only a sink with a directory uses `lane_lock`. Waiting for a server ends when `stopping` is canceled.
 pub fn open(
     sink: &Sink,
     lane_lock: &LaneLock,
@@ -207,12 +215,17 @@ pub fn open(
         Sink::Files(config) => open_files(config, lane_lock, lane, clock),
         Sink::Postgres(config) => postgres::open(config, pulsar, lane, clock, runtime, stopping),
         Sink::ClickHouse(config) => clickhouse::open(config, &pulsar.subscription, lane, clock),
+        Sink::Mqtt(config) => mqtt::open(config, lane_lock, lane, runtime, stopping),
     }
 }
 
 /// Returns whether several processes can store one lane in `sink` at the same time.
 pub fn is_shared(sink: &Sink) -> bool {
-    !matches!(sink, Sink::Files(files) if !files.shared)
+    match sink {
+        Sink::Files(files) => files.shared,
+        Sink::Postgres(_) | Sink::ClickHouse(_) => true,
+        Sink::Mqtt(_) => false,
+    }
 }
 
 /// Returns the maximum time that an event may wait for its commit.
@@ -222,5 +235,6 @@ pub fn commit_after(sink: &Sink) -> Duration {
         Sink::Files(config) => config.commit_after,
         Sink::Postgres(config) => config.commit_after,
         Sink::ClickHouse(config) => config.commit_after,
+        Sink::Mqtt(_) => mqtt::COMMIT_AFTER,
     }
 }

@@ -8,6 +8,7 @@ use super::{BackedUpSite, QUICK_RETURN};
 use crate::cloud::history::now_ms;
 use crate::fleet::center::device_configs::fetch;
 use crate::support::gateway::Gateway;
+use crate::support::mosquitto::Mosquitto;
 use crate::support::running_time::RunningTime;
 
 const NEW_EPOCH: &str = "tidegate keys rotate controller";
@@ -37,6 +38,25 @@ fn restarted_gateway_sends_the_events_that_an_old_backup_lacks() {
     plant.site.gateways[0].stop();
     plant.restore();
     plant.wait_complete();
+}
+
+#[test]
+#[ignore = "needs mosquitto"]
+fn restored_mqtt_sink_continues_at_its_checkpoint() {
+    let broker = Mosquitto::start();
+    let mut plant = BackedUpSite::start(1);
+    let file = plant.site.server.path("cloud.toml");
+    let sinks = format!("\n[[sink]]\nkind = \"mqtt\"\nurl = {:?}\n", broker.url());
+    plant.site.server.stop();
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &sinks).unwrap();
+    plant.site.server.restart();
+    plant.post(0, 10);
+    plant.site.server.wait_until("/v1/audit?sink=mqtt", |audit| audit["totals"]["delivered"] == 10);
+    plant.site.wait_backup();
+    plant.restore();
+    plant.post(0, 1);
+    plant.site.server.wait_until("/v1/audit?sink=mqtt", |audit| audit["totals"]["delivered"] == 11);
+    assert_eq!(broker.received_topics().iter().filter(|topic| topic.contains("/sensor/")).count(), 11);
 }
 
 #[test]

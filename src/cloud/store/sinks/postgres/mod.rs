@@ -186,6 +186,16 @@ pub fn open(
     if let Err(NewerSchemaError(version)) = prepared.map_err(failed("cannot create the tables"))? {
         return Err(PostgresError::NewerSchema { url, table, version }.into());
     }
+    if let Err(error) = session
+        .wait(async |client| Ok(schema::create_view(client, &table).await))
+        .map_err(failed("cannot create the view"))?
+    {
+        tracing::warn!(
+            table,
+            error = session::error_text(&error),
+            "cannot create the view of readings; storing events without it"
+        );
+    }
     let lease = Lease::new(config, pulsar, lane);
     let may_write = wait_for_lease(&mut session, &lease).map_err(failed("cannot take the lane's lease"))?;
     let key = session.wait(async |client| schema::unique_key(client, &table).await);

@@ -93,6 +93,22 @@ pub async fn migrate(client: &Client, table: &str, found: i32) -> Result<Result<
     Ok(Ok(()))
 }
 
+/// Creates the view `{table}_readings`, unless something has that name. It is no migration, because whoever replaces the
+/// table must drop the view.
+pub async fn create_view(client: &Client, table: &str) -> Result<(), Error> {
+    let view = format!("{table}_readings");
+    let found = query(client, "select 1 where to_regclass($1) is not null", &[(&view, Type::TEXT)]).await?;
+    if !found.is_empty() {
+        return Ok(());
+    }
+    let create = include_str!("readings.sql").replace("{table}", table);
+    let created =
+        client.batch_execute(&format!("{BEGIN}; select pg_advisory_xact_lock({MIGRATION_LOCK}); {create}")).await;
+    // After an error, this rolls back.
+    client.batch_execute("commit").await?;
+    created
+}
+
 /// Returns the schema version of `table`, or 0 if the table has not been created.
 async fn version(client: &Client, table: &str) -> Result<i32, Error> {
     let is_there = client.query_typed_one("select to_regclass($1) is not null", &[(&VERSIONS, Type::TEXT)]).await?;
