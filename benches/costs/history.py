@@ -1,6 +1,6 @@
-"""Measures history: a month's chart beside DuckDB, the cost for the sink, and memory with many devices.
+"""Measures history: a month's chart beside DuckDB, the cost for the sink, and memory and pages with many devices.
 
-    sudo TIDEGATE=PROGRAM python3 -B history.py chart | rate BEFORE | cpu BEFORE | memory
+    sudo TIDEGATE=PROGRAM python3 -B history.py chart | rate BEFORE | cpu BEFORE | memory | pages BEFORE
 
 `chart` needs the package duckdb. BEFORE is a program to compare with. All events pass
 a real gateway and the embedded broker.
@@ -15,8 +15,10 @@ import random
 import statistics
 import sys
 import time
+import urllib.parse
 
-from rig import TIDEGATE, Cloud, Gateway, Host, consumer, read, request, sandbox, table, wait, wait_stored
+from rig import TIDEGATE, Cloud, Gateway, Host, consumer, read, request, run, sandbox, start, table, usage, wait
+from rig import wait_stored, write
 
 SERIES = ("temperature", "humidity", "pressure", "current", "vibration")
 HOUR = 3600
@@ -160,8 +162,61 @@ def memory(cloud, gateway):
     table(["Devices", "in history", "peak resident MB", "ms for a page of devices"], rows)
 
 
+def processor_ms(process, port, path, rounds=15):
+    """Returns the median processor time of a request, without what the idle process uses meanwhile."""
+    request(port, path)
+    idle_from = usage(process)[0]
+    time.sleep(2)
+    idle_share = (usage(process)[0] - idle_from) / 2
+    times = []
+    for _ in range(rounds):
+        begun, used = time.monotonic(), usage(process)[0]
+        request(port, path)
+        times.append(usage(process)[0] - used - idle_share * (time.monotonic() - begun))
+    return statistics.median(times) * 1000
+
+
+def pages(cloud, gateway, before):
+    """Compares the pages of 5,000 labeled devices with BEFORE's chart of one, on the same files."""
+    labels = "".join(f'device-{d} = {{ name = "Freezer {d}", place = "site-{d % 40}" }}\n' for d in range(5000))
+    config = ["--config", "cloud.toml"]
+    run(TIDEGATE, "devices", "series", "apply", write("labels.toml", f"[labels.gw]\n{labels}"), "--yes", *config)
+    # Each device with a month of readings has about one episode a day.
+    run(TIDEGATE, "alerts", "set", "warm", "--series", "temperature", "--above", 25, "--hysteresis", 2, *config)
+    wait(cloud.http, "/v1/alerts/rules", lambda rules: not any(one["lacking"]["count"] for one in rules["items"]))
+    now = int(time.time())
+    begin = now // HOUR * HOUR - 720 * HOUR
+    month = ((d, at) for at in range(begin, now, HOUR // 2) for d in range(20))
+    events = post(gateway, itertools.chain(month, ((d, now) for d in range(5000))))
+    wait(cloud.http, "/v1/audit?lane=telemetry", lambda audit: audit["totals"]["delivered"] >= events)
+    wait(cloud.http, "/v1/devices?name=device-4999", lambda page: page["total"] == 1)
+    wait_history(cloud.http)
+    wait(cloud.http, "/v1/status", lambda _: not glob.glob("**/episodes/*.ndjson.zst*", recursive=True))
+
+    one = f"/v1/series?device=device-7&from={iso(begin)}"
+    devices = urllib.parse.quote(json.dumps([["gw", f"device-{d}"] for d in range(20)]))
+    twenty = f"/v1/comparison?name=temperature&devices={devices}&from={iso(begin)}"
+    episodes = sum(len(item["series"][0]["episodes"]) for item in json.loads(request(cloud.http, twenty))["items"])
+    paths = {
+        "Devices, trouble first": "/v1/devices?sort=state",
+        "Devices, by a value": "/v1/devices?sort=-value:temperature",
+        "Devices with a label": "/v1/devices?sort=state&label=place%3Dsite-7",
+        f"A month of 20 devices, with {episodes} episodes": twenty,
+        "A month of one device": one,
+    }
+    costs = {name: processor_ms(cloud.process, cloud.http, path) for name, path in paths.items()}
+    cloud.process.terminate()
+    cloud.process.wait()
+    process = start("before", before, "cloud", "--config", "cloud.toml")
+    wait_history(cloud.http)
+    costs["Devices, before"] = processor_ms(process, cloud.http, "/v1/devices")
+    base = costs["A month of one device, before"] = processor_ms(process, cloud.http, one)
+    table(["Request", "processor ms", "ratio"], [[name, f"{ms:.1f}", f"{ms / base:.2f}"] for name, ms in costs.items()])
+
+
 programs = list(map(os.path.abspath, sys.argv[2:]))
 with sandbox():
     # DuckDB reads only Parquet files, so the last log must not stay open for an hour.
-    server = Cloud(sink={"rotate_after": "10s"} if sys.argv[1] == "chart" else {})
-    {"chart": chart, "rate": rate, "cpu": cpu, "memory": memory}[sys.argv[1]](server, Gateway("gw", Host(), "gw", server), *programs)
+    server = Cloud(sink={"rotate_after": "10s"} if sys.argv[1] in ("chart", "pages") else {})
+    measurements = {"chart": chart, "rate": rate, "cpu": cpu, "memory": memory, "pages": pages}
+    measurements[sys.argv[1]](server, Gateway("gw", Host(), "gw", server), *programs)

@@ -1,9 +1,11 @@
-//! The devices, their series and their events: `/v1/devices`, `/v1/series` and `/v1/events`. [pure]
+//! Devices with their series and events: `/v1/devices`, `/v1/series`, `/v1/comparison` and `/v1/events`. [pure]
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::alerts::OpenAlert;
 use tidegate_config::labels::Labels;
+use tidegate_readings::rules::Severity;
 
 /// Response of `GET /v1/devices`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -13,13 +15,72 @@ pub struct DevicePage {
     pub total: i64,
     /// Maximum number of devices in a page.
     pub page: i64,
+    /// Each has the last values of its first eight series. That of the first column has the hours of its last day.
     pub items: Vec<DeviceView>,
+    /// Counts the devices that match the filters other than `state`.
+    pub states: StateCounts,
+    /// Up to four series that many devices of this page have.
+    pub columns: Vec<String>,
+    /// Values for the filter `group`.
+    pub groups: Vec<String>,
+    /// Values for the filter `label`: the labels of all gateways, and of this page's devices.
+    pub labels: Vec<String>,
     /// Gateways whose new devices or series were left out within the last day, because of history's size limit.
     pub crowded: Vec<String>,
     /// Up to ten devices whose last event had a time far from its arrival, the most recent first.
     pub wrong_clocks: Vec<SkewedDevice>,
     #[serde(flatten)]
     pub progress: Progress,
+}
+
+/// The worst that is known about a device. The most urgent state comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum DeviceState {
+    Critical,
+    Warning,
+    Stale,
+    Info,
+    Ok,
+}
+
+impl DeviceState {
+    /// `worst_alert` is the highest severity of the device's alerts that fire.
+    pub fn of(worst_alert: Option<Severity>, is_stale: bool) -> Self {
+        match worst_alert {
+            Some(Severity::Critical) => Self::Critical,
+            Some(Severity::Warning) => Self::Warning,
+            _ if is_stale => Self::Stale,
+            Some(Severity::Info) => Self::Info,
+            None => Self::Ok,
+        }
+    }
+}
+
+/// The number of devices in each state.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct StateCounts {
+    pub critical: i64,
+    pub warning: i64,
+    /// Includes the stale devices that have a worse state.
+    pub stale: i64,
+    pub info: i64,
+    pub ok: i64,
+}
+
+impl StateCounts {
+    pub fn add(&mut self, state: DeviceState, is_stale: bool) {
+        self.stale += i64::from(is_stale);
+        match state {
+            DeviceState::Critical => self.critical += 1,
+            DeviceState::Warning => self.warning += 1,
+            DeviceState::Stale => {}
+            DeviceState::Info => self.info += 1,
+            DeviceState::Ok => self.ok += 1,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,8 +100,16 @@ pub struct DeviceView {
     pub gateway: String,
     /// The labels that operators have given it. The label `name` is the name that people see.
     pub labels: Labels,
+    pub state: DeviceState,
+    /// Whether its readings are overdue, or its gateway is offline.
+    pub is_stale: bool,
+    pub is_gateway_offline: bool,
+    /// Its alerts that fire, the most severe first. A list of devices has up to three of each.
+    pub alerts: Vec<OpenAlert>,
     /// When its last event was stored, in Unix milliseconds.
     pub seen_ms: i64,
+    /// The time of its newest reading, or `seen_ms` if that is earlier or there is none.
+    pub reading_ms: i64,
     /// The last event's time minus its arrival, if they are more than a minute apart.
     pub clock_offset_ms: Option<i64>,
     /// Names a part of a recent event that gave no readings, and the limit that it exceeds.
@@ -83,6 +152,31 @@ pub struct SeriesView {
     pub approximate: Vec<i64>,
     /// The starts of the steps with readings whose time is uncertain.
     pub uncertain: Vec<i64>,
+    /// In a chart, the limits that the fleet's rules set today.
+    pub limits: Vec<RuleLimit>,
+    /// In a chart, the episodes of this series and of the whole device.
+    pub episodes: Vec<EpisodeMark>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct RuleLimit {
+    pub rule: String,
+    pub severity: Severity,
+    pub above: Option<f64>,
+    pub below: Option<f64>,
+}
+
+/// An episode in a chart. Its times are Unix milliseconds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct EpisodeMark {
+    pub rule: String,
+    pub severity: Severity,
+    pub since_ms: i64,
+    /// Null while it fires, and if its end is not known.
+    pub until_ms: Option<i64>,
+    pub is_firing: bool,
 }
 
 /// Response of `GET /v1/series`.
@@ -96,6 +190,23 @@ pub struct Chart {
     /// The range that is shown, in Unix milliseconds. Its end is exclusive.
     pub from_ms: i64,
     pub to_ms: i64,
+    /// False if the stored episodes are too many, or cannot be read.
+    pub has_all_episodes: bool,
+    #[serde(flatten)]
+    pub progress: Progress,
+}
+
+/// Response of `GET /v1/comparison`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Comparison {
+    /// The devices that have the series, each with only that one.
+    pub items: Vec<DeviceView>,
+    /// The range that is shown, in Unix milliseconds. Its end is exclusive.
+    pub from_ms: i64,
+    pub to_ms: i64,
+    /// False if the stored episodes are too many, or cannot be read.
+    pub has_all_episodes: bool,
     #[serde(flatten)]
     pub progress: Progress,
 }

@@ -61,6 +61,8 @@ const CLOUD: &[File] = &[
     ("cloud.js", SCRIPT, gzipped!("cloud/cloud.js")),
     ("fleet.js", SCRIPT, gzipped!("cloud/fleet.js")),
     ("devices.js", SCRIPT, gzipped!("cloud/devices.js")),
+    ("device-list.js", SCRIPT, gzipped!("cloud/device-list.js")),
+    ("compare.js", SCRIPT, gzipped!("cloud/compare.js")),
     ("gateway.js", SCRIPT, gzipped!("cloud/gateway.js")),
     ("plot.js", SCRIPT, gzipped!("cloud/plot.js")),
     ("alerts.js", SCRIPT, gzipped!("cloud/alerts.js")),

@@ -1,6 +1,6 @@
 //! Tests alerts, from a reading on a gateway to a notification at its receiver.
 
-mod center;
+pub mod center;
 mod crashes;
 mod delivery;
 mod dry_run;

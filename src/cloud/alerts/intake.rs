@@ -132,6 +132,14 @@ impl Consumer for Poll<'_> {
     }
 }
 
+/// Like [`parse`], for the episode alone. A chart reads thousands, and most have no attribute that needs a look.
+pub fn episode_of(event: &StoredEvent<'_>) -> Option<Episode> {
+    match event.plain_data() {
+        Some(data) if event.ty() == EVENT_TYPE && data.len() <= LINE_BYTES_MAX => serde_json::from_str(data).ok(),
+        _ => parse(&event.line()).map(|transition| transition.episode),
+    }
+}
+
 /// Returns `None` unless the line is an episode, and its gateway's tag was checked.
 fn parse(line: &[u8]) -> Option<Transition> {
     if line.len() > LINE_BYTES_MAX {

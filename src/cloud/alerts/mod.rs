@@ -22,22 +22,26 @@ pub use self::conditions::Conditions;
 use self::conditions::{IntakeState, Situation};
 use self::engine::{Check, Engine, Gateways, Now, SavedState, TooManySilencesError};
 use self::intake::{Intake, IntakeError};
+pub use self::marks::mark_episodes;
 pub use self::receiver::send_samples;
 use self::sender::Sender;
 use crate::fleet::{Control, DescriptionsTopic};
 use crate::history::History;
-use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, ReceiverView, Silence};
+use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, OpenAlert, ReceiverView, Silence};
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
+use tidegate_common::sys::text::escape;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
+use tidegate_readings::rules::Severity;
 
 mod conditions;
 mod email;
 mod engine;
 mod intake;
+mod marks;
 mod message;
 mod receiver;
 mod sender;
@@ -154,6 +158,17 @@ impl Alerts {
             silences: engine.silences().to_vec(),
             receivers: engine.receivers().iter().map(receiver_view).collect(),
         }
+    }
+
+    /// Returns the severity of the worst alert that fires, by gateway and then by device.
+    pub fn severities(&self) -> BTreeMap<String, BTreeMap<String, Severity>> {
+        self.engine().severities()
+    }
+
+    /// Returns up to `limit` alerts that fire for a device, the most severe first.
+    pub fn firing_for(&self, gateway: &str, device: &str, limit: usize) -> Vec<OpenAlert> {
+        // The alerts about a gateway itself have an empty device.
+        if device.is_empty() { Vec::new() } else { self.engine().firing_for(gateway, &escape(device), limit) }
     }
 
     /// Blocks on disk I/O.

@@ -12,6 +12,7 @@ use super::response::{Problem, Query, RequestSummary, json, typed};
 use super::{ApiContext, AuthorizedRequest, no_handler, stream};
 use crate::alerts;
 use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
+use crate::history::listing::{DeviceQuery, Order};
 use crate::history::query::Selection;
 use crate::keeper::{Answer, Question};
 use tidegate_api::List;
@@ -24,13 +25,16 @@ use tidegate_config::units::parse_duration;
 const SILENCE_MS_MAX: u128 = 365 * 86_400_000;
 /// Maximum length of a pattern or a reason.
 const TEXT_BYTES_MAX: usize = 256;
+/// More lines in one chart cannot be told apart.
+const COMPARED_DEVICES_MAX: usize = 20;
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let keeper = &shared.keeper;
     let query = request.query;
     let mut about = String::new();
     let question = match (request.method, request.path) {
-        ("GET", ["devices"]) => Question::Devices(selection(query)?),
+        ("GET", ["devices"]) => Question::Devices(device_query(query)?),
+        ("GET", ["comparison"]) => comparison(query)?,
         ("GET", ["series"]) => Question::Series(device_selection(query)?),
         ("GET", ["events"]) => Question::Events(device_selection(query)?),
         ("GET", ["export"]) => return export(shared, query),
@@ -113,10 +117,62 @@ fn device_selection(query: &Query) -> Result<Selection, Problem> {
     selection(query)
 }
 
-fn selection(query: &Query) -> Result<Selection, Problem> {
+fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
+    let invalid =
+        |name: &str, value: &str, remedy: &str| Problem::bad_request(format!("invalid {name} {value:?}; use {remedy}"));
+    let mut parsed = DeviceQuery {
+        gateway: query.get("gateway").map(str::to_owned),
+        name: query.get("name").unwrap_or_default().to_owned(),
+        group: query.get("group").map(str::to_owned),
+        offset: offset(query)?,
+        ..DeviceQuery::default()
+    };
+    if let Some(label) = query.get("label") {
+        let (name, pattern) = label.split_once('=').ok_or_else(|| invalid("label", label, "NAME=VALUE"))?;
+        parsed.labels.insert(name.to_owned(), pattern.to_owned());
+    }
+    if let Some(state) = query.get("state") {
+        let known = serde_json::from_value(state.into());
+        parsed.state = Some(known.map_err(|_| invalid("state", state, "critical, warning, stale, info or ok"))?);
+    }
+    if let Some(sort) = query.get("sort") {
+        parsed.is_descending = sort.starts_with('-');
+        parsed.order = match sort.strip_prefix('-').unwrap_or(sort) {
+            "name" => Order::Name,
+            "gateway" => Order::Gateway,
+            "state" => Order::State,
+            "age" => Order::Age,
+            other => {
+                let remedy = "name, gateway, state, age or value:SERIES, with - in front to reverse it";
+                Order::Value(other.strip_prefix("value:").ok_or_else(|| invalid("sort", sort, remedy))?.to_owned())
+            }
+        };
+    }
+    Ok(parsed)
+}
+
+fn comparison(query: &Query) -> Result<Question, Problem> {
+    if query.get("name").is_none() {
+        return Err(Problem::bad_request("the parameter name is missing; name the series to compare"));
+    }
+    let devices: Vec<[String; 2]> = serde_json::from_str(query.get("devices").unwrap_or_default()).map_err(|_| {
+        Problem::bad_request(r#"the parameter devices is missing or invalid; write [["GATEWAY","DEVICE"],...]"#)
+    })?;
+    if devices.len() > COMPARED_DEVICES_MAX {
+        let count = devices.len();
+        return Err(Problem::bad_request(format!(
+            "the comparison has {count} devices, and the limit is {COMPARED_DEVICES_MAX}; choose fewer"
+        )));
+    }
+    Ok(Question::Comparison { selection: selection(query)?, devices })
+}
+
+fn offset(query: &Query) -> Result<u32, Problem> {
     let offset = query.get("offset").unwrap_or("0");
-    let offset =
-        offset.parse().map_err(|_| Problem::bad_request(format!("invalid offset {offset:?}; use a number from 0")))?;
+    offset.parse().map_err(|_| Problem::bad_request(format!("invalid offset {offset:?}; use a number from 0")))
+}
+
+fn selection(query: &Query) -> Result<Selection, Problem> {
     let [from_ms, to_ms] = time_range(query)?.map(|time| time.map(Timestamp::unix_ms));
     let [gateway, device, name] = ["gateway", "device", "name"].map(|name| query.get(name).map(str::to_owned));
     let step = query
@@ -128,8 +184,7 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
         gateway,
         device: device.unwrap_or_default(),
         name: name.unwrap_or_default(),
-        also_found: Vec::new(),
-        offset,
+        offset: offset(query)?,
         from_ms,
         to_ms,
         step_ms: step.map(signed_millis),

@@ -406,7 +406,7 @@ async fn dispatch<B: Buf>(
             Box::pin(join::handle(shared, authorized, request.peer.from, &body.bytes)).await
         }
         ["alerts", "rules" | "receivers" | "dry-run"] => Box::pin(rules::handle(shared, authorized, &body.bytes)).await,
-        ["devices" | "series" | "events" | "export" | "exports" | "alerts", ..] => {
+        ["devices" | "series" | "comparison" | "events" | "export" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, &body.bytes)).await
         }
         ["forecast"] => Box::pin(forecast::handle(&shared.keeper)).await,

@@ -68,11 +68,14 @@ fn event_operations() -> Vec<Operation> {
             .returns_media(200, "text/event-stream")
             .upgrades()
             .fails(404),
-        Operation::new("GET /v1/devices", "Lists the devices by name, with their first series")
+        Operation::new("GET /v1/devices", "Lists the devices with their states and last values")
             .returns::<history::DevicePage>(200)
             .fails(404),
         Operation::new("GET /v1/series", "Returns a device's series between two times in RFC 3339")
             .returns::<history::Chart>(200)
+            .fails(404),
+        Operation::new("GET /v1/comparison", "Returns one series of up to 20 devices between two times")
+            .returns::<history::Comparison>(200)
             .fails(404),
         Operation::new("GET /v1/events", "Returns a device's last stored events between two times")
             .returns::<history::EventPage>(200)

@@ -5,11 +5,15 @@ use std::ops::Range;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp};
 
-use super::level::{DAY_MS, Level};
+use super::level::{DAY_MS, Level, MINUTE_MS};
 use tidegate_readings::steps::Bounds;
 
 /// The number of points that a chart aims at. This is enough to show a month by the hour.
 const POINTS_MAX: i64 = 750;
+/// The number of points that each line of a comparison aims at. More would only blur the lines.
+const COMPARED_POINTS_MAX: i64 = 300;
+/// The steps of a comparison that are shorter than a day, in minutes.
+const COMPARED_STEPS_MINUTES: [i64; 8] = [1, 2, 5, 15, 60, 180, 360, 720];
 /// With fewer buckets than this in its range, a chart is drawn from the stored events.
 const POINTS_MIN: i64 = 50;
 /// Maximum number of steps that a caller can ask for. This is enough for five years of days.
@@ -47,6 +51,17 @@ impl Axis {
         let is_fine_enough = |level: &Level| level.step_ms <= 2 * divide_rounding_up(span_ms, POINTS_MAX);
         let level = Level::ALL.into_iter().rev().find(is_fine_enough).unwrap_or(Level::MINUTES);
         Self::of_level(range_ms, level)
+    }
+
+    /// Returns the steps for drawing several series of `range_ms` in one chart.
+    pub fn for_comparison(range_ms: &Range<i64>) -> Self {
+        let shortest_ms = divide_rounding_up(range_ms.end - range_ms.start, COMPARED_POINTS_MAX);
+        if !has_enough_points(range_ms, Level::MINUTES) {
+            return Self::every(range_ms, shortest_ms);
+        }
+        let mut steps_ms = COMPARED_STEPS_MINUTES.into_iter().map(|minutes| minutes * MINUTE_MS);
+        let step_ms = steps_ms.find(|step_ms| *step_ms >= shortest_ms);
+        Self::every(range_ms, step_ms.unwrap_or(divide_rounding_up(shortest_ms, DAY_MS) * DAY_MS))
     }
 
     /// Returns the shortest steps that consist of whole buckets of `level`, and are few enough to be drawn.

@@ -1,4 +1,4 @@
-//! Draws the series of one device over a range of time.
+//! Draws the series of one device, or one series of several devices, over a range of time.
 //!
 //! A chart comes from the buckets in the database. Where these are too coarse or not exact, it reads the stored events
 //! again.
@@ -6,13 +6,14 @@
 use std::ops::Range;
 
 use super::axis::Axis;
-use super::database::catalog::{DeviceRow, PageRequest};
+use super::context::FleetContext;
+use super::database::catalog::{DeviceRow, PageRequest, SeriesRow};
 use super::drawing::Drawing;
 use super::level::{DAY_MS, MINUTE_MS};
 use super::query::Selection;
 use super::reread::{self, Request};
-use super::{History, HistoryError};
-use tidegate_api::history::{Chart, DeviceView, SeriesView};
+use super::{History, HistoryError, device};
+use tidegate_api::history::{Chart, Comparison, DeviceView, SeriesView};
 use tidegate_readings::steps::TimeSpan;
 
 const SERIES_PER_PAGE: i64 = 12;
@@ -21,45 +22,90 @@ pub const READ_BYTES_MAX: u64 = 64 << 20;
 /// Bounds for the length of the range that is shown if the query gives no start.
 const DEFAULT_SPAN_MS_MIN: i64 = MINUTE_MS;
 const DEFAULT_SPAN_MS_MAX: i64 = DAY_MS;
-/// Time for which a device's page names a part of its events that gave no readings.
-const OMISSION_SHOWN_MS: i64 = DAY_MS;
 
 impl History {
     /// Returns a page of a device's series, or `None` if the device is unknown.
-    pub fn chart(&self, selection: &Selection) -> Result<Option<Chart>, HistoryError> {
+    pub fn chart(&self, selection: &Selection, fleet: &FleetContext) -> Result<Option<Chart>, HistoryError> {
         let gateway = selection.gateway.as_deref();
         let device = self.with_database(|database| database.catalog().device(gateway, &selection.device))?;
         let Some(device) = device else { return Ok(None) };
         let request = PageRequest { search: &selection.name, offset: selection.offset, limit: SERIES_PER_PAGE };
-        let (page, value_times, tables) = self.with_database(|database| {
-            let catalog = database.catalog();
-            Ok((catalog.series(device.id, request)?, catalog.value_times(device.id)?, database.tables()))
-        })?;
         let now_ms = self.clock.unix_ms();
+        let (page, value_times, view) = self.with_database(|database| {
+            let catalog = database.catalog();
+            let view = device::view(database, fleet, &device, now_ms)?;
+            Ok((catalog.series(device.id, request)?, catalog.value_times(device.id)?, view))
+        })?;
         let range_ms = choose_range(selection, value_times, now_ms);
         let axis = match selection.step_ms {
             Some(step_ms) => Axis::local(&range_ms, step_ms, selection.time_zone.as_deref().unwrap_or("UTC"))?,
             None => Axis::automatic(&range_ms),
         };
-
-        let mut drawings = Vec::new();
-        for series in &page.rows {
-            drawings
-                .push(self.with_database(|database| Drawing::load(database, &device, series, &tables, axis.clone()))?);
-        }
-        self.add_stored_readings(&mut drawings);
-        let mut drawn = Vec::new();
-        for mut drawing in drawings {
-            drawing.widen_steps();
-            drawn.push(drawing.finish(now_ms));
-        }
+        let series = self.draw(page.rows.iter().map(|series| (&device, series)), &axis, fleet, now_ms)?;
         Ok(Some(Chart {
-            device: device_view(device, page.total, drawn),
+            device: DeviceView { total: page.total, series, ..view },
             page: SERIES_PER_PAGE,
             from_ms: range_ms.start,
             to_ms: range_ms.end,
+            has_all_episodes: false,
             progress: self.progress(),
         }))
+    }
+
+    /// Draws the series with the selection's `name` for those of `devices` that have it. Each is a gateway and a name.
+    pub fn compare(
+        &self,
+        selection: &Selection,
+        devices: &[[String; 2]],
+        fleet: &FleetContext,
+    ) -> Result<Comparison, HistoryError> {
+        let now_ms = self.clock.unix_ms();
+        let mut found = Vec::new();
+        let mut items = Vec::new();
+        let mut value_times = TimeSpan::EMPTY;
+        self.with_database(|database| {
+            for [gateway, name] in devices {
+                let Some(device) = database.catalog().device(Some(gateway), name)? else { continue };
+                let Some(series) = database.catalog().series_named(device.id, &selection.name)? else { continue };
+                value_times.include(TimeSpan { min_ms: series.first_ms, max_ms: series.last.at_ms });
+                items.push(device::view(database, fleet, &device, now_ms)?);
+                found.push((device, series));
+            }
+            Ok(())
+        })?;
+        let range_ms = choose_range(selection, (!found.is_empty()).then_some(value_times), now_ms);
+        let axis = Axis::for_comparison(&range_ms);
+        let drawn = self.draw(found.iter().map(|(device, series)| (device, series)), &axis, fleet, now_ms)?;
+        for (view, series) in items.iter_mut().zip(drawn) {
+            view.total = 1;
+            view.series.push(series);
+        }
+        let progress = self.progress();
+        Ok(Comparison { items, from_ms: range_ms.start, to_ms: range_ms.end, has_all_episodes: false, progress })
+    }
+
+    fn draw<'r>(
+        &self,
+        wanted: impl Iterator<Item = (&'r DeviceRow, &'r SeriesRow)>,
+        axis: &Axis,
+        fleet: &FleetContext,
+        now_ms: i64,
+    ) -> Result<Vec<SeriesView>, HistoryError> {
+        let tables = self.with_database(|database| Ok(database.tables()))?;
+        let mut drawings = Vec::new();
+        let mut all_limits = Vec::new();
+        for (device, series) in wanted {
+            drawings
+                .push(self.with_database(|database| Drawing::load(database, device, series, &tables, axis.clone()))?);
+            all_limits.push(fleet.limits(device.key(&series.name)));
+        }
+        self.add_stored_readings(&mut drawings);
+        let mut drawn = Vec::new();
+        for (mut drawing, limits) in drawings.into_iter().zip(all_limits) {
+            drawing.widen_steps();
+            drawn.push(SeriesView { limits, ..drawing.finish(now_ms) });
+        }
+        Ok(drawn)
     }
 
     /// Gives the drawings the stored readings that they need, unless there are too many to read.
@@ -73,14 +119,6 @@ impl History {
             }
         }
     }
-}
-
-/// `total` is the number of the device's series on all pages.
-pub fn device_view(device: DeviceRow, total: i64, series: Vec<SeriesView>) -> DeviceView {
-    let DeviceRow { name, gateway, seen_ms, clock_offset_ms, omission, omission_ms, .. } = device;
-    let omission = omission.filter(|_| omission_ms.is_some_and(|at_ms| (seen_ms - at_ms).abs() < OMISSION_SHOWN_MS));
-    // The keeper adds the labels.
-    DeviceView { device: name, gateway, labels: Default::default(), seen_ms, clock_offset_ms, omission, total, series }
 }
 
 /// Fills in the ends of the range that the query leaves open. `values` has the times of the device's values.

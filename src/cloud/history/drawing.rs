@@ -46,7 +46,7 @@ impl<'d> Drawing<'d> {
         tables: &'d SeriesTables,
         axis: Axis,
     ) -> rusqlite::Result<Self> {
-        let key = SeriesKey { gateway: &device.gateway, device: &device.name, series: &series.name };
+        let key = device.key(&series.name);
         let definition = tables.definition(key);
         let range_ms = axis.bounds.range_ms();
         let hours = database.blocks(series.id, Level::HOURS);
@@ -116,22 +116,7 @@ impl<'d> Drawing<'d> {
     pub fn finish(self, now_ms: i64) -> SeriesView {
         let summaries = self.pieces.iter().map(|piece| &piece.summary);
         let steps = steps::sum_up(summaries, &self.axis.bounds, &self.definition, &self.activity, now_ms);
-        let SeriesRow { name, unit, last, .. } = self.series;
-        let value = self.definition.unless_marker(last.value(), &last.text);
-        let mut view = SeriesView {
-            name: name.clone(),
-            label: self.definition.label.map(str::to_owned),
-            unit: self.definition.unit.or(unit.as_deref()).filter(|unit| !unit.is_empty()).map(str::to_owned),
-            is_counter: self.definition.is_counter,
-            first_ms: self.series.first_ms,
-            at_ms: last.at_ms,
-            text: last.text.clone(),
-            number: value.number().map(|number| self.definition.scaled(number)),
-            has_value: value != Value::Missing,
-            silent_after_ms: self.definition.silent_after_ms,
-            step_ms: self.axis.step_ms,
-            ..SeriesView::default()
-        };
+        let mut view = SeriesView { step_ms: self.axis.step_ms, ..last_value(self.series, &self.definition) };
         add_steps(&mut view, steps);
         view
     }
@@ -142,6 +127,9 @@ impl<'d> Drawing<'d> {
 
     /// Replaces the pieces of the level `coarser` that must be split with their buckets of `level`, where it has all.
     fn split_into(&mut self, database: &Database, level: Level, coarser: Level) -> rusqlite::Result<()> {
+        if !self.pieces.iter().any(|piece| piece.level == Some(coarser) && self.must_split(piece)) {
+            return Ok(());
+        }
         let mut pieces = Vec::new();
         for piece in std::mem::take(&mut self.pieces) {
             let range_ms = coarser.range_ms(coarser.slot_at(piece.summary.first_ms));
@@ -163,10 +151,12 @@ impl<'d> Drawing<'d> {
         if self.axis.is_fixed {
             return None;
         }
-        let cut_pieces = self.pieces.iter().filter(|piece| self.axis.bounds.cuts(&piece.summary));
         // A bucket that fits into a step is cut only by an end of the range, and longer steps would not help.
-        let levels = cut_pieces.filter_map(|piece| piece.level).filter(|level| self.axis.step_ms % level.step_ms != 0);
-        levels.max_by_key(|level| level.step_ms)
+        let is_limiting = |piece: &&Piece| {
+            piece.level.is_some_and(|level| self.axis.step_ms % level.step_ms != 0)
+                && self.axis.bounds.cuts(&piece.summary)
+        };
+        self.pieces.iter().filter(is_limiting).filter_map(|piece| piece.level).max_by_key(|level| level.step_ms)
     }
 }
 
@@ -177,6 +167,25 @@ impl Piece {
 
     fn bucket_range_ms(&self) -> Option<Range<i64>> {
         self.level.map(|level| level.range_ms(level.slot_at(self.summary.first_ms)))
+    }
+}
+
+/// Returns the view of a series without any steps.
+pub fn last_value(series: &SeriesRow, definition: &Definition<'_>) -> SeriesView {
+    let SeriesRow { name, unit, last, .. } = series;
+    let value = definition.unless_marker(last.value(), &last.text);
+    SeriesView {
+        name: name.clone(),
+        label: definition.label.map(str::to_owned),
+        unit: definition.unit.or(unit.as_deref()).filter(|unit| !unit.is_empty()).map(str::to_owned),
+        is_counter: definition.is_counter,
+        first_ms: series.first_ms,
+        at_ms: last.at_ms,
+        text: last.text.clone(),
+        number: value.number().map(|number| definition.scaled(number)),
+        has_value: value != Value::Missing,
+        silent_after_ms: definition.silent_after_ms,
+        ..SeriesView::default()
     }
 }
 

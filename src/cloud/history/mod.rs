@@ -2,7 +2,7 @@
 //! behavior and the limits.
 //!
 //! ```text
-//! files of a sink ─► follower ─► batch ─► database ─► drawing ─► chart, query
+//! files of a sink ─► follower ─► batch ─► database ─► drawing ─► chart, listing
 //!        │                                   ▲           ▲
 //!        └─► reread ─► repair ───────────────┘           │
 //!               └────────────────────────────────────────┘
@@ -29,12 +29,15 @@ use tidegate_readings::series::SeriesTables;
 mod axis;
 pub mod batch;
 mod chart;
+pub mod context;
 mod database;
+mod device;
 mod drawing;
 mod erasure;
 mod events;
 pub mod follower;
 mod level;
+pub mod listing;
 mod name_map;
 pub mod query;
 mod repair;

@@ -5,39 +5,29 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::axis::Axis;
-use super::chart::{self, READ_BYTES_MAX};
-use super::database::Database;
-use super::database::catalog::{DeviceRow, PageRequest};
-use super::drawing::Drawing;
+use super::chart::READ_BYTES_MAX;
+use super::context::FleetContext;
+use super::database::catalog::DeviceRow;
 use super::events::{EventOrder, NewestEvents};
 use super::level::{DAY_MS, MINUTE_MS};
+use super::listing::{self, DEVICES_PER_PAGE, DeviceQuery};
 use super::{History, HistoryError};
 use crate::store::stored::scan::{self, Scan};
-use tidegate_api::history::{DevicePage, DeviceView, EventPage, SkewedDevice};
+use tidegate_api::history::{DevicePage, EventPage};
 use tidegate_readings::series::{SeriesTable, SeriesTables};
 
-const DEVICES_PER_PAGE: i64 = 50;
 /// The search for a device's last events looks this far back from its last value, and then this many times as far.
 const FIRST_WINDOW_MS: i64 = 60 * MINUTE_MS;
 const WINDOW_GROWTH: i64 = 8;
-
-/// The list of devices shows a few series of each, with a small line for the hour up to the last value.
-const TRENDS_PER_DEVICE: i64 = 3;
-const TREND_MS: i64 = 60 * MINUTE_MS;
-const TREND_STEP_MS: i64 = 2 * MINUTE_MS;
 
 /// The parameters of a query. Each query uses only some of them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Selection {
     pub gateway: Option<String>,
     pub device: String,
-    /// Text that the names of the listed devices or series must contain.
+    /// Text that the names of the listed series must contain, or the whole name of the one that is compared.
     pub name: String,
-    /// The gateways and names of the devices that the keeper has found by their labels.
-    #[serde(skip)]
-    pub also_found: Vec<[String; 2]>,
-    /// Number of devices or series to skip.
+    /// Number of series to skip.
     pub offset: u32,
     pub from_ms: Option<i64>,
     /// Exclusive.
@@ -49,27 +39,8 @@ pub struct Selection {
 }
 
 impl History {
-    pub fn devices(&self, selection: &Selection) -> Result<DevicePage, HistoryError> {
-        let request = PageRequest { search: &selection.name, offset: selection.offset, limit: DEVICES_PER_PAGE };
-        let now_ms = self.clock.unix_ms();
-        self.with_database(|database| {
-            let devices = database.catalog().devices(selection.gateway.as_deref(), request, &selection.also_found)?;
-            let mut items = Vec::new();
-            for device in devices.rows {
-                items.push(view_with_trends(database, device, now_ms)?);
-            }
-            let crowded = database.catalog().crowded_gateways(now_ms)?;
-            let wrong_clocks = database.catalog().devices_with_wrong_clocks(selection.gateway.as_deref())?;
-            let wrong_clocks = wrong_clocks.into_iter().filter_map(skewed_device).collect();
-            Ok(DevicePage {
-                total: devices.total,
-                page: DEVICES_PER_PAGE,
-                items,
-                crowded,
-                wrong_clocks,
-                progress: self.progress(),
-            })
-        })
+    pub fn devices(&self, query: &DeviceQuery, fleet: &FleetContext) -> Result<DevicePage, HistoryError> {
+        listing::devices(self, query, fleet)
     }
 
     /// Returns whether the patterns of `table` match a series.
@@ -148,23 +119,4 @@ impl History {
             Ok(())
         })
     }
-}
-
-fn view_with_trends(database: &Database, device: DeviceRow, now_ms: i64) -> rusqlite::Result<DeviceView> {
-    let request = PageRequest { search: "", offset: 0, limit: TRENDS_PER_DEVICE };
-    let page = database.catalog().series(device.id, request)?;
-    let tables = database.tables();
-    let mut trends = Vec::new();
-    for series in &page.rows {
-        let to_ms = (series.last.at_ms.div_euclid(TREND_STEP_MS) + 1) * TREND_STEP_MS;
-        let axis = Axis::every(&(to_ms - TREND_MS..to_ms), TREND_STEP_MS);
-        let mut drawing = Drawing::load(database, &device, series, &tables, axis)?;
-        drawing.widen_steps();
-        trends.push(drawing.finish(now_ms));
-    }
-    Ok(chart::device_view(device, page.total, trends))
-}
-
-fn skewed_device(device: DeviceRow) -> Option<SkewedDevice> {
-    Some(SkewedDevice { clock_offset_ms: device.clock_offset_ms?, device: device.name, gateway: device.gateway })
 }

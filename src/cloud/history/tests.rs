@@ -10,14 +10,17 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::context::FleetContext;
 use super::database::catalog::PageRequest;
 use super::follower::{self, StopSignal};
 use super::level::Level;
+use super::listing::DeviceQuery;
 use super::query::Selection;
 use super::*;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::series::{Marker, SeriesTable};
 
+mod lists;
 mod room;
 
 const MINUTE: i64 = 60_000;
@@ -107,13 +110,13 @@ impl Rig {
             to_ms: Some(self.start + range.end),
             ..Selection::default()
         };
-        let chart = self.history.chart(&selection).unwrap();
+        let chart = self.history.chart(&selection, &FleetContext::default()).unwrap();
         json!(chart)["series"].take()
     }
 
     fn devices(&self, gateway: &str) -> Value {
-        let selection = Selection { gateway: Some(gateway.into()), ..Selection::default() };
-        json!(self.history.devices(&selection).unwrap())
+        let query = DeviceQuery { gateway: Some(gateway.into()), ..DeviceQuery::default() };
+        json!(self.history.devices(&query, &FleetContext::default()).unwrap())
     }
 
     /// Counts the quarter hours that are kept of the first series of `device`.

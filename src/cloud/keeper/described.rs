@@ -1,39 +1,45 @@
-//! Gives history the fleet's `[[series]]` tables, adds the labels of devices to its answers, and applies alert rules to
-//! what it has.
+//! Gives history the fleet's `[[series]]` tables, adds labels and alerts to its answers, and applies alert rules to what
+//! it has.
 
 use std::sync::{Arc, Mutex, TryLockError};
 use std::time::{Duration, Instant};
 
 use super::question::{AnswerError, TablesOutcome, TablesQuestion};
 use super::{dry_run, watched};
+use crate::alerts::{Alerts, mark_episodes};
 use crate::fleet::DescriptionsTopic;
 use crate::fleet::state::descriptions::Descriptions;
+use crate::history::context::{FleetContext, GatewayContext};
+use crate::history::listing::DeviceQuery;
 use crate::history::query::Selection;
 use crate::history::{History, HistoryError};
-use tidegate_api::history::{Chart, DevicePage, DeviceView};
+use tidegate_api::history::{Chart, Comparison, DevicePage, DeviceView};
 use tidegate_api::rules::{DryRun, Watched};
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_readings::rules::Rule;
 
 /// Time for which an operator's change waits until history applies it, and then for the search of its series. Both
 /// together are shorter than the time for which the relay waits.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of alerts of one device in a list of devices, and in a chart.
+const LISTED_ALERTS_MAX: usize = 3;
+const CHARTED_ALERTS_MAX: usize = 50;
 
 /// Cheap to clone. The methods that answer a question block on disk I/O.
 #[derive(Clone)]
 pub struct DescribedHistory {
     pub history: Arc<History>,
     pub topic: Arc<DescriptionsTopic>,
+    alerts: Arc<Alerts>,
     clock: Clock,
     /// Allows one dry run at a time, so that other questions are still answered.
     dry_run_lock: Arc<Mutex<()>>,
 }
 
 impl DescribedHistory {
-    pub fn new(history: Arc<History>, topic: Arc<DescriptionsTopic>, clock: Clock) -> Self {
-        Self { history, topic, clock, dry_run_lock: Arc::default() }
+    pub fn new(history: Arc<History>, topic: Arc<DescriptionsTopic>, alerts: Arc<Alerts>, clock: Clock) -> Self {
+        Self { history, topic, alerts, clock, dry_run_lock: Arc::default() }
     }
 
     /// Passes the fleet's tables on. While they are not known, history keeps those that it has saved.
@@ -43,31 +49,32 @@ impl DescribedHistory {
         Some(current)
     }
 
-    /// The search also finds a device by one of its labels, written as `name=value`.
-    pub fn devices(&self, selection: Selection) -> Result<DevicePage, HistoryError> {
-        let all = self.labels();
-        let search = selection.name.to_lowercase();
-        let is_match = |(name, value): (&String, &String)| {
-            // Without `=`, "a" would find every device that has a place.
-            let text = if search.contains('=') { format!("{name}={value}") } else { value.clone() };
-            text.to_lowercase().contains(&search)
-        };
-        let found = labels::devices(&all).filter(|(.., labels)| !search.is_empty() && labels.iter().any(is_match));
-        let also_found = found.map(|(gateway, device, _)| [gateway.clone(), device.clone()]).collect();
-        let selection = Selection { also_found, ..selection };
-        let mut page = self.history.devices(&selection)?;
-        page.progress.cuts = self.history.cuts(selection.gateway.as_deref())?;
-        for device in &mut page.items {
-            add_labels(device, &all);
+    pub fn devices(&self, query: &DeviceQuery) -> Result<DevicePage, AnswerError> {
+        if query.group.is_some() || !query.labels.is_empty() {
+            // An empty list would be a wrong answer while the fleet is not known.
+            self.topic.rule_targets()?;
         }
+        let mut page = self.history.devices(query, &self.fleet())?;
+        page.progress.cuts = self.history.cuts(query.gateway.as_deref())?;
+        self.add_alerts(&mut page.items, LISTED_ALERTS_MAX);
         Ok(page)
     }
 
     pub fn chart(&self, selection: &Selection) -> Result<Option<Chart>, HistoryError> {
-        let Some(mut chart) = self.history.chart(selection)? else { return Ok(None) };
-        add_labels(&mut chart.device, &self.labels());
+        let Some(mut chart) = self.history.chart(selection, &self.fleet())? else { return Ok(None) };
         chart.progress.cuts = self.history.cuts(Some(&chart.device.gateway))?;
+        let devices = std::slice::from_mut(&mut chart.device);
+        self.add_alerts(devices, CHARTED_ALERTS_MAX);
+        chart.has_all_episodes = mark_episodes(self.history.stored(), devices, &(chart.from_ms..chart.to_ms));
         Ok(Some(chart))
+    }
+
+    pub fn compare(&self, selection: &Selection, devices: &[[String; 2]]) -> Result<Comparison, HistoryError> {
+        let mut chart = self.history.compare(selection, devices, &self.fleet())?;
+        chart.progress.cuts = self.history.cuts(None)?;
+        self.add_alerts(&mut chart.items, CHARTED_ALERTS_MAX);
+        chart.has_all_episodes = mark_episodes(self.history.stored(), &mut chart.items, &(chart.from_ms..chart.to_ms));
+        Ok(chart)
     }
 
     pub fn follow_change(&self, question: TablesQuestion) -> Result<TablesOutcome, HistoryError> {
@@ -106,12 +113,27 @@ impl DescribedHistory {
         true
     }
 
-    /// Returns no labels while they are not known, so that history also answers without the broker.
-    fn labels(&self) -> Arc<DeviceLabels> {
-        self.topic.current().map(|current| current.labels).unwrap_or_default()
+    fn fleet(&self) -> FleetContext {
+        let mut fleet = FleetContext::default();
+        if let Ok(current) = self.topic.current() {
+            fleet.labels = current.labels;
+            fleet.rules = current.rules;
+        }
+        for (name, target) in self.topic.rule_targets().map(|targets| targets.gateways).unwrap_or_default() {
+            fleet.gateways.insert(name, GatewayContext { profile: target.profile, ..GatewayContext::default() });
+        }
+        for name in self.topic.offline_gateways() {
+            fleet.gateways.entry(name).or_default().is_offline = true;
+        }
+        for (name, severities) in self.alerts.severities() {
+            fleet.gateways.entry(name).or_default().severities = severities;
+        }
+        fleet
     }
-}
 
-fn add_labels(view: &mut DeviceView, all: &DeviceLabels) {
-    view.labels = labels::of_device(all, &view.gateway, &view.device).clone();
+    fn add_alerts(&self, devices: &mut [DeviceView], limit: usize) {
+        for view in devices {
+            view.alerts = self.alerts.firing_for(&view.gateway, &view.device, limit);
+        }
+    }
 }

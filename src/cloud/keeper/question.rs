@@ -12,6 +12,7 @@ use tokio::task::JoinError;
 use crate::alerts::AlertsError;
 use crate::fleet::RequestError;
 use crate::history::HistoryError;
+use crate::history::listing::DeviceQuery;
 use crate::history::query::Selection;
 use crate::topics::WriteError;
 use tidegate_api::alerts::{AckRequest, Silence};
@@ -22,8 +23,13 @@ use tidegate_readings::series::SeriesTable;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Question {
-    Devices(Selection),
+    Devices(DeviceQuery),
     Series(Selection),
+    /// Draws one series of several devices, each given by its gateway and its name.
+    Comparison {
+        selection: Selection,
+        devices: Vec<[String; 2]>,
+    },
     Events(Selection),
     /// Asks how fast history grows.
     Growth,

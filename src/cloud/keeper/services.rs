@@ -48,12 +48,12 @@ impl Services {
         erasures: Erasures,
     ) -> Self {
         let history = History::new(dir.to_owned(), sink_dir.to_owned(), config.history.clone(), clock.clone());
-        let alerts = Alerts::open(dir, sink_dir, clock.clone());
+        let alerts = Arc::new(Alerts::open(dir, sink_dir, clock.clone()));
         alerts.configure(&topic);
         let history = Arc::new(history.with_erasures(erasures));
-        let described = DescribedHistory::new(history.clone(), topic, clock.clone());
+        let described = DescribedHistory::new(history.clone(), topic, alerts.clone(), clock.clone());
         described.update_tables();
-        Self { history, described, alerts: Arc::new(alerts) }
+        Self { history, described, alerts }
     }
 
     /// Runs until `stop` completes, or one of the services fails.
@@ -87,7 +87,8 @@ impl Services {
     /// Blocks on disk I/O.
     pub fn answer(&self, question: Question) -> Result<Answer, AnswerError> {
         match question {
-            Question::Devices(selection) => Answer::of(&self.described.devices(selection)?),
+            Question::Devices(query) => Answer::of(&self.described.devices(&query)?),
+            Question::Comparison { selection, devices } => Answer::of(&self.described.compare(&selection, &devices)?),
             Question::Events(selection) => Answer::of(&self.history.events(&selection)?),
             Question::Series(selection) => match self.described.chart(&selection)? {
                 Some(chart) => Answer::of(&chart),

@@ -25,7 +25,7 @@ export const link = (page, name, query, text = name) =>
 
 /**
  * @param {string} action
- * @param {string} label
+ * @param {Child} label
  * @param {Attributes} [more]
  */
 export const button = (action, label, more) =>

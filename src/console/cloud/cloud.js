@@ -18,7 +18,9 @@ import {
   token,
 } from "./common.js";
 import { alerts } from "./alerts.js";
-import { device, devices } from "./devices.js";
+import { compare } from "./compare.js";
+import { devices } from "./device-list.js";
+import { device } from "./devices.js";
 import { fleet } from "./fleet.js";
 import { gateway } from "./gateway.js";
 import { models } from "./models.js";
@@ -44,6 +46,7 @@ const either = (all, one) => (view, parts, query) => (parts.length ? one : all)(
 const PAGES = {
   fleet,
   devices: either(devices, device),
+  compare,
   alerts,
   models,
   gateways: either(fleet, gateway),
@@ -173,7 +176,7 @@ function go() {
   leave(null);
   document.body.classList.remove("signed-out");
   for (const link of /** @type {HTMLCollectionOf<HTMLAnchorElement>} */ ($("nav").children)) {
-    const own = link.hash === `#/${is}` || (is === "gateways" && link.hash === "#/fleet");
+    const own = link.hash === `#/${{ gateways: "fleet", compare: "devices" }[is] ?? is}`;
     own ? link.setAttribute("aria-current", "page") : link.removeAttribute("aria-current");
   }
   document.title = `${parts[0] ?? $("nav").querySelector("[aria-current]").firstChild.textContent.trim()} – Tidegate`;

@@ -1,4 +1,4 @@
-// The table of devices, and the page of one device with its charts, events, commands and export.
+// The page of one device with its charts, events, commands and export, and the parts that other pages share with it.
 
 import {
   $,
@@ -15,6 +15,7 @@ import {
   show,
   state,
   table,
+  timeZone,
   token,
 } from "./common.js";
 import {
@@ -30,13 +31,15 @@ import {
   onAction,
   showAnswer,
 } from "./actions.js";
-import { DAY, HOUR, MINUTE, last, plot, trend } from "./plot.js";
+import { DAY, HOUR, MINUTE, extremes, last, marksKey, plot, totalIncrease } from "./plot.js";
 import { addRule } from "./rule.js";
 import { showEvents } from "./stored.js";
 
-const EXAMPLE =
-  `curl -H 'content-type: application/json' -d '{"temperature":21.5}' ` +
-  "http://127.0.0.1:8800/v1/devices/sensor-1/events";
+/**
+ * The kind of mark for each state of a device.
+ * @type {Record<string, string>}
+ */
+export const STATE_KINDS = { critical: "bad", warning: "warn", stale: "off", info: "info", ok: "ok" };
 /** @type {Record<string, number>} */
 const RANGES = { "1 hour": HOUR, "24 hours": DAY, "7 days": 7 * DAY, "30 days": 30 * DAY, "1 year": 365 * DAY };
 
@@ -45,16 +48,16 @@ const iso = (ms) => new Date(ms).toISOString();
 /** @param {number} ms */
 const local = (ms) => iso(ms - new Date(ms).getTimezoneOffset() * 60e3).slice(0, 19);
 /** @param {Record<string, any>} values */
-const params = (values) =>
+export const params = (values) =>
   new URLSearchParams(
     Object.entries(values).filter(([, value]) => value !== undefined && value !== null && value !== ""),
   );
 
 /**
  * Returns the notes about history as a whole.
- * @param {DevicePage | Chart} answer
+ * @param {DevicePage | Chart | Api["Comparison"]} answer
  */
-const historyNotes = ({ problem, clock_jump: jump, behind_bytes: behind, quarantined: files, cuts }) => [
+export const historyNotes = ({ problem, clock_jump: jump, behind_bytes: behind, quarantined: files, cuts }) => [
   problem,
   jump,
   ...cuts,
@@ -65,16 +68,36 @@ const historyNotes = ({ problem, clock_jump: jump, behind_bytes: behind, quarant
 ];
 
 /** @param {number} offset */
-const clockError = (offset) => `${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}`;
+export const clockError = (offset) => `${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}`;
 
 /**
- * Renders a last value, which no longer holds once its device is silent.
- * @param {Series} series
- * @param {number} seen
+ * Returns whether the last value of a series may no longer hold.
+ * @type {(series: Series, device: Api["Device"] | Chart) => boolean}
  */
-function lastValue(series, seen) {
-  const isOld = serverNow - seen > series.silent_after_ms;
-  return h("b", { class: isOld && "old" }, isOld && series.has_value && "was ", last(series));
+const isOld = (series, device) =>
+  device.is_stale || serverNow - Math.min(device.seen_ms, device.reading_ms) > series.silent_after_ms;
+
+/**
+ * @param {Series} series
+ * @param {Api["Device"] | Chart} device
+ */
+export function lastValue(series, device) {
+  const hasEnded = isOld(series, device);
+  return h("b", { class: hasEnded && "old" }, hasEnded && series.has_value && "was ", last(series));
+}
+
+/** @param {Api["OpenAlert"]} alert */
+const handling = (alert) => (alert.is_silenced ? " (silenced)" : alert.acknowledged_by ? " (acknowledged)" : "");
+
+/**
+ * Renders the state of a device with its reasons.
+ * @param {Api["Device"]} device
+ */
+export function deviceState(device) {
+  const reasons = new Set(device.alerts.map((alert) => alert.rule + handling(alert)));
+  if (device.is_gateway_offline) reasons.add("gateway offline");
+  else if (device.is_stale) reasons.add("readings overdue");
+  return [state(STATE_KINDS[device.state], device.state), " ", h("small", { class: "why" }, [...reasons].join(", "))];
 }
 
 /**
@@ -85,56 +108,10 @@ const details = ({ device, labels: { name, ...others } }) =>
   [name && device, labelText(others)].filter(Boolean).join(", ");
 
 /**
- * Renders a page of `/v1/devices`.
- * @param {DevicePage} page
- * @param {string} none
- */
-export function deviceTable({ items }, none, withGateway = true) {
-  /** @type {(series: Series, seen: number) => HTMLElement} */
-  const value = (series, seen) =>
-    h(
-      "span",
-      { class: "value" },
-      h("span", { class: "soft" }, series.label ?? series.name),
-      " ",
-      lastValue(series, seen),
-      trend(series),
-    );
-  /** @param {Api["Device"]} device */
-  const row = (device) => ({
-    key: JSON.stringify([device.device, device.gateway]),
-    cells: [
-      [
-        link("devices", device.device, { gateway: device.gateway }, device.labels.name),
-        " ",
-        h("small", { class: "soft" }, details(device)),
-      ],
-      ...(withGateway ? [device.gateway ? link("gateways", device.gateway) : "–"] : []),
-      h(
-        "div",
-        { class: "values" },
-        device.series.map((series) => value(series, device.seen_ms)),
-        device.total > device.series.length &&
-          h("span", { class: "soft" }, `${number(device.total - device.series.length)} more`),
-        !device.total && "–",
-        device.clock_offset_ms !== null && state("warn", `time ${clockError(device.clock_offset_ms)}`),
-      ),
-      ago(device.seen_ms),
-    ],
-  });
-  return table(
-    "Devices",
-    [["Device"], ...(withGateway ? [["Gateway"]] : []), ["Last values", "wide"], ["Last event", "num"]],
-    items.map(row),
-    none,
-  );
-}
-
-/**
  * @param {number} offset
  * @param {DevicePage | Chart} answer
  */
-function pager(offset, { total, page }) {
+export function pager(offset, { total, page }) {
   return (
     total > page &&
     h(
@@ -151,59 +128,65 @@ function pager(offset, { total, page }) {
   );
 }
 
-/** @type {OpenPage} */
-export function devices(view, _, query) {
-  const search = field("Search names and labels", { id: "search", type: "search", value: query.get("name") ?? "" });
-  const section = h(
-    "section",
-    {},
-    h("div", { class: "tools" }, h("h2", {}, "Devices ", h("small", { id: "shown" })), search),
-    h("div", { id: "notes" }),
-    h("div", { id: "devices" }),
-  );
-  view.append(section);
-  let [offset, page] = [0, 0];
-  /** @param {number} to */
-  const turn = (to) => ((offset = Math.max(0, to)), again());
-  onAction(section, { back: () => turn(offset - page), on: () => turn(offset + page) });
-  search.addEventListener("input", () => {
-    history.replaceState(null, "", `#/devices?${params({ name: $("search").value })}`);
-    turn(0);
-  });
-  const look = async () => {
-    const [name, first] = [$("search").value.trim(), offset];
-    const answer = await ask(`/v1/devices?${params({ name, offset })}`);
-    if (!section.isConnected || name !== $("search").value.trim() || first !== offset) return;
-    page = answer.page;
-    show($("shown"), answer.total ? number(answer.total) : "");
-    const wrong = answer.wrong_clocks.map((one) => `${one.device} (${clockError(one.clock_offset_ms)})`);
-    const clocks =
-      wrong.length > 0 &&
-      `Check the clocks of ${wrong.join(", ")}. A device that is behind may only be sending old events.`;
-    const start = !answer.total &&
-      !name && [
-        h("p", {}, "No device has sent anything yet. Try this on the gateway's machine, and it appears here:"),
-        h("pre", {}, h("code", {}, EXAMPLE)),
-      ];
-    show($("notes"), notes(...historyNotes(answer), clocks), start);
-    show($("devices"), !start && deviceTable(answer, "No device matches the search."), pager(offset, answer));
+/**
+ * Creates the controls for the time of a chart: the last `span` milliseconds, or `from` to `to`, or else the cloud's
+ * choice. They start from `query`, and call `onChange`.
+ * @param {URLSearchParams} query
+ * @param {(range: TimeRange) => void} onChange
+ */
+export function timeRange(query, onChange) {
+  /** @type {TimeRange} */
+  let range = Object.fromEntries(["span", "from", "to"].map((key) => [key, Number(query.get(key)) || undefined]));
+  /** @param {TimeRange} wanted */
+  const choose = (wanted) => {
+    range = wanted;
+    onChange(range);
   };
-  return { look, everyMs: 2000 };
+  /** @type {Zoom} */
+  const zoom = (from, to) => to - from >= 1000 && choose({ from: Math.round(from), to: Math.round(to) });
+  const times = ["From", "To"].map((label) =>
+    field(label, { id: label.toLowerCase(), type: "datetime-local", step: 1 }),
+  );
+  times.forEach((time) =>
+    time.addEventListener("change", () => zoom(new Date($("from").value).getTime(), new Date($("to").value).getTime())),
+  );
+  return {
+    controls: [h("div", { id: "ranges", class: "choices", role: "group", "aria-label": "Time range" }), times],
+    zoom,
+    range: () => range,
+    onButton: (/** @type {HTMLElement} */ target) => choose({ span: RANGES[target.textContent] }),
+    /** Returns the parameters for the cloud. */
+    asked() {
+      if (range.span) return { from: iso(liveStart(range.span)) };
+      return range.from && range.to ? { from: iso(range.from), to: iso(range.to) } : {};
+    },
+    /** @param {ShownRange} shown */
+    draw(shown) {
+      show(
+        $("ranges"),
+        Object.entries(RANGES).map(([label, ms]) =>
+          button("range", label, { "data-key": label, "aria-pressed": String(ms === range.span) }),
+        ),
+      );
+      for (const id of /** @type {const} */ (["from", "to"]))
+        if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(shown[`${id}_ms`]);
+    },
+  };
 }
 
 /** @type {OpenPage} */
 export function device(view, [name], query) {
-  // The range is the last `span` milliseconds, or `from` to `to`, or else the cloud's choice.
-  /** @type {TimeRange} */
-  let range = Object.fromEntries(["span", "from", "to"].map((key) => [key, Number(query.get(key)) || undefined]));
   /** @type {Chart} */
   let chart = null;
   /** @type {string} */
   let layout = null;
   let [offset, serial, listed] = [0, 0, 0];
-  const times = ["From", "To"].map((label) =>
-    field(label, { id: label.toLowerCase(), type: "datetime-local", step: 1 }),
-  );
+  const time = timeRange(query, (range) => {
+    listed = 0;
+    const kept = params({ gateway: query.get("gateway"), ...range });
+    history.replaceState(null, "", `#/devices/${encodeURIComponent(name)}?${kept}`);
+    again();
+  });
   const page = h(
     "div",
     {},
@@ -218,13 +201,7 @@ export function device(view, [name], query) {
         button("export", "Export…"),
         button("alert", "Alert…", FOR_OPERATORS),
       ),
-      h(
-        "div",
-        { class: "tools" },
-        h("div", { id: "ranges", class: "choices", role: "group", "aria-label": "Time range" }),
-        times,
-        field("Series", { id: "filter", type: "search", size: 10 }),
-      ),
+      h("div", { class: "tools" }, time.controls, field("Series", { id: "filter", type: "search", size: 10 })),
       h("div", { id: "notes" }),
       h("div", { id: "charts", class: "charts" }),
       h("div", { id: "pages" }),
@@ -244,27 +221,12 @@ export function device(view, [name], query) {
     ),
   );
   view.append(page);
-  /** @param {TimeRange} wanted */
-  const choose = (wanted) => {
-    [range, listed] = [wanted, 0];
-    history.replaceState(
-      null,
-      "",
-      `#/devices/${encodeURIComponent(name)}?${params({ gateway: query.get("gateway"), ...range })}`,
-    );
-    again();
-  };
-  /** @type {Zoom} */
-  const zoom = (from, to) => to - from >= 1000 && choose({ from: Math.round(from), to: Math.round(to) });
   /** @param {number} to */
   const turn = (to) => ((offset = Math.max(0, to)), again());
   const pending = () => showAnswer($("commands"), () => pendingCommands(chart.gateway, name));
-  times.forEach((time) =>
-    time.addEventListener("change", () => zoom(new Date($("from").value).getTime(), new Date($("to").value).getTime())),
-  );
   $("filter").addEventListener("input", () => turn(0));
   onAction(page, {
-    range: (target) => choose({ span: RANGES[target.textContent] }),
+    range: time.onButton,
     back: () => turn(offset - chart.page),
     on: () => turn(offset + chart.page),
     export: () => chart && download(chart, $("filter").value.trim()),
@@ -275,16 +237,11 @@ export function device(view, [name], query) {
 
   const look = async () => {
     const mine = (serial += 1);
-    const when = range.span
-      ? { from: iso(liveStart(range.span)) }
-      : range.from && range.to
-        ? { from: iso(range.from), to: iso(range.to) }
-        : {};
     const selected = new URLSearchParams({ device: name });
     if (query.has("gateway")) selected.set("gateway", query.get("gateway"));
     /** @param {object} more */
     const of = (more) => `${selected}&${params(more)}`;
-    const wantedPage = { name: $("filter").value.trim(), offset, ...when };
+    const wantedPage = { name: $("filter").value.trim(), offset, ...time.asked() };
     const answer = await ask(`/v1/series?${of(wantedPage)}`);
     const bars = counterSteps(answer);
     if (bars) {
@@ -295,25 +252,24 @@ export function device(view, [name], query) {
     }
     if (mine !== serial || !page.isConnected) return;
     chart = answer;
-    drawHead(chart, range);
+    drawHead(chart);
+    time.draw(chart);
     // The charts keep their focus and pointer as long as the layout stays.
     const wanted = JSON.stringify(chart.series.map((series) => series.name));
-    if (wanted !== layout) $("charts").replaceChildren(...chart.series.map(() => h("div", {}, h("h3"), h("div"))));
+    if (wanted !== layout)
+      $("charts").replaceChildren(...chart.series.map(() => h("div", {}, h("h3"), h("div"), h("div"))));
     layout = wanted;
     chart.series.forEach((series, at) => {
-      const [title, target] = /** @type {HTMLCollectionOf<HTMLElement>} */ ($("charts").children[at].children);
-      const remarks = [
-        series.is_counter && `increase per ${duration(series.step_ms / 1000)}, `,
-        (series.is_counter || serverNow - series.at_ms > 2 * MINUTE) && ["last reading ", ago(series.at_ms)],
-      ];
-      show(
-        title,
-        h("span", { title: series.name }, series.label ?? series.name, " ", h("small", { class: "soft" }, remarks)),
-        lastValue(series, chart.seen_ms),
-      );
-      plot(target, series, chart.from_ms, chart.to_ms, zoom);
+      const [title, target, key] = /** @type {HTMLCollectionOf<HTMLElement>} */ ($("charts").children[at].children);
+      show(title, heading(series, chart, time.range()));
+      plot(target, [{ series, name: series.label ?? series.name }], chart, time.zoom);
+      show(key, marksKey([series]));
     });
-    show($("pages"), pager(offset, chart), legend(chart));
+    show(
+      $("pages"),
+      pager(offset, chart),
+      chart.total ? legend(chart.series, chart) : hint("No series to show. History reads JSON and text."),
+    );
     if (performance.now() - listed < 10e3 && listed) return;
     listed = performance.now();
     const events = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
@@ -339,18 +295,47 @@ function counterSteps({ series, from_ms: from, to_ms: to }) {
   if (to - from < DAY || !series.some((one) => one.is_counter)) return null;
   const isDaily = to - from >= 7 * DAY;
   const start = isDaily ? new Date(from).setHours(0, 0, 0, 0) : new Date(from).setMinutes(0, 0, 0);
-  return { from: iso(start), step: isDaily ? "1d" : "1h", time_zone: Intl.DateTimeFormat().resolvedOptions().timeZone };
+  return { from: iso(start), step: isDaily ? "1d" : "1h", time_zone: timeZone };
 }
 
-/** @param {Chart} chart */
-function legend({ total, series }) {
-  if (!total) return hint("No series to show. History reads JSON and text.");
+/**
+ * Renders a series' name and its last value. A chart of the past is headed by the values of its own time.
+ * @param {Series} series
+ * @param {Chart} chart
+ * @param {TimeRange} range
+ */
+function heading(series, chart, range) {
+  const isPast = series.at_ms >= chart.to_ms || range.to < serverNow - MINUTE;
+  const remarks = [];
+  if (series.is_counter) remarks.push(`increase per ${duration(series.step_ms / 1000)}`);
+  if (isPast && !isOld(series, chart)) remarks.push(`now ${last(series)}`);
+  else if (isPast) remarks.push([`last ${last(series)}, `, ago(series.at_ms)]);
+  else if (series.is_counter || serverNow - series.at_ms > 2 * MINUTE)
+    remarks.push(["last reading ", ago(series.at_ms)]);
+  const small = h(
+    "small",
+    { class: "soft" },
+    remarks.map((remark, at) => [at > 0 && ", ", remark]),
+  );
+  const then = series.is_counter ? totalIncrease(series) : [...new Set(extremes(series))].join(" to ");
+  return [
+    h("span", { title: series.name }, series.label ?? series.name, " ", small),
+    isPast ? h("b", {}, then) : lastValue(series, chart),
+  ];
+}
+
+/**
+ * @param {Series[]} series
+ * @param {Chart | Api["Comparison"]} chart
+ */
+export function legend(series, chart) {
   return hint(
     "Drag across a chart to zoom in. A dashed line is a value that holds while nothing new arrives.",
     series.some((one) => one.approximate.length) &&
       " Gray steps are approximate, because their events are too many to read or no longer stored.",
     series.some((one) => one.uncertain.length) &&
-      " Red steps have readings whose time is uncertain, from a wrong clock.",
+      " Purple steps have readings whose time is uncertain, from a wrong clock.",
+    !chart.has_all_episodes && " Some episodes may be missing, because they are too many or cannot be read.",
   );
 }
 
@@ -365,11 +350,8 @@ function clockNote({ clock_offset_ms: offset, seen_ms: seen }) {
   return `The last event's time is ${clockError(offset)}, ${effect}`;
 }
 
-/**
- * @param {Chart} chart
- * @param {TimeRange} range
- */
-function drawHead(chart, range) {
+/** @param {Chart} chart */
+function drawHead(chart) {
   show(
     $("title"),
     chart.labels.name || chart.device || "(no name)",
@@ -383,16 +365,28 @@ function drawHead(chart, range) {
       ago(chart.seen_ms),
     ),
   );
+  const omission = chart.omission && `A part of this device's events gives no readings: ${chart.omission}`;
+  const stale = chart.is_gateway_offline ? "Its gateway is offline" : "Its readings are overdue";
+  /** @param {Api["OpenAlert"]} alert */
+  const firing = (alert) =>
+    h(
+      "li",
+      { class: alert.severity !== "critical" && "warn" },
+      state(STATE_KINDS[alert.severity], alert.severity),
+      ` ${alert.rule}${handling(alert)}, since `,
+      moment(alert.since_ms),
+      `. At its start: ${alert.summary.replace(`${alert.device} on ${alert.gateway}: `, "")}`,
+    );
   show(
-    $("ranges"),
-    Object.entries(RANGES).map(([label, ms]) =>
-      button("range", label, { "data-key": label, "aria-pressed": String(ms === range.span) }),
+    $("notes"),
+    h("ul", { class: "troubles" }, chart.alerts.map(firing)),
+    notes(
+      chart.is_stale && [`${stale}. The last reading was `, ago(chart.reading_ms), "."],
+      ...historyNotes(chart),
+      clockNote(chart),
+      omission,
     ),
   );
-  const omission = chart.omission && `A part of this device's events gives no readings: ${chart.omission}`;
-  show($("notes"), notes(...historyNotes(chart), clockNote(chart), omission));
-  for (const id of /** @type {const} */ (["from", "to"]))
-    if (!["from", "to"].includes(document.activeElement.id)) $(id).value = local(chart[`${id}_ms`]);
   $("commands-part").hidden = !chart.gateway;
 }
 

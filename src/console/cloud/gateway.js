@@ -30,7 +30,7 @@ import {
   onAction,
   showAnswer,
 } from "./actions.js";
-import { deviceTable } from "./devices.js";
+import { deviceTable } from "./device-list.js";
 import { configuration, named, presence, problems } from "./fleet.js";
 import { stepTable } from "./changes.js";
 
@@ -144,7 +144,7 @@ export function gateway(view, [name]) {
     const [audit, past, devices] = await Promise.all([
       ask(`/v1/audit?gateway=${path}`),
       ask(`/v1/rollout-log?gateway=${path}&limit=10`),
-      ask(`/v1/devices?gateway=${path}`).catch((/** @type {Error} */ error) => error),
+      ask(`/v1/devices?gateway=${path}&sort=state`).catch((/** @type {Error} */ error) => error),
     ]);
     if (!page.isConnected) return;
     const streams = audit.streams.map((stream) => [
@@ -167,7 +167,9 @@ export function gateway(view, [name]) {
       $("rest"),
       section(
         "Devices",
-        devices instanceof Error ? devices.message : deviceTable(devices, "No device has sent anything yet.", false),
+        devices instanceof Error
+          ? devices.message
+          : deviceTable(devices, "No device has sent anything yet.", { isOfOneGateway: true }),
         more,
       ),
       gateway?.models && modelsOf(gateway),

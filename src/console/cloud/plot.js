@@ -1,11 +1,18 @@
-// Draws a series over a range of time: numbers as a step line within their band, counters as bars, states as a strip.
+// Draws series over a range of time: numbers as a step line within their band, counters as bars, states as a strip.
 // A pointer or the arrow keys show values. Dragging, or the key +, zooms.
 
-import { count, h, serverNow, show, svg } from "./common.js";
+import { count, h, serverNow, show, svg, timeFormat } from "./common.js";
 
-const [LEFT, RIGHT, TOP, BOTTOM, HEIGHT] = [52, 8, 8, 22, 150];
+const [LEFT_MIN, RIGHT, TOP, BOTTOM] = [52, 8, 8, 22];
+/** The height of a chart with one series, with several, and with states. */
+const [HEIGHT, SHARED_HEIGHT, STATES_HEIGHT] = [180, 340, 80];
+/** The least distance between two values of the axis, in pixels. */
+const GRID_GAP = 36;
+/** A limit is left outside the chart if it would flatten the values to less than this part of the height. */
+const VALUES_SHARE_MIN = 0.05;
 /** The least width of a state or a mark, in pixels, so that one minute shows in a day. */
 const VISIBLE = 3;
+const SEVERITIES = ["critical", "warning", "info"];
 export const [MINUTE, HOUR, DAY] = [60e3, 3600e3, 86400e3];
 // prettier-ignore
 const TICKS = [
@@ -13,10 +20,10 @@ const TICKS = [
   DAY, 2 * DAY, 7 * DAY, 30 * DAY, 91 * DAY, 365 * DAY,
 ];
 
-/** @param {Intl.DateTimeFormatOptions} options */
-const format = (options) => new Intl.DateTimeFormat("en-GB", options).format;
-const [seconds, minutes] = [format({ timeStyle: "medium" }), format({ timeStyle: "short" })];
-const [days, months] = [format({ weekday: "short", day: "numeric", month: "short" }), format({ dateStyle: "medium" })];
+const seconds = timeFormat({ timeStyle: "medium" });
+const minutes = timeFormat({ timeStyle: "short" });
+const days = timeFormat({ weekday: "short", day: "numeric", month: "short" });
+const months = timeFormat({ month: "short", year: "numeric" });
 
 /**
  * Formats a value with at most `digits` significant digits: 21.5, 101.3K, 1.2e+30
@@ -24,7 +31,7 @@ const [days, months] = [format({ weekday: "short", day: "numeric", month: "short
  */
 function short(value, digits = 7) {
   const size = Math.abs(value);
-  if (size >= 1e15 || (size > 0 && size < 1e-4)) return value.toExponential(digits > 5 ? 3 : 0);
+  if (size >= 1e15 || (size > 0 && size < 1e-4)) return value.toExponential(3).replace(/\.?0+e/, "e");
   return value.toLocaleString("en", {
     maximumSignificantDigits: digits,
     notation: size >= 10 ** digits ? "compact" : "standard",
@@ -53,20 +60,85 @@ export function last(series) {
 }
 
 /**
- * Returns three round values that span `values`. They need not include zero.
- * @param {number[]} values
+ * Returns whether a series has numbers that need an axis.
+ * @param {Series} series
  */
-function axis(values) {
-  const min = Math.min(...values);
-  const max = Math.max(...values);
-  const half = max / 2 - min / 2 || Math.abs(max) / 50 || 1;
-  const step = 10 ** Math.floor(Math.log10(half));
-  const margin = min === max ? half : 0;
-  let [low, high] = [Math.floor((min - margin) / step) * step, Math.ceil((max + margin) / step) * step];
+export const isQuantity = (series) => !series.states.length && (series.is_counter || !isBoolean(series));
+
+/**
+ * Formats the lowest and the highest number in the chart's time. Returns null if there is none.
+ * @param {Series} series
+ */
+export function extremes(series) {
+  if (!series.points.length) return null;
+  const low = Math.min(...series.points.map(([, min]) => min));
+  const high = Math.max(...series.points.map(([, , , max]) => max));
+  return [low, high].map((value) => (isBoolean(series) ? String(value === 1) : withUnit(series, short(value))));
+}
+
+/** @param {Series} series */
+export const totalIncrease = (series) =>
+  `+${withUnit(series, short(series.increases.reduce((sum, [, increase]) => sum + increase, 0)))}`;
+
+/**
+ * Returns the multiples of 1, 2 or 5 times a power of ten that span `min` to `max` in about `gaps` steps.
+ * @param {number} min
+ * @param {number} max
+ * @param {number} gaps
+ */
+function axis(min, max, gaps) {
+  // Off stays at the bottom and on at the top, even if nothing changes.
+  if (min === max && (min === 0 || min === 1)) return [0, 1];
+  const margin = min === max ? Math.abs(max) / 50 : 0;
+  const rough = max / gaps - min / gaps || margin;
+  const power = 10 ** Math.floor(Math.log10(rough));
+  const step = power * ([1, 2, 5].find((factor) => factor * power >= rough * 0.999) ?? 10);
+  // Without the tolerance, 0.3 / 0.1 would be rounded down to 2.
+  const first = Math.floor((min - margin) / step + 1e-9);
+  const total = Math.ceil((max + margin) / step - 1e-9) - first + 1;
+  const isUsable = total >= 2 && total <= gaps + 3;
+  const values = Array.from({ length: isUsable ? total : 0 }, (_, index) => (first + index) * step);
   // Rounding fails for the largest and the smallest numbers.
-  if (!(Number.isFinite(low) && Number.isFinite(high) && low / 2 < high / 2))
-    [low, high] = [Math.min(min, -1), Math.max(max, 1)];
-  return [low, low / 2 + high / 2, high];
+  return isUsable && values.every(Number.isFinite) ? values : [Math.min(min, -1), Math.max(max, 1)];
+}
+
+/**
+ * Returns each limit of the series once.
+ * @param {Series[]} all
+ */
+function limitsOf(all) {
+  const limits = all
+    .flatMap((series) => series.limits)
+    .flatMap(({ rule, severity, above, below }) => [
+      { rule, severity, side: "above", value: above },
+      { rule, severity, side: "below", value: below },
+    ])
+    .filter(({ value }) => value !== null);
+  return [...new Map(limits.map((limit) => [`${limit.rule} ${limit.side}`, limit])).values()];
+}
+
+/**
+ * Returns the values of the axis for series that have numbers, with their texts.
+ * @param {Series[]} all
+ * @param {number} height
+ * @returns {[number, string][]}
+ */
+function gridOf(all, height) {
+  const [{ is_counter: isCounter }] = all;
+  if (!isCounter && isBoolean(all[0])) return [0, 1].map((value) => [value, String(value === 1)]);
+  const numbers = isCounter
+    ? [0, ...all.flatMap(({ increases }) => increases.map(([, increase]) => increase))]
+    : all.flatMap(({ points }) => points.flatMap(([, min, , max]) => [min, max]));
+  const [min, max] = [Math.min(...numbers), Math.max(...numbers)];
+  /** @param {number} limit */
+  const isNear = (limit) =>
+    min === max || max - min >= VALUES_SHARE_MIN * (Math.max(max, limit) - Math.min(min, limit));
+  const limits = isCounter ? [] : limitsOf(all).map(({ value }) => value);
+  const spanned = [min, max, ...limits.filter(isNear)];
+  const values = axis(Math.min(...spanned), Math.max(...spanned), Math.floor((height - TOP - BOTTOM) / GRID_GAP));
+  // Neighbors need enough digits to differ.
+  const needed = Math.ceil(Math.log10(Math.max(-values[0], values.at(-1)) / (values[1] - values[0]))) + 1;
+  return values.map((value) => [value, short(value + 0, Math.min(15, Math.max(5, needed || 0)))]);
 }
 
 /**
@@ -76,16 +148,18 @@ function axis(values) {
 const scale = (low, high, top, size) => (value) => top + ((high / 2 - value / 2) / (high / 2 - low / 2 || 1)) * size;
 
 /**
- * Returns each step of a series with its end. A local day can be an hour longer or shorter than `step_ms`.
+ * Returns each step of a series with its end. A local day can be an hour longer or shorter than `step_ms`. The values of
+ * a counter are its increases.
  * @param {Series} series
  * @param {number} to
  * @returns {Step[]}
  */
-const stepsOf = ({ points, step_ms: length }, to) =>
+const stepsOf = ({ points, increases, step_ms: length }, to) =>
   points.map(([start, min, mean, max, readings], index) => {
     const [next] = points[index + 1] ?? [Infinity];
     const end = next - start < 1.5 * length ? next : Math.min(start + length, to);
-    return { start, end, min, mean, max, readings };
+    const [, increase] = increases[index] ?? [];
+    return { start, end, min: increase ?? min, mean: increase ?? mean, max: increase ?? max, readings };
   });
 
 /**
@@ -109,7 +183,10 @@ function runs(steps) {
 export function trend({ points }) {
   if (points.length < 2) return null;
   const means = points.map(([, , mean]) => mean);
-  const y = scale(Math.min(...means), Math.max(...means), 2, 14);
+  const [low, high] = [Math.min(...means), Math.max(...means)];
+  const isOnOff = points.every(([, min, , max]) => [min, max].every((value) => value === 0 || value === 1));
+  /** @type {Scale} */
+  const y = isOnOff ? scale(0, 1, 2, 14) : low === high ? () => 9 : scale(low, high, 2, 14);
   const from = timeOf(points[0]);
   const to = timeOf(points.at(-1));
   const path = points.map(
@@ -123,46 +200,118 @@ export function trend({ points }) {
 }
 
 /**
+ * Returns round local times from `from` to `to`, about `step` apart.
  * @param {number} from
  * @param {number} to
- * @param {Scale} x
- * @param {number} width
+ * @param {number} step
  */
-function ticks(from, to, x, width) {
-  const step = TICKS.find((ms) => (to - from) / ms <= (width - LEFT) / 85) ?? (to - from) / 2;
-  const zone = new Date(to).getTimezoneOffset() * MINUTE;
+function roundTimes(from, to, step) {
   const all = [];
-  for (let at = Math.ceil((from - zone) / step) * step + zone; at <= to; at += step) {
-    const text = step < MINUTE ? seconds : step >= 30 * DAY ? months : (at - zone) % DAY ? minutes : days;
-    if (x(at) < width - 28) all.push(svg("text", { x: x(at), y: HEIGHT - 4, "text-anchor": "middle" }, text(at)));
+  if (step >= 30 * DAY) {
+    const year = new Date(from).getFullYear();
+    const stride = Math.round(step / (30.4 * DAY));
+    for (let month = 0; new Date(year, month).getTime() <= to; month += stride)
+      all.push(new Date(year, month).getTime());
+  } else {
+    /** @param {number} at */
+    const offset = (at) => new Date(at).getTimezoneOffset() * MINUTE;
+    for (let wall = Math.floor((from - offset(from)) / step) * step; wall <= to - offset(to); wall += step)
+      all.push(wall + offset(wall + offset(wall)));
   }
-  return all;
+  return all.filter((at) => at >= from && at <= to);
+}
+
+/** @param {Frame} frame */
+function ticks({ from, to, x, width, height }) {
+  const step = TICKS.find((ms) => (to - from) / ms <= (width - x(from)) / 85) ?? (to - from) / 2;
+  return roundTimes(from, to, step).map((at) => {
+    const isMidnight = new Date(at).setHours(0, 0, 0, 0) === at;
+    const text = step < MINUTE ? seconds : step >= 30 * DAY ? months : isMidnight ? days : minutes;
+    return [
+      svg("line", { class: "grid upright", x1: x(at), x2: x(at), y1: TOP, y2: height - BOTTOM }),
+      x(at) < width - 34 && svg("text", { x: x(at), y: height - 4, "text-anchor": "middle" }, text(at)),
+    ];
+  });
 }
 
 /**
- * Draws a series that has numbers, with its axis.
- * @param {Series} series
- * @param {Scale} x
- * @param {number} to
+ * Draws the series that have numbers, with their axis and their limits.
+ * @param {Line[]} lines
+ * @param {[number, string][]} grid
+ * @param {Frame} frame
  */
-function numbers(series, x, to) {
-  const steps = stepsOf(series, to);
-  const increases = series.increases.map(([, increase]) => increase);
-  const isOnOff = isBoolean(series) && !series.is_counter;
-  const extremes = series.is_counter ? [0, ...increases] : steps.flatMap(({ min, max }) => [min, max]);
-  const values = isOnOff ? [0, 1] : axis(extremes);
-  const y = scale(values[0], values.at(-1), TOP, HEIGHT - TOP - BOTTOM);
-  const grid = values.map((value) => [
-    svg("line", { class: "grid", x1: LEFT, x2: x(to), y1: y(value), y2: y(value) }),
-    svg(
-      "text",
-      { x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" },
-      isOnOff ? String(value === 1) : short(value, 5),
-    ),
+function numbers(lines, grid, { from, to, x, y, height }) {
+  const across = (/** @type {number} */ value) => ({ x1: x(from), x2: x(to), y1: y(value), y2: y(value) });
+  const rules = grid.map(([value, text]) => [
+    svg("line", { class: "grid", ...across(value) }),
+    svg("text", { x: x(from) - 8, y: y(value) + 4, "text-anchor": "end" }, text),
   ]);
-  if (!series.is_counter) return [grid, line(steps, x, y)];
-  const bars = steps.map(({ start, end }, at) => `M${x(start)},${y(0)}V${y(increases[at])}H${x(end)}V${y(0)}Z`);
-  return [grid, svg("path", { class: "area bars", d: bars.join("") })];
+  const drawn = lines.map(({ series, color }) => {
+    const steps = stepsOf(series, to);
+    if (!steps.length) return null;
+    const isBars = series.is_counter && lines.length === 1;
+    const bar = (/** @type {Step} */ { start, end, mean }) => `M${x(start)},${y(0)}V${y(mean)}H${x(end)}V${y(0)}Z`;
+    const shapes = isBars ? svg("path", { class: "area bars", d: steps.map(bar).join("") }) : line(steps, x, y);
+    return svg("g", { class: color && isQuantity(series) && "one", color }, shapes);
+  });
+  const limits = limitsOf(lines.map(({ series }) => series).filter((series) => !series.is_counter))
+    .filter(({ value }) => y(value) >= TOP - 1 && y(value) <= height - BOTTOM + 1)
+    .map(({ value, severity }) => svg("line", { class: `limit ${severity}`, ...across(value) }));
+  return [rules, drawn, limits];
+}
+
+/**
+ * Returns the time at which an episode stops being drawn. One whose end is unknown is only a mark at its start.
+ * @param {Api["EpisodeMark"]} episode
+ */
+const endOf = (episode) =>
+  episode.until_ms ?? (episode.is_firing ? Math.max(serverNow, episode.since_ms) : episode.since_ms);
+
+/**
+ * Shades the episodes. Among several series, a bar at the top has the color of the one that it belongs to.
+ * @param {Line[]} lines
+ * @param {Frame} frame
+ */
+function episodes(lines, { x, to, height }) {
+  /** @param {Api["EpisodeMark"]} episode */
+  const place = (episode) => {
+    const right = x(Math.min(to, endOf(episode)));
+    const width = Math.max(VISIBLE, right - x(episode.since_ms));
+    return { x: right - width, width };
+  };
+  const all = lines.flatMap(({ series }) => series.episodes);
+  // One group is translucent as a whole, so that episodes which overlap hide no line.
+  const shaded = SEVERITIES.toReversed()
+    .flatMap((severity) => all.filter((episode) => episode.severity === severity))
+    .map((episode) =>
+      svg("rect", { class: episode.severity, ...place(episode), y: TOP, height: height - TOP - BOTTOM }),
+    );
+  const owners = lines.length > 1 ? lines.filter(({ series }) => series.episodes.length) : [];
+  const bars = owners.map(({ series, color }, row) => {
+    const thickness = Math.min(4, 40 / owners.length);
+    const level = { y: TOP + (thickness + 1) * row, height: thickness };
+    const marks = series.episodes.map((episode) => svg("rect", { class: "owner", ...place(episode), ...level }));
+    return svg("g", { class: "one", color }, marks);
+  });
+  return [svg("g", { class: "episodes" }, shaded), bars];
+}
+
+/**
+ * Names the limits and the episodes of a chart.
+ * @param {Series[]} all
+ */
+export function marksKey(all) {
+  const limits = limitsOf(all).map(({ rule, severity, side, value }) => [
+    `limit ${severity}`,
+    `${rule}: ${side} ${withUnit(all[0], short(value))}`,
+  ]);
+  const marked = all.flatMap((series) => series.episodes);
+  const shaded = SEVERITIES.flatMap((severity) => {
+    const total = marked.filter((episode) => episode.severity === severity).length;
+    return total ? [[`episode ${severity}`, count(total, `${severity} episode`)]] : [];
+  });
+  const entries = [...limits, ...shaded].map(([kind, text]) => h("li", {}, h("i", { class: kind }), text));
+  return entries.length > 0 && h("ul", { class: "key" }, entries);
 }
 
 /**
@@ -208,10 +357,10 @@ function states(series, x, to) {
       class: width < VISIBLE ? "brief" : `strip s${names.indexOf(name) % 4}`,
       x: left,
       width: Math.max(VISIBLE, width),
-      y: HEIGHT / 2 - 26,
-      height: 38,
+      y: TOP + 6,
+      height: STATES_HEIGHT - TOP - BOTTOM - 12,
     }),
-    width > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: HEIGHT / 2 - 2 }, name),
+    width > 8 * name.length + 8 && svg("text", { class: "ink", x: left + 5, y: STATES_HEIGHT / 2 - 3 }, name),
   ]);
 }
 
@@ -220,14 +369,13 @@ const DOUBTS = /** @type {const} */ (["approximate", "uncertain"]);
 
 /**
  * @param {Series} series
- * @param {Scale} x
- * @param {number} to
+ * @param {Frame} frame
  */
-const shades = (series, x, to) =>
+const shades = (series, { x, to, height }) =>
   DOUBTS.map((doubt) =>
     series[doubt].map((start) => {
       const width = Math.max(VISIBLE, x(Math.min(start + series.step_ms, to)) - x(start));
-      return svg("rect", { class: doubt, x: x(start), width, y: TOP, height: HEIGHT - TOP - BOTTOM });
+      return svg("rect", { class: doubt, x: x(start), width, y: TOP, height: height - TOP - BOTTOM });
     }),
   );
 
@@ -239,7 +387,11 @@ function words(series, row) {
   const start = timeOf(row);
   const time = `${days(start)}, ${(series.step_ms < MINUTE ? seconds : minutes)(start)}`;
   const doubts = DOUBTS.filter((doubt) => series[doubt].includes(start));
-  return [`${time}: ${row.length === 2 ? (row[1] ?? "no value") : summary(series, row)}`, ...doubts].join(", ");
+  const end = row.length === 2 ? start + 1 : start + series.step_ms;
+  const during = series.episodes.filter((episode) => episode.since_ms < end && endOf(episode) >= start);
+  const rules = new Set(during.map(({ rule }) => `episode of ${rule}`));
+  const value = row.length === 2 ? (row[1] ?? "no value") : summary(series, row);
+  return [`${time}: ${value}`, ...doubts, ...rules].join(", ");
 }
 
 /**
@@ -259,47 +411,86 @@ function summary(series, [start, min, mean, max, readings]) {
  */
 const shown = new WeakMap();
 
+/** @param {Series} series */
+const rowsOf = (series) => (series.points.length ? series.points : series.states);
+
 /**
- * Draws `series` between `from` and `to`, in milliseconds. Calls `zoom` with another range.
+ * Draws one series, or several quantities on one axis. Calls `zoom` with another range.
  * @param {HTMLElement} target
- * @param {Series} series
- * @param {number} from
- * @param {number} to
+ * @param {Line[]} lines
+ * @param {ShownRange} range
  * @param {Zoom} zoom
  */
-export function plot(target, series, from, to, zoom) {
+export function plot(target, lines, { from_ms: from, to_ms: to }, zoom) {
   if (!shown.has(target)) listen(target);
+  const all = lines.map(({ series }) => series);
+  const [first] = all;
+  const hasNumbers = all.some(({ points }) => points.length);
   const width = Math.max(240, target.clientWidth);
-  /** @param {number} at */
-  const x = (at) => LEFT + (Math.max(0, at - from) / (to - from)) * (width - LEFT - RIGHT);
-  /** @param {number} left */
-  const time = (left) => from + ((left - LEFT) / (width - LEFT - RIGHT)) * (to - from);
-  const rows = series.points.length ? series.points : series.states;
-  shown.set(target, { ...shown.get(target), series, rows, x, time, from, to, zoom });
-  const body = series.points.length
-    ? numbers(series, x, to)
-    : rows.length
-      ? states(series, x, Math.min(to, Math.max(serverNow, series.at_ms)))
-      : svg("text", { x: width / 2, y: HEIGHT / 2, "text-anchor": "middle" }, "no values in this time");
-  const marks = [
-    svg("rect", { class: "picked", y: TOP, height: HEIGHT - TOP - BOTTOM, width: 0 }),
-    svg("line", { class: "at", y1: TOP, y2: HEIGHT - BOTTOM }),
-  ];
+  const height = !hasNumbers ? STATES_HEIGHT : lines.length > 1 ? SHARED_HEIGHT : HEIGHT;
+  const grid = hasNumbers ? gridOf(all, height) : [];
+  const left = Math.max(LEFT_MIN, ...grid.map(([, text]) => 7.5 * text.length + 8));
+  /** @type {Frame} */
+  const frame = {
+    from,
+    to,
+    width,
+    height,
+    x: (at) => left + (Math.max(0, at - from) / (to - from)) * (width - left - RIGHT),
+    y: hasNumbers ? scale(grid[0][0], grid.at(-1)[0], TOP, height - TOP - BOTTOM) : () => 0,
+    time: (x) => from + ((x - left) / (width - left - RIGHT)) * (to - from),
+  };
+  shown.set(target, { ...shown.get(target), ...frame, lines, zoom });
+  const body = hasNumbers
+    ? numbers(lines, grid, frame)
+    : first.states.length
+      ? states(first, frame.x, Math.min(to, Math.max(serverNow, first.at_ms)))
+      : svg("text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, "no values in this time");
   const drawing = svg(
     "svg",
-    { class: "chart", viewBox: `0 0 ${width} ${HEIGHT}`, "aria-hidden": "true" },
-    shades(series, x, to),
+    { class: "chart", viewBox: `0 0 ${width} ${height}`, height, "aria-hidden": "true" },
+    all.map((series) => shades(series, frame)),
+    ticks(frame),
+    episodes(lines, frame),
     body,
-    ticks(from, to, x, width),
-    marks,
+    svg("rect", { class: "picked", y: TOP, height: height - TOP - BOTTOM, width: 0 }),
+    svg("line", { class: "at", y1: TOP, y2: height - BOTTOM }),
   );
-  const label = `${series.label ?? series.name}. Last: ${last(series)}. The arrow keys move through time, and + and - zoom.`;
+  const about =
+    lines.length > 1
+      ? `${first.label ?? first.name} of ${lines.length} devices. Up and down choose one.`
+      : `${lines[0].name}. Last: ${last(first)}.`;
+  const label = `${about} The arrow keys move through time, and + and - zoom.`;
   show(
     target,
     h("figure", { tabindex: "0", role: "img", "aria-label": label }, drawing),
     h("p", { class: "caption", "aria-live": "polite" }),
   );
   mark(target);
+}
+
+/**
+ * Brings the line with this color to the front, or none.
+ * @param {HTMLElement} target
+ * @param {string} [color]
+ */
+export function highlight(target, color) {
+  shown.get(target).color = color;
+  mark(target);
+}
+
+/**
+ * Returns the color of the line that passes nearest to a point.
+ * @param {Plot} plot
+ * @param {number} at
+ * @param {number} top
+ */
+function nearestColor({ lines, y, to }, at, top) {
+  const distances = lines.map(({ series }) => {
+    const step = stepsOf(series, to).find(({ start, end }) => start <= at && at < end);
+    return step ? Math.abs(y(step.mean) - top) : Infinity;
+  });
+  return lines[distances.indexOf(Math.min(...distances))]?.color;
 }
 
 /** @param {HTMLElement} target */
@@ -310,9 +501,14 @@ function listen(target) {
     mark(target);
   };
   /** @param {PointerEvent} event */
-  const under = (event) => shown.get(target).time(event.clientX - target.getBoundingClientRect().left);
-  target.addEventListener("pointerdown", (event) => set({ at: under(event), start: under(event) }));
-  target.addEventListener("pointermove", (event) => set({ at: under(event) }));
+  const under = (event) => {
+    const box = target.getBoundingClientRect();
+    const at = shown.get(target).time(event.clientX - box.left);
+    return { at, color: nearestColor(shown.get(target), at, event.clientY - box.top) };
+  };
+  const nowhere = { at: /** @type {number} */ (undefined), color: /** @type {string} */ (undefined) };
+  target.addEventListener("pointerdown", (event) => set({ ...under(event), start: under(event).at }));
+  target.addEventListener("pointermove", (event) => set(under(event)));
   target.addEventListener("pointerup", () => {
     const { start, at, x, zoom } = shown.get(target);
     set({ start: undefined });
@@ -320,34 +516,40 @@ function listen(target) {
   });
   // A finger leaves when it is lifted, and the value must stay readable.
   target.addEventListener("pointerleave", (event) =>
-    set(event.pointerType === "mouse" ? { at: undefined, start: undefined } : { start: undefined }),
+    set({ ...(event.pointerType === "mouse" && nowhere), start: undefined }),
   );
-  target.addEventListener("focusout", () => set({ at: undefined }));
+  target.addEventListener("focusout", () => set(nowhere));
   target.addEventListener("keydown", (event) => {
-    const { rows, at, from, to, zoom } = shown.get(target);
-    const [step, factor] = [{ ArrowLeft: -1, ArrowRight: 1 }[event.key], { "+": 0.25, "-": 1 }[event.key]];
-    if ((!step && !factor) || event.ctrlKey || event.metaKey) return;
+    const { lines, color, at, from, to, zoom } = shown.get(target);
+    const step = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
+    const turn = lines.length > 1 && { ArrowUp: -1, ArrowDown: 1 }[event.key];
+    const factor = { "+": 0.25, "-": 1 }[event.key];
+    if ((!step && !turn && !factor) || event.ctrlKey || event.metaKey) return;
     event.preventDefault();
     const middle = at ?? (from + to) / 2;
-    if (factor) zoom(middle - factor * (to - from), middle + factor * (to - from));
-    else if (rows.length) {
-      const index = at === undefined ? Infinity : indexAt(rows, at) + step;
-      set({ at: timeOf(rows[Math.max(0, Math.min(rows.length - 1, index))]) });
-    }
+    if (factor) return zoom(middle - factor * (to - from), middle + factor * (to - from));
+    const current = lines.findIndex((line) => line.color === color);
+    const chosen = current < 0 ? lines[0] : lines.at((current + (turn || 0)) % lines.length);
+    const rows = rowsOf(chosen.series);
+    const index = at === undefined ? Infinity : indexAt(rows, at) + (step ?? 0);
+    const row = rows[Math.max(0, Math.min(rows.length - 1, index))];
+    set({ color: chosen.color, at: row ? timeOf(row) : middle });
   });
 }
 
 /**
  * Returns the index of the step or the state that has begun last at the time `at`.
- * @param {Plot["rows"]} rows
+ * @param {(Point | StateChange)[]} rows
  * @param {number} at
  */
 const indexAt = (rows, at) => Math.max(0, rows.filter((row) => timeOf(row) <= at).length - 1);
 
 /** @param {HTMLElement} target */
 function mark(target) {
-  const { series, rows, x, at, start } = shown.get(target);
-  const row = at === undefined ? undefined : rows[indexAt(rows, at)];
+  const { lines, color, x, at, start } = shown.get(target);
+  const chosen = lines.find((line) => line.color === color);
+  const rows = chosen && at !== undefined ? rowsOf(chosen.series) : [];
+  const row = rows[indexAt(rows, at)];
   /**
    * @param {string} selector
    * @param {Attributes} attributes
@@ -363,5 +565,7 @@ function mark(target) {
       ? { width: 0 }
       : { x: x(Math.min(start, at)), width: Math.abs(x(at) - x(start)) },
   );
-  show(target.querySelector(".caption"), row ? words(series, row) : "");
+  for (const group of target.querySelectorAll(".one"))
+    group.classList.toggle("faded", Boolean(chosen) && group.getAttribute("color") !== color);
+  show(target.querySelector(".caption"), row && [lines.length > 1 && `${chosen.name}, `, words(chosen.series, row)]);
 }

@@ -6,13 +6,16 @@ type Api = import("../../../.work/console/cloud").components["schemas"];
 /** The elements that are more than an `HTMLElement`, by ID. Two pages use each of `filter` and `search`. */
 interface Elements {
   back: HTMLButtonElement;
+  compared: HTMLSelectElement;
   filter: HTMLFormElement & HTMLInputElement;
   from: HTMLInputElement;
+  group: HTMLSelectElement;
   "of-gateway": HTMLInputElement;
   on: HTMLButtonElement;
   "request-form": HTMLDialogElement;
   "request-send": HTMLButtonElement;
   search: HTMLFormElement & HTMLInputElement;
+  sort: HTMLSelectElement;
   to: HTMLInputElement;
   "token-text": HTMLInputElement;
 }
@@ -58,13 +61,28 @@ type Scale = (value: number) => number;
 type Zoom = (fromMs: number, toMs: number) => unknown;
 type TimeRange = { span?: number; from?: number; to?: number };
 
-interface Plot {
-  series: Series;
-  rows: (Point | StateChange)[];
-  x: Scale;
-  time: Scale;
+type ShownRange = { from_ms: number; to_ms: number };
+/** A series in a chart. Only the lines of a comparison have a color. */
+type Line = { series: Series; name: string; color?: string };
+type ComparedLine = Line & { device: Api["Device"] };
+type DeviceColumn = { title: string; kind?: string; sort?: string; cell: (device: Api["Device"]) => Child };
+type DeviceTableOptions = { sort?: string; picked?: Set<string>; isOfOneGateway?: boolean };
+
+/** The range and the size of a chart, and the conversions between values and pixels. */
+interface Frame {
   from: number;
   to: number;
+  width: number;
+  height: number;
+  x: Scale;
+  y: Scale;
+  time: Scale;
+}
+
+interface Plot extends Frame {
+  lines: Line[];
+  /** The color of the line that is in front. */
+  color?: string;
   zoom: Zoom;
   /** The time under the pointer. */
   at?: number;

@@ -66,6 +66,17 @@ impl Bounds {
 
     /// Returns the index of the step at `time_ms`. It is -1 before the range, and the number of steps after it.
     pub fn position(&self, time_ms: i64) -> i64 {
+        // Most steps are as long as the second one, and a chart asks this a dozen times for each summary.
+        if let [_, second_ms, third_ms, ..] = self.0[..]
+            && time_ms >= second_ms
+            && let Some(steps) = time_ms.abs_diff(second_ms).checked_div(third_ms.abs_diff(second_ms))
+            && steps < self.0.len() as u64 - 2
+        {
+            let guess = steps as usize + 1;
+            if self.0[guess] <= time_ms && time_ms < self.0[guess + 1] {
+                return guess as i64;
+            }
+        }
         self.0.partition_point(|bound| *bound <= time_ms) as i64 - 1
     }
 

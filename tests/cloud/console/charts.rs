@@ -54,8 +54,8 @@ fn charts_show_held_values_markers_counters_and_labels() {
     let open = |page: &str| browser.open(&format!("{}/#/{page}", site.clouds[0].url()));
 
     open("devices");
-    let list = browser.wait("#devices", |text| text.contains("Air no value") && text.contains("unset"));
-    assert!(list.contains("Cold room room-2, place=Berlin") && list.contains(" behind"), "{list}");
+    let list = browser.wait("#devices", |text| text.contains("no value") && text.contains("unset"));
+    assert!(["Air", "Cold room", "room-2 place=Berlin", " behind"].iter().all(|text| list.contains(text)), "{list}");
     browser.wait("#notes", |text| text.contains("Check the clocks of") && text.contains("unset ("));
     browser.illustrate("console-devices-labels");
     open("devices/unset");
@@ -70,11 +70,11 @@ fn charts_show_held_values_markers_counters_and_labels() {
     };
     assert_eq!(of_chart("door", "text.ink", "shape.textContent"), json!(["open"]));
     assert_eq!(of_chart("gate", ".brief", "Math.round(shape.getBBox().width)"), json!([3]));
-    assert_eq!(of_chart("alarm", ".area", "Math.round(shape.getBBox().height)"), json!([120]));
+    assert_eq!(of_chart("alarm", ".area", "Math.round(shape.getBBox().height)"), json!([150]));
     assert_eq!(of_chart("alarm", ".quiet", "shape.getBBox().width > 100"), json!([true]));
     // The line has one gap where the probe failed, and the axis does not reach down to its marker.
     assert_eq!(of_chart("Air", ".edge", "shape.getAttribute('d').split('M').length - 1"), json!([2, 0]));
-    assert_eq!(of_chart("Air", "[text-anchor=end]", "shape.textContent"), json!(["2", "4", "6"]));
+    assert_eq!(of_chart("Air", "[text-anchor=end]", "shape.textContent"), json!(["2", "3", "4", "5", "6"]));
     let first_step = "return new Date(document.getElementById('from').value).getSeconds()";
     assert_eq!(browser.run(first_step), 0);
 

@@ -5,6 +5,7 @@
 
 mod browser;
 mod charts;
+mod devices;
 mod pages;
 mod site;
 mod work;

@@ -195,6 +195,30 @@ impl Engine {
         self.records().filter(|record| record.is_firing() && !self.is_silenced(&record.alert.key)).count()
     }
 
+    pub fn severities(&self) -> BTreeMap<String, BTreeMap<String, Severity>> {
+        let mut all = BTreeMap::<String, BTreeMap<String, Severity>>::new();
+        for (gateway, table) in &self.saved.tables {
+            for (device, records) in table.devices.iter().filter(|(device, _)| !device.is_empty()) {
+                let firing = records.iter().filter(|record| record.is_firing());
+                if let Some(worst) = firing.map(|record| record.alert.severity).max() {
+                    all.entry(gateway.clone()).or_default().insert(device.clone(), worst);
+                }
+            }
+        }
+        all
+    }
+
+    pub fn firing_for(&self, gateway: &str, device: &str, limit: usize) -> Vec<OpenAlert> {
+        let records = self.saved.tables.get(gateway).and_then(|table| table.devices.get(device));
+        let mut firing: Vec<&Record> = records.into_iter().flatten().filter(|record| record.is_firing()).collect();
+        firing.sort_by_key(|record| std::cmp::Reverse(record.alert.severity));
+        let to_open = |record: &Record| OpenAlert {
+            alert: record.alert.clone(),
+            is_silenced: self.is_silenced(&record.alert.key),
+        };
+        firing.into_iter().take(limit).map(to_open).collect()
+    }
+
     /// Returns the last starts and ends, newest first.
     pub fn recent(&self) -> impl Iterator<Item = &Alert> {
         self.saved.recent.iter().rev()

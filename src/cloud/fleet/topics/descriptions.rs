@@ -57,6 +57,16 @@ impl DescriptionsTopic {
         Ok(self.replica.with(|state| state.alert_rules().targets(|name| state.fleet.get(name).is_some_and(is_current))))
     }
 
+    /// Returns the gateways that have reported once, and are not online now.
+    pub fn offline_gateways(&self) -> Vec<String> {
+        let now_ms = self.replica.now_ms();
+        let is_online = |reported: &ReportedState| reported.is_online(now_ms, self.replica.present_ms);
+        self.replica.with(|state| {
+            let offline = state.fleet.after(None).filter(|(_, reported)| !is_online(reported));
+            offline.map(|(name, _)| name.to_string()).collect()
+        })
+    }
+
     /// Returns the gateways that keep rules which this cloud does not know, until the next change of the rules.
     pub fn held_gateways(&self) -> GatewayNames {
         self.replica.with(|state| state.alert_rules().held())

@@ -25,6 +25,10 @@ impl DeviceActivity<'_> {
         Ok(select_all(self.sql, query, [self.device_id, from_ms, range_ms.end], read_span)?.into_iter().collect())
     }
 
+    pub fn last(&self) -> Result<Option<TimeSpan>> {
+        self.last_starting_by(i64::MAX)
+    }
+
     /// Adds a span, and joins it with those that it comes near to. Returns the bytes by which the database has grown.
     pub(super) fn add(&self, mut added: TimeSpan) -> Result<i64> {
         let mut added_bytes = SPAN_BYTES;

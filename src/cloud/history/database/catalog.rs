@@ -29,6 +29,17 @@ pub struct DeviceRow {
     pub omission_ms: Option<i64>,
 }
 
+/// As much of a device as it takes to filter and sort a list.
+pub struct DeviceOutline<'r> {
+    pub id: i64,
+    pub name: &'r str,
+    pub gateway: &'r str,
+    /// The time of its newest reading, or when its last event was stored if that is earlier or there is no reading.
+    pub reading_ms: i64,
+    /// The last value of the series that was asked for.
+    pub last: Option<LastValue>,
+}
+
 /// A series and its last value.
 pub struct SeriesRow {
     pub id: i64,
@@ -62,26 +73,36 @@ pub struct Page<T> {
 }
 
 impl Catalog<'_> {
-    /// Lists the devices of one gateway, or of all. The search also applies to the gateway's name. `also_found` has the
-    /// gateways and names of further devices that count as matches.
-    pub fn devices(
+    /// Visits the devices of one gateway, or of all, in no order. Each comes with its last value of `series`.
+    pub fn for_each_device(
         &self,
         gateway: Option<&str>,
-        page: PageRequest<'_>,
-        also_found: &[[String; 2]],
-    ) -> Result<Page<DeviceRow>> {
+        series: Option<&str>,
+        mut visit: impl FnMut(&DeviceOutline<'_>) -> Result<()>,
+    ) -> Result<()> {
         // With two separate conditions, SQLite can use the index if there is a gateway.
         let is_of_gateway = if gateway.is_some() { "gateway = ?1" } else { "?1 is null" };
-        let has_text = "?2 = '' or instr(lower(name), lower(?2)) or instr(lower(gateway), lower(?2))";
-        let is_also_found = "(gateway, name) in (select value ->> 0, value ->> 1 from json_each(?3))";
-        let matches = format!("from devices where {is_of_gateway} and ({has_text} or {is_also_found})");
-        let also_found = serde_json::json!(also_found).to_string();
-
-        let count = format!("select count(*) {matches}");
-        let total = self.sql.query_row(&count, params![gateway, page.search, also_found], |row| row.get(0))?;
-        let list = format!("select * {matches} order by name, gateway limit ?4 offset ?5");
-        let values = params![gateway, page.search, also_found, page.limit, page.offset];
-        Ok(Page { rows: select_all(self.sql, &list, values, DeviceRow::from_row)?, total })
+        let newest_ms = "select max_ms from activity where device = devices.id order by min_ms desc limit 1";
+        let query = format!(
+            "select devices.id, devices.name, gateway, min(seen_ms, coalesce(({newest_ms}), seen_ms)),
+                    at_ms, text, number, is_state
+             from devices left join series on series.device = devices.id and series.name = ?2
+             where {is_of_gateway}"
+        );
+        let mut statement = self.sql.prepare_cached(&query)?;
+        let mut rows = statement.query(params![gateway, series])?;
+        while let Some(row) = rows.next()? {
+            let mut last = None;
+            if series.is_some()
+                && let Some(at_ms) = row.get::<_, Option<i64>>(4)?
+            {
+                last = Some(LastValue { at_ms, text: row.get(5)?, number: row.get(6)?, is_state: row.get(7)? });
+            }
+            let name = row.get_ref(1)?.as_str()?;
+            let gateway = row.get_ref(2)?.as_str()?;
+            visit(&DeviceOutline { id: row.get(0)?, name, gateway, reading_ms: row.get(3)?, last })?;
+        }
+        Ok(())
     }
 
     /// Finds a device. Without a gateway, it takes the device of this name that has sent last.
@@ -145,6 +166,11 @@ impl Catalog<'_> {
         Ok(Page { rows: select_all(self.sql, &list, values, SeriesRow::from_row)?, total })
     }
 
+    pub fn series_named(&self, device_id: i64, name: &str) -> Result<Option<SeriesRow>> {
+        let query = "select * from series where device = ? and name = ?";
+        select_one(self.sql, query, params![device_id, name], SeriesRow::from_row)
+    }
+
     /// Returns the times of a device's first and last value, or `None` if it has no series.
     pub fn value_times(&self, device_id: i64) -> Result<Option<TimeSpan>> {
         let query = "select min(first_ms), max(at_ms) from series where device = ? group by device";
@@ -153,6 +179,10 @@ impl Catalog<'_> {
 }
 
 impl DeviceRow {
+    pub fn key<'k>(&'k self, series: &'k str) -> SeriesKey<'k> {
+        SeriesKey { gateway: &self.gateway, device: &self.name, series }
+    }
+
     fn from_row(row: &Row<'_>) -> Result<Self> {
         Ok(Self {
             id: row.get("id")?,

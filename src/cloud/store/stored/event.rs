@@ -98,6 +98,12 @@ impl<'e> StoredEvent<'e> {
         }
     }
 
+    /// Returns the data if the event is known to have no extensions and no properties, so that its line need not be built.
+    pub fn plain_data(&self) -> Option<&'e str> {
+        let Encoding::Row(row) = self.stored_as else { return None };
+        self.data.filter(|_| row.text(Column::Extensions).is_none() && row.text(Column::Properties).is_none())
+    }
+
     /// Returns the parts from which readings are made. `time` is the event's time, as [`Self::parse`] returned it.
     pub fn view(&self, time: Timestamp) -> EventView<'_> {
         EventView {

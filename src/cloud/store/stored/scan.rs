@@ -83,11 +83,32 @@ impl StoredEvents {
 
     /// Passes each selected event to `visit` once: lane by lane, day by day, and last those in logs. Fails if a file
     /// that can have such events is damaged.
-    pub fn scan(&self, mut scan: Scan<'_>, mut visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>) -> io::Result<()> {
+    pub fn scan(&self, scan: Scan<'_>, visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>) -> io::Result<()> {
+        self.scan_dirs(listing::lanes(&self.dir)?, scan, visit)
+    }
+
+    /// Like [`Self::scan`], for one lane.
+    pub fn scan_lane(
+        &self,
+        lane: &str,
+        scan: Scan<'_>,
+        visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut dirs = listing::lanes(&self.dir)?;
+        dirs.retain(|dir| dir.ends_with(lane));
+        self.scan_dirs(dirs, scan, visit)
+    }
+
+    fn scan_dirs(
+        &self,
+        dirs: Vec<PathBuf>,
+        mut scan: Scan<'_>,
+        mut visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let erased = self.erasures.current();
         let mut visit =
             |found: FoundEvent<'_>| if erased.covers(found.event, found.time) { Ok(()) } else { visit(found) };
-        for dir in listing::lanes(&self.dir)? {
+        for dir in dirs {
             LaneScan { events: self, scan: &mut scan, dir: &dir, visit: &mut visit }.run()?;
         }
         Ok(())

@@ -1,0 +1,71 @@
+//! What the fleet knows about devices beyond their readings: labels, groups, rules and alerts. [pure]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::fleet::state::membership::record::Profile;
+use tidegate_api::history::RuleLimit;
+use tidegate_common::sys::text::escape;
+use tidegate_config::labels::{self, DeviceLabels, Labels};
+use tidegate_readings::rules::{Rule, Severity};
+use tidegate_readings::series::SeriesKey;
+
+/// It is empty while the fleet is not known, so that history also answers without the broker.
+#[derive(Default)]
+pub struct FleetContext {
+    pub labels: Arc<DeviceLabels>,
+    pub rules: Arc<Vec<Rule>>,
+    pub gateways: BTreeMap<String, GatewayContext>,
+}
+
+#[derive(Default)]
+pub struct GatewayContext {
+    pub profile: Profile,
+    pub is_offline: bool,
+    /// The severity of the worst alert that fires, by the device's name as alerts spell it.
+    pub severities: BTreeMap<String, Severity>,
+}
+
+impl FleetContext {
+    pub fn gateway(&self, name: &str) -> &GatewayContext {
+        static UNKNOWN: GatewayContext = GatewayContext {
+            profile: Profile { groups: Vec::new(), labels: Labels::new() },
+            is_offline: false,
+            severities: BTreeMap::new(),
+        };
+        self.gateways.get(name).unwrap_or(&UNKNOWN)
+    }
+
+    pub fn device_labels(&self, gateway: &str, device: &str) -> &Labels {
+        labels::of_device(&self.labels, gateway, device)
+    }
+
+    /// Returns the limits that the fleet's rules set for a series. Rules reach only the gateways that have joined.
+    pub fn limits(&self, key: SeriesKey<'_>) -> Vec<RuleLimit> {
+        let Some(GatewayContext { profile, .. }) = self.gateways.get(key.gateway) else { return Vec::new() };
+        let labels = [self.device_labels(key.gateway, key.device), &profile.labels];
+        let applies = |rule: &&Rule| {
+            rule.enabled
+                && (rule.above.is_some() || rule.below.is_some())
+                && rule.selects_series(key.series)
+                && rule.selects_gateway(key.gateway, &profile.groups)
+                && rule.selects_device(key.device, &labels)
+        };
+        let to_limit = |rule: &Rule| RuleLimit {
+            rule: rule.name.clone(),
+            severity: rule.severity,
+            above: rule.above,
+            below: rule.below,
+        };
+        self.rules.iter().filter(applies).map(to_limit).collect()
+    }
+}
+
+impl GatewayContext {
+    pub fn worst_alert(&self, device: &str) -> Option<Severity> {
+        if self.severities.is_empty() {
+            return None;
+        }
+        self.severities.get(&*escape(device)).copied()
+    }
+}

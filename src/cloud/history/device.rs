@@ -1,0 +1,75 @@
+//! Describes one device, and decides whether its readings are overdue.
+
+use rusqlite::Result;
+
+use super::context::FleetContext;
+use super::database::Database;
+use super::database::catalog::{DeviceOutline, DeviceRow};
+use super::level::DAY_MS;
+use tidegate_api::history::{DeviceState, DeviceView};
+use tidegate_readings::series::{SILENT_AFTER_MS_DEFAULT, SILENT_AFTER_MS_MIN, SeriesKey, SeriesTable, SeriesTables};
+
+/// Time for which a device's page names a part of its events that gave no readings.
+const OMISSION_SHOWN_MS: i64 = DAY_MS;
+/// A device that has not paused for this long is expected to go on. It is a whole day, so that a door which is quiet
+/// at night does not count.
+const STEADY_MS: i64 = DAY_MS;
+
+/// Returns the view of a device without its series and alerts.
+pub fn view(database: &Database, fleet: &FleetContext, row: &DeviceRow, now_ms: i64) -> Result<DeviceView> {
+    let last_span = database.activity(row.id).last()?;
+    let reading_ms = last_span.map_or(row.seen_ms, |span| span.max_ms.min(row.seen_ms));
+    let outline = DeviceOutline { id: row.id, name: &row.name, gateway: &row.gateway, reading_ms, last: None };
+    let gateway = fleet.gateway(&row.gateway);
+    let is_stale = gateway.is_offline || is_overdue(database, &database.tables(), &outline, now_ms)?;
+    let is_omission_recent = row.omission_ms.is_some_and(|at_ms| (row.seen_ms - at_ms).abs() < OMISSION_SHOWN_MS);
+    Ok(DeviceView {
+        device: row.name.clone(),
+        gateway: row.gateway.clone(),
+        labels: fleet.device_labels(&row.gateway, &row.name).clone(),
+        state: DeviceState::of(gateway.worst_alert(&row.name), is_stale),
+        is_stale,
+        is_gateway_offline: gateway.is_offline,
+        alerts: Vec::new(),
+        seen_ms: row.seen_ms,
+        reading_ms,
+        clock_offset_ms: row.clock_offset_ms,
+        omission: row.omission.clone().filter(|_| is_omission_recent),
+        total: 0,
+        series: Vec::new(),
+    })
+}
+
+/// Returns whether the device is silent, or has paused for an hour after a day without such a pause. A table's
+/// `silent_after` replaces that guess.
+pub fn is_overdue(database: &Database, tables: &SeriesTables, device: &DeviceOutline<'_>, now_ms: i64) -> Result<bool> {
+    let age_ms = now_ms.saturating_sub(device.reading_ms);
+    if age_ms <= SILENT_AFTER_MS_MIN {
+        return Ok(false);
+    }
+    if let Some(silent_after_ms) = declared_silence_ms(database, tables, device)? {
+        return Ok(age_ms > silent_after_ms);
+    }
+    if age_ms > SILENT_AFTER_MS_DEFAULT {
+        return Ok(true);
+    }
+    Ok(database.activity(device.id).last()?.is_some_and(|span| span.max_ms - span.min_ms >= STEADY_MS))
+}
+
+/// Returns the shortest `silent_after` that a table sets for a series of the device.
+fn declared_silence_ms(database: &Database, tables: &SeriesTables, device: &DeviceOutline<'_>) -> Result<Option<i64>> {
+    let key = SeriesKey { gateway: device.gateway, device: device.name, series: "" };
+    // A pattern matches itself, so this compares only gateway and device.
+    let is_about_device = |table: &&SeriesTable| table.matches(SeriesKey { series: &table.series, ..key });
+    let declaring: Vec<&SeriesTable> =
+        tables.0.iter().filter(|table| table.silent_after_ms.is_some()).filter(is_about_device).collect();
+    let Some(last) = declaring.last() else { return Ok(None) };
+    if last.series == "*" {
+        return Ok(last.silent_after_ms);
+    }
+    let names = database.catalog().series_names(device.id)?;
+    let of_series = |name: &String| {
+        declaring.iter().rfind(|table| table.matches(SeriesKey { series: name, ..key }))?.silent_after_ms
+    };
+    Ok(names.iter().filter_map(of_series).min())
+}

@@ -1,0 +1,53 @@
+//! Tests the order, the filters and the states of the list of devices.
+
+use super::*;
+use crate::history::context::GatewayContext;
+use crate::history::listing::Order;
+use tidegate_api::history::DeviceState;
+use tidegate_readings::rules::Severity;
+
+fn names(rig: &Rig, query: &DeviceQuery, fleet: &FleetContext) -> Vec<String> {
+    rig.history.devices(query, fleet).unwrap().items.into_iter().map(|view| view.device).collect()
+}
+
+#[test]
+fn order_and_filters_cover_all_pages() {
+    let rig = Rig::new(Settings::default());
+    rig.store((0..120).map(|number| event("g", &format!("d{number:03}"), rig.start, json!({ "t": number }))));
+    rig.store([event("g", "a-door", rig.start, json!({ "open": true })), event("h", "far", rig.start, json!(1))]);
+    let severities = [("d117".to_owned(), Severity::Warning), ("d118".to_owned(), Severity::Critical)].into();
+    let mut fleet = FleetContext::default();
+    fleet.gateways.insert("g".into(), GatewayContext { severities, ..GatewayContext::default() });
+    fleet.gateways.insert("h".into(), GatewayContext { is_offline: true, ..GatewayContext::default() });
+
+    let by_state = DeviceQuery { order: Order::State, ..DeviceQuery::default() };
+    assert_eq!(names(&rig, &by_state, &fleet)[..4], ["d118", "d117", "far", "a-door"]);
+    let warmest = DeviceQuery { order: Order::Value("t".into()), is_descending: true, ..DeviceQuery::default() };
+    assert_eq!(names(&rig, &warmest, &fleet)[..2], ["d119", "d118"]);
+    assert_eq!(names(&rig, &DeviceQuery { offset: 119, ..warmest }, &fleet), ["d000", "a-door", "far"]);
+    let warned = DeviceQuery { state: Some(DeviceState::Warning), ..DeviceQuery::default() };
+    let page = json!(rig.history.devices(&warned, &fleet).unwrap());
+    assert_eq!(page["total"], 1);
+    assert_eq!(page["states"], json!({ "critical": 1, "warning": 1, "stale": 1, "info": 0, "ok": 119 }));
+}
+
+#[test]
+fn device_is_stale_when_silent_or_when_a_steady_one_pauses() {
+    let rig = Rig::new(Settings::default());
+    let reading = |device, ago| event("g", device, rig.start - ago, json!({ "t": 1 }));
+    rig.store((0..60).rev().map(|step| reading("steady", 2 * HOUR + step * 30 * MINUTE)));
+    rig.store([reading("rare", 20 * HOUR), reading("silent", 26 * HOUR), reading("fresh", MINUTE)]);
+    let stale = DeviceQuery { state: Some(DeviceState::Stale), ..DeviceQuery::default() };
+    assert_eq!(names(&rig, &stale, &FleetContext::default()), ["silent", "steady"]);
+
+    let table = |device: &str, series: &str, silent_after_ms| SeriesTable {
+        device: device.into(),
+        series: series.into(),
+        silent_after_ms: Some(silent_after_ms),
+        ..SeriesTable::default()
+    };
+    let tables = vec![table("s*", "*", 2 * DAY), table("rare", "t", 10 * HOUR), table("*", "other", HOUR)];
+    rig.history.set_tables(Arc::new(SeriesTables(tables)));
+    rig.store([]);
+    assert_eq!(names(&rig, &stale, &FleetContext::default()), ["rare"]);
+}
