@@ -8,11 +8,14 @@ use std::path::Path;
 use std::process::Command;
 
 use super::layer_text::LayerText;
-use super::push::{Push, PushOptions};
+use super::push::{Push, PushOptions, complete, store};
 use super::{DocumentFile, document_in};
+use crate::shared::cloud_client::CloudClient;
 use crate::shared::error::CliError;
+use tidegate_api::gateways::GatewayView;
 use tidegate_common::sys::random;
 use tidegate_config::layers::{Layer, LayerDocument};
+use tidegate_config::overlay::Header;
 use tidegate_fleet::artifact::{PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustStore};
 
 pub(super) const AFTER: &str = "\
@@ -126,7 +129,7 @@ impl<'a> LayerChange<'a> {
         let key = args.options.signing_key()?;
         let trust = TrustStore::of_artifact_keys(args.trust.iter().chain([key.public()]).cloned().collect());
         let current = match current_document(&push, &layer)? {
-            Some(sha256) => verified_text(&push, &layer, sha256, &trust)?,
+            Some(sha256) => verified_text(&push.cloud, &push.gateways, &layer, sha256, &trust)?,
             None => String::new(),
         };
         let mut text = LayerText::parse(&current).map_err(CliError::usage)?;
@@ -143,6 +146,22 @@ impl<'a> LayerChange<'a> {
     }
 }
 
+/// Uploads the layer that `gateway` has for itself, signed for the name `new_name`. Does nothing if it has none.
+pub(crate) fn sign_layer_for_new_name(
+    cloud: &CloudClient,
+    gateway: &GatewayView,
+    new_name: &str,
+    signer: impl FnOnce() -> Result<(SecretKey, TrustStore), CliError>,
+) -> Result<(), CliError> {
+    let Some(sha256) = document_in(gateway, &Layer::Gateway) else { return Ok(()) };
+    let (key, trust) = signer()?;
+    let current = verified_text(cloud, std::slice::from_ref(gateway), &Layer::Gateway, sha256, &trust)?;
+    let mut text = LayerText::parse(&current).map_err(CliError::usage)?;
+    text.remove_header_keys(&["version", "gateways"]);
+    let header = Header { gateways: vec![new_name.to_owned()], ..Header::default() };
+    store(cloud, &complete(cloud, header, "gateway layer", &text.to_string())?.signed_by(&key)).map(drop)
+}
+
 /// Returns the document to change. Some gateways of a group may lag behind, so the most common one counts.
 fn current_document(push: &Push<'_>, layer: &Layer) -> Result<Option<Sha256Digest>, CliError> {
     let mut counts = BTreeMap::<Option<Sha256Digest>, usize>::new();
@@ -157,8 +176,14 @@ fn current_document(push: &Push<'_>, layer: &Layer) -> Result<Option<Sha256Diges
 }
 
 /// Fetches a document, and checks that a trusted key has signed it for this layer of these gateways.
-fn verified_text(push: &Push<'_>, layer: &Layer, sha256: Sha256Digest, trust: &TrustStore) -> Result<String, CliError> {
-    let envelope = push.cloud.envelope(&format!("/v1/documents/{sha256}"))?;
+fn verified_text(
+    cloud: &CloudClient,
+    gateways: &[GatewayView],
+    layer: &Layer,
+    sha256: Sha256Digest,
+    trust: &TrustStore,
+) -> Result<String, CliError> {
+    let envelope = cloud.envelope(&format!("/v1/documents/{sha256}"))?;
     let Ok(verified) = trust.verify(envelope, PayloadKind::Config) else {
         return Err(CliError::usage(format!(
             "the {layer} layer is not signed by your key; if a colleague has changed it, pass their public key with \
@@ -167,7 +192,7 @@ fn verified_text(push: &Push<'_>, layer: &Layer, sha256: Sha256Digest, trust: &T
     };
     let text = String::from_utf8_lossy(verified.payload()).into_owned();
     let scope = LayerDocument::parse(&sha256.to_string(), &text).map_err(CliError::usage)?.scope;
-    let names_all = push.gateways.iter().all(|gateway| scope.gateways.contains(&gateway.gateway));
+    let names_all = gateways.iter().all(|gateway| scope.gateways.contains(&gateway.gateway));
     if scope.layer != *layer || *layer == Layer::Gateway && !names_all {
         return Err(CliError::usage(format!(
             "the cloud has sent a document that was signed for other gateways as the {layer} layer; push the whole \

@@ -239,6 +239,9 @@ impl<'a> StepExport<'a> {
 impl Step {
     fn add_to(&self, spreadsheet: &mut Spreadsheet<'_>, column: &Column) -> Result<(), CliError> {
         let mut remarks = Vec::new();
+        if self.count == 0 {
+            remarks.push("no new reading of a series; its last value is repeated");
+        }
         if self.is_approximate {
             remarks.push("approximate");
         }

@@ -222,7 +222,7 @@ function figures({ health, uptime_s, lanes, clock_offset_ms: offset }) {
     figure(
       "Clock",
       offset === null
-        ? "not set"
+        ? "unknown"
         : Math.abs(offset) < 2000
           ? "right"
           : `${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}`,

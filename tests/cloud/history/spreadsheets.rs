@@ -62,4 +62,6 @@ fn spreadsheet_has_local_times_and_a_column_for_each_series() {
     };
     let expected = json!({ "Mean": hours(-17.5), "Minimum": hours(-18.0), "Maximum": hours(-17.0) });
     assert_eq!(export(&site, "--step 1h --from 2025-10-26 --to 2025-10-26T03:00"), expected);
+    let silent_hour = export(&site, "--step 1h --from 2025-10-26T03:00 --to 2025-10-26T04:00")["Mean"][1].take();
+    assert!(silent_hour[2].as_str().is_some_and(|remark| remark.contains("no new reading")), "{silent_hour}");
 }

@@ -1,5 +1,7 @@
 //! What the center says about gateways and about its own work, and the renaming of a gateway.
 
+use serde_json::Value;
+
 use super::{Site, post};
 
 #[test]
@@ -51,7 +53,9 @@ fn renamed_gateway_keeps_its_document_and_its_devices() {
     let view = site.wait_gateway("store-7", |view| {
         view["assignment"]["outstanding"] == false && view["health"]["device_lists"]["gateway:store-7"].is_object()
     });
-    assert_eq!((&view["groups"][0], &view["committed"]["version"]), (&"plant".into(), &1.into()), "{view}");
+    assert_eq!((&view["groups"][0], &view["committed"]["version"]), (&"plant".into(), &2.into()), "{view}");
+    assert_eq!((&view["refused"], &view["committed"]["sha256"]), (&Value::Null, &view["assignment"]["sha256"]));
+    site.ok("config set log.level=warn --gateway store-7 --wait");
     let statuses = [Some(token.as_str()), None].map(|token| post(&site.gateways[0].url(), "pump", token, "{}"));
     assert_eq!(statuses, [Some(202), Some(401)]);
     site.wait_config_states("store-7", &["waits-for-device"]);

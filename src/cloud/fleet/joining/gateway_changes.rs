@@ -18,7 +18,8 @@ use crate::audit::AuditAction;
 use crate::fleet::state::device_configs::ConfigsChange;
 use crate::fleet::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, TokenSpec};
 use crate::fleet::state::membership::{Registration, Standing};
-use crate::fleet::state::rollout::{EventKind, GatewayName};
+use crate::fleet::state::rollout::{EventKind, GatewayName, Stack};
+use crate::fleet::state::target;
 use crate::fleet::topics::{
     ControlTopics, DescriptionsTopic, DeviceConfigsTopic, KeysTopic, Replica, RequestError, RolloutLog,
 };
@@ -28,6 +29,7 @@ use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRe
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_config::gateway_name;
+use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::join::SharedSecret;
 
@@ -179,26 +181,54 @@ impl GatewayChanges {
             ));
         }
         let is_whole_gateway = hardware.is_none();
+        let stack = if is_whole_gateway { self.stack_for_new_name(name, new_name)? } else { None };
         if let Some(token) = self.move_token(name, registration, hardware, new_name)? {
             self.keys.change(by, Change::Renamed(token)).await?;
         }
         if is_whole_gateway {
-            warnings.extend(self.hand_over(name, new_name, by).await?);
+            warnings.extend(self.hand_over(name, new_name, stack, by).await?);
         }
         warnings.extend(self.permissions.wait_for_cleanup().await);
         Ok(warnings)
     }
 
-    /// Gives the name `to` the documents and models of `from`, and the labels and configurations of its devices. What
-    /// operators have prepared for `to` stays. Returns warnings.
-    async fn hand_over(&self, from: &GatewayName, to: &GatewayName, by: &str) -> Result<Vec<String>, RequestError> {
+    /// Returns the documents of `from` as `to` can run them, or `None` if there are none or `to` has an assignment.
+    ///
+    /// A gateway's own layer is signed for its name. So it is replaced by the newest document that is signed for `to`.
+    fn stack_for_new_name(&self, from: &GatewayName, to: &GatewayName) -> Result<Option<Stack>, RequestError> {
+        self.replica.with(|state| {
+            let assigned = state.rollouts.assignment(from).filter(|_| state.rollouts.assignment(to).is_none());
+            let Some(assigned) = assigned else { return Ok(None) };
+            let stack = state.rollouts.kept_document(from, None).unwrap_or(assigned.stack);
+            if stack.get(&Layer::Gateway).is_none() {
+                return Ok(Some(stack));
+            }
+            let mut documents = state.documents.newest_first();
+            let Some(layer) = documents.find(|known| known.scope.gateways.iter().any(|name| name == to.as_str())) else {
+                return Err(RequestError::Conflict(format!(
+                    "{from} has a layer of its own, and no document is signed for {to}; use \"tidegate gateways rename\""
+                )));
+            };
+            Ok(Some(stack.with(Some(&Layer::Gateway), Some(target(layer.sha256)))))
+        })
+    }
+
+    /// Gives the name `to` the documents `stack`, the models of `from`, and the labels and configurations of its
+    /// devices. What operators have prepared for `to` stays. Returns warnings.
+    async fn hand_over(
+        &self,
+        from: &GatewayName,
+        to: &GatewayName,
+        stack: Option<Stack>,
+        by: &str,
+    ) -> Result<Vec<String>, RequestError> {
         let copy = ConfigsChange::Copy { from: from.to_string(), to: to.to_string() };
         let mut warnings = Vec::from_iter(self.device_configs.follow_gateway(from, copy, by).await);
         let (events, labels) = self.replica.with(|state| {
             let mut events = Vec::new();
-            if let Some(assigned) = state.rollouts.assignment(from).filter(|_| state.rollouts.assignment(to).is_none())
+            if let Some(target) = stack
+                && let Some(assigned) = state.rollouts.assignment(from)
             {
-                let target = state.rollouts.kept_document(from, None).unwrap_or(assigned.stack);
                 events.push(EventKind::Assigned { gateways: vec![to.clone()], target });
                 for model in assigned.models {
                     events.push(EventKind::ModelAssigned { gateways: vec![to.clone()], model, reason: String::new() });
