@@ -233,6 +233,7 @@ mod tests {
         "keys",
         "broker run",
         "broker provision",
+        "broker promote",
         "broker migrate",
         "broker access",
         "operators login",

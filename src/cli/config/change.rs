@@ -24,9 +24,9 @@ other keys. The result is signed and rolled out as by \"tidegate config push\", 
 
   tidegate config set log.level=debug --gateway press-7 --wait
   tidegate config set mqtt.listen=0.0.0.0:1883 identity.mode=required --group plant-7
-  tidegate config set modbus.freezer.interval=5s --gateway press-7   a key of the [[modbus]] named freezer
+  tidegate config set modbus.freezer.interval=5s --gateway press-7   a key of one [[modbus]]
   tidegate config unset log.level modbus.freezer --gateway press-7   the layers below apply again
-  tidegate config edit --all                                         opens the layer in $VISUAL or $EDITOR
+  tidegate config edit --all                                         opens $VISUAL or $EDITOR
 
 A value is TOML, but a string needs no quotes. The layer must have your signature, or that of a key in --trust, so that
 the cloud cannot slip a setting into what you sign.";

@@ -111,7 +111,8 @@ impl Installation {
         fs::write(cloud.join("superuser.token"), tokens::token("admin", 3600)).unwrap();
         fs::write(cloud.join("secret.key"), STANDARD.decode(tokens::SIGNING_KEY).unwrap()).unwrap();
         let place = format!("{HOST} --dir . --api-port {api} --tenant {TENANT} --admin {}", broker.admin_tls_url());
-        let steps = for_cloud.replace("cloud.example", &place);
+        let (for_setup, for_running) = for_cloud.split_once("Once the cloud runs").unwrap();
+        let steps = for_setup.replace("cloud.example", &place);
         let config = cloud.join("cloud.toml");
         follow(&steps.replace("pulsar+ssl://pulsar.example:6651", &broker.tls_url()), &config);
         for namespace in ["telemetry", "control", "reports"] {
@@ -120,6 +121,7 @@ impl Installation {
         let mut cloud = Machine::start("cloud", cloud, vec![(api, true)], Vec::new());
         let (agent, ready) = (server::agent(&cloud.ca_file()), format!("https://{HOST}:{api}/readyz"));
         cloud.process.wait_for("to be ready", SOON, |_| agent.get(&ready).call().is_ok_and(|r| r.status() == 200));
+        follow(for_running, &config);
         let token = tidegate(&["gateways", "token", "create", "--config", text(&config)]);
         fs::write(cloud.dir.join("join.token"), &token).unwrap();
         for name in ["press-8", "press-9"] {
