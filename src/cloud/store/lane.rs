@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::checkpoint::Position;
+use super::checkpoint::{Checkpoint, Position};
 use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{LaneWriter, MessageChunk};
 use super::observer::Observers;
@@ -240,7 +240,8 @@ fn open_writer(setup: &LaneSetup, runtime: &Handle) -> Result<Option<LaneWriter>
     let LaneSetup { consume, sink, lock, clock, observers } = setup;
     let monitor = consume.monitor.clone();
     let metrics = consume.metrics.clone();
-    let opened = sinks::open(sink, lock, &consume.pulsar, monitor.lane(), clock, runtime, &consume.stopping)?;
+    let opened = sinks::open(sink, lock, &consume.pulsar, monitor.lane(), clock, runtime, &consume.stopping)
+        .inspect_err(|error| show_last_audit(setup, error))?;
     monitor.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
     match opened {
         OpenOutcome::Owned(lane, account) => {
@@ -249,11 +250,27 @@ fn open_writer(setup: &LaneSetup, runtime: &Handle) -> Result<Option<LaneWriter>
             Ok(Some(LaneWriter::new(lane, account, commit_after, monitor, metrics, observers, &consume.erasures)))
         }
         OpenOutcome::OwnedByOther(account) => {
-            let missing = monitor.update_streams(account.audit.summaries(), account.without_stream);
-            metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
+            show_audit(consume, &account);
             Ok(None)
         }
     }
+}
+
+/// Gives a lane that has no audit yet that of its last commit, because `error` keeps its sink from opening.
+fn show_last_audit(setup: &LaneSetup, error: &SinkError) {
+    let monitor = &setup.consume.monitor;
+    if monitor.unavailable_reason().is_some()
+        && let Some(checkpoint) = sinks::last_checkpoint(&setup.sink, monitor.lane())
+    {
+        // The problem comes first, so that the audit never looks current.
+        monitor.set_problem(&opening(&setup.sink), error.to_string());
+        show_audit(&setup.consume, &checkpoint);
+    }
+}
+
+fn show_audit(lane: &partition_consumer::LaneContext, checkpoint: &Checkpoint) {
+    let missing = lane.monitor.update_streams(checkpoint.audit.summaries(), checkpoint.without_stream);
+    lane.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
 }
 
 /// Waits for the topic to exist, then consumes all its partitions. `through` holds the stored position of each

@@ -95,10 +95,19 @@ struct ExplainedTime {
     /// How far the system clock has been ahead of `now_ms` all through `doubted_ms`. Negative while it is behind.
     jump_ms: i64,
     doubted_ms: i64,
+    /// A large jump forward during that time. It does not delay the first one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    further_jump: Option<FurtherJump>,
     /// The times of the runs in which the clock was set. If a jump forward proves right, they were behind.
     suspect_ms: Option<RangeInclusive<i64>>,
     /// Oldest first. While the clock is behind, the last one grows.
     slow_periods: Vec<SlowPeriod>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct FurtherJump {
+    jump_ms: i64,
+    doubted_ms: i64,
 }
 
 impl RetentionClock {
@@ -121,7 +130,7 @@ impl RetentionClock {
     }
 
     /// Returns the jump that holds deletion back, if it is large enough to tell the operator. A further jump is returned
-    /// once its own week begins. Blocks on disk I/O.
+    /// once the first one counts. Blocks on disk I/O.
     pub fn jump(&self) -> Option<ClockJump> {
         self.save_if_due();
         let state = self.advance();
@@ -246,8 +255,8 @@ impl ExplainedTime {
             self.extend_slow_period();
         } else if self.jump_ms > 0 {
             self.jump_ms = self.jump_ms.min(wall_ms.saturating_sub(self.now_ms)).max(0);
-            if self.doubted_ms >= DOUBT_MS {
-                // A further jump during that week gets a week of its own.
+            self.follow_further_jump(wall_ms.saturating_sub(self.now_ms) - self.jump_ms, elapsed_ms);
+            while self.doubted_ms >= DOUBT_MS {
                 self.accept_jump();
             }
         }
@@ -266,6 +275,17 @@ impl ExplainedTime {
         }
     }
 
+    /// The system clock is `beyond_ms` further ahead than by the first jump.
+    fn follow_further_jump(&mut self, beyond_ms: i64, elapsed_ms: i64) {
+        let FurtherJump { jump_ms, doubted_ms } = self.further_jump.unwrap_or_default();
+        let further = if beyond_ms.saturating_sub(jump_ms) >= REPORTED_JUMP_MS_MIN {
+            FurtherJump { jump_ms: beyond_ms, doubted_ms: 0 }
+        } else {
+            FurtherJump { jump_ms: jump_ms.min(beyond_ms), doubted_ms: doubted_ms + elapsed_ms }
+        };
+        self.further_jump = (further.jump_ms > 0).then_some(further);
+    }
+
     fn agree_with(&mut self, wall_ms: i64) {
         self.now_ms = wall_ms;
         self.suspect_ms = None;
@@ -275,6 +295,7 @@ impl ExplainedTime {
     fn start_doubt(&mut self, jump_ms: i64) {
         self.jump_ms = jump_ms;
         self.doubted_ms = 0;
+        self.further_jump = None;
     }
 
     fn suspect(&mut self, run_ms: RangeInclusive<i64>) {
@@ -283,7 +304,9 @@ impl ExplainedTime {
     }
 
     fn accept_jump(&mut self) {
-        let jump_ms = std::mem::take(&mut self.jump_ms);
+        let further = self.further_jump.take().unwrap_or_default();
+        let jump_ms = std::mem::replace(&mut self.jump_ms, further.jump_ms);
+        self.doubted_ms = further.doubted_ms;
         self.now_ms += jump_ms;
         let Some(stamps_ms) = self.suspect_ms.clone().filter(|_| jump_ms > TOLERANCE_MS) else { return };
         // These were measured against a time that was itself behind.
@@ -362,7 +385,13 @@ mod tests {
 
     #[test]
     fn second_jump_gets_its_own_week() {
-        assert_eq!(days_after(&[(1, 0), (400, 6), (0, 1), (0, 6), (0, 1)]), [0, 6, 8, 14, 415]);
+        assert_eq!(days_after(&[(1, 0), (400, 6), (0, 1), (0, 5), (0, 1)]), [0, 6, 8, 13, 414]);
+        assert_eq!(days_after(&[(1, 0), (400, 6), (0, 7)]), [0, 6, 414]);
+    }
+
+    #[test]
+    fn corrected_second_jump_never_counts() {
+        assert_eq!(days_after(&[(1, 0), (400, 1), (-400, 5), (400, 1), (0, 6), (0, 1)]), [0, 1, 6, 8, 14, 415]);
     }
 
     #[test]
@@ -381,9 +410,9 @@ mod tests {
         assert_eq!(warning(), Some((400, 4)));
         run_for(5, &clock, &retention);
         run_for(0, &clock, &retention);
-        assert_eq!((warning(), (retention.now_ms() - START_MS) / DAY_MS), (Some((30, 6)), 410));
-        run_for(7, &clock, &retention);
-        assert_eq!((warning(), (retention.now_ms() - START_MS) / DAY_MS), (None, 448));
+        assert_eq!((warning(), (retention.now_ms() - START_MS) / DAY_MS), (Some((30, 1)), 410));
+        run_for(2, &clock, &retention);
+        assert_eq!((warning(), (retention.now_ms() - START_MS) / DAY_MS), (None, 443));
     }
 
     #[test]

@@ -32,9 +32,12 @@ pub struct Period {
     pub ranges: SeqRanges,
     pub events: u64,
     pub bytes: u64,
-    /// Whether summaries may have events that `ranges` lacks. No summary of the period can be made again then.
+    /// Whether summaries may have events that `ranges` lacks. Such a summary cannot be made again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
+    /// In a partial period, the windows that start at this time or later still have all their events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub intact_from_ms: Option<i64>,
 }
 
 impl SeqRanges {
@@ -117,7 +120,7 @@ impl Index {
 
     pub fn mark_partial(&mut self, window: Window) {
         if let Ok(index) = self.find(window) {
-            self.0[index].is_partial = true;
+            self.0[index].lose_events(None);
         }
     }
 
@@ -138,8 +141,8 @@ impl Index {
         (events.ceil() as u64, bytes.ceil() as u64)
     }
 
-    /// Forgets the events before `oldest`.
-    pub fn expire(&mut self, oldest: Seq) {
+    /// Forgets the events before `oldest`. None of them is in a window that starts at `intact_from_ms` or later.
+    pub fn expire(&mut self, oldest: Seq, intact_from_ms: Option<i64>) {
         for period in self.0.iter_mut().filter(|period| period.ranges.first() < Some(oldest)) {
             let before = period.ranges.len();
             period.ranges =
@@ -147,7 +150,7 @@ impl Index {
             let share = period.ranges.len() as f64 / before as f64;
             period.events = (share * period.events as f64).ceil() as u64;
             period.bytes = (share * period.bytes as f64).ceil() as u64;
-            period.is_partial = true;
+            period.lose_events(intact_from_ms);
         }
         self.0.retain(|period| period.ranges.first().is_some());
     }
@@ -169,11 +172,24 @@ impl Index {
         period.ranges.shrink();
         period.events += later.events;
         period.bytes += later.bytes;
-        period.is_partial |= later.is_partial;
+        if later.is_partial {
+            period.lose_events(later.intact_from_ms);
+        }
     }
 }
 
 impl Period {
+    /// Returns whether `ranges` has all events that summaries of `window` have.
+    pub fn is_intact(&self, window: Window) -> bool {
+        !self.is_partial || self.intact_from_ms.is_some_and(|from_ms| from_ms <= window.start_ms)
+    }
+
+    fn lose_events(&mut self, intact_from_ms: Option<i64>) {
+        let earlier_ms = if self.is_partial { self.intact_from_ms } else { intact_from_ms };
+        self.intact_from_ms = earlier_ms.zip(intact_from_ms).map(|(earlier_ms, from_ms)| earlier_ms.max(from_ms));
+        self.is_partial = true;
+    }
+
     fn overlaps(&self, range_ms: &Range<i64>) -> bool {
         self.from_ms < range_ms.end && range_ms.start < self.to_ms
     }
@@ -195,7 +211,7 @@ mod tests {
             (1..).zip(&windows).for_each(|(seq, window)| index.add(seq, &[*window], 10));
             prop_assert!(index.0.len() <= PERIODS_MAX);
             prop_assert_eq!(index.measure(&(i64::MIN..i64::MAX)), (3000, 30_000));
-            index.expire(1000);
+            index.expire(1000, None);
             for (seq, window) in (1..).zip(&windows).skip(999) {
                 prop_assert_eq!(index.period_of(*window).unwrap().ranges.clipped(seq..=seq).count(), 1);
             }

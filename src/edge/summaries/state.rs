@@ -24,6 +24,8 @@ pub struct State {
     pub open: Vec<OpenWindow>,
     /// The start of the latest window that was ever open, by its length.
     pub latest_ms: BTreeMap<i64, i64>,
+    /// The first raw event of the window that starts last among those.
+    pub latest_first: Seq,
     /// In the order of their requests.
     pub fetches: Vec<Fetch>,
     /// The number of fetched events, by the first event of their segment. The key 0 has those that have expired.
@@ -74,6 +76,9 @@ impl State {
     /// Notes the raw event `seq`, which has readings in `windows` and no summary yet.
     pub fn add(&mut self, seq: Seq, windows: &[Window], bytes: u64) {
         for window in windows {
+            if self.latest_start_ms() < Some(window.start_ms) {
+                self.latest_first = seq;
+            }
             let position = self.open.binary_search_by_key(window, |open| open.window).unwrap_or_else(|position| {
                 let latest_ms = self.latest_ms.entry(window.length_ms).or_insert(i64::MIN);
                 let has_old_events = window.start_ms <= *latest_ms && self.index.period_of(*window).is_some();
@@ -95,13 +100,15 @@ impl State {
 
     /// Returns the events of `open` that earlier summaries may have, unless some of them are gone.
     pub fn old_events(&self, open: &OpenWindow) -> Option<&SeqRanges> {
-        let period = self.index.period_of(open.window).filter(|period| open.has_old_events && !period.is_partial)?;
-        Some(&period.ranges)
+        let period = self.index.period_of(open.window)?;
+        (open.has_old_events && period.is_intact(open.window)).then_some(&period.ranges)
     }
 
     /// Forgets the raw events before `oldest`.
     pub fn expire(&mut self, oldest: Seq) {
-        self.index.expire(oldest);
+        // A full disk takes the earlier events of the current hour, and also hurries the summary of the current window.
+        let intact_from_ms = self.latest_start_ms().filter(|_| self.latest_first >= oldest);
+        self.index.expire(oldest, intact_from_ms);
         self.fetches.retain(|fetch| fetch.last >= oldest);
         let on_disk = self.fetched.split_off(&oldest);
         let expired = std::mem::replace(&mut self.fetched, on_disk).into_values().sum();
@@ -159,11 +166,43 @@ impl State {
             self.fetches.extend(later);
         }
     }
+
+    fn latest_start_ms(&self) -> Option<i64> {
+        self.latest_ms.values().copied().max()
+    }
 }
 
 impl Fetch {
     pub fn includes(&self, seq: Seq, windows: &[Window]) -> bool {
         let overlaps = |window: &Window| window.start_ms < self.range_ms.end && self.range_ms.start < window.end_ms();
         seq <= self.last && windows.iter().any(overlaps)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether each of two windows of one hour can be corrected after `expiries`, which each name the oldest event.
+    fn correctable_windows(expiries: &[Seq]) -> Vec<bool> {
+        let [early, late] = [0, 60_000].map(|start_ms| Window::at(start_ms, 60_000));
+        let mut state = State::default();
+        for (seq, window) in [(1, early), (2, early), (3, late), (4, late)] {
+            state.add(seq, &[window], 10);
+        }
+        state.open.clear();
+        for oldest in expiries {
+            state.expire(*oldest);
+        }
+        state.add(5, &[early, late], 10);
+        state.open.iter().map(|open| state.old_events(open).is_some()).collect()
+    }
+
+    #[test]
+    fn latest_window_can_be_corrected_until_its_own_events_expire() {
+        assert_eq!(correctable_windows(&[1]), [true, true]);
+        assert_eq!(correctable_windows(&[2]), [false, true]);
+        assert_eq!(correctable_windows(&[2, 3]), [false, true]);
+        assert_eq!(correctable_windows(&[2, 4]), [false, false]);
     }
 }

@@ -5,6 +5,8 @@
 //! | while it is *needed* | deduplication after a restart, a failover, and followers | the budget is under pressure |
 //! | for `outbox.keep_delivered` | a server that has lost its events | also the file system is short of space |
 //!
+//! A needed segment also stays on a file system that is too full for its deletion to help.
+//!
 //! The lane with the most delivered bytes yields first, so that a busy lane does not cost a quiet one its events.
 //!
 //! A segment's age is running time since its delivery. Only a trusted clock can add the time before this start. So no
@@ -50,7 +52,8 @@ pub fn yield_space(budget: &DiskBudget, lanes: &[Arc<OutboxLane>]) {
     if lanes.iter().all(|lane| delivered(&lane.state()).next().is_none()) {
         return;
     }
-    while budget.is_under_pressure() && remove_from_largest(lanes.iter(), Deletable::All) {}
+    let deletable = if budget.is_crowded_out() { Deletable::Unneeded } else { Deletable::All };
+    while budget.is_under_pressure() && remove_from_largest(lanes.iter(), deletable) {}
     while budget.is_disk_short() && remove_from_largest(lanes.iter(), Deletable::Unneeded) {}
 }
 

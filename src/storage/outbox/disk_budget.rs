@@ -131,6 +131,11 @@ impl DiskBudget {
         self.used() > self.max() / RETENTION_DIVISOR || self.free().is_some_and(|free| free < 2 * self.free_min())
     }
 
+    /// Returns whether other files have filled the file system so far that even an empty outbox could take no event.
+    pub fn is_crowded_out(&self) -> bool {
+        self.free().is_some_and(|free| free.saturating_add(self.used()) < self.free_min())
+    }
+
     /// Reserves `bytes` for a commit. The error names the limit that was reached.
     pub fn reserve(&self, bytes: u64) -> Result<(), OutOfSpace> {
         self.try_reserve(bytes, self.headroom.load(Ordering::Relaxed))

@@ -123,6 +123,9 @@ impl Evictor {
         let mut short = loop {
             // Another thread may just have freed space.
             let Err(short) = lane.reserve(bytes, reserved, sender) else { return Ok(()) };
+            if short.file_system && lane.budget.is_crowded_out() {
+                return Err(short);
+            }
             let helping = lanes.iter().filter(|other| !short.lane_limit || other.name == lane.name);
             if !delivered::reclaim_one(helping) {
                 break short;

@@ -1,7 +1,7 @@
 //! Lets a part of the gateway read the events of all lanes in the order of their arrival, beside the uplink.
 //!
 //! Architecture invariant: a follower never costs an event. It records no loss, delays no eviction, and the delivered
-//! events that it holds on disk yield as soon as space is short.
+//! events that it holds on disk yield as soon as that makes room for a new one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

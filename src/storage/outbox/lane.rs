@@ -141,6 +141,8 @@ pub struct LaneState {
     pub loss_log: LossLog,
     /// The reason why the lane currently rejects events, if it does.
     pub refusing: Option<String>,
+    /// Whether the last refusal was for lack of space, and not after a failed write.
+    pub lacked_space: bool,
     /// Highest sequence number that the uplink has read and may have in flight; 0 if none. These events cannot be
     /// evicted.
     pub reading: Seq,

@@ -263,11 +263,18 @@ fn mark(record: &[u8], selector: &dyn RawSelector) -> Option<Vec<u8>> {
 }
 
 fn has_room(raw: &OutboxLane) -> bool {
-    let is_refusing = raw.state().refusing.is_some();
-    !is_refusing
+    !is_refusing(raw)
         && raw.queue.has_capacity()
         && raw.budget.available() > FREE_BYTES_MIN
         && waiting_bytes(raw).0 < raw.budget.max() / WAITING_DIVISOR
+}
+
+/// The lane takes a second to notice new space. An event that passed it by meanwhile would make its chart approximate.
+fn is_refusing(raw: &OutboxLane) -> bool {
+    let state = raw.state();
+    let (has_refused, lacked_space) = (state.refusing.is_some(), state.lacked_space);
+    drop(state);
+    has_refused && (!lacked_space || raw.budget.is_under_pressure())
 }
 
 /// Returns the disk space of the segments with events that wait for a summary, and that of the full ones among them.

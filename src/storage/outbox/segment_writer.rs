@@ -88,7 +88,9 @@ impl SegmentWriter {
                 Err(AppendError::OverShare { lane: self.lane.name.clone(), reason })
             }
             Err(OutOfSpace { reason, .. }) => {
-                self.lane.state().refusing = Some(reason.clone());
+                let mut state = self.lane.state();
+                state.refusing = Some(reason.clone());
+                state.lacked_space = true;
                 Err(AppendError::Full { lane: self.lane.name.clone(), reason })
             }
         }
@@ -285,6 +287,7 @@ impl SegmentWriter {
             let mut state = self.lane.state();
             state.active = false;
             state.refusing = Some(reason.clone());
+            state.lacked_space = false;
             state.last
         };
         // sled may wait for its own threads here, but they have already failed.

@@ -17,6 +17,7 @@ use ureq::tls::TlsConfig;
 use self::disk::Disk;
 pub use self::machine::{Machine, RELEASE_VARIABLE};
 use crate::support::BINARY;
+use crate::support::files::read_lines;
 use crate::support::process::run_with_env;
 use crate::support::receiver::Receiver;
 use crate::support::running_time::RunningTime;
@@ -166,12 +167,14 @@ impl World {
         self.try_command(line).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Copies the logs of all processes to a directory that outlives the test, and returns that.
+    /// Copies the logs of all processes and the stored events to a directory that outlives the test, and returns that.
     pub fn save_logs(&self, name: &str) -> PathBuf {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("server.log"), self.server.log()).unwrap();
         fs::write(dir.join("notifications.log"), self.receiver.bodies().join("\n")).unwrap();
+        let events = read_lines(&self.events_dir("telemetry")).unwrap_or_else(|error| vec![error]);
+        fs::write(dir.join("events.ndjson"), events.join("\n")).unwrap();
         for machine in &self.machines {
             fs::write(dir.join(format!("{}.log", machine.hardware)), machine.process.log()).unwrap();
         }

@@ -85,9 +85,14 @@ pub(super) fn lock_or_read(dir: &Path, lane_lock: &LaneLock) -> Result<Option<Ch
     if lane_lock.try_acquire(dir).map_err(failed("cannot lock", dir))? {
         return Ok(None);
     }
+    Ok(Some(read_checkpoint(dir)?.unwrap_or_default()))
+}
+
+/// Returns the checkpoint of the last commit in a lane's directory, if there was one. Writes nothing.
+pub(super) fn read_checkpoint(dir: &Path) -> Result<Option<Checkpoint>, FilesError> {
     // The owner may replace its log between the two reads of one attempt.
     let read = || recovery::read_state(&dir.join(state::FILE));
-    Ok(Some(read().or_else(|_| read())?.unwrap_or_default().1))
+    Ok(read().or_else(|_| read())?.map(|(_, checkpoint)| checkpoint))
 }
 
 impl FileSink {

@@ -221,6 +221,14 @@ pub fn open(
     }
 }
 
+/// Returns the last checkpoint of a sink that cannot be opened, if it can still be read, as on a full disk.
+pub fn last_checkpoint(sink: &Sink, lane: &str) -> Option<Checkpoint> {
+    match sink {
+        Sink::Files(config) if !config.shared => file_sink::read_checkpoint(&config.dir.join(lane)).ok()?,
+        Sink::Files(_) | Sink::Postgres(_) | Sink::ClickHouse(_) | Sink::Mqtt(_) => None,
+    }
+}
+
 /// Returns whether several processes can store one lane in `sink` at the same time.
 pub fn is_shared(sink: &Sink) -> bool {
     match sink {

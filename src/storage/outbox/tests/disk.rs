@@ -156,6 +156,42 @@ async fn outbox_started_on_full_disk_delivers_its_backlog() {
     assert_eq!(outbox.status()[0].last, 2 * last);
 }
 
+#[tokio::test]
+#[ignore = "needs root and mounts"]
+async fn followed_events_stay_on_a_disk_that_is_too_full_for_their_deletion_to_help() {
+    let (mount, mut config) = small_disk(64 << 20);
+    config.outbox.max_bytes = 1 << 30;
+    let outbox = open(&config);
+    let last = outbox.writer("a").unwrap().append(batch()).await.unwrap().last;
+    outbox.reader("a").unwrap().confirm(last);
+    outbox.close().await;
+    drop(outbox);
+    assert!(fs::write(mount.path().join("filler"), vec![0; 64 << 20]).is_err());
+
+    let (outbox, _hold) = Outbox::open_for_followers(&config, &Clock::system(), &Metrics::default()).unwrap();
+    delivered::yield_space(&outbox.0.context.budget, &outbox.0.lanes());
+    assert!(matches!(outbox.writer("a").unwrap().append(batch()).await, Err(AppendError::Full { .. })));
+    let mut follower = OutboxFollower::new(&outbox, "own", Positions::from([("a".to_owned(), last - 2)]));
+    assert_eq!((follower.read().await.unwrap().len(), follower.take_has_missed_events()), (2, false));
+}
+
+#[tokio::test]
+#[ignore = "needs root and mounts"]
+async fn raw_lane_has_room_as_soon_as_an_ordinary_one_takes_events_again() {
+    let (mount, mut config) = small_disk(64 << 20);
+    config.outbox.max_bytes = 1 << 30;
+    let outbox = open(&config);
+    outbox.add(tidegate_config::RAW_LANE).unwrap();
+    let filler = mount.path().join("filler");
+    assert!(fs::write(&filler, vec![0; 64 << 20]).is_err());
+    assert!(outbox.writer(tidegate_config::RAW_LANE).unwrap().append(batch()).await.is_err());
+    assert!(!outbox.raw().unwrap().has_room());
+
+    fs::remove_file(filler).unwrap();
+    outbox.writer("a").unwrap().append(batch()).await.unwrap();
+    assert!(outbox.raw().unwrap().has_room());
+}
+
 /// A snapshot keeps the space of what is removed, and so does a hard link.
 #[tokio::test]
 #[ignore = "needs root and mounts"]
