@@ -23,10 +23,10 @@ mod truth;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use self::actions::Scenario;
-use self::schedule::{GatewayStep, ServerStep, Step};
+use self::schedule::{GatewayStep, Step};
 use crate::support::setting;
 
 #[test]
@@ -44,18 +44,6 @@ fn fleet_loses_nothing_and_tells_the_truth_for_five_years() {
 #[ignore = "needs mounts"]
 fn devices_are_stale_after_their_gateway_has_missed_a_restore() {
     Scenario::start().take(Step::Gateway(0, GatewayStep::MissRestore));
-}
-
-/// Its sink cannot save its state, and the audit was once unavailable.
-#[test]
-#[ignore = "needs mounts"]
-fn server_that_starts_with_a_full_disk_has_an_audit_that_is_not_current() {
-    let mut scenario = Scenario::start();
-    scenario.take(Step::Gateway(0, GatewayStep::WarmFreezer));
-    // The log of episodes is closed meanwhile, so the next start must replace the state.
-    scenario.take(Step::Wait(Duration::from_secs(2 * 86_400)));
-    scenario.take(Step::Server(ServerStep::FillDisk));
-    scenario.take(Step::Server(ServerStep::Kill));
 }
 
 /// Prints each step before it is taken, so a failure follows the steps that have led to it.

@@ -196,3 +196,23 @@ fn full_disk_of_the_server_is_an_alert_and_fails_the_audit() {
     receiver.wait_line("RESOLVED not-storing");
     site.server.wait_delivered(1);
 }
+
+#[test]
+#[ignore = "needs mounts"]
+fn sink_that_cannot_open_on_a_full_disk_shows_its_last_audit_as_not_current() {
+    let disk = Mount::tmpfs(256 << 20);
+    let server = Server::init_with(&[("cloud.data_dir", &format!("{:?}", disk.path().join("data")))]);
+    let mut site = Site { gateways: Vec::new(), server };
+    site.add(Gateway::builder(), "", QUICK_RETURN);
+    super::post_next(&site.gateways[0].url()).unwrap();
+    site.server.wait_delivered(1);
+    site.server.kill9();
+    // The sink must write this file before it opens.
+    fs::remove_file(disk.path().join("data/events/telemetry/state.base")).unwrap();
+    assert!(fs::write(disk.path().join("filler"), vec![1; 256 << 20]).is_err());
+
+    site.server.process.restart();
+    let audit = site.server.wait_delivered(1);
+    assert!(audit["problems"].to_string().contains("lane telemetry is not being stored"), "{audit}");
+    site.fails("audit", 75, "the audit is not current");
+}
