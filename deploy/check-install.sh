@@ -123,6 +123,8 @@ bad hangs-too 'exec sleep 1001'
 bad ends-later "timeout 1.2 $work/v1 \"\$@\"; exit 70"
 # shellcheck disable=SC2016
 printf '#!/bin/sh\ncase $1 in doctor) echo "edge.toml:1:1: no"; exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/picky"
+# shellcheck disable=SC2016
+printf '#!/bin/sh\ncase $* in *cloud*) exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/for-gateways"
 { head -c 18 "$work/v1"; printf '\363\0'; tail -c +21 "$work/v1"; } >"$work/other-machine" # an ELF file for RISC-V
 
 # --- invalid invocations
@@ -144,6 +146,7 @@ exits 64 --binary "$work/v1" --init cloud.example && says 'sets up this machine'
 exits 64 --join nonsense --binary "$work/v1" && says 'needs a join token'
 exits 64 "--join=$token" --binary "$work/v1" && says 'after --join and a space'
 exits 64 --role edge --binary "$work/other-machine" --start && says 'does not run on this machine'
+exits 64 --role cloud --binary "$work/for-gateways" --start && says 'this is the program for gateways'
 [ -z "$(ls -A "$root")" ] || no "a rejected invocation left files behind"
 deploy/install.sh --help | grep -q 'usage: install.sh --role edge|cloud --binary FILE' || no "--help does not print the usage"
 ok "invalid arguments and a binary for another architecture change nothing"

@@ -355,6 +355,7 @@ try_program() {
   chmod 0755 "$trial"
   result=0 why=''
   why=$("$trial" --version 2>&1) || result=1
+  if [ "$result-$role" = 0-cloud ] && ! "$trial" cloud --help >/dev/null 2>&1; then result=3; fi
   if [ $result = 0 ] && [ -e "$config" ]; then
     why=$(with_variables "$trial" doctor config "--$role" "$config" 2>&1) || result=2
   fi
@@ -362,9 +363,11 @@ try_program() {
   case $result in
     1)
       [ $start = 1 ] || { warn "$1 does not run here ($why); installing it anyway"; return 0; }
-      refuse "$1 does not run on this machine ($(uname -m)), nothing was changed: $why" ;;
+      refuse "$1 does not run on this machine, nothing was changed; use the one for $(uname -m):
+$why" ;;
     2) refuse "$1 does not accept $config, nothing was changed:
 $why" ;;
+    3) refuse "this is the program for gateways, nothing was changed; a server needs tidegate-VERSION-TARGET.tar.gz" ;;
   esac
 }
 
@@ -499,7 +502,7 @@ run() {
     fail "$name is installed but did not respond to $goal within $wait s. See: $(log_hint)"
   fi
   say "$name is running: http://$(http_address)$goal responds"
-  if [ "$role-$fresh" = cloud-1 ] && [ ! -e "$root/etc/tidegate/cloud" ]; then say "set it up with: sudo tidegate init --name HOST"; fi
+  if [ "$role-$fresh-$inits" = cloud-1-0 ] && [ ! -e "$root/etc/tidegate/cloud" ]; then say "set it up with: sudo tidegate init --name HOST"; fi
   if [ $replaced = 1 ] && [ -n "$other_unit" ] && [ -e "$other_unit" ]; then
     say "tidegate-$other uses the same binary; restart it when convenient"
   fi
@@ -577,7 +580,7 @@ case $action in
     save_key
     [ $joins = 0 ] || join_fleet
     [ $inits = 0 ] || "$program" init --name "$@" ||
-      fail "$name is installed, but not set up; correct the problem above, then run: tidegate init --name $*" ;;
+      fail "$name is installed, but \"tidegate init --name $*\" has failed; its message above says what to do" ;;
   rollback) rollback ;;
   uninstall) uninstall ;;
 esac

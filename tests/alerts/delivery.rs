@@ -3,7 +3,8 @@
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -165,6 +166,26 @@ fn smtp_server_gets_e_mail_over_tls_and_never_a_password_without() {
     assert!(result("local: ").contains("gone@example.com"));
     assert!(result("remote: ").contains("STARTTLS") && result("untrusted: ").contains("certificate"));
     assert!(!mail().contains("remote") && !mail().contains("untrusted"));
+}
+
+#[test]
+fn receiver_that_fails_a_sample_is_shown_as_failing_until_it_takes_one() {
+    let is_up = Arc::new(AtomicBool::new(false));
+    let answers = is_up.clone();
+    let receiver = Receiver::answering(move |_| if answers.load(Ordering::Relaxed) { "200 OK" } else { "503 Down" });
+    let site = start_site(
+        Broker::shared(),
+        "alerts-sample",
+        WARM,
+        &[json!({ "name": "hook", "url": receiver.url, "format": "text" })],
+    );
+    let state = || site.cli(0, &["alerts"]).1.lines().find(|line| line.starts_with("hook ")).unwrap().to_owned();
+    assert_eq!(site.cli(0, &["alerts", "test"]).0, 1);
+    assert!(state().contains("503"), "{}", state());
+
+    is_up.store(true, Ordering::Relaxed);
+    assert_eq!(site.cli(0, &["alerts", "test"]).0, 0);
+    assert!(state().ends_with("no errors"), "{}", state());
 }
 
 #[test]

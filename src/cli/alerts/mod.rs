@@ -169,7 +169,7 @@ fn silence_row(silence: &Silence) -> Vec<String> {
 
 fn receiver_row(receiver: &ReceiverView) -> Vec<String> {
     let ReceiverView { name, waiting, dropped, error } = receiver.clone();
-    vec![name, waiting.to_string(), dropped.to_string(), error.unwrap_or_else(|| "ok".to_owned())]
+    vec![name, waiting.to_string(), dropped.to_string(), error.unwrap_or_else(|| "no errors".to_owned())]
 }
 
 fn test(at: &CloudArgs) -> Result<(), CliError> {

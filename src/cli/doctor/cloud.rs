@@ -102,8 +102,11 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
 /// Asks the running process about itself. `dir` has its copy of the refusals.
 fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standby: bool) -> Vec<Finding> {
     let page = api.token.as_ref().and_then(|_| api.get("/v1/status").ok());
-    let status: Option<Status> = page.and_then(|page| serde_json::from_str(&page).ok());
+    let status: Option<Status> = page.as_ref().and_then(|page| serde_json::from_str(page).ok());
     let mut findings = vec![process(listen, api)];
+    if status.is_none() && api.get("/healthz").is_ok_and(|health| serde_json::from_str::<Health>(&health).is_ok()) {
+        findings.push(unchecked(page.as_deref()));
+    }
     if let Some(status) = &status {
         findings.extend(sink_problems(status));
         findings.extend(status.backup.as_ref().map(backup));
@@ -119,6 +122,15 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     }
     findings.extend(limits::check(status.map(|status| status.refused), dir));
     findings
+}
+
+/// Reports that a running process has not shown its status. `page` is its answer, if there was a token to ask with.
+fn unchecked(page: Option<&str>) -> Finding {
+    let refusal = page.and_then(|page| serde_json::from_str::<ProblemDocument>(page).ok());
+    let reason = refusal.map_or_else(|| "the status cannot be read".to_owned(), |refusal| refusal.detail);
+    let what = format!("the sinks, the backup and the receivers were not checked: {reason}");
+    let remedy = "run this with sudo, or put an operator's token into TIDEGATE_CLOUD_TOKEN";
+    Finding::warning("process", what, "their faults are not shown here", remedy)
 }
 
 fn backup(BackupStatus { place, complete_ms, problem }: &BackupStatus) -> Finding {

@@ -86,7 +86,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), CliError> {
     }
     let written = backup.restore_config(&place.dir, &pending_name, is_resumed)?;
     written.iter().try_for_each(|file| place.give_to_service(file)).map_err(failed)?;
-    let config = load(&pending, &main, &backup, is_resumed).inspect_err(|_| {
+    let config = load(&pending, &main, &backup, &written, is_resumed).inspect_err(|_| {
         if !is_resumed {
             let _ = fs::remove_file(&pending);
         }
@@ -106,8 +106,15 @@ fn in_use(path: &Path) -> CliError {
     BackupError::InUse { path: path.to_owned() }.into()
 }
 
-/// Loads the restored configuration, and fails if its directories have the data of another server.
-fn load(pending: &Path, main: &Path, backup: &OpenBackup, is_resumed: bool) -> Result<CloudConfig, CliError> {
+/// Loads the restored configuration, and fails if its directories have the data or the token of another server.
+/// `written` are the files that came from the backup.
+fn load(
+    pending: &Path,
+    main: &Path,
+    backup: &OpenBackup,
+    written: &[PathBuf],
+    is_resumed: bool,
+) -> Result<CloudConfig, CliError> {
     let (mut config, _warnings) = CloudConfig::load(Some(pending), &service_env(Some(main))).map_err(|error| {
         let left_out = describe_left_out(backup);
         let heading = if left_out.is_empty() { "" } else { "Put these back, and run this command again:\n" };
@@ -115,6 +122,10 @@ fn load(pending: &Path, main: &Path, backup: &OpenBackup, is_resumed: bool) -> R
     })?;
     if let Some(dir) = dir_in_use(&config).filter(|_| !is_resumed) {
         return Err(in_use(dir));
+    }
+    let token_file = main.with_file_name(ADMIN_TOKEN);
+    if token_file.exists() && !written.contains(&token_file) && !is_resumed {
+        return Err(in_use(&token_file));
     }
     embedded::authorize(&mut config)?;
     Ok(config)

@@ -120,6 +120,9 @@ impl Signer {
         if self.is_confirmed || matches!(answer.trim(), "y" | "yes") {
             return Ok(());
         }
+        if changes.is_empty() {
+            return Err(CliError::usage("nothing was signed; confirm it in a terminal, or pass --yes"));
+        }
         Err(CliError::usage(
             "nothing was signed; if you made these changes, confirm them or pass --yes, and otherwise restore the \
              server's configuration from a backup",

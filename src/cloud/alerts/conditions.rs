@@ -180,6 +180,7 @@ pub(super) fn offline_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
     for (name, gateway) in gateways.iter().filter(|(_, gateway)| !gateway.is_online) {
         let summary = match gateway.last_seen_ms {
             Some(seen_ms) => format!("{name} is offline; its last report is from {}", to_whole_second(seen_ms)),
+            None if gateway.is_unheard => format!("{name} has not reported since the server was restored"),
             None => format!("{name} joined at {}, and has never reported", to_whole_second(gateway.joined_ms)),
         };
         findings.add(rule, Some(gateway), gateway_key(rule, name), summary);

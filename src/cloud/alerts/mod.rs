@@ -160,6 +160,21 @@ impl Alerts {
         }
     }
 
+    /// Updates the receivers' errors with the results of [`send_samples`].
+    pub fn note_samples(&self, results: Vec<ReceiverView>) {
+        let engine = self.engine();
+        let errors = &mut self.health().receiver_errors;
+        for ReceiverView { name, error, .. } in results {
+            let Some(receiver) = engine.receivers().iter().find(|receiver| receiver.name == name) else { continue };
+            if let Some(error) = error {
+                errors.insert(name, error);
+            } else if engine.count_waiting(receiver) == 0 && receiver.format != NotifyFormat::Heartbeat {
+                // A sample that arrives proves nothing about a rejected notification or a withheld heartbeat.
+                errors.remove(&name);
+            }
+        }
+    }
+
     /// Returns the severity of the worst alert that fires, by gateway and then by device.
     pub fn severities(&self) -> BTreeMap<String, BTreeMap<String, Severity>> {
         self.engine().severities()

@@ -47,6 +47,8 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
         ("POST", ["alerts", "test"]) => {
             let receivers = shared.control.descriptions.current()?.receivers;
             let results = alerts::send_samples(&receivers, request.by, keeper.clock().unix_ms()).await;
+            // The caller gets the results even if no process runs the alerts now.
+            let _ = keeper.ask(Question::Sampled(results.clone())).await;
             return Ok(json(StatusCode::OK, &List { items: results }));
         }
         ("POST", ["alerts", "ack"]) => {

@@ -79,7 +79,11 @@ pub enum BackupError {
     Damaged { name: String },
     #[error("the backup has no snapshot from before that time; \"tidegate backup verify\" lists them")]
     NoSnapshot,
-    #[error("{} is in use, and nothing is overwritten; move it away first", path.display())]
+    #[error(
+        "{} belongs to another server, and nothing is overwritten; restore on a new machine or to an empty directory. \
+         To undo a \"tidegate init\" that you ran by mistake, see docs/how-to/disasters.md",
+        path.display()
+    )]
     InUse { path: PathBuf },
     #[error("the backup names the file {name:?}, which is no plain relative path; do not trust this backup")]
     UnsafeName { name: String },

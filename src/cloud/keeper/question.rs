@@ -15,7 +15,7 @@ use crate::history::HistoryError;
 use crate::history::listing::DeviceQuery;
 use crate::history::query::Selection;
 use crate::topics::WriteError;
-use tidegate_api::alerts::{AckRequest, Silence};
+use tidegate_api::alerts::{AckRequest, ReceiverView, Silence};
 use tidegate_readings::rules::Rule;
 use tidegate_readings::series::SeriesTable;
 
@@ -42,6 +42,8 @@ pub enum Question {
     /// Asks how far the erasures have come in these places.
     Erasures(Vec<String>),
     Alerts,
+    /// Tells what the receivers did with a sample notification.
+    Sampled(Vec<ReceiverView>),
     /// Stops the repeats of alerts in the name of the operator `by`.
     Acknowledge {
         request: AckRequest,

@@ -103,6 +103,11 @@ impl Services {
                 self.alerts.configure(&self.described.topic);
                 Answer::of(&self.alerts.view())
             }
+            Question::Sampled(results) => {
+                self.alerts.configure(&self.described.topic);
+                self.alerts.note_samples(results);
+                Answer::of(&())
+            }
             Question::Acknowledge { request, by } => Answer::of(&self.alerts.acknowledge(&request, &by)?),
             Question::Silence(silence) => {
                 // The rule may be only a moment old.

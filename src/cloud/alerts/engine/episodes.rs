@@ -192,10 +192,11 @@ impl Engine {
     }
 }
 
-/// Returns whether one of the fleet's `rules` can still raise the alert `key` on its gateway.
+/// Returns whether one of the fleet's `rules`, or one that a restore has lost, can still raise the alert `key`.
 pub fn is_watched(rules: &[Rule], key: &Key, gateway: &GatewayCondition) -> bool {
     let can_raise = |rule: &Rule| rule.name == key.rule && rule.when.is_about_readings();
-    rules.iter().any(|rule| can_raise(rule) && rule.selects_gateway(&key.gateway, &gateway.groups))
+    gateway.has_unknown_rules
+        || rules.iter().any(|rule| can_raise(rule) && rule.selects_gateway(&key.gateway, &gateway.groups))
 }
 
 /// Returns why an episode that the gateway's status does not list is gone, or `None` if that proves nothing.

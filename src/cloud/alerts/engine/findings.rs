@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::episodes::is_watched;
+use super::episodes::{CLOSE_AFTER_MS, is_watched};
 use super::record::{Cause, Record};
 use super::table::{PER_DEVICE_MAX, PER_GATEWAY_MAX};
 use super::{Engine, Gateways, Now};
@@ -100,7 +100,7 @@ impl<'c> Check<'c> {
                 if matches!(record.cause, Cause::Episode(_) | Cause::Condition(When::Unhealthy)) {
                     record.alert.stale_since_ms = gateway.and_then(|gateway| gateway.offline_since_ms);
                 }
-                let Some(reason) = reason_to_unwatch(record, &self.engine.saved.rules, gateway) else { continue };
+                let Some(reason) = reason_to_unwatch(record, &self.engine.saved.rules, gateway, now) else { continue };
                 record.end_unwatched(reason, now);
                 closed.push(record.alert.clone());
                 if let Cause::Episode(source) = &record.cause {
@@ -193,14 +193,21 @@ fn has_reported_since(gateway: Option<&GatewayCondition>, since_ms: i64, now: No
     gateway.and_then(|gateway| gateway.last_seen_ms).is_some_and(|seen_ms| seen_ms >= since_ms || was_clock_ahead)
 }
 
-fn reason_to_unwatch(record: &Record, rules: &[Rule], gateway: Option<&GatewayCondition>) -> Option<&'static str> {
+fn reason_to_unwatch(
+    record: &Record,
+    rules: &[Rule],
+    gateway: Option<&GatewayCondition>,
+    now: Now,
+) -> Option<&'static str> {
     const NO_GATEWAY: &str = "the gateway was removed, revoked, renamed or replaced";
     const NO_RULE: &str = "its rule was removed or changed";
     let Alert { key, severity, .. } = &record.alert;
     match (&record.cause, gateway) {
         (Cause::Episode(_) | Cause::Condition(When::Offline | When::Unhealthy), None) => Some(NO_GATEWAY),
         (Cause::Episode(source), Some(gateway)) if !source.is_local && !is_watched(rules, key, gateway) => {
-            Some(NO_RULE)
+            // After a restore, an episode can arrive before the report that tells which rules the gateway has.
+            let awaits_report = gateway.is_unheard && now.elapsed_ms - record.changed_ms < CLOSE_AFTER_MS;
+            if awaits_report { None } else { Some(NO_RULE) }
         }
         (Cause::Condition(_), _) => {
             let is_kept = rules.iter().any(|rule| is_checked(rule, record, gateway) && rule.severity == *severity);

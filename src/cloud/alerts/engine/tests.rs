@@ -289,6 +289,34 @@ fn removed_rule_gateway_or_disk_is_not_resolved() {
 }
 
 #[test]
+fn episode_of_a_rule_that_a_restore_has_lost_fires_until_the_rules_are_replaced() {
+    let mut rig = Rig::new();
+    rig.descriptions.rules = Arc::default();
+    rig.gateway().is_unheard = true;
+    rig.start(1);
+    assert_eq!(rig.states(), [Firing]);
+
+    rig.gateway().is_unheard = false;
+    rig.gateway().has_unknown_rules = true;
+    let only_reported = Episode { device: "other".into(), ..rig.episode(2, EpisodeState::Firing) };
+    let open = vec![rig.episode(1, EpisodeState::Firing), only_reported];
+    rig.report(AlertStatus { open, last_seq: 2, ..AlertStatus::default() });
+    assert_eq!(rig.states_after(OPEN_AFTER_MS), [Firing]);
+    assert_eq!(rig.states_after(CLOSE_AFTER_MS), []);
+
+    rig.gateway().has_unknown_rules = false;
+    assert_eq!(rig.states_after(CLOSE_AFTER_MS), [Unwatched; 2]);
+}
+
+#[test]
+fn removed_rule_ends_the_episode_of_a_gateway_that_never_returns_after_a_restore() {
+    let mut rig = Rig::firing();
+    rig.gateway().is_unheard = true;
+    rig.descriptions.rules = Arc::default();
+    assert_eq!(rig.states_after(CLOSE_AFTER_MS), [Unwatched]);
+}
+
+#[test]
 fn rule_that_returns_before_its_gateway_has_heard_fires_again() {
     let mut rig = Rig::firing();
     rig.report(AlertStatus { open: vec![rig.episode(1, EpisodeState::Firing)], last_seq: 1, ..AlertStatus::default() });

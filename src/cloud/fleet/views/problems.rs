@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::fleet::state::alert_rules::Obstacle;
 use crate::fleet::state::membership::Standing;
 use crate::fleet::state::reports::{RejectedMessage, ReportedAlerts};
 use crate::fleet::state::rollout::GatewayName;
@@ -22,6 +23,10 @@ pub struct GatewayCondition {
     /// Its current problems. Empty while it is offline.
     pub problems: Vec<Problem>,
     pub alerts: Option<ReportedAlerts>,
+    /// Whether it runs alert rules that this cloud has lost in a restore.
+    pub has_unknown_rules: bool,
+    /// Whether the cloud was restored, and has had no report from it since.
+    pub is_unheard: bool,
     /// The ID of its outbox. Empty if it has never reported.
     pub incarnation: String,
     pub has_duplicate_identity: bool,
@@ -37,6 +42,7 @@ impl GatewayCondition {
         let unreported = Self {
             joined_ms,
             offline_since_ms: Some(joined_ms),
+            is_unheard: state.members.unheard().contains_key(name) && !state.has_returned(name),
             groups: gateway.profile.groups.clone(),
             labels: gateway.profile.labels.clone(),
             ..Self::default()
@@ -55,6 +61,7 @@ impl GatewayCondition {
             offline_since_ms: (!is_online).then_some(offline_since_ms),
             problems,
             alerts: reported.alerts.clone(),
+            has_unknown_rules: state.alert_rules().obstacle(name) == Some(Obstacle::UnknownRules),
             incarnation: reported.incarnation.clone(),
             has_duplicate_identity: reported.has_duplicate_identity(now_ms),
             ..unreported

@@ -86,6 +86,34 @@ fn verify_and_restore_refuse_a_wrong_passphrase_a_damaged_object_and_a_used_dire
 }
 
 #[test]
+fn token_of_another_server_stops_a_restore_and_is_a_warning_of_doctor() {
+    let mut plant = BackedUpSite::start(0);
+    plant.site.wait_backup();
+    let other = Server::init();
+    let token_file = plant.site.server.path("admin.token");
+    fs::copy(other.path("admin.token"), &token_file).unwrap();
+    let (_, out) = plant.site.run("doctor");
+    assert!(out.contains("were not checked") && out.contains("matches no operator"), "{out}");
+
+    // An installed server cannot read the token, so its backup lacks it.
+    fs::remove_file(token_file).unwrap();
+    let restore = |dir: &Path| {
+        let backup = plant.backup();
+        let args = ["restore", "--dir", dir.to_str().unwrap(), backup.to_str().unwrap()];
+        run_with_env(Path::new(BINARY), &[("TIDEGATE_PASSPHRASE", plant.site.server.passphrase())], &args)
+    };
+    eventually("a backup without the token", || {
+        let dir = tempfile::tempdir().unwrap();
+        restore(dir.path()).0 == 0
+            && fs::read_to_string(dir.path().join("operators.toml")).unwrap().contains("restored-admin")
+    });
+    let dir = tempfile::tempdir().unwrap();
+    fs::copy(other.path("admin.token"), dir.path().join("admin.token")).unwrap();
+    let (code, _, err) = restore(dir.path());
+    assert!(code == 64 && err.contains("admin.token belongs to another server"), "{code} {err}");
+}
+
+#[test]
 fn running_server_replaces_the_objects_that_vanish() {
     let mut plant = BackedUpSite::start(1);
     plant.post(0, 10);
