@@ -132,12 +132,18 @@ fn restored_server_holds_its_older_rules_back_until_an_operator_applies_them() {
     center.run("gateways logs store", 0);
     assert!(center.run("alerts rules", 0).contains("store: this cloud does not know the rules there"));
     wait_firing(&mut store, &["door freezer", "warm freezer"]);
-    let lists_door =
-        |alerts: &Value| alerts["items"].as_array().into_iter().flatten().any(|alert| alert["rule"] == "door");
-    center.server.wait_until("/v1/alerts", lists_door);
+    let door_alert = |alerts: &Value| {
+        alerts["items"].as_array().into_iter().flatten().find(|alert| alert["rule"] == "door").cloned()
+    };
+    center.server.wait_until("/v1/alerts", |alerts| door_alert(alerts).is_some());
+    // The check that marks the alert as old knowledge is the one that would end it.
+    store.stop();
+    let is_stale = |alert: Value| alert["stale_since_ms"].is_number();
+    center.server.wait_until("/v1/alerts", |alerts| door_alert(alerts).is_some_and(is_stale));
+    store.start_again();
 
     assert!(center.run(&format!("alerts apply {file}"), 0).contains("replaces rules on store"));
     wait_firing(&mut store, &["warm freezer"]);
-    center.server.wait_until("/v1/alerts", |alerts| !lists_door(alerts));
+    center.server.wait_until("/v1/alerts", |alerts| alerts["items"].is_array() && door_alert(alerts).is_none());
     center.server.wait_until("/v1/gateways/store", |gateway| gateway["present"] == true && !is_blocked(gateway));
 }
