@@ -85,6 +85,7 @@ async fn gateway_survives_subscribe_and_unsubscribe_flood() {
                 }
                 assert!(flooder.write(&bytes).await);
             }
+            flooder.hear(9, 10_000).await;
             flooder.hear(11, 5_000).await;
             flooder.end().await
         })
