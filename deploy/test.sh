@@ -94,11 +94,12 @@ runnable_tests() {
   echo "not test(/::($names)\$/)"
 }
 
-# [NAME …]: says what the skipped tests need.
+# [NAME …] [OPTION …]: says what the skipped tests need.
 report_skipped() {
   local name
   [ $# != 0 ] || echo 'test.sh: the skipped tests need more than Rust; deploy/test.sh --all runs them'
   for name; do
+    [[ $name != -* ]] || break
     ignored_tests | awk -v name="${name##*::}" '$2 == "needs" && name && index($1, name) {
       $1 = "test.sh: skipped " $1 ", which"; print $0 "; --all runs it" }'
   done
