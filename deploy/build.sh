@@ -20,9 +20,9 @@ the right architecture, and prints its size. Its bill of materials is DIR/tidega
                  build with Debian's Rust packages; installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
                  and C compiler; all three targets, and the default for aarch64 and armv7
 
-A build takes 20 minutes of processor time with --edge, and 45 without. It needs 4 GiB of memory, or 6 with --inference. With
-glibc, host names are resolved through /etc/hosts and DNS as configured in /etc/nsswitch.conf. Other name services (mDNS, LDAP)
-are not available in a static binary.
+A build takes about 20 minutes of processor time with --edge, and 45 without. It needs over 3 GiB of memory. With --inference,
+it needs more of both. With glibc, host names are resolved through /etc/hosts and DNS as configured in /etc/nsswitch.conf. Other
+name services (mDNS, LDAP) are not available in a static binary.
 HELP
 }
 
@@ -87,7 +87,7 @@ case $with in
     case $target in
       x86_64) architecture='' ;;
       aarch64) architecture=arm64 compiler=aarch64-linux-gnu ;;
-      # With the default linker of binutils 2.40, the larger programs crash before main.
+      # With the default linker of binutils 2.40, the program with inference crashes before main.
       armv7) architecture=armhf compiler=arm-linux-gnueabihf flags+=' -C link-arg=-fuse-ld=gold' ;;
     esac
     if [ -z "$architecture" ]; then

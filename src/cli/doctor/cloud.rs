@@ -124,7 +124,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     findings
 }
 
-/// Reports that a running process has not shown its status. `page` is its answer, if there was a token to ask with.
+/// Warns that the status of a running process cannot be read. `page` is its response, if it gave one.
 fn unchecked(page: Option<&str>) -> Finding {
     let refusal = page.and_then(|page| serde_json::from_str::<ProblemDocument>(page).ok());
     let reason = refusal.map_or_else(|| "the status cannot be read".to_owned(), |refusal| refusal.detail);

@@ -42,7 +42,7 @@ pub enum Question {
     /// Asks how far the erasures have come in these places.
     Erasures(Vec<String>),
     Alerts,
-    /// Tells what the receivers did with a sample notification.
+    /// Records the result of sending a sample notification to each receiver.
     Sampled(Vec<ReceiverView>),
     /// Stops the repeats of alerts in the name of the operator `by`.
     Acknowledge {

@@ -23,9 +23,9 @@ pub struct GatewayCondition {
     /// Its current problems. Empty while it is offline.
     pub problems: Vec<Problem>,
     pub alerts: Option<ReportedAlerts>,
-    /// Whether it runs alert rules that this cloud has lost in a restore.
+    /// Whether the gateway runs alert rules that the cloud does not know, as after a restore.
     pub has_unknown_rules: bool,
-    /// Whether the cloud was restored, and has had no report from it since.
+    /// Whether the gateway has not reported since the cloud was restored.
     pub is_unheard: bool,
     /// The ID of its outbox. Empty if it has never reported.
     pub incarnation: String,
