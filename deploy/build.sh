@@ -20,9 +20,9 @@ the right architecture, and prints its size. Its bill of materials is DIR/tidega
                  build with Debian's Rust packages; installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
                  and C compiler; all three targets, and the default for aarch64 and armv7
 
-A build takes about 20 minutes of processor time with --edge, and 45 without. It needs over 3 GiB of memory. With --inference,
-it needs more of both. With glibc, host names are resolved through /etc/hosts and DNS as configured in /etc/nsswitch.conf. Other
-name services (mDNS, LDAP) are not available in a static binary.
+A build takes about 20 minutes of processor time with --edge, and 45 to 85 without. With --inference, it took up to 75 minutes.
+It can need over 4 GiB of memory. With glibc, host names are resolved through /etc/hosts and DNS as configured in
+/etc/nsswitch.conf. Other name services (mDNS, LDAP) are not available in a static binary.
 HELP
 }
 

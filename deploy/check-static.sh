@@ -22,7 +22,7 @@ HELP
 
 # Limits for ARM.
 readonly EDGE_BYTES_MAX=15000000 FULL_BYTES_MAX=31000000 INFERENCE_BYTES_MAX=22000000
-readonly X86_64_PERCENT=120 # its programs were 14% to 16% larger than those for aarch64
+readonly X86_64_PERCENT=120 # its programs were 17% to 24% larger than those for aarch64
 readonly EVENTS=150 # per protocol and step
 readonly WAIT_SECONDS_MAX=120 ROLLOUT_SECONDS_MAX=600
 target=aarch64 binary='' server='' name=tidegate-edge build=(--edge) bytes_max=$EDGE_BYTES_MAX
